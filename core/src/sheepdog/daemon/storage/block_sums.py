@@ -65,13 +65,11 @@ def sums_of_new(data: memoryview, offset: int, size: int) -> array[int]:
     if size & INSIDE:
         sums[-1] = sum_of(bytes(size & INSIDE))
     end = offset + len(data)
-    done = range(0)
+    left = touched_blocks(offset, len(data), len(sums))
     if not offset & INSIDE and len(data) >= MANY * BLOCK_BYTES:
-        done = range(offset >> 12, end >> 12)
-        sums[done.start : done.stop] = sums_of(data[: len(done) << 12])
-    for block in touched_blocks(offset, len(data), len(sums)):
-        if block in done:
-            continue
+        sums[left.start : end >> 12] = sums_of(data[: len(data) & ~INSIDE])
+        left = range(end >> 12, left.stop)
+    for block in left:
         begin = block << 12
         stop = min(begin + BLOCK_BYTES, size)
         if begin >= offset and stop <= end:
