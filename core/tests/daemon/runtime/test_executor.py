@@ -173,3 +173,19 @@ async def test_completions_may_submit_more():
         executor.submit(lambda: 0, again)
 
     assert seen == [0, 1, 2, 3, 4, 5]
+
+
+async def test_one_thread_for_work_in_a_row():
+    """Of several threads that sleep the same one is woken, and the others are there when it is busy."""
+    together = threading.Barrier(4, timeout=20)
+    async with ThreadExecutor(4) as executor:
+        for _ in range(2):
+            async with anyio.create_task_group() as tasks:
+                for _ in range(4):
+                    tasks.start_soon(executor.run, together.wait)
+            workers = set()
+            for _ in range(8):
+                await until(lambda: len(executor._asleep) == 4, "all threads to sleep")
+                workers.add(await executor.run(threading.get_ident))
+
+            assert len(workers) == 1

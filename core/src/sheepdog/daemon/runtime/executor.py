@@ -5,6 +5,9 @@ loop for each piece of work. Here the workers append what they finished to a deq
 since the loop last looked wakes it; under load most completions ride on a wake-up that somebody else paid for.
 Measured on uvloop with empty work, CPU of both threads: 52 µs with one piece of work outstanding (two thread switches),
 3.0 µs with 16, 1.3 µs with 64; anyio's ``to_thread.run_sync`` 72 µs.
+
+Work wakes one thread, the one that fell asleep last: its stack is still in the CPU's caches. ``queue.SimpleQueue``
+takes them in turn, and each thread that it wakes wakes another one, which competes for the interpreter to find nothing.
 """
 
 from __future__ import annotations
@@ -12,7 +15,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-import queue
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -46,7 +48,9 @@ class ThreadExecutor:
         if max_workers < 1:
             raise ValueError(f"max_workers must be 1 or more, not {max_workers}")
         self.max_workers = max_workers
-        self._work: queue.SimpleQueue[tuple[Work, Finished] | None] = queue.SimpleQueue()
+        self._work: deque[tuple[Work, Finished] | None] = deque()
+        self._asleep: list[threading.Lock] = []  # each holds up one thread
+        self._lock = threading.Lock()  # of these two
         self._finished: deque[tuple[Finished, Exception | None, Any]] = deque()  # Any: results pass through unseen
         self._threads: list[threading.Thread] = []
         self._began: dict[int, float] = {}  # by thread: when it took up what it works on
@@ -76,7 +80,7 @@ class ThreadExecutor:
                 await self._drained.wait()
         self._wake = None
         for _ in self._threads:
-            self._work.put(None)
+            self._put(None)
         if scope.cancelled_caught:
             # Daemon threads: work that hangs in a dead disk cannot keep the process from ending.
             logger.warning("%d pieces of work did not end within %.0f s", self._outstanding, CLEANUP_S)
@@ -89,7 +93,7 @@ class ThreadExecutor:
         """``work()`` runs on a worker thread, then ``done(error, result)`` on the loop. Callable from the loop only."""
         assert self._wake is not None, "the executor is used outside of its context"
         self._outstanding += 1
-        self._work.put((work, done))
+        self._put((work, done))
         if len(self._threads) < self.max_workers and self._outstanding > len(self._threads):
             self._start_thread()
 
@@ -124,11 +128,27 @@ class ThreadExecutor:
         self._threads.append(thread)
         thread.start()
 
+    def _put(self, item: tuple[Work, Finished] | None) -> None:
+        with self._lock:
+            self._work.append(item)
+            if self._asleep:
+                self._asleep.pop().release()
+
+    def _take(self, sleep: threading.Lock) -> tuple[Work, Finished] | None:
+        """The oldest piece of work, as soon as there is one. ``sleep`` is the thread's own lock, and locked."""
+        while True:
+            with self._lock:
+                if self._work:
+                    return self._work.popleft()
+                self._asleep.append(sleep)
+            sleep.acquire()
+
     def _run_worker(self) -> None:
-        take = self._work.get
+        sleep = threading.Lock()
+        sleep.acquire()
         finished = self._finished
         began, me, now = self._began, threading.get_ident(), SystemClock.monotonic
-        while (item := take()) is not None:
+        while (item := self._take(sleep)) is not None:
             work, done = item
             began[me] = now()
             try:
