@@ -1,9 +1,9 @@
 """Addresses of buffers, and the transposition that turns stripes into strips.
 
 Python has no strided copy of blocks larger than eight bytes. The C interface of the interpreter has one:
-``PyBuffer_ToContiguous`` writes any strided array out in order (stable since 3.11). Through it 4 MiB are cut into
-strips in 0.25 ms; joining slices takes ten times as long. The way back, a strided write, is a slice assignment
-between two memoryviews whose items are whole strips.
+``PyBuffer_FromContiguous`` spreads bytes over any strided array (stable since 3.11). It reads the stripes once, in
+order; its sibling ``ToContiguous`` would go through them for each strip and copy everything twice. The way back is a
+slice assignment between two memoryviews whose items are whole strips.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ _get_buffer.restype = ctypes.c_int
 _release = ctypes.pythonapi.PyBuffer_Release
 _release.argtypes = [ctypes.POINTER(_PyBuffer)]
 _release.restype = None
-_to_contiguous = ctypes.pythonapi.PyBuffer_ToContiguous
-_to_contiguous.argtypes = [ctypes.c_void_p, ctypes.POINTER(_PyBuffer), ctypes.c_ssize_t, ctypes.c_char]
-_to_contiguous.restype = ctypes.c_int
+_spread = ctypes.pythonapi.PyBuffer_FromContiguous
+_spread.argtypes = [ctypes.POINTER(_PyBuffer), ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_char]
+_spread.restype = ctypes.c_int
 _view_of = ctypes.pythonapi.PyMemoryView_FromBuffer
 _view_of.argtypes = [ctypes.POINTER(_PyBuffer)]
 _view_of.restype = ctypes.py_object
@@ -94,12 +94,11 @@ def gather_strips(data: Buffer, strips: int, strip_bytes: int) -> bytearray:
     stripes, rest = divmod(total, stripe_bytes)
     assert rest == 0, (total, strips, strip_bytes)
     result = new_buffer(total)
-    shape = (ctypes.c_ssize_t * 2)(strips, stripes)
-    strides = (ctypes.c_ssize_t * 2)(strip_bytes, stripe_bytes)
+    shape = (ctypes.c_ssize_t * 2)(stripes, strips)
+    strides = (ctypes.c_ssize_t * 2)(strip_bytes, stripes * strip_bytes)
     with Pinned(data) as source, Pinned(result) as target:
-        view = _PyBuffer(source.address, None, total, strip_bytes, 1, 2, None, shape, strides, None, None)
-        if _to_contiguous(target.address, ctypes.byref(view), total, b"C") != 0:
-            raise MemoryError("PyBuffer_ToContiguous failed")
+        view = _PyBuffer(target.address, None, total, strip_bytes, 0, 2, None, shape, strides, None, None)
+        _spread(ctypes.byref(view), source.address, total, b"C")  # ctypes raises what the interpreter reports
     return result
 
 
