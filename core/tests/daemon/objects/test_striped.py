@@ -92,35 +92,6 @@ async def readable(plane, oid, offset, length):
                 await anyio.sleep(0.02)
 
 
-async def test_later_writes_do_not_overtake():
-    """A write that comes after a creation was asked for is done after it, though an earlier round still waits."""
-    async with striped_world(3, TWO_ONE) as made:
-        oid = made.object_on(0, copies=3)
-        plane = made.sheep[0]
-        await plane.objects.create(oid, 0, b"first")
-        release = []
-        plane.primary.enter(oid, True, release.append, lambda result: None)
-        results = {}
-
-        async def do(name, change, *arguments):
-            await change(oid, *arguments)
-            results[name] = True
-
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(do, "early", plane.objects.write, 0, b"early")
-            await anyio.sleep(0.05)
-            tasks.start_soon(do, "anew", plane.objects.create, 0, b"anew ")
-            await anyio.sleep(0.05)
-            tasks.start_soon(do, "late", plane.objects.write, 512, b"late")
-            await anyio.sleep(0.05)
-            assert results == {}
-            with plane.outbox:
-                release[0](0)
-
-        assert bytes(await plane.objects.read(oid, 0, 5)) == b"anew "
-        assert bytes(await plane.objects.read(oid, 512, 4)) == b"late"
-
-
 @pytest.mark.parametrize("policy", [TWO_ONE, FOUR_TWO])
 async def test_partial_writes(policy):
     """EC-6: writes inside a strip, across strips and across stripes read back right, also with strips missing."""

@@ -66,11 +66,12 @@ RETRYABLE = frozenset(
 class _Lane:
     """The order of one object's changes while any is under way."""
 
-    __slots__ = ("alone", "running", "waiting", "wanted")
+    __slots__ = ("advancing", "alone", "running", "waiting", "wanted")
 
     def __init__(self) -> None:
         self.running = 0
         self.alone = False
+        self.advancing = False  # those who wait are being started
         self.wanted: Callable[[], None] | None = None  # told when somebody has to wait
         self.waiting: deque[tuple[bool, Start, Done]] | None = None  # made when somebody has to
 
@@ -218,10 +219,10 @@ class Primary:
             return
         self._run(oid, lane, alone, start, done)
 
-    def is_last(self, oid: int, start: Start) -> bool:
-        """Nothing has entered the object's lane after ``start``, which waits there."""
+    def last_waiting(self, oid: int) -> Start | None:
+        """What has entered the object's lane last, unless it has begun."""
         lane = self._lanes.get(oid)
-        return lane is None or not lane.waiting or lane.waiting[-1][1] is start
+        return lane.waiting[-1][1] if lane is not None and lane.waiting else None
 
     def _run(self, oid: int, lane: _Lane, alone: bool, start: Start, done: Done) -> None:
         lane.running += 1
@@ -233,8 +234,14 @@ class Primary:
         if not lane.running:
             lane.alone = False
             lane.wanted = None
-        while lane.waiting and not lane.alone and not (lane.waiting[0][0] and lane.running):
-            self._run(oid, lane, *lane.waiting.popleft())
+        if lane.waiting and not lane.advancing:
+            # What is refused ends at once and comes here again: the stack must not grow with each that waits.
+            lane.advancing = True
+            try:
+                while lane.waiting and not lane.alone and not (lane.waiting[0][0] and lane.running):
+                    self._run(oid, lane, *lane.waiting.popleft())
+            finally:
+                lane.advancing = False
         if not lane.running and not lane.waiting and self._lanes.get(oid) is lane:
             del self._lanes[oid]
         done(result)

@@ -13,7 +13,6 @@ change: after a crash all of it stays, or all of it is taken back (``striped_und
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections import deque
 from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
@@ -23,7 +22,7 @@ from typing import Any, NamedTuple, TypeAlias
 from sheepdog.contracts.redundancy import RedundancyScheme, ShardRange
 from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
-from sheepdog.daemon.objects.primary import RETRYABLE, Done, FanOut, Primary, Start
+from sheepdog.daemon.objects.primary import RETRYABLE, Done, FanOut, Primary
 from sheepdog.daemon.objects.striped_undo import StripUndo
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.state import SheepState
@@ -58,9 +57,6 @@ class Striped:
         self._primary = primary
         self._peers = peers
         self._shards = shards
-        self._waiting: dict[int, deque[Write]] = {}  # by oid, for the next round, which is in the lane
-        self._entered: dict[int, Start] = {}  # the rounds that have not begun
-        self._late: dict[int, deque[Write]] = {}  # for the round after that one
         self.undo = StripUndo(state, primary.unsettled, peers, shards, start)
 
     # ---- reads
@@ -141,17 +137,12 @@ class Striped:
         if len(data) > ROUND_BYTES_MAX:
             self._write_in_parts(oid, offset, memoryview(data), placement, done)
             return
-        waiting = self._waiting.get(oid)
-        if waiting is not None:
-            entered = self._entered.get(oid)
-            if entered is not None and not self._primary.is_last(oid, entered):
-                # Behind the round waits a removal, or the creation of the object anew. Who writes now may have been
-                # told that the object is gone: in that round the write would be lost.
-                waiting = self._late.setdefault(oid, deque())
-            waiting.append(Write(offset, data, placement, done))
-            return
-        self._waiting[oid] = deque((Write(offset, data, placement, done),))
-        self._enter(oid)
+        write = Write(offset, data, placement, done)
+        # Only the last one: behind another may wait a removal, a creation or a loan, which came before this write.
+        last = self._primary.last_waiting(oid)
+        if not (isinstance(last, _Round) and last.take(write)):
+            round_ = _Round(self, oid, write)
+            self._primary.enter(oid, True, round_, round_.ended)
 
     def write_now(self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done) -> None:
         """As ``write``, for a caller alone in the lane."""
@@ -204,37 +195,6 @@ class Striped:
 
         for start, end in pairwise(cuts):
             self.write(oid, offset + start, data[start:end], placement, one)
-
-    def _enter(self, oid: int) -> None:
-        """The next round of the object is in its lane."""
-        round_: list[Write] = []
-
-        def start(finish: Done) -> None:
-            self._entered.pop(oid, None)
-            waiting = self._waiting[oid]
-            placement = waiting[0].placement
-            size = 0
-            while (
-                waiting
-                and waiting[0].placement is placement
-                and len(round_) < ROUND_WRITES_MAX
-                and (not round_ or size + len(waiting[0].data) <= ROUND_BYTES_MAX)
-            ):
-                round_.append(waiting.popleft())
-                size += len(round_[-1].data)
-            waiting.extend(self._late.pop(oid, ()))
-            self._write_now(oid, round_, placement, finish)
-
-        def done(result: int) -> None:
-            if self._waiting[oid]:
-                self._enter(oid)
-            else:
-                del self._waiting[oid]
-            for write in round_:
-                write.done(result)
-
-        self._entered[oid] = start
-        self._primary.enter(oid, True, start, done)
 
     def _write_now(self, oid: int, round_: list[Write], placement: Placement, done: Done) -> None:
         recovery = self._primary.recovery
@@ -371,6 +331,38 @@ class Write(NamedTuple):
     placement: Placement
     done: Done
     discards: bool = False
+
+
+class _Round:
+    """Writes that are made together. It enters the lane with the first of them, and grows while it waits."""
+
+    __slots__ = ("_oid", "_size_bytes", "_striped", "_writes")
+
+    def __init__(self, striped: Striped, oid: int, first: Write) -> None:
+        self._striped = striped
+        self._oid = oid
+        self._writes = [first]
+        self._size_bytes = len(first.data)
+
+    def take(self, write: Write) -> bool:
+        """The write is one of this round, if it fits."""
+        writes, size_bytes = self._writes, self._size_bytes + len(write.data)
+        if (
+            write.placement is not writes[0].placement
+            or len(writes) >= ROUND_WRITES_MAX
+            or size_bytes > ROUND_BYTES_MAX
+        ):
+            return False
+        writes.append(write)
+        self._size_bytes = size_bytes
+        return True
+
+    def __call__(self, finish: Done) -> None:
+        self._striped._write_now(self._oid, self._writes, self._writes[0].placement, finish)
+
+    def ended(self, result: int) -> None:
+        for write in self._writes:
+            write.done(result)
 
 
 class _Segments:
