@@ -62,15 +62,14 @@ class Plane:
         self.shards = shards
         self.recovery = Recovery(self.state, shards, self.placer, self.peers, executor, clock, self.outbox, spawn)
         self.primary = Primary(self.state, shards, self.peers, self.placer, self.unsettled, self.recovery)
-        self.gateway = Gateway(self.state, self.placer, self.primary, self.peers, shards, self.outbox, clock)
         striped = Striped(self.state, self.primary, self.peers, shards, start=start)
+        self.gateway = Gateway(self.state, self.placer, self.primary, striped, self.peers, shards, self.outbox, clock)
         self.references = References(self.primary, self.gateway, drop_first=lambda: True)
         discards = Discards(self.primary, self.gateway, striped)
         copying = Copying(self.state, self.placer, self.primary, striped, self.peers)
         self.gateway.changes = Changes(
             self.primary, self.gateway.submit_read, self.references, striped, discards, copying
         )
-        self.gateway.striped = striped
         self.gateway.recovery = self.recovery
         self.fences = Fences(self.state, self.peers, self.dispatcher, clock)
         self.gateway.fences = self.fences

@@ -181,8 +181,8 @@ class Sheep:
         self.recovery.set_throttle(throttle.max_exec_count, throttle.interval_ms, throttle.active)
         self.backend.recovery = self.recovery
         self.primary = Primary(self.state, shards, self.peers, self.placer, self.unsettled, self.recovery)
-        self.gateway = Gateway(self.state, self.placer, self.primary, self.peers, shards, self.outbox, clock)
         striped = Striped(self.state, self.primary, self.peers, shards, int(clock.time()) & 0xFFFFFFFF)
+        self.gateway = Gateway(self.state, self.placer, self.primary, striped, self.peers, shards, self.outbox, clock)
         references = References(
             self.primary, self.gateway, drop_first=lambda: bool(self.state.flags & ClusterFlag.RECYCLE_VID)
         )
@@ -190,7 +190,6 @@ class Sheep:
         copying = Copying(self.state, self.placer, self.primary, striped, self.peers)
         self.changes = Changes(self.primary, self.gateway.submit_read, references, striped, discards, copying)
         self.gateway.changes = self.changes
-        self.gateway.striped = striped
         self.gateway.recovery = self.recovery
         self.fences = Fences(self.state, self.peers, self.dispatcher, clock)
         self.gateway.fences = self.fences

@@ -68,7 +68,7 @@ class ClientReads:
             if head & _TELLING != _READ or length > INLINE_BYTES_MAX:
                 break
             placement = plain[oid]
-            if placement is None or not state.alive():
+            if placement is None or not placement.identical or not state.alive():
                 break
             if not reads_here(oid, placement):
                 if placement.local or timed is not None:

@@ -46,6 +46,7 @@ class Gateway:
         state: SheepState,
         placer: Placer,
         primary: Primary,
+        striped: Striped,
         peers: PeerPool,
         shards: Shards | None,
         outbox: Outbox,
@@ -57,10 +58,10 @@ class Gateway:
         self.shards = shards
         self.primary = primary
         self.changes: Changes
-        self.striped: Striped
+        self.striped = striped
         self.recovery: Recovery | None = None
         self.fences: Fences
-        self.loans = Loans(state, placer, primary, peers)
+        self.loans = Loans(state, placer, primary, peers, striped.undo)
         self._borrowed = self.loans.borrowed
         self.parked = Parked(state, outbox, clock)
         self._writing: dict[int, int] = {}  # oid -> changes in flight through us
@@ -131,11 +132,12 @@ class Gateway:
         write = _Write(self, oid, offset, data, done, copies, policy, client, epoch)
         link = placement.primary_link
         if link is None or oid in self._borrowed:
-            self.primary.write(oid, offset, data, placement, write.applied)
+            (self.primary if placement.identical else self.striped).write(oid, offset, data, placement, write.applied)
             return
         link.change_request(
-            FORWARD_WRITE, epoch, oid, offset, data, placement.copies, 0, 0, 0, 0, write.answered, client.may_go_on
-        )
+            FORWARD_WRITE, epoch, oid, offset, data, placement.copies, placement.policy, 0, 0, 0, write.answered,
+            client.may_go_on,
+        )  # fmt: skip
         if len(placement.links) > 1:  # with one it would be as far
             self.loans.wrote(oid, placement)
 

@@ -16,6 +16,9 @@ At every moment of an epoch exactly one sheep orders an object:
 * A fence at a primary (see ``fencing``) lets a new client of the gateway write only after older requests, which other
   sheep had brought there. These may wait for the return of a loan, so the gateway first lets go of all it has from that
   primary.
+* Strips are handed over (``StripUndo.hand_over``) before a loan begins and before it leaves the lane, so that nobody
+  builds on a change that the other one left half-way. A loan of strips that an epoch has ended is *lapsed*: it stays
+  in the lane, and they are handed over when somebody wants the object.
 
 What a borrower cannot do at once goes to the primary as ever, which so gets its loan back.
 """
@@ -27,8 +30,10 @@ from functools import partial
 
 from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.primary import Primary
+from sheepdog.daemon.objects.striped_undo import StripUndo
 from sheepdog.daemon.requests.peers import PeerLink, PeerPool
 from sheepdog.daemon.state import SheepState
+from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.node import NodeId
 from sheepdog.wire.extensions import LEND, LOW_WATER, RECALL
 from sheepdog.wire.header import Response
@@ -45,7 +50,7 @@ Answer = Callable[[int], None]
 class _Loan:
     """What a primary has lent."""
 
-    __slots__ = ("called_back", "finish", "link", "loans", "number", "oid")
+    __slots__ = ("called_back", "finish", "link", "loans", "number", "oid", "wanted")
 
     def __init__(self, loans: Loans, oid: int, link: PeerLink, number: int, finish: Answer) -> None:
         self.loans = loans
@@ -53,9 +58,11 @@ class _Loan:
         self.link = link
         self.number = number  # of the borrower
         self.finish = finish
-        self.called_back = False
+        self.wanted = False
+        self.called_back = False  # and no answer is here yet
 
     def call_back(self) -> None:
+        self.wanted = True
         if not self.called_back:
             self.called_back = True
             self.link.object_request(
@@ -67,13 +74,54 @@ class _Loan:
             self.called_back = False
             self.loans.unreached.append(self)
         else:
-            self.loans.ended(self)
+            self.back()
+
+    def lapse(self, placement: Placement | None) -> None:
+        """Its epoch is over. ``placement`` is the object's present one, ``None`` while this sheep does not serve."""
+        self.back()
+
+    def back(self) -> None:
+        """Nothing of the borrower can reach a holder any more."""
+        self.loans.ended(self)
+
+
+class _StripLoan(_Loan):
+    """A loan of an erasure-coded object."""
+
+    __slots__ = ("holders", "lapsed", "returning")
+
+    def __init__(
+        self, loans: Loans, oid: int, link: PeerLink, number: int, finish: Answer, holders: tuple[NodeId, ...]
+    ) -> None:
+        super().__init__(loans, oid, link, number, finish)
+        self.holders: tuple[NodeId, ...] | None = holders  # None when there may have been others since
+        self.lapsed = False
+        self.returning = False
+
+    def call_back(self) -> None:
+        if self.lapsed:
+            self.back()
+        else:
+            super().call_back()
+
+    def lapse(self, placement: Placement | None) -> None:
+        self.lapsed = True
+        if placement is None or placement.holders != self.holders:
+            self.holders = None
+        if self.wanted or (placement is not None and not placement.here):
+            self.back()
+
+    def back(self) -> None:
+        if not self.returning:
+            self.returning = True
+            self.loans.hand_over(self.oid, self.holders, lambda _: self.loans.ended(self))
 
 
 class Loans:
     """Of one sheep that stores objects: those it has, and those it gave."""
 
-    def __init__(self, state: SheepState, placer: Placer, primary: Primary, peers: PeerPool) -> None:
+    def __init__(self, state: SheepState, placer: Placer, primary: Primary, peers: PeerPool, undo: StripUndo) -> None:
+        self._undo = undo
         self.state = state
         self._placer = placer
         self._primary = primary
@@ -101,8 +149,12 @@ class Loans:
         self._ours.clear()
         self._habits.clear()
         if self._lent:
-            lent, self._lent = self._lent, {}
-            self._peers.outbox.defer(partial(_end_all, list(lent.values())))
+            self._peers.outbox.defer(partial(self._lapse, list(self._lent.values())))
+
+    def _lapse(self, loans: list[_Loan]) -> None:
+        serves = self.state.status is ClusterStatus.OK
+        for loan in loans:
+            loan.lapse(self._placer.placement(loan.oid) if serves else None)
 
     # ---- as a gateway
 
@@ -183,25 +235,51 @@ class Loans:
         if placement is None or not placement.here or borrower == self.state.me.id:
             answer(Result.INVALID_PARMS)
             return
-        if self._primary.behind or oid in self._primary.unsettled.oids:
-            answer(Result.NETWORK_ERROR)
+        if refused := self._refusal(oid, placement):
+            answer(refused)
             return
         self._primary.enter(oid, True, partial(self._lend, oid, borrower, number, placement, answer), _ignore)
+
+    def _refusal(self, oid: int, placement: Placement) -> int:
+        """Why the object cannot be lent now; 0 if it can."""
+        primary = self._primary
+        mends = not placement.identical and primary.recovery is not None and primary.recovery.must_mend(oid)
+        if mends or primary.behind or oid in primary.unsettled.oids:
+            return Result.NETWORK_ERROR
+        return primary.refusal(oid, placement)
 
     def _lend(
         self, oid: int, borrower: NodeId, number: int, placement: Placement, answer: Answer, finish: Answer
     ) -> None:
-        primary = self._primary
-        refused = primary.refusal(oid, placement)
-        if refused or primary.behind or oid in primary.unsettled.oids:
-            answer(refused or Result.NETWORK_ERROR)
-            finish(0)
-            return
-        loan = self._lent[oid] = _Loan(self, oid, self._peers.link(borrower), number, finish)
-        answer(0)
-        primary.yield_lane(oid, loan.call_back)
-        if len(self._lent) > LENT_MAX:
-            next(iter(self._lent.values())).call_back()
+        def begin(result: int) -> None:
+            refused = result or self._refusal(oid, placement)
+            answer(refused)
+            if refused:
+                finish(0)
+                return
+            terms = (self, oid, self._peers.link(borrower), number, finish)
+            loan = self._lent[oid] = _Loan(*terms) if placement.identical else _StripLoan(*terms, placement.holders)
+            self._primary.yield_lane(oid, loan.call_back)
+            if len(self._lent) > LENT_MAX:
+                next(iter(self._lent.values())).call_back()
+
+        if placement.identical or self._refusal(oid, placement):
+            begin(0)
+        else:
+            self.hand_over(oid, placement.holders, begin)
+
+    def hand_over(self, oid: int, holders: tuple[NodeId, ...] | None, done: Answer) -> None:
+        """As ``StripUndo.hand_over``. If that cannot be done, the object is settled before its next change."""
+
+        def handed(result: int) -> None:
+            if result:
+                self._primary.unsettled.oids[oid] = None
+            done(result)
+
+        if self.state.status is ClusterStatus.OK and self._placer.placement(oid).here:
+            self._undo.hand_over(oid, holders, handed)
+        else:
+            handed(Result.OLD_NODE_VER)
 
     @property
     def lent(self) -> int:
@@ -221,11 +299,6 @@ class Loans:
             for loan in unreached:
                 if self._lent.get(loan.oid) is loan:
                     loan.call_back()
-
-
-def _end_all(loans: list[_Loan]) -> None:
-    for loan in loans:
-        loan.finish(0)
 
 
 def _ignore(_: int) -> None:

@@ -84,7 +84,7 @@ class PeerWrites:
             body = start + HEADER_BYTES
             stop = body + length
             placement = plain[oid]
-            if placement is None or stop > end or not state.alive():
+            if placement is None or not placement.identical or stop > end or not state.alive():
                 break
             if head == _WRITE_PEER:
                 opcode = WRITE_PEER

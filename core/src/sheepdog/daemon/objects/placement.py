@@ -65,7 +65,7 @@ class Placement:
 class PlainObjects(dict[int, Placement | None]):
     """Where the objects are to which a write needs no further thought; ``None`` for all others.
 
-    A plain object is a data object with all its copies, of a volume that is known and no snapshot. That is found out
+    A plain object is a data object with all its shards, of a volume that is known and no snapshot. That is found out
     when it is first asked for, and forgotten with all others when there is another ring, or something else is known of
     volumes (``Placer.plain``).
     """
@@ -84,7 +84,7 @@ class PlainObjects(dict[int, Placement | None]):
         vid = oid >> VID_SHIFT & VID_MASK
         if not oid & TYPE_BITS and vid in self._vdis.schemes and vid not in self._vdis.snapshots:
             placement = self._placer.placement(oid)
-            if placement.short or not placement.identical:
+            if placement.short:
                 placement = None
         self[oid] = placement
         return placement

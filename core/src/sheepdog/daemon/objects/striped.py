@@ -8,6 +8,8 @@ read-modify-write of partial stripes sees no other writer. It takes all writes t
 under way, in their order: their stripes are read together, each holder gets one request with all pieces of its strip,
 and answers when one flush made them durable. So the more writes are waiting, the less each one costs. A round is one
 change: after a crash all of it stays, or all of it is taken back (``striped_undo``).
+
+A gateway that has borrowed the object's order (``loans``) makes the rounds in place of the primary.
 """
 
 from __future__ import annotations
@@ -22,8 +24,8 @@ from typing import Any, NamedTuple, TypeAlias
 from sheepdog.contracts.redundancy import RedundancyScheme, ShardRange
 from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
-from sheepdog.daemon.objects.primary import RETRYABLE, Done, FanOut, Primary
-from sheepdog.daemon.objects.striped_undo import StripUndo
+from sheepdog.daemon.objects.primary import MOVED, RETRYABLE, Done, FanOut, Primary
+from sheepdog.daemon.objects.striped_undo import BORROWED, StripUndo
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
@@ -133,7 +135,7 @@ class Striped:
     # ---- writes
 
     def write(self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done) -> None:
-        """Bytes of an existing object are replaced, and its parity with them."""
+        """Bytes of an existing object are replaced, and its parity with them. ``MOVED`` as in ``Primary.write``."""
         if len(data) > ROUND_BYTES_MAX:
             self._write_in_parts(oid, offset, memoryview(data), placement, done)
             return
@@ -197,7 +199,14 @@ class Striped:
             self.write(oid, offset + start, data[start:end], placement, one)
 
     def _write_now(self, oid: int, round_: list[Write], placement: Placement, done: Done) -> None:
-        recovery = self._primary.recovery
+        primary = self._primary
+        if not placement.here:
+            if oid in primary.borrowed and oid not in primary.unsettled.oids:
+                self._write_whole(oid, round_, placement, done)
+            else:
+                done(MOVED)  # after a change that failed, the next one would replace the records that take it back
+            return
+        recovery = primary.recovery
         if recovery is None or recovery.mender is None or not recovery.must_mend(oid):
             self._write_whole(oid, round_, placement, done)
             return
@@ -300,14 +309,15 @@ class Striped:
             for write in scheme.split(data, offset_bytes=offset)[: len(holders)]:
                 strips[write.index].append((write.offset_bytes, write.data))
         low_water = self._primary.unsettled.low_water
+        start = self.undo.start if placement.here else BORROWED
+        links = iter(placement.links)
         for index, pieces in enumerate(strips):
-            node = holders[index]
             ((offset, body),) = pieces if len(pieces) == 1 else ((0, pack_pieces(pieces)),)
-            if node != self._state.me.id:
-                self._peers.link(node).object_request(
+            if index != placement.index:
+                next(links).object_request(
                     op if len(pieces) == 1 else STRIP_WRITE, epoch, oid, fan.answered, ec_index=index,
                     copies=placement.copies, copy_policy=placement.policy, offset=offset, body=body,
-                    cow_oid=number, tail=low_water, tgt_epoch=self.undo.start, flags=DISCARDS if discards else 0,
+                    cow_oid=number, tail=low_water, tgt_epoch=start, flags=DISCARDS if discards else 0,
                 )  # fmt: skip
                 continue
             key = ShardKey(oid, index)
@@ -318,9 +328,7 @@ class Striped:
             if op is Op.CREATE_AND_WRITE_PEER:
                 self._primary.shards.create(key, offset, body, shard_bytes, False, stored)
             else:
-                self.undo.write(
-                    key, tuple(pieces), number, self.undo.start, low_water, holders, stored, discards=discards
-                )
+                self.undo.write(key, tuple(pieces), number, start, low_water, holders, stored, discards=discards)
 
 
 class Write(NamedTuple):

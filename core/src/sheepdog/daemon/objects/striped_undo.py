@@ -21,6 +21,10 @@ a holder has no record of a change means something only if its memory goes back 
 been stopped in order meanwhile. So a primary introduces itself to each holder, once in every epoch, before the first
 change; what it says is in the journal as well, and a holder that has not heard of a primary does not testify against
 its changes.
+
+Which of two records is the later one follows from epoch, start and count of the primary. The counts of two sheep cannot
+be compared. So whenever the order of an object goes to a gateway or back (``loans``), its last change is decided, and
+every holder gives up its record, in its journal too (``hand_over``). To holders a borrower is a primary like any other.
 """
 
 from __future__ import annotations
@@ -63,6 +67,7 @@ Done: TypeAlias = Callable[[int, Any], None]  # Any: whatever the operation give
 # number, epoch, start of the primary, is the strip whole?; of the number asked for: is its primary known, is it
 # complete?; count of holders
 _STATE = Struct("<QIIBBBB")
+BORROWED = 0  # the start of a borrower: after a crash of all, what the primary changes is later, whatever clocks say
 STATE_BYTES_MAX = _STATE.size + 31 * NODE_PACKED_BYTES
 
 
@@ -306,7 +311,14 @@ class StripUndo:
 
     def resolve(self, oid: int, done: Callable[[int], None]) -> None:
         """No change of the object is half-way any more. For a caller that is alone in the object's lane."""
-        _Resolve(self, oid, done).start()
+        _Resolve(self, oid, done).start(self.members())
+
+    def hand_over(self, oid: int, holders: Iterable[NodeId] | None, done: Callable[[int], None]) -> None:
+        """As ``resolve``, and nobody has a record of the object any more: another sheep may number its changes.
+
+        :param holders: all that can have got a change which is not decided; ``None`` where that is not known.
+        """
+        _Resolve(self, oid, done, clears=True).start(self.members() if holders is None else list(holders))
 
     async def resolved(self, oid: int) -> int:
         """As ``resolve``; returns the result."""
@@ -402,9 +414,11 @@ def _put_back(store: ObjectStore, record: Record, durable: bool) -> None:
 class _Resolve:
     """One decision, made in one epoch: in the next one it may be another sheep's to make."""
 
-    __slots__ = ("_done", "_epoch", "_left", "_oid", "_result", "_states", "_undo")
+    __slots__ = ("_clears", "_done", "_epoch", "_left", "_oid", "_result", "_states", "_undo")
 
-    def __init__(self, undo: StripUndo, oid: int, done: Callable[[int], None]) -> None:
+    def __init__(self, undo: StripUndo, oid: int, done: Callable[[int], None], *, clears: bool = False) -> None:
+        """:param clears: all are told, also if none has a record: journals keep some that memory has given up."""
+        self._clears = clears
         self._undo = undo
         self._oid = oid
         self._done = done
@@ -413,8 +427,8 @@ class _Resolve:
         self._result = 0
         self._states: dict[NodeId, StripState] = {}
 
-    def start(self) -> None:
-        self._ask(self._undo.members(), 0, self._collected)
+    def start(self, nodes: list[NodeId]) -> None:
+        self._ask(nodes, 0, self._collected)
 
     def _ask(self, nodes: list[NodeId], number: int, then: Callable[[], None]) -> None:
         self._left = len(nodes) + 1
@@ -442,7 +456,10 @@ class _Resolve:
     def _collected(self) -> None:
         with_record = [state for state in self._states.values() if state.number]
         if not with_record:
-            self._done(0)
+            if self._clears:
+                self._tell(0, True)
+            else:
+                self._done(0)
             return
         last = max(with_record, key=lambda state: state.age)
         if all(state.has(last) for node, state in self._states.items() if node in last.holders):

@@ -1,0 +1,143 @@
+"""A gateway orders the strips that it writes, and nobody builds on what it leaves half-way."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+
+import pytest
+
+from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.objects import loans
+from sheepdog.daemon.objects.settler import Settler
+from sheepdog.daemon.objects.striped_undo import BORROWED
+from sheepdog.daemon.requests.client import Client
+from sheepdog.daemon.requests.peers import LOST, PeerLink
+from sheepdog.model.vdi_state import VdiState
+from sheepdog.testing.transport_kit import until
+from sheepdog.wire.extensions import STRIP_DECIDE
+from sheepdog.wire.opcodes import Op
+from sheepdog_redundancy_ec import sheepdog_redundancy
+
+from ..data_plane import random_bytes
+from ..recovery_world import OBJECT, VID
+from .test_loans import BLOCK, forwarded, write
+from .test_striped import TWO_ONE, striped_world
+
+pytestmark = pytest.mark.anyio
+PRIMARY, HOLDER, PARITY, STRANGER = range(4)
+
+
+@pytest.fixture(autouse=True)
+def _nobody_settles(monkeypatch):
+    """Holders that ask for it would soon mend what these tests look for."""
+    monkeypatch.setattr(Settler, "tick", lambda settler, now: None)
+
+
+class Scene:
+    """An object of 2:1, and a gateway that writes it."""
+
+    def __init__(self, made, gateway):
+        self.made = made
+        self.oid = made.object_on(PRIMARY, HOLDER, PARITY, copies=3)
+        self.primary, self.gateway = made.sheep[PRIMARY], made.sheep[gateway]
+        self.client = Client()
+        self.content = bytearray(random_bytes(1, OBJECT))
+
+    async def write(self, plane, offset, length=BLOCK):
+        data = random_bytes(offset + length, length)
+        assert await write(plane, self.client if plane is self.gateway else Client(), offset, data, self.oid) == 0
+        self.content[offset : offset + length] = data
+
+    def records(self):
+        return [plane.gateway.striped.undo.memory.records.get(self.oid) for plane in self.made.sheep[:3]]
+
+    async def tear(self, monkeypatch):
+        """A write of the gateway reaches one strip only, and is not tried again."""
+        request, reached = PeerLink.object_request, self.made.sheep[HOLDER].node.id
+
+        def lose(link, opcode, epoch, oid, done, **fields):
+            if opcode == Op.WRITE_PEER and link.node != reached:
+                done(LOST)
+            else:
+                request(link, opcode, epoch, oid, done, **fields)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(PeerLink, "object_request", lose)
+            patch.setattr(self.client, "patient", False)
+            assert await write(self.gateway, self.client, 0, b"torn" * 1024, self.oid)
+        assert not self.is_whole()
+
+    def is_whole(self):
+        """Every strip is what the acknowledged writes make it."""
+        strips = sheepdog_redundancy().scheme(TWO_ONE, 3).split(self.content, offset_bytes=0)
+        return all(self.made.content(strip.index, self.oid, strip.index) == bytes(strip.data) for strip in strips)
+
+
+@asynccontextmanager
+async def lent(gateway=STRANGER):
+    """The gateway has the order, and has not used it yet."""
+    async with striped_world(4, TWO_ONE) as made:
+        for plane in made.sheep:
+            plane.state.vdis.put(VdiState(VID, block_size_shift=22, copies=3, copy_policy=TWO_ONE))
+            plane.gateway.striped.undo.start = 1000
+        scene = Scene(made, gateway)
+        await scene.primary.objects.create(scene.oid, 0, bytes(scene.content))
+        for number in range(loans.HABIT + 1):
+            await scene.write(scene.gateway, number * BLOCK)
+        await until(lambda: scene.oid in scene.gateway.primary.borrowed, "the loan")
+        yield scene
+
+
+@pytest.mark.parametrize("gateway", [HOLDER, STRANGER])
+async def test_one_hop(gateway):
+    """Writes of all sizes go straight to the holders."""
+    async with lent(gateway) as scene:
+        before = forwarded(scene.made.sheep)
+        for offset, length in ((0, OBJECT), (5000, 1), (BLOCK, BLOCK), (777, 300_000)):
+            await scene.write(scene.gateway, offset, length)
+
+        assert forwarded(scene.made.sheep) == before
+        assert scene.is_whole()
+        assert {record.start for record in scene.records()} == {BORROWED}
+
+
+async def test_records_of_one_sheep():
+    """When a loan begins no record of the primary is left, which would look later than those of the borrower."""
+    async with lent() as scene:
+        assert scene.records() == [None] * 3
+
+
+async def test_journals_are_told():
+    """Holders hear of a hand-over though they remember no change: a crash would bring back what their journals have."""
+    async with lent() as scene:
+        counts = scene.made.sheep[PARITY].stats.peer.by_opcode
+        before = counts[STRIP_DECIDE]
+        await scene.write(scene.primary, 0)
+
+        assert counts[STRIP_DECIDE] == before + 1
+
+
+@pytest.mark.parametrize("then", ["the borrower writes", "the primary writes", "the borrower dies"])
+async def test_left_half_way(then, monkeypatch):
+    """Before the next write the change is taken back, though the primary has seen nothing of it."""
+    async with lent() as scene:
+        await scene.write(scene.gateway, 0, 512)
+        await scene.tear(monkeypatch)
+        if then == "the borrower dies":
+            await scene.made.change(PRIMARY, HOLDER, PARITY)
+            await scene.made.recovered()
+        await scene.write(scene.gateway if then == "the borrower writes" else scene.primary, 9 * BLOCK)
+
+        assert scene.is_whole()
+        assert not scene.primary.gateway.loans.lent
+
+
+async def test_nothing_is_computed_of_a_mixture(monkeypatch):
+    """The borrower dies in the middle of a write, and a strip is lost."""
+    async with lent() as scene:
+        await scene.tear(monkeypatch)
+        await scene.made.change(PRIMARY, HOLDER, PARITY)
+        await scene.made.recovered()
+        scene.primary.store.remove(ShardKey(scene.oid, 0))
+
+        assert bytes(await scene.made.sheep[PARITY].objects.read(scene.oid, 0, BLOCK)) == scene.content[:BLOCK]

@@ -1,0 +1,76 @@
+"""Erasure-coded volumes under the faults of ``test_faults``, with the same seeds: strips always fit together."""
+
+import pytest
+import trio
+
+from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.objects import loans
+from sheepdog.model.ids import data_oid
+from sheepdog.testing.simulation import simulate
+from sheepdog.testing.simulation_workload import Workload
+from sheepdog_redundancy_ec import sheepdog_redundancy
+
+from .test_faults import FAULTS, judge, seeds
+
+POLICY, STRIPS, STRIP_BYTES = 0x11, 3, 256  # 2:1
+
+
+class StripedWorkload(Workload):
+    """Judges strips in place of copies."""
+
+    def _judge(self, block, content, allowed, reader):
+        """A read beside a write of the same sector may have one strip from before it, and one from after it."""
+        for first in (0, STRIP_BYTES):
+            strips = (content[at : at + STRIP_BYTES] for at in range(first, len(content), 2 * STRIP_BYTES))
+            super()._judge(block, b"".join(strip * 2 for strip in strips), allowed, reader)
+
+    def _check_objects(self, owners, began, ended, reader):
+        scheme = sheepdog_redundancy().scheme(POLICY, STRIPS)
+        size = 1 << self.shift
+        for index, owner in sorted(owners.items()):
+            oid = data_oid(owner, index)
+            strips = {place: bytearray(scheme.shard_bytes(size)) for place in range(STRIPS)}
+            for place, number in enumerate(self.simulation.copies_of(oid, STRIPS)):
+                store = self.simulation.nodes[number].open_store()
+                store.read_into(ShardKey(oid, place), memoryview(strips[place]), offset_bytes=0)
+            fit = scheme.verify(strips)
+            assert fit, f"the parity of oid={oid:016x} differs from its data"
+            parts = {part: strips[part.index] for part in scheme.plan_read(0, size, range(STRIPS))}
+            content = bytes(scheme.join(parts, offset_bytes=0, length_bytes=size))
+            for block in self._blocks:
+                if block.object_index == index:
+                    found = content[block.offset : block.offset + block.length]
+                    super()._judge(block, found, block.allowed(began, ended), reader)
+
+
+def run(seed, faults, guests):
+    """Guests write the same blocks of two objects while ``faults`` strikes; afterwards everything is whole."""
+
+    async def scenario(simulation):
+        await simulation.start(4)
+        await simulation.start(1, gateways=True)
+        await simulation.format(copies=STRIPS, shift=20, policy=POLICY)
+        workload = StripedWorkload(simulation, guests=guests, rate=200, shared=1.0, objects=2, discards=1)
+        await workload.prepare(STRIPS)
+        rng = simulation.fork_random()
+        async with trio.open_nursery() as nursery:
+            await workload.run(nursery)
+            for _ in range(2):
+                await trio.sleep(rng.uniform(0.1, 0.5))
+                await faults(simulation, rng)
+            await trio.sleep(0.1)
+            workload.finish()
+        await judge(simulation, workload)
+
+    simulate(seed, scenario, redundancies=(sheepdog_redundancy(),))
+
+
+@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("guests", [1, 3])
+@pytest.mark.parametrize("faults", FAULTS, ids=lambda faults: faults.__name__)
+def test_order_that_is_lent(faults, guests, seed, monkeypatch):
+    """With one guest faults strike during long loans, with three while the order goes back and forth."""
+    monkeypatch.setattr(loans, "HABIT", 1)
+    monkeypatch.setattr(loans, "SHARED", 0)
+
+    run(seed, faults, guests)
