@@ -11,13 +11,16 @@ PLUGINS = ("sheepdog_store_plain", "sheepdog_store_tree", "sheepdog_redundancy_e
 collect_ignore = (
     [
         "objects/test_client_reads.py",
+        "objects/test_client_writes.py",
         "objects/test_copying.py",
         "objects/test_data_path.py",
         "objects/test_data_path_faults.py",
         "objects/test_discards.py",
         "objects/test_held_writes.py",
         "objects/test_peer_writes.py",
+        "objects/test_strip_loans.py",
         "objects/test_striped.py",
+        "objects/test_striped_order.py",
         "recovery/test_inodes.py",
         "recovery/test_recovery.py",
         "recovery/test_recovery_purge.py",

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
 
+from sheepdog.contracts.services import completed
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects import loans
 from sheepdog.daemon.objects.settler import Settler
@@ -21,7 +23,7 @@ from sheepdog_redundancy_ec import sheepdog_redundancy
 from ..data_plane import random_bytes
 from ..recovery_world import OBJECT, VID
 from .test_loans import BLOCK, forwarded, write
-from .test_striped import TWO_ONE, striped_world
+from .test_striped import TWO_ONE, read_whole, striped_world
 
 pytestmark = pytest.mark.anyio
 PRIMARY, HOLDER, PARITY, STRANGER = range(4)
@@ -141,3 +143,27 @@ async def test_nothing_is_computed_of_a_mixture(monkeypatch):
         scene.primary.store.remove(ShardKey(scene.oid, 0))
 
         assert bytes(await scene.made.sheep[PARITY].objects.read(scene.oid, 0, BLOCK)) == scene.content[:BLOCK]
+
+
+@pytest.mark.parametrize("then", ["written", "decided"])
+async def test_a_change_that_waited_for_its_disk(then, monkeypatch):
+    """A holder that has said that it lacks a change does not make it later, when its old bytes are read at last."""
+    async with lent() as scene:
+        holder, reads, results = scene.made.sheep[HOLDER], [], []
+        with monkeypatch.context() as patch:
+            patch.setattr(holder.shards, "read", lambda *arguments: reads.append(arguments))
+            scene.client.patient = False
+            scene.gateway.gateway.submit_write(
+                scene.oid, 0, b"late" * 1024, lambda result, _: results.append(result), client=scene.client
+            )
+            await until(lambda: reads, "the holder to read")
+        scene.gateway.peers.link(holder.node.id).abort()
+        await until(lambda: results, "the write to fail")
+        if then == "written":
+            await scene.write(scene.primary, 0)
+        else:
+            await completed(partial(read_whole, scene.primary, scene.oid))
+        holder.shards.read(*reads[0])
+        await until(lambda: not holder.stats.peer.active, "the late change to end")
+
+        assert scene.is_whole()

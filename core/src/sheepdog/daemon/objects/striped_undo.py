@@ -111,6 +111,9 @@ class StripUndo:
         self._shards = shards
         self.memory = strips_of(shards.store) if shards is not None else StripMemory()
         self._introduced: set[NodeId] = set()  # in this epoch
+        self._preparing: dict[int, int] = {}
+        """Numbers of changes that wait for the disk and are not on record yet, by oid. Such a change is void when
+        anything else happens to its object: whoever sent it has given it up."""
         self._epoch = 0
         state.observe(self._state_changed)
         # Not from Services: it only has to differ from that of any other start of any sheep.
@@ -199,8 +202,14 @@ class StripUndo:
                 shards.write_plainly(key, offset, data, done)
             return
 
+        self._preparing[key.oid] = number
+
+        def unread(result: int, _: object) -> None:
+            self._prepared(key.oid, number)
+            done(result, None)
+
         def make(before: Pieces, staged: Staged | None) -> None:
-            if state.epoch != epoch:
+            if not self._prepared(key.oid, number) or state.epoch != epoch:
                 # Whether the change is here may have been asked meanwhile, and the answer was no.
                 stored(Result.OLD_NODE_VER, None, staged)
                 return
@@ -218,7 +227,7 @@ class StripUndo:
 
         def ready(staged: Staged | None) -> None:
             if staged is None:
-                self._read_old(key, pieces, make, done)
+                self._read_old(key, pieces, make, unread)
             else:
                 make((), staged)
 
@@ -226,6 +235,13 @@ class StripUndo:
             ready(None)
         else:
             shards.stage(key, pieces[0][1], ready)
+
+    def _prepared(self, oid: int, number: int) -> bool:
+        """The change waits no more; says whether it is still to be made."""
+        wanted = self._preparing.get(oid) == number
+        if wanted:
+            del self._preparing[oid]
+        return wanted
 
     def _read_old(self, key: ShardKey, pieces: Pieces, make: Callable[[Pieces, None], None], done: Done) -> None:
         """``make`` is given what the pieces are now."""
@@ -259,6 +275,7 @@ class StripUndo:
 
     def forget(self, oid: int) -> None:
         """The object was made anew, removed or decided upon."""
+        self._preparing.pop(oid, None)
         self.memory.drop(oid)
 
     def _known_complete(self, oid: int, number: int) -> bool:
@@ -266,7 +283,8 @@ class StripUndo:
         return self.memory.complete(oid, number)
 
     def state_of(self, oid: int, asked: int) -> bytes:
-        """The answer to STRIP_STATE."""
+        """The answer to STRIP_STATE, which stays true: a change that is not on record now is not made."""
+        self._preparing.pop(oid, None)
         record = self.memory.records.get(oid)
         complete = bool(asked) and self._known_complete(oid, asked)
         knows = asked >> 32 in self.memory.marks
