@@ -41,6 +41,7 @@ _HEAD = Struct("<IH2xQQQBBHIQQI448x")
 _MARKER = Struct("<I")
 _CRC = Struct("<I")
 _CRC_OFFSET = 36
+_BEHIND = bytes(UNIT_BYTES - 1) + _MARKER.pack(END_MARKER)  # after data that end with the first byte of a unit
 _MAGIC_BYTES = MAGIC.to_bytes(4, "little")
 _FORM_ORIGINAL = 0
 _FORM_CHECKED = 1
@@ -100,11 +101,15 @@ class JournalEntry:
         :param use: of the file that it goes to.
         """
         size = len(self.data)
-        behind = _MARKER.pack(END_MARKER).rjust(entry_bytes(size) - HEAD_BYTES - size, b"\0")
-        fields = (MAGIC, self.kind, self.oid, self.offset, size, self.create)
+        behind = _BEHIND[(size - 1) % UNIT_BYTES :]
         if not self.checked:
+            fields = (MAGIC, self.kind, self.oid, self.offset, size, self.create)
             return _HEAD.pack(*fields, _FORM_ORIGINAL, 0, 0, 0, 0, 0), behind
-        head = bytearray(_HEAD.pack(*fields, _FORM_CHECKED, self.index + 1, 0, self.size_bytes, self.number, use))
+        head = bytearray(HEAD_BYTES)
+        _HEAD.pack_into(
+            head, 0, MAGIC, self.kind, self.oid, self.offset, size, self.create, _FORM_CHECKED, self.index + 1, 0,
+            self.size_bytes, self.number, use,
+        )  # fmt: skip
         _CRC.pack_into(head, _CRC_OFFSET, zlib.crc32(self.data, zlib.crc32(head)))
         return head, behind
 

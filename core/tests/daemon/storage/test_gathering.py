@@ -58,6 +58,16 @@ async def test_one_at_a_time():
     assert hands.flushes == [1] * 5 and not hands.tasks
 
 
+async def test_without_flushes():
+    """Where nothing is flushed, nobody waits for others."""
+    hands = Hands()
+    hands.gathering = Gathering(hands._start, hands.outbox, hands, hands.tasks.append, waits=False)
+    hands.add(4)
+    hands.end(0.001)
+
+    assert hands.flushes == [1, 3] and not hands.tasks
+
+
 async def test_as_many_as_are_under_way():
     """A group waits for those that were just answered, and begins with the last one of them."""
     hands = Hands()

@@ -24,6 +24,8 @@ from sheepdog_redundancy_ec.memory import Pinned, new_buffer
 
 logger = logging.getLogger(__name__)
 
+JOINED_BYTES_MAX = 16 << 10  # of a strip: up to here copying it costs less than asking for its address
+
 
 class CoderUnavailable(Exception):
     """The library is not installed or does not compute what it should."""
@@ -66,13 +68,25 @@ class IsalCoder(Coder):
 
     def _combine(self, rows: Matrix, strips: Sequence[Buffer]) -> list[Buffer]:
         length = len(strips[0])
-        assert all(len(strip) == length for strip in strips) and len(strips) == len(rows[0])
+        assert set(map(len, strips)) == {length} and len(strips) == len(rows[0])
+        if 0 < length <= JOINED_BYTES_MAX:
+            return self._combine_joined(rows, strips, length)
         results = [new_buffer(length) for _ in rows]
         with ExitStack() as pinned:
             sources = (ctypes.c_void_p * len(strips))(*(pinned.enter_context(Pinned(s)).address for s in strips))
             targets = (ctypes.c_void_p * len(rows))(*(pinned.enter_context(Pinned(r)).address for r in results))
             self._encode_data(length, len(strips), len(rows), self._tables(rows), sources, targets)
         return list(results)
+
+    def _combine_joined(self, rows: Matrix, strips: Sequence[Buffer], length: int) -> list[Buffer]:
+        """Strips and results lie in one buffer."""
+        whole = bytearray().join((*strips, bytes(length * len(rows))))
+        first = ctypes.addressof(ctypes.c_char.from_buffer(whole))
+        given = length * len(strips)
+        sources = (ctypes.c_void_p * len(strips))(*range(first, first + given, length))
+        targets = (ctypes.c_void_p * len(rows))(*range(first + given, first + len(whole), length))
+        self._encode_data(length, len(strips), len(rows), self._tables(rows), sources, targets)
+        return [whole[at : at + length] for at in range(given, len(whole), length)]
 
     def encode(self, code: Code, strips: Sequence[Buffer]) -> list[Buffer]:
         return self._combine(code.parity_rows, strips)

@@ -35,8 +35,14 @@ class Gathering:
         outbox: Outbox,
         clock: Clock,
         spawn: Callable[[AsyncFunction], None],
+        *,
+        waits: bool = True,
     ) -> None:
-        """:param start: begins the flush of what is waiting; returns of how many changes. ``ended`` is called later."""
+        """
+        :param start: begins the flush of what is waiting; returns of how many changes. ``ended`` is called later.
+        :param waits: for more changes; not worth it where nothing is really flushed.
+        """
+        self._waits = waits
         self._start = start
         self._outbox = outbox
         self._clock = clock
@@ -71,7 +77,7 @@ class Gathering:
         self._deferred = False
         if self._running or not self._waiting:
             return
-        if self._waiting < self._expected:
+        if self._waits and self._waiting < self._expected:
             wait = min(self._took * FLUSHES_WAITED, WAIT_MAX_S)
             if wait >= WAIT_MIN_S:
                 if not self._deadline:

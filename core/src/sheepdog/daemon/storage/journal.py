@@ -156,7 +156,7 @@ class Journal:
                 if self.failed or length > self.entry_bytes_max:
                     numbers.append(0)
                     continue
-                record = change.record._replace(whole=redo)
+                record = change.record if change.record.whole == redo else change.record._replace(whole=redo)
                 self._strips.note(record, change.low_water)
                 exchange = change.staged is not None
                 data = record.pack(change.low_water, change.pieces if redo else (), redo=exchange)
@@ -289,7 +289,7 @@ class Journal:
             keys: list[ShardKey] = []
             while done < len(batch):
                 entry = batch[done]
-                size = len(entry)
+                size = entry_bytes(len(entry.data))
                 if not file.room_for(length + size):
                     break
                 before, behind = entry.pack_around(file.use)

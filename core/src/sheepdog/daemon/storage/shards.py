@@ -76,7 +76,7 @@ class Shards:
         self._large_strips: deque[tuple[StripChange, Done]] = deque()
         self._large_bytes = 0  # that are being written
         self._strips_deferred = False  # a look at the large ones
-        self._small_strips = Gathering(self._start_small_strips, outbox, clock, spawn)
+        self._small_strips = Gathering(self._start_small_strips, outbox, clock, spawn, waits=durable)
         # Recovery sets these: shards that must not be used yet, what it has to know, what is flushed before the data.
         self.gate: Callable[[ShardKey], bool] | None = None
         self.removed: Callable[[ShardKey], None] = _ignore

@@ -35,6 +35,13 @@ _NAMES = Struct("<QQ")
 Pieces = tuple[tuple[int, Buffer], ...]  # (offset, bytes) of one strip
 
 
+def _size_of(pieces: Pieces) -> int:
+    size = 0
+    for _, data in pieces:  # asked ten times for each change, mostly of one piece: a generator costs more than it adds
+        size += len(data)
+    return size
+
+
 class Record(NamedTuple):
     """What a strip was before one change of its object."""
 
@@ -55,7 +62,7 @@ class Record(NamedTuple):
     @property
     def size_bytes(self) -> int:
         """Bytes of the old strip that are kept."""
-        return sum(len(old) for _, old in self.pieces)
+        return _size_of(self.pieces)
 
     def pack(self, low_water: int, new: Pieces = (), *, redo: bool = False) -> bytes:
         """As the data of a journal entry.
@@ -65,16 +72,15 @@ class Record(NamedTuple):
         """
         head = (self.number, self.epoch, self.start, low_water & COUNT_MASK)
         flags = (_REDO if new or redo else 0) | (_WHOLE if self.whole else 0) | (_EXCHANGE if self.exchange else 0)
-        return b"".join(
-            (
-                _RECORD.pack(*head, len(self.pieces), len(self.holders), flags),
-                *(_PIECE.pack(offset, len(old)) for offset, old in self.pieces),
-                *(node.pack() for node in self.holders),
-                b"" if self.exchange is None else _NAMES.pack(self.exchange.new, self.exchange.old),
-                *(data for _, data in self.pieces),
-                *(data for _, data in new),
-            )
-        )
+        parts: list[Buffer] = [_RECORD.pack(*head, len(self.pieces), len(self.holders), flags)]
+        for offset, old in self.pieces:
+            parts.append(_PIECE.pack(offset, len(old)))
+        parts += map(NodeId.pack, self.holders)
+        if self.exchange is not None:
+            parts.append(_NAMES.pack(self.exchange.new, self.exchange.old))
+        for _, data in self.pieces + new:
+            parts.append(data)
+        return b"".join(parts)
 
 
 def unpack_nodes(data: Buffer, at: int, count: int) -> tuple[NodeId, ...]:
@@ -96,7 +102,7 @@ class StripChange(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        return sum(len(data) for _, data in self.pieces)
+        return _size_of(self.pieces)
 
     @classmethod
     def unpack(cls, key: ShardKey, data: Buffer) -> StripChange:
