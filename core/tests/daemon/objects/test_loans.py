@@ -15,6 +15,7 @@ from sheepdog.daemon.requests.peers import LOST
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.model.ids import data_oid
 from sheepdog.model.vdi_state import VdiState
+from sheepdog.testing.transport_kit import until
 from sheepdog.wire.extensions import FORWARD_WRITE, RECALL
 from sheepdog.wire.results import Result
 
@@ -232,3 +233,21 @@ async def test_not_too_many(make_store, monkeypatch):
         with anyio.fail_after(20):
             while OID in gateway.gateway.loans.borrowed:
                 await anyio.sleep(0.01)
+
+
+async def test_complete_is_told_when_changes_pause(make_store):
+    """While changes follow each other they say what is complete; a request of its own does so after the last one."""
+    async with planes(3, make_store, sheepdog_transport) as sheep:
+        primary, gateway, _, client, _ = await lent(sheep)
+        link = gateway.peers.link(primary.node.id)
+        await write(gateway, client, 0, b"first")
+        with gateway.outbox:
+            gateway.primary.tick()
+            gateway.unsettled.end(gateway.unsettled.begin(OID), complete=True)
+            other = gateway.unsettled.begin(OID)
+            gateway.gateway.submit_write(OID, 0, b"next", lambda *_: None, client=client)
+            gateway.unsettled.end(other, complete=True)
+            gateway.primary.tick()
+
+            assert link.told == other < gateway.unsettled.low_water
+        await until(lambda: link.told == gateway.unsettled.low_water == other + 2, "the holder to hear of all")

@@ -154,7 +154,10 @@ class _Write:
         self.one(self.primary.ended_at(self.epoch, result))
 
     def answered(self, response: Response) -> None:
-        self.one(response.result)
+        if self.left > 1 and not response.result:
+            self.left -= 1
+        else:
+            self.one(response.result)
 
     def one(self, result: int) -> None:
         if result and (not self.result or self.result in RETRYABLE):
@@ -388,7 +391,7 @@ class Primary:
                 return
             unsettled.end(sequence, complete=True)
         alone = len(data) > INLINE_BYTES_MAX or (shards is not None and shards.busy(placement.replica))
-        self.enter(oid, alone, lambda finish: self.write_now(oid, offset, data, placement, finish), done)
+        self.enter(oid, alone, partial(self.write_now, oid, offset, data, placement), done)
 
     def write_now(
         self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done, *, fetched: bool = False
@@ -543,8 +546,11 @@ class Primary:
             self._ask_behind()
         low_water = self.unsettled.low_water
         for link in self._peers.links():
+            earlier, link.told_at_tick = link.told_at_tick, link.told
+            if link.told != earlier and not link.idle:
+                continue  # changes follow each other, and each one tells it
             if link.told and link.told != low_water:
-                link.told = low_water
+                link.told = link.told_at_tick = low_water
                 link.object_request(LOW_WATER, self._state.epoch, 0, partial(_low_water_told, link), tail=low_water)
 
 

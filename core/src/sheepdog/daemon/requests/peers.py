@@ -77,7 +77,7 @@ class PeerLink:
 
     __slots__ = (
         "_channel", "_connecting", "_failed_at", "_forgotten", "_held", "_into", "_next_id", "_output", "_pending",
-        "_pool", "_ready", "decoder", "node", "told",
+        "_pool", "_ready", "decoder", "node", "told", "told_at_tick",
     )  # fmt: skip
 
     def __init__(self, pool: PeerPool, node: NodeId) -> None:
@@ -96,6 +96,7 @@ class PeerLink:
         self._into: dict[int, memoryview] = {}  # where the body of an answer goes
         self.told = 0
         """The low-water mark that the node heard last; 0 as long as it has had no numbered change from us."""
+        self.told_at_tick = 0
 
     # ---- requests
 
