@@ -53,3 +53,17 @@ def test_names(tmp_path):
         "804620a700000000",
     ]
     assert sorted(os.listdir(tmp_path / ".stale")) == ["004620a700000001_10.12", "004620a700000002.7"]
+
+
+def test_new_files_are_written_in_pieces(tmp_path, monkeypatch):
+    """Units of the page cache are as large as the write that made them, and large ones make small writes slow."""
+    store = sheepdog_object_store(StoreOptions((str(tmp_path),)))
+    content, lengths, pwrite = b"ewe" * 1_000_000, [], os.pwrite
+    monkeypatch.setattr(os, "pwrite", lambda fd, data, offset: lengths.append(len(data)) or pwrite(fd, data, offset))
+    put(store, ShardKey(data_oid(1, 0)), content)
+    incoming = store.receive(ShardKey(data_oid(1, 1)), len(content), sparse=False)
+    incoming.write(content, offset_bytes=0)
+    incoming.finish(durable=False)
+
+    assert max(lengths) == 256 << 10
+    assert [path.read_bytes() == content for path in tmp_path.glob("0*")] == [True, True]

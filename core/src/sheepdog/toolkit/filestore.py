@@ -230,25 +230,22 @@ class FileStore(ObjectStore):
         if durable or self._direct or (key[0] & SPARSE_BITS and len(data) >= io.BLOCK_BYTES):
             self._anywhere(key, lambda path: self._write_slowly(path, key, memoryview(data), offset_bytes, durable))
         else:
-            self._written.make_room()
-            self._write_now(key, data, offset_bytes)
+            # Not ``self.try_write``: that of a subclass may come here.
+            while not FileStore.try_write(self, key, data, offset_bytes=offset_bytes):
+                self._written.make_room()
 
     def try_write(self, key: ShardKey, data: Buffer, *, offset_bytes: int) -> bool:
         if self._direct or (key[0] & SPARSE_BITS and len(data) >= io.BLOCK_BYTES):
             self.write(key, data, offset_bytes=offset_bytes, durable=False)
             return True
-        if self._written.crowded and self._paths[key] not in self._written:
-            return False
-        self._write_now(key, data, offset_bytes)
-        return True
-
-    def _write_now(self, key: ShardKey, data: Buffer, offset_bytes: int) -> None:
         path = self._paths[key]
+        if path not in self._written.paths and self._written.crowded:
+            return False
         try:
             fd = os.open(path, _WRITE)
         except OSError:
-            self._anywhere(key, lambda path: self._write_slowly(path, key, memoryview(data), offset_bytes, False))
-            return
+            self._write_elsewhere(key, memoryview(data), offset_bytes)
+            return True
         try:
             written = os.pwrite(fd, data, offset_bytes)
             if written != len(data):
@@ -257,6 +254,10 @@ class FileStore(ObjectStore):
             raise self._trouble(error, key) from error
         finally:
             self._written.keep(path, fd)
+        return True
+
+    def _write_elsewhere(self, key: ShardKey, data: memoryview, offset: int) -> None:
+        self._anywhere(key, lambda path: self._write_slowly(path, key, data, offset, False))
 
     def _write_slowly(self, path: str, key: ShardKey, data: memoryview, offset: int, durable: bool) -> None:
         if not durable:

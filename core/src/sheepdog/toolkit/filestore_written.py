@@ -30,6 +30,7 @@ class Written:
         """:param disks: those in use."""
         self._disks = disks
         self._open: dict[str, int] = {}  # by path, what was changed first at the front
+        self.paths = self._open.keys()
         self._older: dict[str, int] = {}  # those that were there at the last upkeep
         self._locks = tuple(threading.Lock() for _ in range(_LOCKS))
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -37,9 +38,6 @@ class Written:
 
     def __del__(self) -> None:
         self.leave()  # of a store that nobody closed
-
-    def __contains__(self, path: str) -> bool:
-        return path in self._open
 
     @property
     def crowded(self) -> bool:
