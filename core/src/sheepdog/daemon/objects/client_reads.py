@@ -28,8 +28,8 @@ READ_OBJ = int(Op.READ_OBJ)
 
 # As ``wire.header.REQUEST``, without what says nothing here: three fields in one, id, data_length, oid, offset.
 _HEADER = Struct("<I4xIIQ16xI4x")
-_READ = PROTO_VER | READ_OBJ << 8
-_TELLING = 0xFFFF | (FLAG_WRITE | Flag.TGT) << 16  # of the first field; other flags mean nothing to a read
+_READ = READ_OBJ << 8
+_TELLING = 0xFF00 | (FLAG_WRITE | Flag.TGT) << 16  # of the first field; other flags mean nothing to a read
 
 
 class ClientReads:
@@ -65,7 +65,7 @@ class ClientReads:
         total = passed = 0
         while end - start >= HEADER_BYTES:
             head, id_, length, oid, offset = _HEADER.unpack_from(view, start)
-            if head & _TELLING != _READ or length > INLINE_BYTES_MAX:
+            if head & _TELLING != _READ or head & 0xFF > PROTO_VER or length > INLINE_BYTES_MAX:
                 break
             placement = plain[oid]
             if placement is None or not placement.identical or not state.alive():

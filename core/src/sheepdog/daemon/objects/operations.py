@@ -15,6 +15,7 @@ from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects import striped_undo
 from sheepdog.daemon.objects.changes import Changes
 from sheepdog.daemon.objects.client_reads import READ_OBJ, ClientReads
+from sheepdog.daemon.objects.client_writes import WRITE_OBJ, ClientWrites
 from sheepdog.daemon.objects.copying import Copying
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.objects.held_writes import HeldWrites
@@ -42,7 +43,6 @@ from sheepdog.model.ids import (
     INODE_BIT,
     NO_OIDS,
     REPLICATED_BITS,
-    TYPE_BITS,
     VID_MASK,
     VID_SHIFT,
     is_data,
@@ -68,7 +68,7 @@ from sheepdog.wire.extensions import (
     SETTLE,
     STRIP_WRITE,
 )
-from sheepdog.wire.header import FLAG_WRITE, HEADER_BYTES, Request
+from sheepdog.wire.header import HEADER_BYTES, Request
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.payloads import RefRequest
 from sheepdog.wire.results import Result
@@ -151,7 +151,10 @@ class ObjectOperations:
         """What is missing here is brought by ``recovery``."""
         self.recovery = recovery
         state, dispatcher, shards, stats = self._state, self._dispatcher, self._shards, self._stats
-        ways = {READ_OBJ: ClientReads(state, dispatcher, self._gateway, shards, stats).serve}
+        ways = {
+            READ_OBJ: ClientReads(state, dispatcher, self._gateway, shards, stats).serve,
+            WRITE_OBJ: ClientWrites(state, dispatcher, self._gateway, stats).serve,
+        }
         if shards is not None:
             self._held = held = HeldWrites(state, shards, recovery)
             placer = self._gateway.placer
@@ -206,12 +209,6 @@ class ObjectOperations:
         self._stats.gateway.began(request)
         answer = self._answer(connection, request)
         oid = request.oid
-        if request.flags == FLAG_WRITE and not oid & TYPE_BITS:  # data, which nothing else here is about
-            self._gateway.submit_write(
-                oid, request.offset, request.body, answer, copies=request.copies, policy=request.copy_policy,
-                client=connection,
-            )  # fmt: skip
-            return
         if (request.flags & Flag.TGT or request.data_length != len(request.body)) and self._refused(request, answer):
             return
         if oid & INODE_BIT and self.header_writes is not None and self.header_writes.concerns(oid, request.offset):

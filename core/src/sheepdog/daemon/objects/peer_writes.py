@@ -76,7 +76,7 @@ class PeerWrites:
         plain = self._placer.plain()
         first = start
         unflushed: list[ShardKey] = []
-        waiting: list[int] = []
+        made: list[int] = []
         while end - start >= HEADER_BYTES:
             head, requested, id_, length, oid, sequence, offset, low_water = _HEADER.unpack_from(view, start)
             if (head != _WRITE_PEER and head != _FORWARD_WRITE) or requested != epoch:
@@ -93,9 +93,7 @@ class PeerWrites:
                     break
                 if shards.durable:
                     unflushed.append(placement.replica)
-                    waiting.append(id_)
-                else:
-                    connection.answer(WRITE_PEER, id_, 0)
+                made.append(id_)
             elif placement.here and offset + length <= placement.object_bytes:
                 opcode = FORWARD_WRITE
                 stats.active += 1
@@ -109,21 +107,21 @@ class PeerWrites:
         if start > first:
             connection.serve_sheep()
         if unflushed:
-            stats.active += len(waiting)
-            shards.commit_all(unflushed, _Applied(self, connection, epoch, waiting).flushed)
+            stats.active += len(made)
+            shards.commit_all(unflushed, _Applied(self, connection, epoch, made).flushed)
+        elif made:
+            connection.answer(WRITE_PEER, made, 0)
         return start
 
     def applied(self, connection: ClientConnection, epoch: int, ids: list[int], result: int) -> None:
         """Writes that a primary brought are on stable storage, or that failed."""
         self._stats.active -= len(ids)
-        result = self._at_epoch(epoch, result)
-        for id_ in ids:
-            connection.answer(WRITE_PEER, id_, result)
+        connection.answer(WRITE_PEER, ids, self._at_epoch(epoch, result))
 
     def forwarded(self, connection: ClientConnection, epoch: int, id_: int, result: int) -> None:
         """A write that a gateway brought is over."""
         self._stats.active -= 1
-        connection.answer(FORWARD_WRITE, id_, self._at_epoch(epoch, result))
+        connection.answer(FORWARD_WRITE, (id_,), self._at_epoch(epoch, result))
 
     def _at_epoch(self, epoch: int, result: int) -> int:
         """A change that began under an older epoch may have missed a new holder."""

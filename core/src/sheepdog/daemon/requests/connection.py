@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Protocol, TypeAlias
 
@@ -151,12 +151,14 @@ class ClientConnection(Client):
             self._limited = False
             self.decoder.widen()
 
-    def answer(self, opcode: int, id_: int, result: int) -> None:
-        """As ``reply``, for what was served by the short cut: it does not count as in flight."""
+    def answer(self, opcode: int, ids: Iterable[int], result: int) -> None:
+        """As ``reply``, for requests that were served by the short cut: they do not count as in flight."""
         if self.open:
-            output = self._output
-            output.append(RESPONSE.pack(0, opcode, 0, self._server.state.epoch, id_, 0, result, b""))
-            if len(output) == 1:
+            output, epoch = self._output, self._server.state.epoch
+            first = not output
+            for id_ in ids:
+                output.append(RESPONSE.pack(0, opcode, 0, epoch, id_, 0, result, b""))
+            if first:
                 self._outbox.defer(self._flush)
 
     def began(self, length: int) -> None:

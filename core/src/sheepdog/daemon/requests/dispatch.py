@@ -106,7 +106,7 @@ class Dispatcher:
             try:
                 handler(connection, request)
             except Exception as error:
-                connection.reply(request, self._failed(request, error).result)
+                connection.reply(request, self.failed(request.opcode, error).result)
 
         hold(request, begin)
 
@@ -117,7 +117,7 @@ class Dispatcher:
             try:
                 response = handler(request)
             except Exception as error:
-                response = self._failed(request, error)
+                response = self.failed(request.opcode, error)
             connection.reply(request, response.result, response.variant, response.body)
 
         self.path(opcode, run, force=force)
@@ -142,7 +142,7 @@ class Dispatcher:
         try:
             response = await handler(request)
         except Exception as error:
-            response = self._failed(request, error)
+            response = self.failed(request.opcode, error)
         finally:
             self._tasks -= 1
             if request.opcode in self._admin:
@@ -154,10 +154,11 @@ class Dispatcher:
                 self._spawn(self._run_task, *self._waiting.popleft())
 
     @staticmethod
-    def _failed(request: Request, error: Exception) -> Response:
+    def failed(opcode: int, error: Exception) -> Response:
+        """The answer to a request whose handler raised that."""
         if isinstance(error, SheepdogError):
             return Response(error.result)
-        logger.error("opcode=0x%02x failed unexpectedly", request.opcode, exc_info=error)
+        logger.error("opcode=0x%02x failed unexpectedly", opcode, exc_info=error)
         return Response(Result.SYSTEM_ERROR)
 
     def handle(self, connection: ClientConnection, request: Request) -> None:
@@ -190,7 +191,7 @@ class Dispatcher:
             else:
                 self.tracer.run(handler, connection, request)
         except Exception as error:
-            connection.reply(request, self._failed(request, error).result)
+            connection.reply(request, self.failed(request.opcode, error).result)
 
     def _gate(self, opcode: int, status: ClusterStatus) -> int:
         if status is ClusterStatus.SHUTDOWN:

@@ -1,0 +1,89 @@
+"""The short way of small writes of clients: it answers what the long way answers, and leaves to it what is unusual."""
+
+from __future__ import annotations
+
+import anyio
+import pytest
+from anyio.streams.buffered import BufferedByteReceiveStream
+
+from sheepdog.builtin.tcp import sheepdog_transport
+from sheepdog.daemon.requests.loads import Loads
+from sheepdog.model.ids import data_oid, inode_oid
+from sheepdog.wire.header import HEADER_BYTES, Request, unpack_response
+from sheepdog.wire.opcodes import Flag, Op
+from sheepdog.wire.results import Result
+
+from ..data_plane import planes
+from .test_client_reads import OBJECT, OID, VID, begin
+
+pytestmark = pytest.mark.anyio
+
+
+async def send(plane, opcode=Op.WRITE_OBJ, **fields):
+    """The header of the answer to one request, and whether that took the short way."""
+    usual = {"oid": OID, "id": 77, "flags": Flag.WRITE, "data_length": 4, "body": b"data"}
+    request = Request(opcode, **usual | fields)
+    handle, seen = plane.dispatcher.handle, []
+
+    def watched(connection, handled):
+        seen.append(handled.opcode)
+        handle(connection, handled)
+
+    plane.dispatcher.handle = watched
+    async with await anyio.connect_tcp("127.0.0.1", plane.node.id.port) as stream:
+        await stream.send(request.pack() + request.body)
+        header = await BufferedByteReceiveStream(stream).receive_exactly(HEADER_BYTES)
+    del plane.dispatcher.handle
+    return header, opcode not in seen
+
+
+@pytest.mark.parametrize(
+    ("fields", "short"),
+    [
+        ({"proto": 0}, True),
+        ({"proto": 2, "flags": Flag.WRITE | Flag.DIRECT}, True),
+        ({"flags": Flag.WRITE | Flag.CACHE}, True),
+        ({"offset": OBJECT - 1}, True),
+        ({"data_length": 0, "body": b""}, True),
+        ({"oid": data_oid(0x77, 0), "copies": 2}, True),
+        ({"proto": 3}, False),
+        ({"flags": Flag.WRITE | Flag.TGT}, False),
+        ({"flags": 0, "body": b""}, False),
+        ({"oid": inode_oid(VID)}, False),
+        ({"opcode": Op.READ_OBJ, "proto": 0, "flags": 0, "body": b""}, True),
+        ({"opcode": Op.READ_OBJ, "proto": 3, "flags": 0, "body": b""}, False),
+    ],
+)
+async def test_same_answers(make_store, fields, short):
+    """To the last byte of the header; and where requests are held back, none takes the short way."""
+    async with planes(3, make_store, sheepdog_transport) as sheep:
+        await begin(sheep)
+        header, was_short = await send(sheep[0], **fields)
+        sheep[0].dispatcher.hold([Op.WRITE_OBJ], lambda request, go_on: go_on())
+
+        assert was_short == short
+        assert await send(sheep[0], **fields) == (header, False)
+        assert sheep[0].stats.gateway.active == 0
+
+
+async def test_written_and_counted(make_store):
+    """Every sheep reads it, and it counts once for the sheep and for the volume."""
+    async with planes(3, make_store, sheepdog_transport) as sheep:
+        await begin(sheep)
+        stats = sheep[0].stats
+        stats.loads = Loads(sheep[0].clock.monotonic, lambda vid: b"volume")
+        _, short = await send(sheep[0], offset=5000)
+
+        assert short
+        assert [bytes(await plane.objects.read(OID, 5000, 4)) for plane in sheep] == [b"data"] * 3
+        assert (stats.gateway.by_opcode[Op.WRITE_OBJ], stats.gateway.rx_bytes) == (1, 4)
+        assert stats.loads.look()[1][b"volume"]["write"].bytes == 4
+
+
+async def test_a_fault_of_ours(make_store):
+    """It costs the request, and not the connection."""
+    async with planes(3, make_store, sheepdog_transport) as sheep:
+        sheep[0].gateway.submit_write = None
+        header, _ = await send(sheep[0])
+
+        assert unpack_response(memoryview(header), 0).result == Result.SYSTEM_ERROR
