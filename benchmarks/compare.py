@@ -82,6 +82,7 @@ class Cluster:
         self.ports = [free_port() for _ in range(count)]
         self.nbd_socket = directory / "nbd.sock" if nbd else None
         self.extra = extra
+        self.sheep_program = program("sheep")
         self.processes: list[subprocess.Popen[bytes]] = []
 
     def start(self, redundancy: int | str) -> None:
@@ -94,7 +95,7 @@ class Cluster:
             base = self.directory / f"sheep{zone}"
             base.mkdir()
             command = [
-                program("sheep"), "-f", "-c", f"local:{self.directory}/cluster", "-b", "127.0.0.1", "-y", "127.0.0.1",
+                self.sheep_program, "-f", "-c", f"local:{self.directory}/cluster", "-b", "127.0.0.1", "-y", "127.0.0.1",
                 "-p", str(port), "-z", str(zone), *(() if self.sync else ("-n",)), *self.extra,
             ]  # fmt: skip
             if zone == 0 and self.nbd_socket is not None:

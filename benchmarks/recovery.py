@@ -4,6 +4,7 @@ Four sheep on one disk, three copies of everything, a volume filled with random 
 
 * a plain copy of as many bytes in files of the same size, one after the other, which is the best that the disk and the
   kernel give here (flushed file by file with ``--sync``, as the sheep then do),
+* the same files through sockets, with checksums at both ends, by loops that do nothing else (``bare.py``),
 * *death*: one sheep is gone, the three others make its copies again among themselves,
 * *join*: it comes back with an empty directory, the three others fill it,
 * the latency of 4 KiB writes and reads, one at a time, through a sheep that lives on: idle, and during both, from the
@@ -36,7 +37,7 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent))
 
-from benchmarks import wire_load  # noqa: E402  # found by the line above: this is a script and no package
+from benchmarks import bare, wire_load  # noqa: E402  # found by the line above: this is a script and no package
 
 from sheepdog.client import admin  # noqa: E402  # as above
 from sheepdog.client.connection import Connection  # noqa: E402  # as above
@@ -71,8 +72,8 @@ class Row:
     of_idle: float | None = None  # the p99, as a multiple of the idle one
 
 
-def copy_row(directory: Path, count: int, *, sync: bool) -> Row:
-    """A plain copy of ``count`` files of one object each."""
+def copy_rows(directory: Path, count: int, *, sync: bool) -> tuple[Row, Row]:
+    """A plain copy of ``count`` files of one object each, and one by bare loops."""
     source, target = directory / "source", directory / "target"
     source.mkdir()
     target.mkdir()
@@ -86,9 +87,14 @@ def copy_row(directory: Path, count: int, *, sync: bool) -> Row:
             with path.open("rb") as file:
                 os.fsync(file.fileno())
     seconds = time.perf_counter() - begun
-    shutil.rmtree(source)
-    shutil.rmtree(target)
-    return _moved("plain copy", count * OBJECT_BYTES, seconds, 1)
+    plain = _moved("plain copy", count * OBJECT_BYTES, seconds, 1)
+    copies = sorted(target.iterdir())
+    for path in copies:
+        path.unlink()
+    took, worked = bare.copy(sorted(source.iterdir()), copies, sync=sync)
+    loops = _moved("bare loops", count * OBJECT_BYTES, took, 2)
+    plain.of_copy, loops.of_copy, loops.cpu_ms = 1.0, round(seconds / took, 2), round(worked * 1000 / count, 2)
+    return plain, loops
 
 
 def warm(directory: Path, size: int) -> None:
@@ -218,7 +224,7 @@ def latency(what: str, report: wire_load.Report, idle: wire_load.Report | None =
 def measure(size: int, *, sync: bool, seconds: float, ops: Sequence[str]) -> Iterator[Row]:
     """All rows, in the order in which they were measured."""
     with tempfile.TemporaryDirectory() as directory:
-        plain = copy_row(Path(directory), size * COPIES // NODES // OBJECT_BYTES, sync=sync)
+        plain, loops = copy_rows(Path(directory), size * COPIES // NODES // OBJECT_BYTES, sync=sync)
     with SheepCluster(NODES, driver="local", store="plain", redundancy=str(COPIES), sync=sync) as cluster:
         bench = Bench(cluster, size, seconds)
 
@@ -229,8 +235,7 @@ def measure(size: int, *, sync: bool, seconds: float, ops: Sequence[str]) -> Ite
                 rows[0].of_copy = round(rows[0].mb_per_second / plain.mb_per_second, 2)
                 yield from rows
 
-        plain.of_copy = 1.0
-        yield plain
+        yield from (plain, loops)
         yield from (latency(f"idle: {op}s of 4 KiB", report) for op, report in bench.idle.items())
         yield from changes("")
         for op in ops:

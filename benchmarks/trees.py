@@ -26,6 +26,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass
+from itertools import zip_longest
 from pathlib import Path
 
 from compare import Cluster
@@ -66,12 +67,16 @@ def sources(tree: Path) -> str:
 
 
 @contextmanager
-def running(tree: Path, redundancy: str, sheep: int, options: list[str], *, sync: bool) -> Iterator[Cluster]:
-    """A cluster whose sheep come from that tree."""
+def running(
+    tree: Path, redundancy: str, sheep: int, options: list[str], *, sync: bool, program: Path | None = None
+) -> Iterator[Cluster]:
+    """A cluster whose sheep come from that tree; ``program`` is the ``sheep`` of another environment."""
     with tempfile.TemporaryDirectory(prefix="trees-") as directory:
         cluster = Cluster(Path(directory), sheep, options, nbd=False, sync=sync)
+        if program is not None:
+            cluster.sheep_program = str(program)
         before = os.environ.get("PYTHONPATH")
-        os.environ["PYTHONPATH"] = sources(tree)
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (sources(tree), before)))
         try:
             cluster.start(redundancy)
         finally:
@@ -113,14 +118,17 @@ def main() -> int:
     parser.add_argument("--sheep", type=int, help="more of them than copies or strips: some gateways have none")
     parser.add_argument("--sync", action="store_true", help="without -n: writes are flushed")
     parser.add_argument("--sheep-option", action="append", default=[], help="one more argument for every sheep")
+    parser.add_argument("--first-sheep", type=Path, help="program for the first tree: that of another interpreter")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     sheep = options.sheep or sum(map(int, options.redundancy.split(":")))
     rows = []
     with ExitStack() as stack:
         clusters = [
-            stack.enter_context(running(tree, options.redundancy, sheep, options.sheep_option, sync=options.sync))
-            for tree in options.trees
+            stack.enter_context(
+                running(tree, options.redundancy, sheep, options.sheep_option, sync=options.sync, program=program)
+            )
+            for tree, program in zip_longest(options.trees, [options.first_sheep])
         ]
         for load in options.load or LOADS:
             rounds = [

@@ -19,7 +19,7 @@ def test_rows():
 
     rows = {row["what"]: row for row in json.loads(done.stdout)}
     assert list(rows) == [
-        "plain copy", "idle: writes of 4 KiB", "idle: reads of 4 KiB", "death", "join", "death, writes",
+        "plain copy", "bare loops", "idle: writes of 4 KiB", "idle: reads of 4 KiB", "death", "join", "death, writes",
         "death, writes of 4 KiB", "join, writes", "join, writes of 4 KiB",
     ]  # fmt: skip
     moved = [rows[what] for what in ("death", "join", "death, writes", "join, writes")]
