@@ -10,9 +10,15 @@ from sheepdog.testing.simulation import simulate
 from sheepdog.testing.simulation_workload import Workload
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
-from .test_faults import FAULTS, judge, seeds
+from .test_faults import FAULTS, judge, killed, seeds
 
 POLICY, STRIPS, STRIP_BYTES = 0x11, 3, 256  # 2:1
+
+
+@pytest.fixture(autouse=True)
+def _eager(monkeypatch):
+    monkeypatch.setattr(loans, "HABIT", 1)
+    monkeypatch.setattr(loans, "SHARED", 0)
 
 
 class StripedWorkload(Workload):
@@ -68,9 +74,12 @@ def run(seed, faults, guests):
 @pytest.mark.parametrize("seed", seeds())
 @pytest.mark.parametrize("guests", [1, 3])
 @pytest.mark.parametrize("faults", FAULTS, ids=lambda faults: faults.__name__)
-def test_order_that_is_lent(faults, guests, seed, monkeypatch):
+def test_order_that_is_lent(faults, guests, seed):
     """With one guest faults strike during long loans, with three while the order goes back and forth."""
-    monkeypatch.setattr(loans, "HABIT", 1)
-    monkeypatch.setattr(loans, "SHARED", 0)
-
     run(seed, faults, guests)
+
+
+@pytest.mark.parametrize("seed", [15, 26])
+def test_holder_that_missed_a_change(seed):
+    """It is back before the object is rebuilt, with a strip that does not fit the others."""
+    run(seed, killed, 1)

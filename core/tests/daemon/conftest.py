@@ -25,6 +25,7 @@ collect_ignore = (
         "recovery/test_recovery.py",
         "recovery/test_recovery_purge.py",
         "recovery/test_recovery_settle.py",
+        "recovery/test_returned_strips.py",
         "recovery/test_sweep.py",
         "storage/test_journal.py",
         "storage/test_logged_strips.py",

@@ -308,7 +308,7 @@ async def test_acknowledged_writes_stay():
 async def test_without_records_there_is_the_hole(monkeypatch):
     """What the records are for: without them a change that died half-way spoils bytes that nobody wrote."""
 
-    def resolve(self, oid, done):
+    def resolve(self, oid, need, done):
         done(0)
 
     monkeypatch.setattr(StripUndo, "resolve", resolve)

@@ -289,7 +289,7 @@ async def test_decision_stays_in_its_epoch():
             told.append(node)
 
     undo = Undo()
-    StripUndo.resolve(undo, 7, results.append)
+    StripUndo.resolve(undo, 7, 2, results.append)
     for node, done in waiting:
         undo.epoch = 2
         number = 5 if node == nodes[0] else 0

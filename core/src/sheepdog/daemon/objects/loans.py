@@ -269,17 +269,22 @@ class Loans:
             self.hand_over(oid, placement.holders, begin)
 
     def hand_over(self, oid: int, holders: tuple[NodeId, ...] | None, done: Answer) -> None:
-        """As ``StripUndo.hand_over``. If that cannot be done, the object is settled before its next change."""
+        """As ``StripUndo.hand_over``. If that cannot be done, the object is settled before its next change.
+
+        :param holders: ``None`` if they have changed: all members are asked then.
+        """
 
         def handed(result: int) -> None:
             if result:
                 self._primary.unsettled.oids[oid] = None
             done(result)
 
-        if self.state.status is ClusterStatus.OK and self._placer.placement(oid).here:
-            self._undo.hand_over(oid, holders, handed)
-        else:
+        if self.state.status is not ClusterStatus.OK or not (placement := self._placer.placement(oid)).here:
             handed(Result.OLD_NODE_VER)
+        elif holders is None:
+            self._undo.resolve(oid, placement.scheme.shards_to_read, handed)
+        else:
+            self._undo.hand_over(oid, holders, handed)
 
     @property
     def lent(self) -> int:

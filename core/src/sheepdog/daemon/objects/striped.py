@@ -109,7 +109,7 @@ class Striped:
             if recovery is not None and not recovery.must_mend(oid):
                 resolved(0)  # all changes of it are complete, but for those that the lane keeps away
             else:
-                self.undo.resolve(oid, resolved)
+                self.undo.resolve(oid, placement.scheme.shards_to_read, resolved)
 
         self._primary.enter(oid, True, start, lambda result: done(result, found[0] if found else None))
 

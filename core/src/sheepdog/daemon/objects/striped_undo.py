@@ -11,6 +11,9 @@ asks the members for these records:
 * somebody knows that it is complete: it stays;
 * otherwise nobody was told that it succeeded: those who have it, or a part of it, put the old bytes back.
 
+While too few of its holders are present to compute anything, a change that all of these have is left undecided: those
+who return may lack it.
+
 A record goes when the next change of the object replaces it, or when it is decided. A number consists of 32 bits
 drawn at random by the primary when it starts, and its own count of changes; with each change it tells below which
 count all are complete (the low-water mark), so a holder that has dropped its record knows that the change was
@@ -327,18 +330,21 @@ class StripUndo:
 
     # ---- as primary: deciding
 
-    def resolve(self, oid: int, done: Callable[[int], None]) -> None:
-        """No change of the object is half-way any more. For a caller that is alone in the object's lane."""
-        _Resolve(self, oid, done).start(self.members())
+    def resolve(self, oid: int, need: int, done: Callable[[int], None]) -> None:
+        """No change of the object is half-way any more. For a caller that is alone in the object's lane.
 
-    def hand_over(self, oid: int, holders: Iterable[NodeId] | None, done: Callable[[int], None]) -> None:
+        :param need: so many strips give the object.
+        """
+        _Resolve(self, oid, need, done).start(self.members())
+
+    def hand_over(self, oid: int, holders: Iterable[NodeId], done: Callable[[int], None]) -> None:
         """As ``resolve``, and nobody has a record of the object any more: another sheep may number its changes.
 
-        :param holders: all that can have got a change which is not decided; ``None`` where that is not known.
+        :param holders: all that can have got a change which is not decided; they are present.
         """
-        _Resolve(self, oid, done, clears=True).start(self.members() if holders is None else list(holders))
+        _Resolve(self, oid, 0, done, clears=True).start(list(holders))
 
-    async def resolved(self, oid: int) -> int:
+    async def resolved(self, oid: int, need: int) -> int:
         """As ``resolve``; returns the result."""
         event = anyio.Event()
         results: list[int] = []
@@ -347,7 +353,7 @@ class StripUndo:
             results.append(result)
             event.set()
 
-        self.resolve(oid, done)
+        self.resolve(oid, need, done)
         await event.wait()
         return results[0]
 
@@ -432,11 +438,14 @@ def _put_back(store: ObjectStore, record: Record, durable: bool) -> None:
 class _Resolve:
     """One decision, made in one epoch: in the next one it may be another sheep's to make."""
 
-    __slots__ = ("_clears", "_done", "_epoch", "_left", "_oid", "_result", "_states", "_undo")
+    __slots__ = ("_clears", "_done", "_epoch", "_left", "_need", "_oid", "_result", "_states", "_undo")
 
-    def __init__(self, undo: StripUndo, oid: int, done: Callable[[int], None], *, clears: bool = False) -> None:
+    def __init__(
+        self, undo: StripUndo, oid: int, need: int, done: Callable[[int], None], *, clears: bool = False
+    ) -> None:
         """:param clears: all are told, also if none has a record: journals keep some that memory has given up."""
         self._clears = clears
+        self._need = need
         self._undo = undo
         self._oid = oid
         self._done = done
@@ -480,10 +489,13 @@ class _Resolve:
                 self._done(0)
             return
         last = max(with_record, key=lambda state: state.age)
-        if all(state.has(last) for node, state in self._states.items() if node in last.holders):
+        present = [state for node, state in self._states.items() if node in last.holders]
+        if not all(state.has(last) for state in present):
+            self._ask(list(self._states), last.number, lambda: self._judge(last))
+        elif len(present) < self._need:
+            self._done(0)
+        else:
             self._tell(last.number, True)
-            return
-        self._ask(list(self._states), last.number, lambda: self._judge(last))
 
     def _judge(self, last: StripState) -> None:
         states = self._states

@@ -11,7 +11,9 @@ Members of the last epoch to which everybody had recovered had brought together 
 one of its members' former fellow holders is therefore of an object that has been removed since, and is not looked at.
 
 For erasure-coded objects the same walk collects strips until they suffice (``need``): strips of epochs in which
-nothing was changed fit together.
+nothing was changed fit together. But a holder that died during a change may lack it, while the others have decided
+without it that it stays (``objects.striped_undo``). So strips of holders that were away since are taken only if the
+others do not suffice, and of those first that stayed longest.
 """
 
 from __future__ import annotations
@@ -70,6 +72,7 @@ class Found:
     :param own: the one part is our own, and was set aside in this epoch.
     :param vouched: where the parts come from, checksums say that they are what was stored.
     :param incoming: what was received into the store already, instead of the content of the one part.
+    :param passed_over: a holder that was away was not asked.
     """
 
     parts: dict[int, Buffer] = field(default_factory=dict)
@@ -81,6 +84,7 @@ class Found:
     own: int = 0
     vouched: bool = True
     incoming: Incoming | None = None
+    passed_over: bool = False
 
 
 @dataclass(slots=True)
@@ -161,8 +165,30 @@ class Finder:
         :raises TransportError: a holder that matters does not answer now.
         :raises RequestError: OLD_NODE_VER, the epoch moved on.
         """
+        walk = partial(self._walk, oid, placement, need, gathered, skip_own, live_only, receive)
+        epoch = self._state.epoch
+        found = await walk(returned=placement.identical)
+        if found.passed_over and len(found.parts) < need:
+            self._still(epoch)
+            found = await walk(returned=True)
+        return found
+
+    async def _walk(
+        self,
+        oid: int,
+        placement: Placement,
+        need: int,
+        gathered: int,
+        skip_own: bool,
+        live_only: bool,
+        receive: Receive | None,
+        *,
+        returned: bool,
+    ) -> Found:
+        """As ``find``. Without ``returned``, holders that were away since count as absent."""
         state = self._state
         epoch = state.epoch
+        away: dict[NodeId, int] = {}  # of strips: the first epoch without that member, after the one that is looked at
         replica = placement.scheme.identical
         present = {node.id for node in state.ring.with_disks}
         found = Found()
@@ -175,6 +201,8 @@ class Finder:
             if ring is None:
                 continue
             holders = [node.id for node in ring.holders(oid, placement.scheme.shards)]
+            if not replica and older < epoch:
+                away |= dict.fromkeys(present.difference(node.id for node in ring.with_disks), older)
             if gathered and older < gathered and not found.parts:
                 if fellows is None:
                     last = await self.ring(gathered)
@@ -182,9 +210,12 @@ class Finder:
                 if not fellows.isdisjoint(holders):
                     continue
             proved = len(holders) < need  # too few for any change of an erasure-coded object
-            for position, node in enumerate(holders):
+            for position, node in sorted(enumerate(holders), key=lambda holder: -away.get(holder[1], epoch)):
                 index = REPLICA if replica else position
                 if node not in present or index in found.parts:
+                    continue
+                if node in away and not returned:
+                    found.passed_over = True
                     continue
                 if skip_own and older == epoch and node == state.me.id:
                     proved = proved or older > self._lossy()

@@ -245,7 +245,7 @@ class Mender:
         gateway = self._wanted.gateway
         if gateway is not None:
             # Strips from before and after a change that died half-way do not fit together.
-            result = await gateway.striped.undo.resolved(oid)
+            result = await gateway.striped.undo.resolved(oid, placement.scheme.shards_to_read)
             if result:
                 return result
         scheme = placement.scheme

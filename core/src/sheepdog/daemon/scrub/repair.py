@@ -313,7 +313,7 @@ class Repairs:
         assert mender is not None, "a primary stores objects"
         async with self._alone(oid, placement):
             # Strips from before and after a change that died half-way do not fit together.
-            result = await self._striped.undo.resolved(oid)
+            result = await self._striped.undo.resolved(oid, placement.scheme.shards_to_read)
             if result:
                 raise RequestError(f"oid={oid:016x} cannot be compared now", result=result)
             looks = await self._looks(oid, placement)

@@ -1,0 +1,80 @@
+"""Holders die in the middle of a change of strips, and are back before the object is rebuilt."""
+
+from __future__ import annotations
+
+from functools import partial
+from itertools import permutations
+
+import pytest
+
+from sheepdog.contracts.store import ShardKey, StoreOptions
+from sheepdog.daemon.recovery.settle import Mender
+from sheepdog.daemon.runtime.awaiting import result_of
+from sheepdog.testing.memory_store import MemoryMedium, MemoryStore
+from sheepdog.wire.results import Result
+from sheepdog_redundancy_ec import sheepdog_redundancy
+
+from ..data_plane import random_bytes
+from ..recovery_world import world
+
+pytestmark = pytest.mark.anyio
+TWO_ONE = 0x11
+OLD = random_bytes(1, 512)
+NEW = OLD[:200] + random_bytes(2, 100) + OLD[300:]
+
+
+def make_store(number):
+    return MemoryStore(StoreOptions((f"/d{number}",)), MemoryMedium())
+
+
+async def content_after(monkeypatch, reached, *absences):
+    """A change gets to some holders; in each of the next epochs some are absent, and then all are back."""
+    async with world(4, make_store, copies=3, factories=(sheepdog_redundancy(),), policy=TWO_ONE) as made:
+        oid = made.object_on(0, 1, 2, copies=3)
+        await made.sheep[0].objects.create(oid, 0, OLD)
+        await made.sheep[0].objects.write(oid, 0, OLD)
+        placement = made.sheep[0].placer.placement(oid)
+        sequence = made.sheep[0].unsettled.begin(oid)
+        number = made.sheep[0].gateway.striped.undo.number(sequence)
+        for index, _, strip in placement.scheme.split(NEW, offset_bytes=0):
+            if index in reached:
+                plane = made.sheep[index]
+                change = (ShardKey(oid, index), ((0, strip),), number, 0, sequence, placement.holders)
+                assert await result_of(plane.outbox, partial(plane.gateway.striped.undo.write, *change)) == 0
+
+        async def too_slow(*_):
+            return Result.NETWORK_ERROR
+
+        with monkeypatch.context() as patch:
+            patch.setattr(Mender, "push_strip", too_slow)
+            for absent in absences:
+                await made.change(*(member for member in range(4) if member not in absent))
+                plane = made.sheep[3]
+                await result_of(plane.outbox, partial(plane.recovery.mend, oid))
+            await made.change(0, 1, 2, 3)
+        await made.recovered()
+        return bytes(await made.sheep[3].objects.read(oid, 0, 512))
+
+
+@pytest.mark.parametrize("absent", range(3))
+async def test_one_missed_it(monkeypatch, absent):
+    """The others have decided that the change stays: the old strip is not mixed with theirs."""
+    assert await content_after(monkeypatch, {0, 1, 2} - {absent}, {absent}) == NEW
+
+
+@pytest.mark.parametrize(("absent", "later"), list(permutations(range(3), 2)))
+async def test_another_goes_later(monkeypatch, absent, later):
+    """Of two that were away, the one counts that was there for the decision."""
+    assert await content_after(monkeypatch, {0, 1, 2} - {absent}, {absent}, {absent, later}) == NEW
+
+
+@pytest.mark.parametrize("present", range(3))
+async def test_too_few_to_decide(monkeypatch, present):
+    """The only one that has the change can still take it back when the others return."""
+    assert await content_after(monkeypatch, {present}, {0, 1, 2} - {present}) == OLD
+
+
+@pytest.mark.parametrize("absent", range(3))
+async def test_only_the_absent_one_has_it(monkeypatch, absent):
+    """The change does not come true in part with its return."""
+    assert await content_after(monkeypatch, {absent}, {absent}) == OLD
