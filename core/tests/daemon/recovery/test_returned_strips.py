@@ -11,6 +11,7 @@ from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.recovery.settle import Mender
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.testing.memory_store import MemoryMedium, MemoryStore
+from sheepdog.testing.transport_kit import until
 from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
@@ -78,3 +79,13 @@ async def test_too_few_to_decide(monkeypatch, present):
 async def test_only_the_absent_one_has_it(monkeypatch, absent):
     """The change does not come true in part with its return."""
     assert await content_after(monkeypatch, {absent}, {absent}) == OLD
+
+
+async def test_marked_and_removed():
+    """A holder does not go on doubting an object that is gone."""
+    async with world(3, make_store, copies=3, factories=(sheepdog_redundancy(),), policy=TWO_ONE) as made:
+        unsettled = made.sheep[1].unsettled
+        unsettled.oids[made.object_on(0, 1, 2, copies=3)] = None
+        await until(lambda: not made.sheep[1].settler.busy, "the primary to answer")
+
+        assert not unsettled.oids

@@ -15,6 +15,7 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.wire.extensions import SETTLE
 from sheepdog.wire.header import Response
+from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
@@ -104,7 +105,7 @@ class Settler:
         def done(result: int) -> None:
             self._asked.discard(oid)
             unsettled = self._unsettled
-            if not result:
+            if not result or result == Result.NO_OBJ:  # strips that were removed meanwhile
                 unsettled.settled(oid)
             elif unsettled.postpone(oid) and result not in RETRYABLE and ring is self._state.ring:
                 unsettled.hopeless.add(oid)  # until the members change
