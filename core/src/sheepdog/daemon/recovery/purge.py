@@ -61,7 +61,7 @@ class Purger:
                 return
             try:
                 lacking = await self._lacking(oid)
-                if lacking is None or not await self._wanted.again(oid, self._state.epoch):
+                if lacking is None or not await self._wanted.in_use(oid):
                     continue
             except SheepdogError as error:
                 logger.info("what was set aside is kept: %s", error)
@@ -78,7 +78,7 @@ class Purger:
         dropped = 0
         for oid in sorted(await self._executor.run(self._index.oids)):
             try:
-                if await self._lacking(oid) is None or not await self._wanted.again(oid, self._state.epoch):
+                if await self._lacking(oid) is None or not await self._wanted.in_use(oid):
                     dropped += await self._executor.run(partial(self._index.drop, oid))
             except SheepdogError as error:
                 logger.info("oid=%016x is kept: %s", oid, error)

@@ -53,13 +53,26 @@ class Wanted:
         return list(self._state.vdis.living(vid))
 
     async def again(self, oid: int, version: int) -> bool:
-        """Whether what was found may be live again: it was not removed since, and some volume uses it.
+        """Whether what was found may be live again: it was not removed since, and some volume uses it or may.
 
         :param version: the epoch that it was found in, ``LIVE`` for a live shard.
         """
         if self._standing.removed_in(oid) >= min(version, self._state.epoch):
             return False
-        return version == LIVE or await self.referenced(oid)
+        return version == LIVE or self._may_be_new(oid, version) or await self.referenced(oid)
+
+    def _may_be_new(self, oid: int, version: int) -> bool:
+        """An object is made first and named then: that the map lacks it does not say that it was given up.
+
+        Nor need it: removals since the epoch that was gathered last are noted, and the search has asked for them.
+        """
+        volume = self._state.vdis.get(vid_of(oid))
+        writable = volume is not None and not volume.snapshot and not volume.deleted
+        return writable and version >= self._standing.progress.gathered
+
+    async def in_use(self, oid: int) -> bool:
+        """Whether the object was not removed in this epoch, and some volume uses it."""
+        return not self._standing.removed_here(oid) and await self.referenced(oid)
 
     async def referenced(self, oid: int) -> bool:
         """Whether any live volume uses this object; True when that cannot be ruled out."""
