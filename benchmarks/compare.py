@@ -30,10 +30,10 @@ HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent))
 
 from benchmarks import nbd_load  # noqa: E402  # found by the line above: this is a script and no package
+from benchmarks.cpu import used_s  # noqa: E402  # as above
 
 KiB, MiB = 1024, 1024**2
 START_S = 20.0
-CLOCK_TICKS = os.sysconf("SC_CLK_TCK")
 
 
 @dataclass
@@ -120,11 +120,7 @@ class Cluster:
 
     def cpu_s(self) -> float:
         """Processor time of all sheep so far."""
-        total = 0
-        for process in self.processes:
-            fields = Path(f"/proc/{process.pid}/stat").read_text().rsplit(")", 1)[1].split()
-            total += int(fields[11]) + int(fields[12])
-        return total / CLOCK_TICKS
+        return used_s(process.pid for process in self.processes)
 
     def stop(self) -> None:
         for process in self.processes:

@@ -29,7 +29,8 @@ HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent))
 
 from benchmarks import nbd_load  # noqa: E402  # found by the line above: this is a script and no package
-from benchmarks.compare import CLOCK_TICKS, program  # noqa: E402
+from benchmarks.compare import program  # noqa: E402
+from benchmarks.cpu import used_s  # noqa: E402
 
 HOSTS = 3
 GUESTS = 8
@@ -72,13 +73,8 @@ def host(directory: Path, number: int, processes: int, nbd_port: int) -> Iterato
 
 def cpu_s(pids: list[int]) -> float:
     """Of these processes and their children so far."""
-    total = 0
-    for pid in pids:
-        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-        for one in (pid, *children):
-            fields = Path(f"/proc/{one}/stat").read_text().rsplit(")", 1)[1].split()
-            total += int(fields[11]) + int(fields[12])
-    return total / CLOCK_TICKS
+    children = (Path(f"/proc/{pid}/task/{pid}/children").read_text() for pid in pids)
+    return used_s([*pids, *map(int, " ".join(children).split())])
 
 
 def dog(port: int, *words: str) -> str:

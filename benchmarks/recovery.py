@@ -37,7 +37,7 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent))
 
-from benchmarks import bare, wire_load  # noqa: E402  # found by the line above: this is a script and no package
+from benchmarks import bare, cpu, wire_load  # noqa: E402  # found by the line above: this is a script and no package
 
 from sheepdog.client import admin  # noqa: E402  # as above
 from sheepdog.client.connection import Connection  # noqa: E402  # as above
@@ -119,12 +119,7 @@ def stored_bytes(cluster: SheepCluster, index: int) -> int:
 
 def cpu_s(cluster: SheepCluster) -> float:
     """Processor time of all live sheep so far."""
-    total = 0
-    for sheep in cluster.live:
-        assert sheep.process is not None, "it lives"
-        fields = Path(f"/proc/{sheep.process.pid}/stat").read_text().rsplit(")", 1)[1].split()
-        total += int(fields[11]) + int(fields[12])
-    return total / os.sysconf("SC_CLK_TCK")
+    return cpu.used_s(sheep.process.pid for sheep in cluster.live if sheep.process is not None)
 
 
 class Bench:

@@ -10,8 +10,8 @@ all alike. ::
     python benchmarks/trees.py ../before . --sync --redundancy 4:2 --load write:4M:4
 
 The packages of this interpreter's environment are used, with the sources of each tree in their place. For each load the
-table has the medians of all rounds: requests in a second, and the CPU of all sheep for one request. ``ratio`` compares
-the CPU with that of the first tree in the same round, again as a median, and is the steadiest figure here.
+table has the medians of all rounds: requests in a second, and the CPU of all sheep for one request. Behind each is its
+ratio to the first tree in the same round, again as a median. That of the CPU is the steadiest figure here.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ import argparse
 import json
 import os
 import statistics
-import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -29,6 +28,7 @@ from dataclasses import asdict, dataclass
 from itertools import zip_longest
 from pathlib import Path
 
+import wire_load
 from compare import Cluster
 
 HERE = Path(__file__).resolve().parent
@@ -53,6 +53,7 @@ class Row:
     per_second: float
     cpu_us: float
     ratio: float  # of CPU, to the first tree
+    faster: float  # the same of rates
 
 
 def sources(tree: Path) -> str:
@@ -93,15 +94,21 @@ def running(
 def measure(cluster: Cluster, load: str, seconds: float, size: str) -> tuple[float, float]:
     """Requests in a second, and µs of CPU for each."""
     op, block, depth = load.split(":")
-    command = [
-        sys.executable, str(HERE / "wire_load.py"), "--address", f"127.0.0.1:{cluster.ports[0]}", "--vdi", "load",
-        "--op", op, "--block", block, "--depth", depth, "--size", size, "--seconds", str(seconds), "--json",
-    ]  # fmt: skip
-    # What fills the volume is no part of the load.
-    subprocess.run([*command[:-3], "--seconds", "0.05"], check=True, capture_output=True)
-    begin = cluster.cpu_s()
-    report = json.loads(subprocess.run(command, check=True, capture_output=True, text=True).stdout)
-    return report["per_second"], (cluster.cpu_s() - begin) / report["requests"] * 1e6
+    begun: list[float] = []
+
+    def note_beginning() -> bool:
+        """Looking the volume up and filling it are no part of the load."""
+        if not begun:
+            begun.append(cluster.cpu_s())
+        return False
+
+    report = wire_load.run_on_loop(
+        wire_load.Options(
+            f"127.0.0.1:{cluster.ports[0]}", "load", op, block=wire_load.parse_size(block), depth=int(depth),
+            size=wire_load.parse_size(size), seconds=seconds, until=note_beginning,
+        )
+    )  # fmt: skip
+    return report.per_second, (cluster.cpu_s() - begun[0]) / report.requests * 1e6
 
 
 def main() -> int:
@@ -143,12 +150,15 @@ def main() -> int:
                         statistics.median(results[number][0] for results in rounds),
                         statistics.median(results[number][1] for results in rounds),
                         statistics.median(results[number][1] / results[0][1] for results in rounds),
+                        statistics.median(results[number][0] / results[0][0] for results in rounds),
                     )
                 )
                 if not options.json:
                     row = rows[-1]
                     print(
-                        f"{load:13} {row.per_second:9.0f} /s {row.cpu_us:9.1f} us {row.ratio:6.3f}  {tree}", flush=True
+                        f"{load:13} {row.per_second:9.0f} /s {row.faster:5.2f} {row.cpu_us:9.1f} us {row.ratio:6.3f} ",
+                        tree,
+                        flush=True,
                     )
     if options.json:
         print(json.dumps([asdict(row) for row in rows], indent=1))
