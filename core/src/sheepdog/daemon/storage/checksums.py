@@ -112,20 +112,25 @@ class ChecksummedStore(CheckedReads):
 
     def try_write(self, key: ShardKey, data: Buffer, *, offset_bytes: int) -> bool:
         state = self._states.get(key)
-        if state is None or state.saved or len(data) != BLOCK_BYTES or offset_bytes & INSIDE:
+        length = len(data)
+        if state is None or state.saved or (length | offset_bytes) & INSIDE:
             return super().try_write(key, data, offset_bytes=offset_bytes)
-        # What guests write most: one whole block, of a shard that changed a moment ago.
+        # What guests write most: whole blocks, of a shard that changed a moment ago.
         state.changes += 1  # before the look at ``period``: see ``SumTable._rest``
         sums = state.sums
         try:
-            if sums is not None and state.period is self._table.period and offset_bytes + BLOCK_BYTES <= state.size:
-                block = offset_bytes >> 12
+            if sums is not None and state.period is self._table.period and offset_bytes + length <= state.size:
+                first = offset_bytes >> 12
                 try:
                     if self._try_write_inner(key, data, offset_bytes=offset_bytes):
-                        sums[block] = xxh3_64_intdigest(data) & MASK or 1
+                        if length == BLOCK_BYTES:
+                            sums[first] = xxh3_64_intdigest(data) & MASK or 1
+                        else:
+                            sums[first : first + (length >> 12)] = sums_of(memoryview(data))
                         return True
                 except BaseException:
-                    sums[block] = 0  # some of it may have been written
+                    for block in touched_blocks(offset_bytes, length, len(sums)):
+                        sums[block] = 0  # some of it may have been written
                     raise
         finally:
             state.changes += 1
