@@ -7,12 +7,16 @@ Everything here is the same on every member once the same events were processed,
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from sheepdog.daemon.schemes import Coding
 from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.node import Node, VnodeMode
 from sheepdog.model.ring import Ring
+
+OK: Final = ClusterStatus.OK
+"""For what each request runs through: looking a member of an enum up costs as much as two calls."""
 
 
 def always() -> bool:

@@ -51,38 +51,32 @@ BACKLOG = 1024
 class _Cork:
     """Collects the channels that were written to, and flushes them together."""
 
-    __slots__ = ("_dirty", "_in_receive", "_loop", "_scheduled")
+    __slots__ = ("_loop", "_scheduled", "dirty", "in_receive")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._dirty: list[TcpChannel] = []
-        self._in_receive = False
+        self.dirty: list[TcpChannel] = []
+        self.in_receive = False
+        """Who has set it flushes."""
         self._scheduled = False
 
-    def add(self, channel: TcpChannel) -> None:
-        """``channel`` is flushed at the end of the receive that is being handled, or of this turn of the loop."""
-        self._dirty.append(channel)
-        if not self._in_receive and not self._scheduled:
+    def flush_soon(self) -> None:
+        """At the end of this turn of the loop."""
+        if not self._scheduled:
             self._scheduled = True
             self._loop.call_soon(self._flush_scheduled)
 
-    def enter(self) -> None:
-        self._in_receive = True
-
-    def leave(self) -> None:
-        self._in_receive = False
-        if self._dirty:
-            self._flush()
-
     def _flush_scheduled(self) -> None:
         self._scheduled = False
-        self._flush()
+        self.flush()
 
-    def _flush(self) -> None:
-        dirty = self._dirty
-        self._dirty = []
-        for channel in dirty:
-            channel.flush()
+    def flush(self) -> None:
+        self.in_receive = False
+        dirty = self.dirty
+        if dirty:
+            self.dirty = []
+            for channel in dirty:
+                channel.flush()
 
 
 class TcpChannel(Channel):
@@ -123,9 +117,14 @@ class TcpChannel(Channel):
             return
         queue = self._queue
         if not queue:
-            self._cork.add(self)
-        queue.extend(buffers)
-        queued_bytes = self._queued_bytes + sum(map(len, buffers))
+            cork = self._cork
+            cork.dirty.append(self)
+            if not cork.in_receive:
+                cork.flush_soon()
+        queue += buffers
+        queued_bytes = self._queued_bytes
+        for buffer in buffers:
+            queued_bytes += len(buffer)
         self._queued_bytes = queued_bytes
         if queued_bytes >= FLUSH_BYTES:
             self.flush()
@@ -279,7 +278,7 @@ class _Protocol(asyncio.BufferedProtocol):
         if self._receiver is None:
             return
         cork = self._cork
-        cork.enter()
+        cork.in_receive = True
         try:
             self._receiver.buffer_updated(nbytes)
         except Exception:
@@ -287,19 +286,19 @@ class _Protocol(asyncio.BufferedProtocol):
             if self.channel is not None:
                 self.channel.abort()
         finally:
-            cork.leave()
+            cork.flush()
 
     def eof_received(self) -> bool:
         if self.channel is None:
             return False
-        self._cork.enter()
+        self._cork.in_receive = True
         try:
             return self.channel.finished(self._receiver)  # False: what is queued is sent, then the connection is closed
         except Exception:
             logger.exception("the receiver of %s failed", self.channel.remote)
             return False
         finally:
-            self._cork.leave()
+            self._cork.flush()
 
     def pause_writing(self) -> None:
         if self.channel is not None:

@@ -16,10 +16,9 @@ from sheepdog.daemon.requests import loads
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.stats import Stats
-from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.state import OK, SheepState
 from sheepdog.daemon.storage.shards import INLINE_BYTES_MAX, Shards
 from sheepdog.errors import SheepdogError
-from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.ids import VID_MASK, VID_SHIFT
 from sheepdog.wire.header import FLAG_WRITE, HEADER_BYTES, RESPONSE, Buffer
 from sheepdog.wire.opcodes import PROTO_VER, Flag, Op
@@ -51,7 +50,7 @@ class ClientReads:
         """
         state, dispatcher, shards, stats = self._state, self._dispatcher, self._shards, self._stats
         if (
-            dispatcher.tracer is not None or dispatcher.holds or state.status is not ClusterStatus.OK
+            dispatcher.tracer is not None or dispatcher.holds or state.status is not OK
             or (shards is not None and shards.gate is not None)
         ):  # fmt: skip
             return start

@@ -15,8 +15,7 @@ from sheepdog.daemon.requests import loads
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.stats import Stats
-from sheepdog.daemon.state import SheepState
-from sheepdog.model.clusterinfo import ClusterStatus
+from sheepdog.daemon.state import OK, SheepState
 from sheepdog.model.ids import TYPE_BITS, vid_of
 from sheepdog.wire.header import FLAG_WRITE, HEADER_BYTES, RESPONSE
 from sheepdog.wire.opcodes import PROTO_VER, Flag, Op
@@ -45,7 +44,7 @@ class ClientWrites:
         Returns where the others begin.
         """
         dispatcher = self._dispatcher
-        if dispatcher.tracer is not None or dispatcher.holds or self._state.status is not ClusterStatus.OK:
+        if dispatcher.tracer is not None or dispatcher.holds or self._state.status is not OK:
             return start
         counts, timing = self._stats.gateway, self._stats.loads
         while end - start >= HEADER_BYTES:

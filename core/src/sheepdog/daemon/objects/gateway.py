@@ -26,9 +26,9 @@ from sheepdog.daemon.requests.client import Client
 from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.requests.peers import LOST, PeerPool
 from sheepdog.daemon.runtime.outbox import Outbox
-from sheepdog.daemon.state import SheepState, always
+from sheepdog.daemon.state import OK, SheepState, always
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
+from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import vid_of
 from sheepdog.model.node import NodeId
 from sheepdog.wire.extensions import DISCARD, FORWARD_CREATE, FORWARD_DECREF, FORWARD_REMOVE, FORWARD_WRITE
@@ -75,7 +75,7 @@ class Gateway:
         placement = self.placer.placement(oid, copies)
         if (
             placement.local or not placement.identical or not placement.links
-            or state.status is not ClusterStatus.OK or not state.alive()
+            or state.status is not OK or not state.alive()
         ):  # fmt: skip
             Read(self, oid, offset, length, done, copies).start()
         else:
@@ -121,7 +121,7 @@ class Gateway:
         placement = self.placer.plain()[oid]
         if (
             placement is None or client is None or placement.primary not in client.fenced or not client.is_open()
-            or self.state.status is not ClusterStatus.OK or not self.state.alive()
+            or self.state.status is not OK or not self.state.alive()
             or offset + len(data) > placement.object_bytes
         ):  # fmt: skip
             self._change(FORWARD_WRITE, oid, offset, data, done, copies, policy, 0, 0, checked, client)
@@ -315,7 +315,7 @@ class _Change(Operation):
     def start(self) -> None:
         gateway = self.gateway
         state = gateway.state
-        if state.status is not ClusterStatus.OK or not state.alive():
+        if state.status is not OK or not state.alive():
             gateway.parked.add(self)
             return
         oid = self.oid

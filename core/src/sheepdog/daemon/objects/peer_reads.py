@@ -13,10 +13,9 @@ from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.stats import Stats
-from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.state import OK, SheepState
 from sheepdog.daemon.storage.shards import INLINE_BYTES_MAX, Shards
 from sheepdog.errors import SheepdogError
-from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.wire.header import HEADER_BYTES, RESPONSE
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op
 
@@ -44,7 +43,7 @@ class PeerReads:
         Returns where the others begin.
         """
         state, shards = self._state, self._shards
-        if self._dispatcher.tracer is not None or state.status is not ClusterStatus.OK or shards.gate is not None:
+        if self._dispatcher.tracer is not None or state.status is not OK or shards.gate is not None:
             return start
         epoch = state.epoch
         placement_of = self._placer.placement

@@ -21,9 +21,8 @@ from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.stats import Stats
-from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.state import OK, SheepState
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.wire.extensions import FORWARD_WRITE
 from sheepdog.wire.header import FLAG_WRITE, HEADER_BYTES
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op
@@ -69,7 +68,7 @@ class PeerWrites:
         """
         state = self._state
         shards = self._shards
-        if self._dispatcher.tracer is not None or state.status is not ClusterStatus.OK or not self._held.nothing:
+        if self._dispatcher.tracer is not None or state.status is not OK or not self._held.nothing:
             return start
         epoch = state.epoch
         stats = self._stats

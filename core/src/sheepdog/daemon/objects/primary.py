@@ -25,10 +25,9 @@ from sheepdog.daemon.objects.missing import Recovery
 from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.requests.peers import PeerLink, PeerPool
-from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.state import OK, SheepState
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.shards import INLINE_BYTES_MAX, Shards
-from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.ids import is_sparse
 from sheepdog.model.moves import moves
 from sheepdog.model.node import NodeId
@@ -154,10 +153,12 @@ class _Write:
         self.one(self.primary.ended_at(self.epoch, result))
 
     def answered(self, response: Response) -> None:
-        if self.left > 1 and not response.result:
+        if response.result:
+            self.one(response.result)
+        elif self.left > 1:
             self.left -= 1
         else:
-            self.one(response.result)
+            self.finish()
 
     def one(self, result: int) -> None:
         if result and (not self.result or self.result in RETRYABLE):
@@ -272,7 +273,7 @@ class Primary:
     def refusal(self, oid: int, placement: Placement) -> int:
         """Why a change cannot be made now at the holders of ``placement``; 0 if it can."""
         state = self._state
-        if placement.ring is not state.ring or state.status is not ClusterStatus.OK:
+        if placement.ring is not state.ring or state.status is not OK:
             return Result.OLD_NODE_VER  # while the change waited for its turn an epoch began, or our session ended
         if self._behind and self._served_elsewhere(oid, placement):
             return Result.NETWORK_ERROR
@@ -289,7 +290,7 @@ class Primary:
         state = self._state
         if self._shards is None:
             return  # nothing is changed here
-        if state.status is not ClusterStatus.OK:
+        if state.status is not OK:
             self._ring = UNKNOWN  # others may have epochs now that we hear nothing of
             return
         ring, self._ring = self._ring, state.ring
@@ -369,7 +370,7 @@ class Primary:
         lane = self._lanes.get(oid)
         if (
             len(data) <= INLINE_BYTES_MAX and (lane is None or not (lane.alone or lane.waiting))
-            and placement.ring is state.ring and state.status is ClusterStatus.OK and not self._behind
+            and placement.ring is state.ring and state.status is OK and not self._behind
         ):  # fmt: skip
             # Most writes: as below, in one go. What cannot be made at once is left to the long way.
             sequence = unsettled.begin(oid)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
-from functools import partial
+from types import MethodType
 from typing import Protocol, TypeAlias
 
 from sheepdog.contracts.transport import Buffer, Channel
@@ -96,7 +96,7 @@ class ClientConnection(Client):
             self._dispatch = Gate(identity, server.state, self._dispatch).handle
         self._first: First | None = None
         if server.dispatcher.short_cut is not None and (identity is None or identity.role is Role.NODE):
-            self._first = partial(server.dispatcher.short_cut, self)
+            self._first = MethodType(server.dispatcher.short_cut, self)  # half the cost of a partial
         self._output: list[Buffer] = []
         self._inflight = 0
         self._inflight_bytes = 0
@@ -108,8 +108,8 @@ class ClientConnection(Client):
     def buffer_updated(self, count: int) -> None:
         if not self.open:
             return
-        dispatch = self._dispatch
-        with self._outbox:
+        self._outbox.begin()
+        try:
             try:
                 requests = self.decoder.received(count, self._first)
             except ProtocolError as error:
@@ -119,7 +119,9 @@ class ClientConnection(Client):
             for request in requests:
                 self._inflight += 1
                 self._inflight_bytes += request.data_length
-                dispatch(self, request)
+                self._dispatch(self, request)
+        finally:
+            self._outbox.end()
         self._throttle()
 
     def reply(self, request: Request, result: int, variant: bytes = b"", body: Buffer = b"") -> None:

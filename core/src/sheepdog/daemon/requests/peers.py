@@ -305,7 +305,9 @@ class PeerLink:
         return self.decoder.get_buffer()
 
     def buffer_updated(self, count: int) -> None:
-        with self._pool.outbox:
+        outbox = self._pool.outbox
+        outbox.begin()
+        try:
             try:
                 responses = self.decoder.received(count, self._told)
             except ProtocolError as error:
@@ -321,6 +323,8 @@ class PeerLink:
                     entry[0](response)
                 elif not self._ready:
                     self._greeted()  # whatever the answer was: a sheep that knows no hello needs none
+        finally:
+            outbox.end()
 
     def _told(self, view: memoryview, start: int, end: int) -> int:
         """Most of what comes here says that a change was made, and nothing else, or is what was read: see

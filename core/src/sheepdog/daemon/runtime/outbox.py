@@ -21,30 +21,32 @@ class Outbox:
         self.entered: Callable[[], None] | None = None
         """Called once, when the next pass begins."""
 
-    def __enter__(self) -> None:
+    def begin(self) -> None:
+        """A pass begins, or a part of one. ``with`` does the same at twice the cost, which counts for each receive."""
         self._depth += 1
         if self.entered is not None:
             entered, self.entered = self.entered, None
             entered()
 
-    def __exit__(self, *_: object) -> None:
-        self._depth -= 1
-        if not self._depth and self._deferred:
-            self._drain()
-
-    def defer(self, action: Callable[[], None]) -> None:
-        """``action()`` runs at the end of this pass, or now when there is none."""
-        self._deferred.append(action)
-        if not self._depth:
-            self._drain()
-
-    def _drain(self) -> None:
-        # What runs here may defer more; holding the depth keeps that in this loop and in order.
-        self._depth += 1
+    def end(self) -> None:
+        """Follows each ``begin``, whatever has happened since."""
         try:
-            while self._deferred:
+            # What runs here may defer more; holding the depth keeps that in this loop and in order.
+            while self._deferred and self._depth == 1:
                 actions, self._deferred = self._deferred, []
                 for action in actions:
                     action()
         finally:
             self._depth -= 1
+
+    __enter__ = begin
+
+    def __exit__(self, *_: object) -> None:
+        self.end()
+
+    def defer(self, action: Callable[[], None]) -> None:
+        """``action()`` runs at the end of this pass, or now when there is none."""
+        self._deferred.append(action)
+        if not self._depth:
+            self._depth = 1
+            self.end()
