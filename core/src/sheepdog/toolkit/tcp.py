@@ -180,6 +180,7 @@ class TcpChannel(Channel):
     def keep_paused(self) -> None:
         """The event loop reads nothing for a paused channel, whatever it has begun by itself."""
         if self.paused and not self._ended:
+            self._transport.resume_reading()  # asyncio of Python 3.11.2 reads, and takes itself for paused
             self._transport.pause_reading()
 
     def close(self) -> None:
