@@ -1,6 +1,6 @@
 """Compiles what core has in C (``native/``), where there are a compiler and Python's headers.
 
-hatchling runs it (``pyproject.toml`` names it) for wheels and editable installations. The extension only makes things
+hatchling runs it (``pyproject.toml`` names it) for wheels and editable installations. An extension only makes things
 cheaper that Python code does as well, so where it cannot be made the packages are installed without it. It keeps to
 Python's stable ABI: the file beside the sources serves every CPython that the package allows.
 """
@@ -8,7 +8,6 @@ Python's stable ABI: the file beside the sources serves every CPython that the p
 from __future__ import annotations
 
 import os
-import platform
 import shlex
 import subprocess
 import sys
@@ -19,22 +18,27 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-EXTENSION = "src/sheepdog/daemon/storage/_block_sums.abi3.so"
-SOURCES = ("native/block_sums.c", "native/sum_blocks.h")
+EXTENSIONS = {
+    "src/sheepdog/daemon/storage/_block_sums.abi3.so": ("native/block_sums.c", "native/sum_blocks.h"),  # x86-64 only
+    "src/sheepdog/toolkit/_open_files.abi3.so": ("native/open_files.c",),
+}
 
 
-def compile_extension(core: Path) -> bool:
-    """The extension lies beside the sources in ``core`` and is no older than its own; False where it cannot be made."""
-    extension = core / EXTENSION
-    if sys.platform != "linux" or platform.machine() != "x86_64":
-        return False  # it is written for SSE2 and AVX2
-    if extension.exists() and all(extension.stat().st_mtime > (core / name).stat().st_mtime for name in SOURCES):
+def compile_extensions(core: Path) -> list[str]:
+    """The extensions that can be made here. They lie beside the sources in ``core``, and are no older than their own."""
+    if sys.platform != "linux":
+        return []
+    return [name for name, sources in EXTENSIONS.items() if _compile(core / name, [core / one for one in sources])]
+
+
+def _compile(extension: Path, sources: list[Path]) -> bool:
+    if extension.exists() and all(extension.stat().st_mtime > source.stat().st_mtime for source in sources):
         return True
     compiler = shlex.split(os.environ.get("CC") or "cc")
     made = extension.with_suffix(f".{os.getpid()}")  # running processes may have the old file mapped
     command = [*compiler, "-O3", "-shared", "-fPIC", f"-I{sysconfig.get_path('include')}", "-o", str(made)]
     try:
-        done = subprocess.run([*command, str(core / SOURCES[0])], capture_output=True, check=False)
+        done = subprocess.run([*command, str(sources[0])], capture_output=True, check=False)
         if done.returncode == 0:
             made.replace(extension)
             return True
@@ -53,9 +57,10 @@ def mark_platform(build_data: dict[str, Any]) -> None:
 
 
 class Extension(BuildHookInterface[Any]):
-    """Puts the extension into the wheel."""
+    """Puts the extensions into the wheel."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        if compile_extension(Path(self.root)) and version != "editable":
-            build_data["artifacts"].append(EXTENSION)  # git ignores it
+        made = compile_extensions(Path(self.root))
+        if made and version != "editable":
+            build_data["artifacts"].extend(made)  # git ignores them
             mark_platform(build_data)

@@ -79,7 +79,7 @@ class Content(BuildHookInterface[Any]):
         build_data["shared_data"].update(shared(Path(self.root)))
         sources = [member / "src" for member in members(Path(self.root))]
         core = runpy.run_path(str(Path(self.root) / "core" / "hatch_build.py"))
-        compiled = core["compile_extension"](Path(self.root) / "core")
+        compiled = core["compile_extensions"](Path(self.root) / "core")
         if version == "editable":
             paths = Path(self.directory) / "sheepdog-all.pth"
             paths.parent.mkdir(parents=True, exist_ok=True)

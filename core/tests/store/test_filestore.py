@@ -12,7 +12,7 @@ import pytest
 from sheepdog.contracts.store import ShardKey
 from sheepdog.errors import StoreBusy, StoreDeviceError, StoreFull
 from sheepdog.testing.store_tools import INODE, INODE_BYTES, KEY, OTHER, MiB, get, put
-from sheepdog.toolkit import filestore_disk
+from sheepdog.toolkit import filestore_disk, filestore_open
 from sheepdog.toolkit import filestore_io as io
 
 from .helpers import KEYS, age, files, place, run_in_child
@@ -396,6 +396,7 @@ def test_digest_of_a_fresh_file_is_not_remembered(make, tmp_path):
 
 def test_try_read_without_cache(make, tmp_path, monkeypatch):
     """What is not in the page cache, or only in part, is left to ``read_into``."""
+    monkeypatch.setattr(filestore_open, "IN_C", False)
     store = make(tmp_path)
     put(store, KEY, b"d" * 8192)
     buffer = memoryview(bytearray(8192))
@@ -437,7 +438,7 @@ def test_try_read_answers_from_the_page_cache(make, tmp_path):
 
 
 def test_nothing_stays_open(make, tmp_path):
-    """Between calls the store holds no file and no directory open."""
+    """What is flushed, and goes past the page cache, leaves no file and no directory open."""
     gc.collect()  # what other tests left open
     before = os.listdir("/proc/self/fd")
     store = make(tmp_path / "one", tmp_path / "two", direct_io=True)

@@ -3,8 +3,8 @@
 A layout says in which directory of a disk an object's file lies; everything else is here: atomic creates, writes in
 place, the stale area, several disks with a ring of their own, digests remembered beside objects that are read-only.
 
-Two rules explain most of the code. *No file or directory stays open between calls*: opening and closing costs 3 µs, and
-a disk that was pulled, moved or unmounted then shows at the next call. *The common case is open, one transfer, close*:
+Two rules explain most of the code. *Each call goes by the name*, also where the file is still open (``filestore_open``):
+a disk that was pulled, moved or unmounted shows at the next call. *The common case is one transfer*:
 everything rare (an object on another disk than the ring says, a missing file, a full disk) starts from an ``OSError``.
 
 An object that lies on another disk than the ring says, because the set of disks changed, is moved when it is first
@@ -45,6 +45,7 @@ from sheepdog.toolkit.filestore_disk import (
 )
 from sheepdog.toolkit.filestore_incoming import IncomingFile, new_file
 from sheepdog.toolkit.filestore_names import Renamed, Unflushed
+from sheepdog.toolkit.filestore_open import OpenFiles, native
 from sheepdog.toolkit.filestore_spares import Spares
 from sheepdog.toolkit.filestore_written import Written
 
@@ -78,6 +79,8 @@ class FileStore(ObjectStore):
         self._serial = itertools.count(1)
         self._names = threading.RLock()
         self._written = Written(lambda: self._paths.disks)
+        self._reading = OpenFiles(self._written.files_max // 4)
+        self._writing = OpenFiles(self._written.files_max // 4)
         self._renamed = Unflushed(self._written.flush_directory)
         self._spares = Spares()
         disks: list[Disk] = []
@@ -215,16 +218,16 @@ class FileStore(ObjectStore):
         """The temporary file is the one live version."""
         if len(paths.disks) == 1:
             os.rename(temporary, path)
-            self._written.drop(path)
+            self._drop(path)
             return
         with self._names:
             os.rename(temporary, path)
-            self._written.drop(path)
+            self._drop(path)
             for disk in paths.disks_for(key)[1:]:
                 other = paths.on(disk, key)
                 with suppress(FileNotFoundError):
                     os.unlink(other)
-                self._written.drop(other)
+                self._drop(other)
 
     def write(self, key: ShardKey, data: Buffer, *, offset_bytes: int, durable: bool) -> None:
         if durable or self._direct or (key[0] & SPARSE_BITS and len(data) >= io.BLOCK_BYTES):
@@ -239,7 +242,16 @@ class FileStore(ObjectStore):
             self.write(key, data, offset_bytes=offset_bytes, durable=False)
             return True
         path = self._paths[key]
-        if path not in self._written.paths and self._written.crowded:
+        unflushed = self._written.paths
+        if path in unflushed:
+            ticket = self._writing.tickets.get(path)
+            try:
+                # After a flush meanwhile nobody would hear that these bytes were lost: they are written again then.
+                if ticket is not None and native.write_cached(ticket, data, offset_bytes) and path in unflushed:
+                    return True
+            except OSError as error:
+                raise self._trouble(error, key) from error
+        elif self._written.crowded:
             return False
         try:
             fd = os.open(path, _WRITE)
@@ -253,7 +265,7 @@ class FileStore(ObjectStore):
         except OSError as error:
             raise self._trouble(error, key) from error
         finally:
-            self._written.keep(path, fd)
+            (self._writing if path in unflushed else self._written).keep(path, fd)
         return True
 
     def _write_elsewhere(self, key: ShardKey, data: memoryview, offset: int) -> None:
@@ -322,7 +334,7 @@ class FileStore(ObjectStore):
                 raise self._missing(key) from None
             except OSError as error:
                 raise self._trouble(error, key) from error
-            self._written.drop(path)
+            self._drop(path)
             self._renamed.note((key,))
             return result
 
@@ -350,12 +362,24 @@ class FileStore(ObjectStore):
         return touched
 
     def upkeep(self) -> None:
+        self._close_files()
         self._spares.upkeep()
         self._written.upkeep()
 
     def close(self) -> None:
+        self._close_files()
         self._spares.close()
         self._written.leave()
+
+    def _close_files(self) -> None:
+        self._reading.tickets = {}
+        self._writing.tickets = {}
+
+    def _drop(self, path: str) -> None:
+        """Another file has the name now, or none."""
+        self._written.drop(path)
+        self._reading.tickets.pop(path, None)
+        self._writing.tickets.pop(path, None)
 
     # ---- read
 
@@ -369,29 +393,30 @@ class FileStore(ObjectStore):
     def try_read_into(self, key: ShardKey, buffer: memoryview, *, offset_bytes: int) -> int | None:
         if not self._nowait or (self._direct and is_data(key[0])):
             return None
+        path = self._paths[key]
+        ticket, fd = self._reading.tickets.get(path), None
         try:
-            fd = os.open(self._paths[key], _READ)
+            if ticket is not None and native.read_cached(ticket, buffer, offset_bytes):
+                return len(buffer)
+            fd = os.open(path, _READ)
+            try:
+                count = os.preadv(fd, (buffer,), offset_bytes, os.RWF_NOWAIT)
+                # Otherwise only the first part was cached.
+                return count if count == len(buffer) or offset_bytes + count >= os.fstat(fd).st_size else None
+            finally:
+                self._reading.keep(path, fd)
         except FileNotFoundError:
             if len(self._paths.disks) > 1:
                 return None  # it may lie on another disk, and moving it takes time
             self._paths.disk_of(key).check()
             raise self._missing(key) from None
         except OSError as error:
-            raise self._trouble(error, key) from error
-        try:
-            count = os.preadv(fd, (buffer,), offset_bytes, os.RWF_NOWAIT)
-            if count == len(buffer) or offset_bytes + count >= os.fstat(fd).st_size:
-                return count
-            return None  # only the first part was cached
-        except BlockingIOError:
-            return None
-        except OSError as error:
+            if isinstance(error, BlockingIOError) and (ticket is not None or fd is not None):
+                return None
             if error.errno in _NO_NOWAIT:
                 self._nowait = False
                 return None
             raise self._trouble(error, key) from error
-        finally:
-            os.close(fd)
 
     def remove(self, key: ShardKey) -> None:
         paths = self._paths
@@ -406,7 +431,7 @@ class FileStore(ObjectStore):
                 except OSError as error:
                     raise disk.trouble(error, f"removing {file_name(key)}") from error
                 found = True
-                self._written.drop(path)
+                self._drop(path)
                 self._renamed.note((os.path.dirname(path),))
         if not found:
             self._check_all(paths)
@@ -458,7 +483,7 @@ class FileStore(ObjectStore):
         with self._names:
             retired = stale.retire(paths, key, epoch, self._renamed.note)
             for disk in paths.disks:
-                self._written.drop(paths.on(disk, key))
+                self._drop(paths.on(disk, key))
         if not retired:
             self._check_all(paths)
             raise self._missing(key)
@@ -483,6 +508,7 @@ class FileStore(ObjectStore):
 
     def wipe(self) -> None:
         with self._names:
+            self._close_files()
             self._spares.forget()
             self._written.leave()
             for disk in self._paths.disks:
@@ -556,6 +582,7 @@ class FileStore(ObjectStore):
             if len(rest) == len(self._paths.disks):
                 raise StoreError(f"{path} is not a disk of this store")
             self._paths = self._use(rest)
+            self._close_files()
             self._spares.leave(path)
             self._written.leave(f"{path}/")
 
@@ -634,7 +661,7 @@ class FileStore(ObjectStore):
                 finish=lambda temporary: os.rename(temporary, target),
             )
             os.unlink(source)
-            self._written.drop(source)
+            self._drop(source)
         except io.SourceFailed as failure:
             raise disk.trouble(failure.error, f"moving {source}") from failure
         except OSError as error:
