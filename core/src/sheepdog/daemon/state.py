@@ -59,7 +59,7 @@ class SheepState:
     @property
     def serving(self) -> bool:
         """Objects are read and written at this moment."""
-        return self.status is ClusterStatus.OK and self.alive()
+        return self.status is OK and self.alive()
 
     @property
     def widths(self) -> frozenset[int]:

@@ -52,6 +52,7 @@ class ClientReads:
         if (
             dispatcher.tracer is not None or dispatcher.holds or state.status is not OK
             or (shards is not None and shards.gate is not None)
+            or not state.alive()  # once for all: they were asked before, so no newer write can have ended elsewhere
         ):  # fmt: skip
             return start
         epoch = state.epoch
@@ -67,7 +68,7 @@ class ClientReads:
             if head & _TELLING != _READ or head & 0xFF > PROTO_VER or length > INLINE_BYTES_MAX:
                 break
             placement = plain[oid]
-            if placement is None or not placement.identical or not state.alive():
+            if placement is None or not placement.identical:
                 break
             if not reads_here(oid, placement):
                 if placement.local or timed is not None:

@@ -13,7 +13,7 @@ from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.stats import Stats
-from sheepdog.daemon.state import OK, SheepState
+from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import INLINE_BYTES_MAX, Shards
 from sheepdog.errors import SheepdogError
 from sheepdog.wire.header import HEADER_BYTES, RESPONSE
@@ -43,7 +43,7 @@ class PeerReads:
         Returns where the others begin.
         """
         state, shards = self._state, self._shards
-        if self._dispatcher.tracer is not None or state.status is not OK or shards.gate is not None:
+        if self._dispatcher.tracer is not None or not state.serving or shards.gate is not None:
             return start
         epoch = state.epoch
         placement_of = self._placer.placement
@@ -52,7 +52,7 @@ class PeerReads:
         total = 0
         while end - start >= HEADER_BYTES:
             head, requested, id_, length, oid, policy, offset = _HEADER.unpack_from(view, start)
-            if head != _READ or requested != epoch or policy or length > INLINE_BYTES_MAX or not state.alive():
+            if head != _READ or requested != epoch or policy or length > INLINE_BYTES_MAX:
                 break
             placement = placement_of(oid)
             if not placement.identical:

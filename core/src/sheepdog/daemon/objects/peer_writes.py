@@ -68,7 +68,7 @@ class PeerWrites:
         """
         state = self._state
         shards = self._shards
-        if self._dispatcher.tracer is not None or state.status is not OK or not self._held.nothing:
+        if self._dispatcher.tracer is not None or state.status is not OK or not state.alive() or not self._held.nothing:
             return start
         epoch = state.epoch
         stats = self._stats
@@ -83,10 +83,9 @@ class PeerWrites:
             body = start + HEADER_BYTES
             stop = body + length
             placement = plain[oid]
-            if placement is None or not placement.identical or stop > end or not state.alive():
+            if placement is None or not placement.identical or stop > end:
                 break
             if head == _WRITE_PEER:
-                opcode = WRITE_PEER
                 self._unsettled.applied(connection.applied, sequence, oid, low_water)
                 if shards.try_write(placement.replica, offset, view[body:stop]) != 0:
                     break
@@ -94,17 +93,17 @@ class PeerWrites:
                     unflushed.append(placement.replica)
                 made.append(id_)
             elif placement.here and offset + length <= placement.object_bytes:
-                opcode = FORWARD_WRITE
+                stats.by_opcode[FORWARD_WRITE] += 1
                 stats.active += 1
                 done = _Forwarded(self, connection, epoch, id_).done
                 self._primary.write(oid, offset, bytes(view[body:stop]), placement, done)
             else:
                 break
-            stats.by_opcode[opcode] += 1
             stats.rx_bytes += length
             start = stop
         if start > first:
             connection.serve_sheep()
+            stats.by_opcode[WRITE_PEER] += len(made)
         if unflushed:
             stats.active += len(made)
             shards.commit_all(unflushed, _Applied(self, connection, epoch, made).flushed)

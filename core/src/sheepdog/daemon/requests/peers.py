@@ -38,6 +38,7 @@ TRACED = 0x80000000  # ids from here on say to which trace a request belongs (``
 ID_MAX = TRACED - 1  # of other requests; then they begin again
 RETRY_S = 0.2  # between attempts to reach a node that refused
 
+_pack_change = Struct("<BBHIIIQQBB6xII").pack  # as ``REQUEST``, without what is zero in a change
 _ANSWER = Struct("<8xIII")  # of the header of a response: id, data_length, result
 
 Answer: TypeAlias = Callable[[Response], None]
@@ -181,9 +182,9 @@ class PeerLink:
         if tail:
             self.told = tail
         length = len(body)
-        header = REQUEST.pack(
+        header = _pack_change(
             SHEEP_PROTO_VER, opcode, flags | FLAG_WRITE, epoch, id_, length,
-            oid, cow_oid, copies, copy_policy, 0, 0, 0, offset, tail,
+            oid, cow_oid, copies, copy_policy, offset, tail,
         )  # fmt: skip
         if at_once and length:
             output = self._output
