@@ -147,7 +147,10 @@ class ObjectStore(ABC):
         """
 
     def try_read_into(self, key: ShardKey, buffer: memoryview, *, offset_bytes: int) -> int | None:
-        """As ``read_into`` if that needs no disk access, else ``None``. Called on the event loop: must never block."""
+        """As ``read_into`` if that needs no disk access, else ``None``. Called on the event loop: must never block.
+
+        Worker threads call it, too.
+        """
         return None
 
     @abstractmethod

@@ -1,7 +1,8 @@
 """The local store as the data path sees it: callbacks, order per shard, group commit.
 
-What the page cache can answer runs inline on the event loop: reads that ``try_read_into`` answers, and writes of up to
-``INLINE_BYTES_MAX``. Everything else goes to worker threads. A shard that a worker is changing has a *lane*: later
+What the page cache can answer runs inline on the event loop: reads that ``try_read_into`` answers, but for the largest,
+and writes of up to ``INLINE_BYTES_MAX``.
+Everything else goes to worker threads. A shard that a worker is changing has a *lane*: later
 changes to it wait there in order, so the store sees one mutator per shard. Durable writes are put into the page cache
 at once, and a flush follows, which is shared by all that arrive in time (group commit, ``gathering``).
 """
@@ -15,7 +16,7 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from sheepdog.contracts.services import Clock, Executor
-from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey, Staged
+from sheepdog.contracts.store import REPLICA, Buffer, ObjectStore, ShardKey, Staged
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.runtime.spawner import AsyncFunction
 from sheepdog.daemon.storage.gathering import Gathering
@@ -29,6 +30,7 @@ from sheepdog.wire.results import Result
 logger = logging.getLogger(__name__)
 
 INLINE_BYTES_MAX = 64 * 1024
+ASIDE_BYTES_MIN = 2 << 20  # of a read that is worth another core, while the loop sends the one before
 FLUSH_THREADS = 4  # for the files of one group commit
 # Of strips being changed at a time, small ones and large ones: the journal has room for more than all of them, so that
 # nobody who has an entry in one of its files waits for that file to be emptied.
@@ -114,7 +116,20 @@ class Shards:
         if self.gate is not None and self._gated(key, done):
             return
         buffer = new_buffer(length)
-        view = memoryview(buffer)
+        if length < ASIDE_BYTES_MIN or key.index != REPLICA or not is_data(key.oid):
+            self._read(key, offset, buffer, done)
+            return
+
+        def tried(result: int, count: int | None) -> None:
+            if result or count == length:
+                done(result, None if result else buffer)
+            elif not self._gated(key, done):
+                self._read(key, offset, buffer, done)  # on the loop no small write comes between
+
+        self._submit(partial(self.store.try_read_into, key, memoryview(buffer), offset_bytes=offset), tried)
+
+    def _read(self, key: ShardKey, offset: int, buffer: bytearray, done: Done) -> None:
+        view, length = memoryview(buffer), len(buffer)
         try:
             count = self.store.try_read_into(key, view, offset_bytes=offset)
         except SheepdogError as error:
