@@ -43,7 +43,7 @@ HIGH_WATER_BYTES = 1024 * KiB  # queued beyond this, a channel is congested
 LOW_WATER_BYTES = 256 * KiB  # drained below this, it is writable again
 UNIX_PATH_BYTES_MAX = 107
 FD_DIRECTORY = "/proc/self/fd/"
-FLUSH_BYTES = 256 * KiB  # a channel that has corked this much is flushed before the end of the receive
+FLUSH_BYTES = 32 * KiB  # so much leaves before the end of the receive: the other side works on it meanwhile
 JOIN_BYTES = 64 * KiB  # up to this much is joined: a copy is cheaper than a long list of buffers
 BACKLOG = 1024
 

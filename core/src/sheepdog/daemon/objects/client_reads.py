@@ -24,6 +24,7 @@ from sheepdog.wire.header import FLAG_WRITE, HEADER_BYTES, RESPONSE, Buffer
 from sheepdog.wire.opcodes import PROTO_VER, Flag, Op
 
 READ_OBJ = int(Op.READ_OBJ)
+HEAD_START = 8  # answers that leave before the others are read, so that the client is at work meanwhile
 
 # As ``wire.header.REQUEST``, without what says nothing here: three fields in one, id, data_length, oid, offset.
 _HEADER = Struct("<I4xIIQ16xI4x")
@@ -63,6 +64,7 @@ class ClientReads:
         read = _nothing_here if shards is None else shards.store.try_read_into
         answers: list[Buffer] = []
         total = passed = 0
+        first, head_start = start, start + HEAD_START * HEADER_BYTES
         while end - start >= HEADER_BYTES:
             head, id_, length, oid, offset = _HEADER.unpack_from(view, start)
             if head & _TELLING != _READ or head & 0xFF > PROTO_VER or length > INLINE_BYTES_MAX:
@@ -93,9 +95,13 @@ class ClientReads:
             answers.append(answer)
             total += length
             start += HEADER_BYTES
+            if start == head_start:
+                connection.send(answers)
+                connection.flush()
+                answers = []
         if answers:
             connection.send(answers)
-        stats.gateway.by_opcode[READ_OBJ] += len(answers) + passed
+        stats.gateway.by_opcode[READ_OBJ] += (start - first) // HEADER_BYTES
         stats.gateway.active += passed
         stats.gateway.tx_bytes += total
         return start

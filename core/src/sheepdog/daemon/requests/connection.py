@@ -142,7 +142,7 @@ class ClientConnection(Client):
         if length:
             output.append(body)
         if first:
-            self._outbox.defer(self._flush)
+            self._outbox.defer(self.flush)
 
     def is_there(self) -> bool:
         return self.channel.is_there()
@@ -161,7 +161,7 @@ class ClientConnection(Client):
             for id_ in ids:
                 output.append(RESPONSE.pack(0, opcode, 0, epoch, id_, 0, result, b""))
             if first:
-                self._outbox.defer(self._flush)
+                self._outbox.defer(self.flush)
 
     def began(self, length: int) -> None:
         """A request for so many bytes is in flight, until ``ended`` sends its answer."""
@@ -181,9 +181,10 @@ class ClientConnection(Client):
             first = not output
             output += answers
             if first:
-                self._outbox.defer(self._flush)
+                self._outbox.defer(self.flush)
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
+        """The answers so far go to the channel."""
         output = self._output
         if output and self.open:
             self._output = []

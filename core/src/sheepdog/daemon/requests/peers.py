@@ -36,6 +36,7 @@ FOR_EVER = float("inf")  # instead of the time since when an answer is awaited
 ANSWER_S = 30.0  # a peer that answers nothing for so long loses the connection
 TRACED = 0x80000000  # ids from here on say to which trace a request belongs (``spans``)
 ID_MAX = TRACED - 1  # of other requests; then they begin again
+HEAD_START = 8  # changes that leave before the end of the pass, for a node that has nothing else of ours to do
 RETRY_S = 0.2  # between attempts to reach a node that refused
 
 _pack_change = Struct("<BBHIIIQQBB6xII").pack  # as ``REQUEST``, without what is zero in a change
@@ -191,6 +192,8 @@ class PeerLink:
             output += (header, body)
             if len(output) == 2:
                 pool.outbox.defer(self._flush)
+            elif len(output) == 2 * HEAD_START and len(self._pending) == HEAD_START:
+                self._flush()
         else:
             self._queue(id_, header, body, wanted)
 
