@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import random
+import threading
 from functools import partial
+from unittest.mock import Mock
 
 import anyio
 import pytest
@@ -17,7 +19,7 @@ from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.vdi_state import VdiState
-from sheepdog.wire.header import HEADER_BYTES
+from sheepdog.wire.header import HEADER_BYTES, Request
 from sheepdog.wire.opcodes import Flag, Op
 
 from ..data_plane import planes, random_bytes
@@ -251,3 +253,35 @@ async def test_corrupt_elsewhere(make_store, served, tmp_path):
         assert (await ask(far, [(OID, 0, BLOCK)]))[0][1] == CONTENT[:BLOCK]
         assert sum(served) == HEADER_BYTES
         assert len(found) == 1
+
+
+@pytest.mark.parametrize("cached", [True, False])
+async def test_large_read_leaves_the_loop_free(make_store, monkeypatch, cached):
+    """A worker reads it. Where that finds nothing in the cache, or meets a write, the answer is right all the same."""
+    async with planes(3, make_store, sheepdog_transport) as sheep:
+        await begin(sheep)
+        store, threads = sheep[0].shards.store, []
+
+        def read(*words, **more):
+            threads.append(threading.current_thread())
+            return store.read_into(*words, **more) if cached else None
+
+        monkeypatch.setattr(store, "try_read_into", read)
+        answers = await ask(sheep[0], [(OID, 0, OBJECT), (OID, BLOCK, OBJECT)])
+
+        assert [body for _, body in answers] == [CONTENT, CONTENT[BLOCK:] + bytes(BLOCK)]
+        assert threads[0] is not threading.current_thread()
+
+
+async def test_head_start(make_store):
+    """Of many reads that came together the first answers leave before the last are read; all leave once, in order."""
+    async with planes(3, make_store, sheepdog_transport) as sheep:
+        await begin(sheep)
+        channel = Mock(identity=None, congested=False)
+        connection = sheep[0].server.accept(channel)
+        asked = b"".join(Request(Op.READ_OBJ, oid=OID, offset=n * BLOCK, data_length=BLOCK).pack() for n in range(20))
+        connection.get_buffer(0)[: len(asked)] = asked
+        connection.buffer_updated(len(asked))
+
+        sent = [b"".join(answer[HEADER_BYTES:] for answer in call.args[0]) for call in channel.write.call_args_list]
+        assert sent == [CONTENT[: 8 * BLOCK], CONTENT[8 * BLOCK : 20 * BLOCK]]

@@ -306,3 +306,28 @@ async def test_failed_flush(make_store, served, at_primary):
 
         assert await guest.write(0, random_bytes(4, BLOCK)) == 0
         assert not disk.failing and disk.flushed
+
+
+async def test_head_start(make_store):
+    """Idle holders get the first writes of a pass before it ends, and the others behind them."""
+    async with planes(3, make_store, sheepdog_transport) as sheep:
+        know(sheep)
+        await sheep[0].objects.create(OID, 0, b"")
+        plane = next(plane for plane in sheep if plane.placer.placement(OID).here)
+        holder = next(other for other in sheep if other is not plane)
+        guest = Guest(plane)
+        assert await guest.write(0, bytes(BLOCK)) == 0
+        counts = holder.stats.peer.by_opcode
+        before, results = counts[Op.WRITE_PEER], []
+
+        with anyio.fail_after(20):
+            with plane.outbox:
+                for number in range(20):
+                    data = bytes([number]) * BLOCK
+                    plane.gateway.submit_write(OID, 0, data, lambda code, _: results.append(code), client=guest.client)
+                while counts[Op.WRITE_PEER] != before + 8:
+                    await anyio.sleep(0.001)
+            while len(results) < 20:
+                await anyio.sleep(0.001)
+        assert results == [0] * 20
+        assert await holder.objects.read(OID, 0, BLOCK) == data
