@@ -25,7 +25,7 @@ EXTENSIONS = {
 
 
 def compile_extensions(core: Path) -> list[str]:
-    """The extensions that can be made here. They lie beside the sources in ``core``, and are no older than their own."""
+    """The extensions that can be made here. They lie beside the sources in ``core``, no older than their own."""
     if sys.platform != "linux":
         return []
     return [name for name, sources in EXTENSIONS.items() if _compile(core / name, [core / one for one in sources])]

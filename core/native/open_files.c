@@ -1,16 +1,19 @@
 /* Transfers through a file that stays open, each after a look whether its name still leads to it.
 
    os.stat cannot take that look: making its result costs what opening does, and it asks for the file's times, after
-   which Linux logs the inode with the next write. statx is asked for the number alone. */
+   which Linux logs the inode with the next write. statx is asked for the number alone.
+
+   A transfer says only whether it was complete. Who hears "no" repeats it in the ordinary way, and learns why. */
 
 #define Py_LIMITED_API 0x030b0000 /* one file serves every CPython from 3.11 on */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
-#include <errno.h>
 #include <fcntl.h>
+#include <linux/magic.h>
 #include <string.h>
 #include <sys/stat.h>
 #include <sys/uio.h>
+#include <sys/vfs.h>
 #include <unistd.h>
 
 /* A ticket is bytes: this, and the path behind it. While the file is open no other one gets its number. */
@@ -34,8 +37,12 @@ static PyObject *identify(PyObject *module, PyObject *descriptor)
     if (fd < 0)
         return NULL;
     struct statx found;
+    struct statfs system;
     Py_BEGIN_ALLOW_THREADS
     failed = statx(fd, "", AT_EMPTY_PATH, STATX_INO, &found);
+    /* NFS may tell a write that earlier ones were lost, and then not the flush by the same descriptor. */
+    if (!failed && found.stx_dev_major == 0)
+        failed = fstatfs(fd, &system) || system.f_type == NFS_SUPER_MAGIC;
     Py_END_ALLOW_THREADS
     if (failed || !(found.stx_mask & STATX_INO))
         Py_RETURN_NONE;
@@ -61,18 +68,11 @@ static PyObject *transfer(PyObject *const *arguments, Py_ssize_t count, int read
         return NULL;
     struct iovec part = {view.buf, (size_t)view.len};
     ssize_t moved = -1;
-    int error = 0;
     Py_BEGIN_ALLOW_THREADS
-    if (leads_to(bytes + sizeof file, &file)) {
+    if (leads_to(bytes + sizeof file, &file))
         moved = reads ? preadv2(file.fd, &part, 1, offset, RWF_NOWAIT) : pwrite(file.fd, view.buf, view.len, offset);
-        error = moved < 0 ? errno : 0;
-    }
     Py_END_ALLOW_THREADS
     PyBuffer_Release(&view);
-    if (error && error != EINTR) {
-        errno = error;
-        return PyErr_SetFromErrno(PyExc_OSError);
-    }
     return PyBool_FromLong(moved == (ssize_t)part.iov_len);
 }
 
@@ -89,7 +89,7 @@ static PyObject *write_cached(PyObject *module, PyObject *const *arguments, Py_s
 }
 
 static PyMethodDef functions[] = {
-    {"identify", identify, METH_O, "What a ticket for the open file begins with; None where the system does not tell."},
+    {"identify", identify, METH_O, "What a ticket for the open file begins with; None where there can be none."},
     {"read_cached", (PyCFunction)(void (*)(void))read_cached, METH_FASTCALL, "Whether the page cache filled the buffer."},
     {"write_cached", (PyCFunction)(void (*)(void))write_cached, METH_FASTCALL, "Whether all was written."},
     {NULL, NULL, 0, NULL},

@@ -12,7 +12,7 @@ import pytest
 from sheepdog.contracts.store import ShardKey
 from sheepdog.errors import StoreBusy, StoreDeviceError, StoreFull
 from sheepdog.testing.store_tools import INODE, INODE_BYTES, KEY, OTHER, MiB, get, put
-from sheepdog.toolkit import filestore_disk, filestore_open
+from sheepdog.toolkit import filestore_disk
 from sheepdog.toolkit import filestore_io as io
 
 from .helpers import KEYS, age, files, place, run_in_child
@@ -396,7 +396,6 @@ def test_digest_of_a_fresh_file_is_not_remembered(make, tmp_path):
 
 def test_try_read_without_cache(make, tmp_path, monkeypatch):
     """What is not in the page cache, or only in part, is left to ``read_into``."""
-    monkeypatch.setattr(filestore_open, "IN_C", False)
     store = make(tmp_path)
     put(store, KEY, b"d" * 8192)
     buffer = memoryview(bytearray(8192))

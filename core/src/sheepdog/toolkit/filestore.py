@@ -3,8 +3,8 @@
 A layout says in which directory of a disk an object's file lies; everything else is here: atomic creates, writes in
 place, the stale area, several disks with a ring of their own, digests remembered beside objects that are read-only.
 
-Two rules explain most of the code. *Each call goes by the name*, also where the file is still open (``filestore_open``):
-a disk that was pulled, moved or unmounted shows at the next call. *The common case is one transfer*:
+Two rules explain most of the code. *Each call goes by the name*, also where the file is open (``filestore_open``):
+a disk that was pulled, moved or unmounted shows at the next call. *The common case is open, one transfer, close*:
 everything rare (an object on another disk than the ring says, a missing file, a full disk) starts from an ``OSError``.
 
 An object that lies on another disk than the ring says, because the set of disks changed, is moved when it is first
@@ -45,7 +45,7 @@ from sheepdog.toolkit.filestore_disk import (
 )
 from sheepdog.toolkit.filestore_incoming import IncomingFile, new_file
 from sheepdog.toolkit.filestore_names import Renamed, Unflushed
-from sheepdog.toolkit.filestore_open import OpenFiles, native
+from sheepdog.toolkit.filestore_open import CLOSED, IN_C, Handle, OpenFiles
 from sheepdog.toolkit.filestore_spares import Spares
 from sheepdog.toolkit.filestore_written import Written
 
@@ -79,8 +79,8 @@ class FileStore(ObjectStore):
         self._serial = itertools.count(1)
         self._names = threading.RLock()
         self._written = Written(lambda: self._paths.disks)
-        self._reading = OpenFiles(self._written.files_max // 4)
-        self._writing = OpenFiles(self._written.files_max // 4)
+        self._reading = OpenFiles()
+        self._reading_max = self._written.files_max // 2 if IN_C else 0
         self._renamed = Unflushed(self._written.flush_directory)
         self._spares = Spares()
         disks: list[Disk] = []
@@ -242,16 +242,7 @@ class FileStore(ObjectStore):
             self.write(key, data, offset_bytes=offset_bytes, durable=False)
             return True
         path = self._paths[key]
-        unflushed = self._written.paths
-        if path in unflushed:
-            ticket = self._writing.tickets.get(path)
-            try:
-                # After a flush meanwhile nobody would hear that these bytes were lost: they are written again then.
-                if ticket is not None and native.write_cached(ticket, data, offset_bytes) and path in unflushed:
-                    return True
-            except OSError as error:
-                raise self._trouble(error, key) from error
-        elif self._written.crowded:
+        if path not in self._written.paths and self._written.crowded:
             return False
         try:
             fd = os.open(path, _WRITE)
@@ -265,7 +256,7 @@ class FileStore(ObjectStore):
         except OSError as error:
             raise self._trouble(error, key) from error
         finally:
-            (self._writing if path in unflushed else self._written).keep(path, fd)
+            self._written.keep(path, fd)
         return True
 
     def _write_elsewhere(self, key: ShardKey, data: memoryview, offset: int) -> None:
@@ -362,24 +353,38 @@ class FileStore(ObjectStore):
         return touched
 
     def upkeep(self) -> None:
-        self._close_files()
+        self._reading.leave()
         self._spares.upkeep()
         self._written.upkeep()
 
     def close(self) -> None:
-        self._close_files()
+        self._reading.leave()
         self._spares.close()
         self._written.leave()
 
-    def _close_files(self) -> None:
-        self._reading.tickets = {}
-        self._writing.tickets = {}
+    # ---- open files
+
+    def open_file(self, key: ShardKey, *, writing: bool) -> Handle:
+        """Transfers by it may stand for ``try_write`` or ``try_read_into``, after one of these. For core alone.
+
+        A write counts if the handle still has its ticket afterwards: the next flush is told of its loss then.
+        """
+        if self._direct or not is_data(key[0]):
+            return CLOSED
+        paths = self._paths
+        handle = (self._written if writing else self._reading).handle(paths[key])
+        return handle if self._paths is paths else CLOSED
 
     def _drop(self, path: str) -> None:
         """Another file has the name now, or none."""
         self._written.drop(path)
-        self._reading.tickets.pop(path, None)
-        self._writing.tickets.pop(path, None)
+        self._reading.drop(path)
+
+    def _place_anew(self, paths: Paths) -> None:
+        """Files may be moved from now on, and what is written to the former place meanwhile would be lost."""
+        self._paths = paths
+        self._written.void_handles()
+        self._reading.leave()
 
     # ---- read
 
@@ -394,29 +399,33 @@ class FileStore(ObjectStore):
         if not self._nowait or (self._direct and is_data(key[0])):
             return None
         path = self._paths[key]
-        ticket, fd = self._reading.tickets.get(path), None
         try:
-            if ticket is not None and native.read_cached(ticket, buffer, offset_bytes):
-                return len(buffer)
             fd = os.open(path, _READ)
-            try:
-                count = os.preadv(fd, (buffer,), offset_bytes, os.RWF_NOWAIT)
-                # Otherwise only the first part was cached.
-                return count if count == len(buffer) or offset_bytes + count >= os.fstat(fd).st_size else None
-            finally:
-                self._reading.keep(path, fd)
         except FileNotFoundError:
             if len(self._paths.disks) > 1:
                 return None  # it may lie on another disk, and moving it takes time
             self._paths.disk_of(key).check()
             raise self._missing(key) from None
         except OSError as error:
-            if isinstance(error, BlockingIOError) and (ticket is not None or fd is not None):
-                return None
+            raise self._trouble(error, key) from error
+        try:
+            count = os.preadv(fd, (buffer,), offset_bytes, os.RWF_NOWAIT)
+            if count == len(buffer) or offset_bytes + count >= os.fstat(fd).st_size:
+                return count
+            return None  # only the first part was cached
+        except BlockingIOError:
+            return None
+        except OSError as error:
             if error.errno in _NO_NOWAIT:
                 self._nowait = False
                 return None
             raise self._trouble(error, key) from error
+        finally:
+            # A full table takes no more until ``upkeep``: of more files than fit, none pushes another one out.
+            if len(self._reading.paths) < self._reading_max and len(buffer) == io.BLOCK_BYTES:
+                self._reading.keep(path, fd)
+            else:
+                os.close(fd)
 
     def remove(self, key: ShardKey) -> None:
         paths = self._paths
@@ -508,7 +517,7 @@ class FileStore(ObjectStore):
 
     def wipe(self) -> None:
         with self._names:
-            self._close_files()
+            self._reading.leave()
             self._spares.forget()
             self._written.leave()
             for disk in self._paths.disks:
@@ -573,7 +582,7 @@ class FileStore(ObjectStore):
                 raise StoreError(f"{path} is meta-store, abort")
             disk = Disk(path, self._layout, empty=True)
             self._say_whether_direct(disk)
-            self._paths = self._use((*self._paths.disks, disk))
+            self._place_anew(self._use((*self._paths.disks, disk)))
 
     def remove_disk(self, path: str) -> None:
         path = without_slashes(path)
@@ -581,8 +590,7 @@ class FileStore(ObjectStore):
             rest = tuple(disk for disk in self._paths.disks if disk.path != path)
             if len(rest) == len(self._paths.disks):
                 raise StoreError(f"{path} is not a disk of this store")
-            self._paths = self._use(rest)
-            self._close_files()
+            self._place_anew(self._use(rest))
             self._spares.leave(path)
             self._written.leave(f"{path}/")
 
@@ -590,7 +598,7 @@ class FileStore(ObjectStore):
         with self._names:
             for disk in self._paths.disks:
                 disk.reweigh()
-            self._paths = Paths(self._paths.disks, self._layout, self._node)
+            self._place_anew(Paths(self._paths.disks, self._layout, self._node))
         return self.usage()
 
     # ---- where a shard is

@@ -1,8 +1,7 @@
 """Files that stay open between requests: opening and closing is a sixth of what a small request costs.
 
 Each transfer first looks whether the name still leads to the file (``native/open_files.c``), so nothing has to be told
-of a file that was replaced, or of a disk that was moved. Files are dropped only to give their space and their disk free.
-Without the extension in C none stays open.
+of a file that was replaced, or of a disk that was moved. Without the extension in C no handle has a ticket.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from __future__ import annotations
 import os
 from typing import Final
 
-__all__ = ["IN_C", "OpenFiles", "native"]
+__all__ = ["CLOSED", "IN_C", "Handle", "OpenFiles", "native"]
 
 try:
     import sheepdog.toolkit._open_files as native
@@ -29,24 +28,59 @@ class Ticket(bytes):
         os.close(self.fd)
 
 
+class Handle:
+    """What anybody may keep of an open file. ``ticket`` is for one transfer; once it is ``None`` it stays so."""
+
+    __slots__ = ("ticket",)
+
+    def __init__(self, ticket: Ticket | None) -> None:
+        self.ticket = ticket
+
+
+CLOSED: Final = Handle(None)
+
+
 class OpenFiles:
-    """Of one store, for reading or for writing. Thread-safe.
+    """Some files of one store, by path. What leaves the table has a void handle. Thread-safe."""
 
-    A full table takes no more until it is cleared: where more files are in use than fit, none pushes another one out.
-    """
+    def __init__(self) -> None:
+        self._open: dict[str, tuple[Ticket, Handle]] = {}
+        self.paths = self._open.keys()
+        """The oldest first."""
 
-    def __init__(self, files_max: int) -> None:
-        self._files_max = files_max if IN_C else 0
-        self.tickets: dict[str, Ticket] = {}
-        """By path."""
+    def keep(self, path: str, fd: int, *, transfers: bool = True) -> None:
+        """``fd`` belongs to this table now. Where that has a file of the name already, that one stays.
 
-    def keep(self, path: str, fd: int) -> None:
-        """``fd`` was opened by that name, and belongs to this table now."""
-        room = len(self.tickets) < self._files_max or path in self.tickets
-        identity = native.identify(fd) if room else None
-        if identity is None:
+        :param transfers: its handle has a ticket, where that can be.
+        """
+        if path in self._open:
             os.close(fd)
             return
-        ticket = Ticket(identity + os.fsencode(path))
+        identity = native.identify(fd) if IN_C and transfers else None
+        ticket = Ticket(b"" if identity is None else identity + os.fsencode(path))
         ticket.fd = fd
-        self.tickets[path] = ticket
+        self._open.setdefault(path, (ticket, Handle(ticket or None)))
+
+    def handle(self, path: str) -> Handle:
+        """The same one for as long as the file is in the table."""
+        found = self._open.get(path)
+        return CLOSED if found is None else found[1]
+
+    def drop(self, path: str) -> Ticket | None:
+        """The file is out of the table, and open only while the result is kept."""
+        found = self._open.pop(path, None)
+        if found is None:
+            return None
+        found[1].ticket = None
+        return found[0]
+
+    def leave(self, directory: str = "") -> None:
+        """Nothing below the directory is open, with ``""`` nothing at all."""
+        for path in list(self._open):
+            if path.startswith(directory):
+                self.drop(path)
+
+    def void_handles(self) -> None:
+        """The files stay open, and nothing more goes through them."""
+        for _, handle in list(self._open.values()):
+            handle.ticket = None

@@ -18,36 +18,28 @@ from contextlib import suppress
 from sheepdog.errors import StoreDeviceError
 from sheepdog.toolkit import filestore_io as io
 from sheepdog.toolkit.filestore_disk import BUSY, Disk
+from sheepdog.toolkit.filestore_open import Handle, OpenFiles
 
 FILES_MAX = 16384  # that are open at a time, and at most a quarter of what the process may open
 _LOCKS = 64
 
 
-class Written:
+class Written(OpenFiles):
     """Files of one store that were changed since they were flushed. Thread-safe."""
 
     def __init__(self, disks: Callable[[], Iterable[Disk]]) -> None:
         """:param disks: those in use."""
+        super().__init__()
         self._disks = disks
-        self._open: dict[str, int] = {}  # by path, what was changed first at the front
-        self.paths = self._open.keys()
-        self._older: dict[str, int] = {}  # those that were there at the last upkeep
+        self._older: dict[str, Handle] = {}  # those that were there at the last upkeep
         self._locks = tuple(threading.Lock() for _ in range(_LOCKS))
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self.files_max = FILES_MAX if soft == resource.RLIM_INFINITY else min(FILES_MAX, soft // 4)
-
-    def __del__(self) -> None:
-        self.leave()  # of a store that nobody closed
 
     @property
     def crowded(self) -> bool:
         """Something is to be flushed before another file is changed."""
         return len(self._open) >= self.files_max
-
-    def keep(self, path: str, fd: int) -> None:
-        """The file was changed through ``fd``, which belongs to this table now."""
-        if self._open.setdefault(path, fd) != fd:
-            os.close(fd)
 
     def watch(self, path: str) -> None:
         """The file is about to be changed.
@@ -55,18 +47,7 @@ class Written:
         :raises OSError: it cannot be opened.
         """
         if path not in self._open:
-            self.keep(path, os.open(path, os.O_RDONLY))
-
-    def drop(self, path: str) -> None:
-        """Another file has the name now, or none."""
-        fd = self._open.pop(path, None)
-        if fd is not None:
-            os.close(fd)
-
-    def leave(self, directory: str = "") -> None:
-        """Nothing below the directory is open, with ``""`` nothing at all."""
-        for path in [path for path in list(self._open) if path.startswith(directory)]:
-            self.drop(path)
+            self.keep(path, os.open(path, os.O_WRONLY))
 
     def make_room(self) -> None:
         """One more file may be changed and stay open until it is flushed.
@@ -84,9 +65,9 @@ class Written:
         """
         for disk in self._disks():
             disk.refuse_if_lost()
-        older, self._older = self._older, dict(self._open)
-        for path, fd in older.items():
-            if self._open.get(path) == fd:
+        older, self._older = self._older, {path: self.handle(path) for path in list(self.paths)}
+        for path, handle in older.items():
+            if self.handle(path) is handle:
                 self.flush(path)
 
     def flush(self, path: str) -> bool:
@@ -102,9 +83,8 @@ class Written:
         try:
             # Who flushed the same file at the same time could miss that it failed.
             with self._locks[hash(path) % _LOCKS]:
-                fd = self._open.pop(path, None)
-                if fd is None:
-                    fd = os.open(path, os.O_RDONLY)
+                ticket = self.drop(path)
+                fd = os.open(path, os.O_RDONLY) if ticket is None else ticket.fd
                 try:
                     os.stat(path)  # it may have vanished with its directory
                     os.fdatasync(fd)
@@ -112,13 +92,15 @@ class Written:
                     raise
                 except OSError as error:
                     if error.errno in BUSY:
-                        self.keep(path, os.dup(fd))
+                        self.keep(path, os.dup(fd), transfers=False)
                         raise
                     with suppress(OSError):  # memory must not say that it is there
                         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
                     raise disk.lose(error, what) from error
                 finally:
-                    os.close(fd)
+                    if ticket is None:
+                        os.close(fd)
+                    del ticket  # an error that somebody keeps must not keep the disk busy
                 disk.refuse_if_lost()
         except FileNotFoundError:
             return False

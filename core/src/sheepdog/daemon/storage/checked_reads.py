@@ -30,6 +30,8 @@ from sheepdog.daemon.storage.known_sums import KnownSums
 from sheepdog.daemon.storage.store_wrapper import StoreWrapper
 from sheepdog.daemon.storage.sum_table import SumTable
 from sheepdog.errors import ShardCorrupt, StoreBusy
+from sheepdog.toolkit.filestore import FileStore
+from sheepdog.toolkit.filestore_open import CLOSED, Handle, native
 
 MEMORY_BYTES_MAX = 64 << 20  # of sums: those of 16,384 data objects
 _ATTEMPTS = 200  # of a read that meets writes of the same shard
@@ -42,6 +44,8 @@ class CheckedReads(StoreWrapper):
     def __init__(self, inner: ObjectStore, files: ChecksumFiles, *, memory_bytes_max: int = MEMORY_BYTES_MAX) -> None:
         super().__init__(inner)
         self._try_inner = inner.try_read_into
+        # What is derived from the file store may store other bytes than it is given.
+        self._open_file = inner.open_file if type(inner) is FileStore else _no_file
         self._files = files
         self._table = SumTable(inner, files, memory_bytes_max)
         self._states = self._table.states
@@ -77,9 +81,14 @@ class CheckedReads(StoreWrapper):
         changes = state.changes
         if len(buffer) == BLOCK_BYTES and not offset_bytes & INSIDE and state.sums is not None:
             # What guests ask for most, without the generality below.
-            count = self._try_inner(key, buffer, offset_bytes=offset_bytes)
-            if count is None:
-                return None
+            ticket = state.reading.ticket
+            count: int | None = BLOCK_BYTES
+            if ticket is None or not native.read_cached(ticket, buffer, offset_bytes):
+                count = self._try_inner(key, buffer, offset_bytes=offset_bytes)
+                if count is None:
+                    state.reading = CLOSED  # the next block is hardly in the cache, and need not be tried twice
+                    return None
+                state.reading = self._open_file(key, writing=False)
             if count == BLOCK_BYTES and offset_bytes + BLOCK_BYTES <= state.size:
                 want = state.sums[offset_bytes >> 12]
                 if not want or (xxh3_64_intdigest(buffer) & MASK or 1) == want:
@@ -211,3 +220,7 @@ class CheckedReads(StoreWrapper):
 
     def doubt(self, key: ShardKey) -> None:
         self._table.doubt(key)
+
+
+def _no_file(key: ShardKey, *, writing: bool) -> Handle:
+    return CLOSED

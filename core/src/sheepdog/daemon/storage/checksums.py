@@ -44,6 +44,7 @@ from sheepdog.daemon.storage.checksum_files import ChecksumFiles, Saved
 from sheepdog.daemon.storage.known_sums import KnownSums
 from sheepdog.daemon.storage.summed_incoming import SummedIncoming
 from sheepdog.errors import StoreDeviceError, StoreError
+from sheepdog.toolkit.filestore_open import native
 
 _NOTHING = memoryview(b"")
 
@@ -111,30 +112,39 @@ class ChecksummedStore(CheckedReads):
             state.changes += 1
 
     def try_write(self, key: ShardKey, data: Buffer, *, offset_bytes: int) -> bool:
+        return self.write_blocks(key, data, offset_bytes) or super().try_write(key, data, offset_bytes=offset_bytes)
+
+    def write_blocks(self, key: ShardKey, data: Buffer, offset: int) -> bool:
+        """As ``try_write``, only for what guests write most: whole blocks, of a shard that changed a moment ago."""
         state = self._states.get(key)
         length = len(data)
-        if state is None or state.saved or (length | offset_bytes) & INSIDE:
-            return super().try_write(key, data, offset_bytes=offset_bytes)
-        # What guests write most: whole blocks, of a shard that changed a moment ago.
+        if state is None or state.saved or (length | offset) & INSIDE or offset + length > state.size:
+            return False
         state.changes += 1  # before the look at ``period``: see ``SumTable._rest``
-        sums = state.sums
         try:
-            if sums is not None and state.period is self._table.period and offset_bytes + length <= state.size:
-                first = offset_bytes >> 12
-                try:
-                    if self._try_write_inner(key, data, offset_bytes=offset_bytes):
-                        if length == BLOCK_BYTES:
-                            sums[first] = xxh3_64_intdigest(data) & MASK or 1
-                        else:
-                            sums[first : first + (length >> 12)] = sums_of(memoryview(data))
-                        return True
-                except BaseException:
-                    for block in touched_blocks(offset_bytes, length, len(sums)):
-                        sums[block] = 0  # some of it may have been written
-                    raise
+            sums = state.sums
+            if sums is None or state.period is not self._table.period:
+                return False
+            handle = state.writing
+            ticket = handle.ticket
+            try:
+                if ticket is None:
+                    if not self._try_write_inner(key, data, offset_bytes=offset):
+                        return False
+                    state.writing = self._open_file(key, writing=True)
+                elif not native.write_cached(ticket, data, offset) or handle.ticket is None:
+                    self.inner.write(key, data, offset_bytes=offset, durable=False)  # knows what the matter is
+            except BaseException:
+                for block in touched_blocks(offset, length, len(sums)):
+                    sums[block] = 0  # some of it may have been written
+                raise
+            if length == BLOCK_BYTES:
+                sums[offset >> 12] = xxh3_64_intdigest(data) & MASK or 1
+            else:
+                sums[offset >> 12 : (offset + length) >> 12] = sums_of(memoryview(data))
+            return True
         finally:
             state.changes += 1
-        return super().try_write(key, data, offset_bytes=offset_bytes)
 
     def stage(self, key: ShardKey, data: Buffer, *, durable: bool) -> Staged | None:
         staged = self.inner.stage(key, data, durable=durable)

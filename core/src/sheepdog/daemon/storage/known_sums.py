@@ -8,6 +8,7 @@ from xxhash import xxh3_64_intdigest
 
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE, MANY, MASK, block_count, sums_of
 from sheepdog.daemon.storage.checksum_files import Saved
+from sheepdog.toolkit.filestore_open import CLOSED
 
 OTHER_BYTES = 400  # of memory, beside the sums
 
@@ -15,7 +16,7 @@ OTHER_BYTES = 400  # of memory, beside the sums
 class KnownSums:
     """The state of one live shard (see ``checksums``)."""
 
-    __slots__ = ("changes", "period", "saved", "size", "sums")
+    __slots__ = ("changes", "period", "reading", "saved", "size", "sums", "writing")
 
     def __init__(self, size: int, sums: array[int] | None, *, saved: bool) -> None:
         self.size = size
@@ -23,6 +24,7 @@ class KnownSums:
         self.saved = saved  # they are on disk as well
         self.changes = 0  # odd while one is under way
         self.period: object = None  # in which it changed last; None: it rests
+        self.reading = self.writing = CLOSED  # its file, where the store has that open
 
     @classmethod
     def of(cls, found: Saved) -> KnownSums:

@@ -21,6 +21,7 @@ from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.runtime.spawner import AsyncFunction
 from sheepdog.daemon.storage.gathering import Gathering
 from sheepdog.daemon.storage.journaled_store import JournaledStore
+from sheepdog.daemon.storage.small_writes import direct_way
 from sheepdog.daemon.storage.strip_memory import StripChange
 from sheepdog.errors import ShardCorrupt, SheepdogError, StoreDeviceError, StoreError
 from sheepdog.model.ids import is_data
@@ -64,6 +65,7 @@ class Shards:
         :param device_failed: told of each disk error; says whether the sheep still has a disk: a retry can help then.
         """
         self.store = store
+        self._write_copy = direct_way(store)
         self._executor = executor
         self._outbox = outbox
         self.durable = durable
@@ -90,6 +92,7 @@ class Shards:
     def replace(self, store: ObjectStore) -> None:
         """Another store takes over (format). Work under way still ends on the old one."""
         self.store = store
+        self._write_copy = direct_way(store)
 
     def busy(self, key: ShardKey) -> bool:
         """A worker is changing this shard."""
@@ -171,9 +174,12 @@ class Shards:
         """
         if self.gate is not None and self.gate(key):
             return Result.NETWORK_ERROR
-        if len(data) > INLINE_BYTES_MAX or key in self._lanes or (self._direct and is_data(key[0])):
+        if len(data) > INLINE_BYTES_MAX or (self._lanes and key in self._lanes) or (self._direct and is_data(key[0])):
             return None
+        write = self._write_copy
         try:
+            if write is not None and key[1] == REPLICA and write(key, data, offset):
+                return 0
             return 0 if self.store.try_write(key, data, offset_bytes=offset) else None
         except SheepdogError as error:
             return self._failed(error)

@@ -26,6 +26,7 @@ from functools import partial
 from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import REPLICA, Buffer, ObjectStore, ShardKey
 from sheepdog.daemon.storage import journal_files
+from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.daemon.storage.journal import DEFAULT_SHIFT, Journal
 from sheepdog.daemon.storage.journal_files import SMALL_WRITES, Left, file_paths, left_journal
 from sheepdog.daemon.storage.journaled_store import JournaledStore
@@ -379,6 +380,13 @@ class SmallWriteStore(JournaledStore):
         if self._log.made is None or self._log.made.gone:
             self.inner.release()
         self.inner.close()
+
+
+def direct_way(store: ObjectStore) -> Callable[[ShardKey, Buffer, int], bool] | None:
+    """What may be tried instead of ``store.try_write`` for whole copies, where nothing is logged of these."""
+    if isinstance(store, SmallWriteStore) and not store._log.of_copies and isinstance(store.inner, ChecksummedStore):
+        return store.inner.write_blocks
+    return None
 
 
 def strips_of(store: ObjectStore) -> StripMemory:
