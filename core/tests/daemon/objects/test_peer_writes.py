@@ -311,7 +311,7 @@ async def test_failed_flush(make_store, served, at_primary):
 async def test_head_start(make_store):
     """Idle holders get the first writes of a pass before it ends, and the others behind them."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
-        know(sheep)
+        know(sheep, copies=3)
         await sheep[0].objects.create(OID, 0, b"")
         plane = next(plane for plane in sheep if plane.placer.placement(OID).here)
         holder = next(other for other in sheep if other is not plane)
