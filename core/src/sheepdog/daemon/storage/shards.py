@@ -1,10 +1,9 @@
 """The local store as the data path sees it: callbacks, order per shard, group commit.
 
 What the page cache can answer runs inline on the event loop: reads that ``try_read_into`` answers, but for the largest,
-and writes of up to ``INLINE_BYTES_MAX``.
-Everything else goes to worker threads. A shard that a worker is changing has a *lane*: later
-changes to it wait there in order, so the store sees one mutator per shard. Durable writes are put into the page cache
-at once, and a flush follows, which is shared by all that arrive in time (group commit, ``gathering``).
+and writes of up to ``INLINE_BYTES_MAX``. Everything else goes to worker threads. A shard that a worker is changing has
+a *lane*: later changes to it wait there in order, so the store sees one mutator per shard. Durable writes are put into
+the page cache at once, and a flush follows, which is shared by all that arrive in time (group commit, ``gathering``).
 """
 
 from __future__ import annotations
