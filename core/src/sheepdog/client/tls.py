@@ -62,7 +62,7 @@ def wrap(plain: socket.socket, address: str, credentials: Credentials) -> socket
         stream = context.wrap_socket(plain)
     except OSError as error:
         plain.close()
-        if isinstance(error, ssl.SSLEOFError | ConnectionResetError | TimeoutError):
+        if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError | ConnectionResetError | TimeoutError):
             raise ConnectError(f"failed to connect to {address}: it does not speak TLS") from error
         raise CertificateRefused(f"failed to connect to {address}: {reason(error)}") from error
     stream.settimeout(None)
