@@ -26,6 +26,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 
+from cpu import used_s
+
 from sheepdog.testing.cluster import SheepCluster, wait_until
 
 MiB = 1024**2
@@ -45,16 +47,6 @@ class Row:
     per_s: float
     median_ms: float
     cpu_ms: float
-
-
-def cpu_s(pids: list[int]) -> float:
-    """That the processes have used so far."""
-    total = 0
-    for pid in pids:
-        with open(f"/proc/{pid}/stat", encoding="ascii") as file:
-            fields = file.read().rpartition(")")[2].split()
-        total += int(fields[11]) + int(fields[12])
-    return total / os.sysconf("SC_CLK_TCK")
 
 
 @contextmanager
@@ -115,14 +107,14 @@ def load(
             times.append(time.perf_counter() - started)
         connection.close()
 
-    before, began = cpu_s(pids), time.perf_counter()
+    before, began = used_s(pids), time.perf_counter()
     threads = [threading.Thread(target=work, args=(number,)) for number in range(clients)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
     elapsed = time.perf_counter() - began
-    return len(times) / elapsed, 1000 * statistics.median(times), 1000 * (cpu_s(pids) - before) / len(times)
+    return len(times) / elapsed, 1000 * statistics.median(times), 1000 * (used_s(pids) - before) / len(times)
 
 
 def measure(name: str, host: str, pids: list[int], seconds: float) -> Iterator[Row]:

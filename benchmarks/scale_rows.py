@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
+from benchmarks.cpu import used_s
+
 from sheepdog.client import admin
 from sheepdog.client.nbd import NbdClient
 from sheepdog.client.volume import Volume, create_vdi, delete_vdi, open_vdi
@@ -36,17 +38,6 @@ IDLE_S = 6.0
 OPTIONS = ("--scrub", "interval=365d")  # nothing but what is measured reads objects
 
 Figures = dict[str, float]
-
-
-def cpu_s(pid: int) -> float:
-    """What the threads of a process have used so far."""
-    used = 0
-    for path in Path(f"/proc/{pid}/task").glob("*/schedstat"):
-        try:
-            used += int(path.read_text().split()[0])
-        except (OSError, IndexError):
-            continue  # it has just ended
-    return used / 1e9
 
 
 def resident_bytes(pid: int) -> int:
@@ -72,7 +63,7 @@ class Cluster(SheepCluster):
 
     def used(self) -> dict[int, float]:
         """CPU time of each sheep that runs."""
-        return {sheep.index: cpu_s(sheep.process.pid) for sheep in self.live if sheep.process is not None}
+        return {sheep.index: used_s([sheep.process.pid]) for sheep in self.live if sheep.process is not None}
 
     def quiet(self) -> float:
         """The sheep have nothing more to do; returns since when (``time.perf_counter``)."""
@@ -170,7 +161,7 @@ def objects(count: int) -> Figures:
         return {
             "a sheep returns: until it is a member, s": joined,
             "a sheep returns: until it has everything, s": whole,
-            "a sheep returns: its CPU, s": cpu_s(process.pid),
+            "a sheep returns: its CPU, s": used_s([process.pid]),
             "an epoch: CPU of each other sheep, s": (death.cpu_s + back.cpu_s) / 4,
         }
 
@@ -222,7 +213,7 @@ def volumes(count: int) -> Figures:
         assert process is not None
         return {
             "restart: until it is a member, s": joined,
-            "restart: its CPU, s": cpu_s(process.pid),
+            "restart: its CPU, s": used_s([process.pid]),
             "dog vdi list, s": everything,
             "dog vdi list NAME, s": one,
         }

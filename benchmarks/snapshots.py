@@ -20,6 +20,8 @@ import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from cpu import used_s
+
 from sheepdog.client.nbd import NbdClient
 from sheepdog.testing.cluster import SheepCluster
 
@@ -44,12 +46,6 @@ def memory_kb(pid: int, what: str) -> int:
     found = re.search(rf"{what}:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())
     assert found is not None, f"the kernel tells no {what}"
     return int(found[1])
-
-
-def cpu_s(pids: list[int]) -> float:
-    """That the processes have used so far."""
-    stats = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids]
-    return sum(int(stat[11]) + int(stat[12]) for stat in stats) / os.sysconf("SC_CLK_TCK")
 
 
 def write_each(client: NbdClient, shift: int, count: int) -> list[float]:
@@ -82,9 +78,9 @@ def measure(cluster: SheepCluster, shift: int, count: int, snapshots: int) -> li
             for pid in pids:
                 Path(f"/proc/{pid}/clear_refs").write_text("5")  # the peak begins anew
             before = [memory_kb(pid, "VmRSS") for pid in pids]
-            used = cpu_s(pids)
+            used = used_s(pids)
             first = write_each(client, shift, count)
-            used = cpu_s(pids) - used
+            used = used_s(pids) - used
             grown = max(memory_kb(pid, "VmHWM") - rss for pid, rss in zip(pids, before, strict=True))
             later = write_each(client, shift, count)
         rows.append(
