@@ -68,7 +68,9 @@ def join_address(host: str, port: int) -> Address:
 class HasOptions(Protocol):
     """A socket, or what an event loop gives out for one."""
 
-    def setsockopt(self, level: int, option: int, value: int, /) -> None: ...
+    def setsockopt(self, level: int, option: int, value: int | bytes, /) -> None: ...
+    def getsockname(self) -> tuple[str, int]: ...
+    def getpeername(self) -> tuple[str, int]: ...
 
 
 class HasState(HasOptions, Protocol):
@@ -91,6 +93,10 @@ def tune_socket(sock: HasOptions, *, outgoing: bool) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, option, seconds)
     if outgoing:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKED_S * 1000)
+    with suppress(OSError):  # it has ended already, or the choice is not ours
+        if sock.getsockname()[0] == sock.getpeername()[0]:
+            # Within one host there is no network to spare, and BBR would spread packets over time with timers.
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
 
 
 def is_there(sock: HasState) -> bool:
