@@ -250,7 +250,7 @@ class FileStore(ObjectStore):
             self._write_elsewhere(key, memoryview(data), offset_bytes)
             return True
         try:
-            written = os.pwrite(fd, data, offset_bytes)
+            written = os.pwrite(fd, data, offset_bytes) if len(data) <= io.FOLIO_BYTES_MAX else 0
             if written != len(data):
                 io.write_all(fd, memoryview(data)[written:], offset_bytes + written)
         except OSError as error:
@@ -274,7 +274,7 @@ class FileStore(ObjectStore):
             and io.direct_possible(offset, len(data))
             and io.write_direct(path, data, offset, durable=durable)
         ):
-            io.write_file(path, data, offset, os.O_DSYNC if durable else 0)
+            io.write_file(path, data, offset, durable=durable)
         if durable:
             self._sync_names(os.path.dirname(path))
 
@@ -300,7 +300,7 @@ class FileStore(ObjectStore):
         def write(spare: str, view: memoryview) -> None:
             direct = self._direct and is_data(key.oid) and io.direct_possible(0, len(view))
             if not (direct and io.write_direct(spare, view, 0, durable=durable)):
-                io.write_file(spare, view, 0, os.O_DSYNC if durable else 0)
+                io.write_file(spare, view, 0, durable=durable)
 
         try:
             return self._spares.stage(disk, key, path, data, write, durable)

@@ -66,7 +66,7 @@ class IncomingFile(Incoming):
                         io.write_all(fd, view[start:stop], offset_bytes + start)
                 else:
                     start, stop = io.trim_zero_blocks(view, offset_bytes)
-                    io.write_new(fd, view[start:stop], offset_bytes + start)
+                    io.write_all(fd, view[start:stop], offset_bytes + start)
                     with self._lock:
                         self._space_bytes += stop - start
             finally:

@@ -18,7 +18,7 @@ from contextlib import contextmanager, suppress
 BLOCK_BYTES = 4096
 SECTOR_BYTES = 512  # unit of st_blocks, and what O_DIRECT needs of offset and length
 CHUNK_BYTES = 1 << 20  # read size of copies and digests
-FOLIO_BYTES_MAX = 256 << 10  # see write_new
+FOLIO_BYTES_MAX = 256 << 10  # see write_all
 _FICLONE = 0x40049409  # linux/fs.h
 
 _COARSE_BYTES = 16 * BLOCK_BYTES
@@ -68,21 +68,15 @@ def punch_hole(fd: int, offset: int, length: int) -> bool:
 
 
 def write_all(fd: int, data: memoryview, offset: int) -> None:
-    """All of ``data`` is in the file, however many calls that took."""
-    while data:
-        written = os.pwrite(fd, data, offset)
-        data = data[written:]
-        offset += written
-
-
-def write_new(fd: int, data: memoryview, offset: int) -> None:
-    """As ``write_all``, to a range that the page cache does not have yet.
+    """All of ``data`` is in the file, written in pieces.
 
     Linux makes the units of its cache (folios) as large as the write, and ext4 goes through all blocks of a unit for
     each later write to it: 4 KiB cost three times as much in a file that was written in one piece.
     """
-    for at in range(0, len(data), FOLIO_BYTES_MAX):
-        write_all(fd, data[at : at + FOLIO_BYTES_MAX], offset + at)
+    while data:
+        written = os.pwrite(fd, data[:FOLIO_BYTES_MAX], offset)
+        data = data[written:]
+        offset += written
 
 
 def read_all(fd: int, buffer: memoryview, offset: int) -> int:
@@ -98,11 +92,14 @@ def read_all(fd: int, buffer: memoryview, offset: int) -> int:
     return total
 
 
-def write_file(path: str, data: memoryview, offset: int, flags: int = 0) -> None:
-    """The bytes of an existing file are replaced; ``flags`` are more flags for opening it."""
-    fd = os.open(path, os.O_WRONLY | flags)
+def write_file(path: str, data: memoryview, offset: int, *, durable: bool = False) -> None:
+    """The bytes of an existing file are replaced; with ``durable`` they survive power loss, by a single flush."""
+    whole = len(data) <= FOLIO_BYTES_MAX
+    fd = os.open(path, os.O_WRONLY | (os.O_DSYNC if durable and whole else 0))
     try:
         write_all(fd, data, offset)
+        if durable and not whole:
+            os.fdatasync(fd)
     finally:
         os.close(fd)
 
@@ -170,7 +167,7 @@ def fill_new(fd: int, data: memoryview, offset: int, size: int, *, sparse: bool)
     start, stop = trim_zero_blocks(data, offset)
     if stop - start != size:
         reserve(fd, size)
-    write_new(fd, data[start:stop], offset + start)
+    write_all(fd, data[start:stop], offset + start)
 
 
 def write_sparse(path: str, data: memoryview, offset: int, *, durable: bool, punch: bool) -> bool:
