@@ -27,6 +27,7 @@ import anyio.abc
 
 from sheepdog.contracts.transport import Accept, Address, Buffer, Channel, Listener, Receiver, Transport
 from sheepdog.errors import TransportError
+from sheepdog.toolkit.splicing import Backlog, Pipe, Spliced, cut
 from sheepdog.toolkit.streams import (
     StreamListening,
     StreamTransport,
@@ -51,10 +52,11 @@ BACKLOG = 1024
 class _Cork:
     """Collects the channels that were written to, and flushes them together."""
 
-    __slots__ = ("_loop", "_scheduled", "dirty", "in_receive")
+    __slots__ = ("_loop", "_scheduled", "dirty", "in_receive", "pipe")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
+        self.pipe = Pipe()
         self.dirty: list[TcpChannel] = []
         self.in_receive = False
         """Who has set it flushes."""
@@ -84,6 +86,7 @@ class TcpChannel(Channel):
 
     __slots__ = (
         "_aborted",
+        "_backlog",
         "_congested",
         "_cork",
         "_ended",
@@ -104,6 +107,7 @@ class TcpChannel(Channel):
         self._remote = remote
         self._queue: list[Buffer] = []
         self._queued_bytes = 0
+        self._backlog: Backlog | None = None
         self._congested = False
         self._reading = True
         self._receiving = True  # until the other side has sent everything
@@ -130,23 +134,41 @@ class TcpChannel(Channel):
             self.flush()
 
     def flush(self) -> None:
-        """Everything written so far is handed to the operating system or queued in the asyncio transport."""
+        """Everything written so far is handed to the operating system, or waits for room there."""
         queue = self._queue
         if not queue:
             return
         queued_bytes = self._queued_bytes
         self._queue = []
         self._queued_bytes = 0
-        if len(queue) == 1:
+        if self._backlog:
+            self._backlog.append(queue)
+        elif len(queue) == 1:
             self._transport.write(queue[0])
         elif queued_bytes <= JOIN_BYTES:
             self._transport.write(b"".join(queue))
-        elif self._gathers:
-            self._transport.writelines(queue)
         else:
-            self._write_grouped(queue)
+            self._write_many(queue)
 
-    def _write_grouped(self, queue: list[Buffer]) -> None:
+    def splice(self, before: Sequence[Buffer], body: Buffer) -> Spliced | None:
+        """As ``write`` of both, where that can be without a copy of the body. For core alone: see ``splicing``."""
+        parts = None if self._ended or self._cork.pipe.refused else cut(body)
+        if parts is None:
+            self.write([*before, body])
+            return None
+        head, spliced, tail = parts
+        self.write([*before, head])
+        self.flush()
+        if self._backlog is None:
+            self._backlog = Backlog(self._transport, self._cork.pipe)
+        self._backlog += (spliced, [tail]) if tail else (spliced,)
+        self._backlog.advance(self._write_many)
+        return spliced
+
+    def _write_many(self, queue: list[Buffer]) -> None:
+        if self._gathers:
+            self._transport.writelines(queue)
+            return
         small: list[Buffer] = []
         for buffer in queue:
             if len(buffer) < JOIN_BYTES:
@@ -186,6 +208,8 @@ class TcpChannel(Channel):
     def close(self) -> None:
         if not self._ended:
             self.flush()
+            for buffers in self._backlog.emptied() if self._backlog else ():
+                self._write_many(buffers)
             self._ended = True
             self._transport.close()
 
@@ -221,6 +245,8 @@ class TcpChannel(Channel):
 
     def set_congested(self, congested: bool) -> None:
         self._congested = congested
+        if self._backlog and not congested:
+            self._backlog.advance(self._write_many)
 
     def lost(self) -> None:
         self._ended = True
@@ -229,6 +255,7 @@ class TcpChannel(Channel):
         self._drop()
 
     def _drop(self) -> None:
+        self._backlog = None
         self._queue = []
         self._queued_bytes = 0
 
@@ -426,6 +453,8 @@ class TcpTransport(Transport):
             channel.abort()
         if self._channels:
             await asyncio.sleep(0)  # the loop tells the receivers in its next turn
+        if self._cork is not None:
+            self._cork.pipe.close()
         if self._streams is not None:
             await self._streams.aclose()
 

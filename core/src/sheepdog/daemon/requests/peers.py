@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Container
+from functools import partial
 from struct import Struct
 from typing import Protocol, TypeAlias
 
@@ -22,6 +23,8 @@ from sheepdog.contracts.transport import Buffer, Channel, Transport
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.errors import ProtocolError, TransportError
 from sheepdog.model.node import NodeId
+from sheepdog.toolkit.splicing import SPLICED_BYTES_MIN, Spliced
+from sheepdog.toolkit.tcp import TcpChannel
 from sheepdog.wire.codec import response_decoder
 from sheepdog.wire.header import FLAG_WRITE, HEADER_BYTES, REQUEST, Request, Response
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op
@@ -187,7 +190,7 @@ class PeerLink:
             SHEEP_PROTO_VER, opcode, flags | FLAG_WRITE, epoch, id_, length,
             oid, cow_oid, copies, copy_policy, offset, tail,
         )  # fmt: skip
-        if at_once and length:
+        if at_once and 0 < length < SPLICED_BYTES_MIN:
             output = self._output
             output += (header, body)
             if len(output) == 2:
@@ -232,6 +235,13 @@ class PeerLink:
         output = self._output
         first = not output
         output.append(header)
+        if body is not None and len(body) >= SPLICED_BYTES_MIN and type(self._channel) is TcpChannel:
+            self._output = []
+            spliced = self._channel.splice(output, body)
+            if spliced is not None:
+                done, since, kind = self._pending[id_]
+                self._pending[id_] = (partial(_after_splice, spliced, done), since, kind)
+            return
         if body is not None and len(body):
             output.append(body)
         if first:
@@ -394,6 +404,15 @@ class PeerLink:
     @property
     def idle(self) -> bool:
         return not self._pending
+
+
+def _after_splice(spliced: Spliced, done: Answer, response: Response) -> None:
+    """Whoever is told may change the body, or free it."""
+    if response.result == Result.NETWORK_ERROR:
+        spliced.abandon()
+    else:
+        spliced.arrived()
+    done(response)
 
 
 class PeerPool:
