@@ -3,6 +3,9 @@
    os.stat cannot take that look: making its result costs what opening does, and it asks for the file's times, after
    which Linux logs the inode with the next write. statx is asked for the number alone.
 
+   Writes that were asked for together share a look: where the directory is the same one, and no name in it has changed
+   since a name was last found right, that name is still right.
+
    A transfer says only whether it was complete. Who hears "no" repeats it in the ordinary way, and learns why. */
 
 #define Py_LIMITED_API 0x030b0000 /* one file serves every CPython from 3.11 on */
@@ -14,20 +17,72 @@
 #include <sys/stat.h>
 #include <sys/uio.h>
 #include <sys/vfs.h>
+#include <time.h>
 #include <unistd.h>
 
-/* A ticket is bytes: this, and the path behind it. While the file is open no other one gets its number. */
+#define SETTLED_S 2 /* times are coarse: a directory that changed so recently may change again without showing it */
+
+/* Of a directory, as long as no name in it changes. All zeros: not known. */
+struct stamp {
+    uint64_t inode, device;
+    int64_t seconds, nanoseconds;
+};
+
+/* A look is a bytearray, zeros at first. It is taken at the directory of the first file that it is used for. */
+struct look {
+    struct stamp stamp;
+    size_t length;
+    char directory[];
+};
+
+/* A ticket is a bytearray: what identify gives, and the path. No other file gets the number of an open one. */
 struct ticket {
     uint64_t inode;
     uint32_t major, minor;
     int64_t fd;
+    struct stamp right_at;
+    char path[];
 };
 
-static int leads_to(const char *path, const struct ticket *file)
+static void take_look(struct look *look, const char *path, size_t length)
 {
     struct statx found;
-    return statx(AT_FDCWD, path, 0, STATX_INO, &found) == 0 && found.stx_ino == file->inode &&
-           found.stx_dev_major == file->major && found.stx_dev_minor == file->minor;
+    const unsigned wanted = STATX_INO | STATX_CTIME;
+    time_t now = time(NULL);
+    memcpy(look->directory, path, look->length = length);
+    /* File systems without a device of their own may have their times from elsewhere. */
+    if (statx(AT_FDCWD, look->directory, 0, wanted, &found) == 0 && (found.stx_mask & wanted) == wanted &&
+        found.stx_dev_major != 0 && found.stx_ctime.tv_sec + SETTLED_S < now)
+        look->stamp = (struct stamp){found.stx_ino, (uint64_t)found.stx_dev_major << 32 | found.stx_dev_minor,
+                                     found.stx_ctime.tv_sec, found.stx_ctime.tv_nsec};
+}
+
+/* That of the file's directory, or NULL. */
+static const struct stamp *stamp_of(const char *path, struct look *look, size_t look_bytes)
+{
+    const char *name = look == NULL ? NULL : strrchr(path, '/');
+    if (name == NULL)
+        return NULL;
+    size_t length = name + 1 - path;
+    if (sizeof *look + length >= look_bytes)
+        return NULL;
+    if (look->length == 0)
+        take_look(look, path, length);
+    return look->stamp.inode && look->length == length && !memcmp(look->directory, path, length) ? &look->stamp : NULL;
+}
+
+static int has_its_name(struct ticket *file, const struct stamp *stamp)
+{
+    if (stamp != NULL && !memcmp(stamp, &file->right_at, sizeof *stamp))
+        return 1;
+    struct statx found;
+    /* Where a link leads can change outside of the directory. */
+    if (statx(AT_FDCWD, file->path, stamp == NULL ? 0 : AT_SYMLINK_NOFOLLOW, STATX_INO, &found) != 0 ||
+        found.stx_ino != file->inode || found.stx_dev_major != file->major || found.stx_dev_minor != file->minor)
+        return 0;
+    if (stamp != NULL)
+        file->right_at = *stamp;
+    return 1;
 }
 
 static PyObject *identify(PyObject *module, PyObject *descriptor)
@@ -46,20 +101,22 @@ static PyObject *identify(PyObject *module, PyObject *descriptor)
     Py_END_ALLOW_THREADS
     if (failed || !(found.stx_mask & STATX_INO))
         Py_RETURN_NONE;
-    struct ticket file = {found.stx_ino, found.stx_dev_major, found.stx_dev_minor, fd};
+    struct ticket file = {found.stx_ino, found.stx_dev_major, found.stx_dev_minor, fd, {0}};
     return PyBytes_FromStringAndSize((const char *)&file, sizeof file);
 }
 
 static PyObject *transfer(PyObject *const *arguments, Py_ssize_t count, int reads)
 {
-    struct ticket file;
-    char *bytes;
-    Py_ssize_t length;
-    if (count != 3 || PyBytes_AsStringAndSize(arguments[0], &bytes, &length) < 0 || length <= (Py_ssize_t)sizeof file) {
-        PyErr_SetString(PyExc_TypeError, "a ticket, a buffer and an offset are needed");
+    PyObject *shared = count == 4 && arguments[3] != Py_None ? arguments[3] : NULL;
+    if (count < 3 || count > 4 || (shared != NULL && !PyByteArray_Check(shared)) || !PyByteArray_Check(arguments[0]) ||
+        PyByteArray_Size(arguments[0]) <= (Py_ssize_t)sizeof(struct ticket)) {
+        PyErr_SetString(PyExc_TypeError, "a ticket, a buffer and an offset are needed, and a look may follow");
         return NULL;
     }
-    memcpy(&file, bytes, sizeof file);
+    /* Neither ever changes its size. */
+    struct ticket *file = (struct ticket *)PyByteArray_AsString(arguments[0]);
+    struct look *look = shared == NULL ? NULL : (struct look *)PyByteArray_AsString(shared);
+    size_t look_bytes = shared == NULL ? 0 : PyByteArray_Size(shared);
     long long offset = PyLong_AsLongLong(arguments[2]);
     if (offset == -1 && PyErr_Occurred())
         return NULL;
@@ -69,8 +126,8 @@ static PyObject *transfer(PyObject *const *arguments, Py_ssize_t count, int read
     struct iovec part = {view.buf, (size_t)view.len};
     ssize_t moved = -1;
     Py_BEGIN_ALLOW_THREADS
-    if (leads_to(bytes + sizeof file, &file))
-        moved = reads ? preadv2(file.fd, &part, 1, offset, RWF_NOWAIT) : pwrite(file.fd, view.buf, view.len, offset);
+    if (has_its_name(file, stamp_of(file->path, look, look_bytes)))
+        moved = reads ? preadv2(file->fd, &part, 1, offset, RWF_NOWAIT) : pwrite(file->fd, view.buf, view.len, offset);
     Py_END_ALLOW_THREADS
     PyBuffer_Release(&view);
     return PyBool_FromLong(moved == (ssize_t)part.iov_len);

@@ -7,9 +7,9 @@ of a file that was replaced, or of a disk that was moved. Without the extension 
 from __future__ import annotations
 
 import os
-from typing import Final
+from typing import Final, TypeAlias
 
-__all__ = ["CLOSED", "IN_C", "Handle", "OpenFiles", "native"]
+__all__ = ["CLOSED", "IN_C", "Handle", "Look", "OpenFiles", "native", "new_look"]
 
 try:
     import sheepdog.toolkit._open_files as native
@@ -17,9 +17,17 @@ except ImportError:  # there was no compiler, or the sources were copied from an
     native = None  # type: ignore[assignment]  # used only with a ticket, and there is none then
 
 IN_C: Final = native is not None
+LOOK_BYTES: Final = 384  # has room for the path of the directory; in a longer one each name is looked at
+
+Look: TypeAlias = bytearray
 
 
-class Ticket(bytes):
+def new_look() -> Look:
+    """For writes that were all asked for before now, on one thread: they share a look at their directory."""
+    return bytearray(LOOK_BYTES)
+
+
+class Ticket(bytearray):
     """Stands for an open file. That is closed with the last reference, so never under a thread that uses it."""
 
     fd: int

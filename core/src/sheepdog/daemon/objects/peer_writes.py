@@ -23,6 +23,7 @@ from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.stats import Stats
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.daemon.storage.shards import Shards
+from sheepdog.toolkit.filestore_open import new_look
 from sheepdog.wire.extensions import FORWARD_WRITE
 from sheepdog.wire.header import FLAG_WRITE, HEADER_BYTES
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op
@@ -76,6 +77,7 @@ class PeerWrites:
         first = start
         unflushed: list[ShardKey] = []
         made: list[int] = []
+        look = None
         while end - start >= HEADER_BYTES:
             head, requested, id_, length, oid, sequence, offset, low_water = _HEADER.unpack_from(view, start)
             if (head != _WRITE_PEER and head != _FORWARD_WRITE) or requested != epoch:
@@ -86,8 +88,10 @@ class PeerWrites:
             if placement is None or not placement.identical or stop > end:
                 break
             if head == _WRITE_PEER:
+                if look is None and stop < end:
+                    look = new_look()
                 self._unsettled.applied(connection.applied, sequence, oid, low_water)
-                if shards.try_write(placement.replica, offset, view[body:stop]) != 0:
+                if shards.try_write(placement.replica, offset, view[body:stop], look) != 0:
                     break
                 if shards.durable:
                     unflushed.append(placement.replica)

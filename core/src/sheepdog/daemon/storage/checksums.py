@@ -44,7 +44,7 @@ from sheepdog.daemon.storage.checksum_files import ChecksumFiles, Saved
 from sheepdog.daemon.storage.known_sums import KnownSums
 from sheepdog.daemon.storage.summed_incoming import SummedIncoming
 from sheepdog.errors import StoreDeviceError, StoreError
-from sheepdog.toolkit.filestore_open import native
+from sheepdog.toolkit.filestore_open import Look, native
 
 _NOTHING = memoryview(b"")
 
@@ -114,7 +114,7 @@ class ChecksummedStore(CheckedReads):
     def try_write(self, key: ShardKey, data: Buffer, *, offset_bytes: int) -> bool:
         return self.write_blocks(key, data, offset_bytes) or super().try_write(key, data, offset_bytes=offset_bytes)
 
-    def write_blocks(self, key: ShardKey, data: Buffer, offset: int) -> bool:
+    def write_blocks(self, key: ShardKey, data: Buffer, offset: int, look: Look | None = None) -> bool:
         """As ``try_write``, only for what guests write most: whole blocks, of a shard that changed a moment ago."""
         state = self._states.get(key)
         length = len(data)
@@ -132,7 +132,7 @@ class ChecksummedStore(CheckedReads):
                     if not self._try_write_inner(key, data, offset_bytes=offset):
                         return False
                     state.writing = self._open_file(key, writing=True)
-                elif not native.write_cached(ticket, data, offset) or handle.ticket is None:
+                elif not native.write_cached(ticket, data, offset, look) or handle.ticket is None:
                     self.inner.write(key, data, offset_bytes=offset, durable=False)  # knows what the matter is
             except BaseException:
                 for block in touched_blocks(offset, length, len(sums)):

@@ -24,6 +24,7 @@ from sheepdog.daemon.storage.small_writes import direct_way
 from sheepdog.daemon.storage.strip_memory import StripChange
 from sheepdog.errors import ShardCorrupt, SheepdogError, StoreDeviceError, StoreError
 from sheepdog.model.ids import is_data
+from sheepdog.toolkit.filestore_open import Look
 from sheepdog.wire.buffers import new_buffer
 from sheepdog.wire.results import Result
 
@@ -166,7 +167,7 @@ class Shards:
         else:
             self.commit(key, done)
 
-    def try_write(self, key: ShardKey, offset: int, data: Buffer) -> int | None:
+    def try_write(self, key: ShardKey, offset: int, data: Buffer, look: Look | None = None) -> int | None:
         """Bytes of an existing shard are replaced, if that waits for nothing. ``None``: it would, and is for ``write``.
 
         The data path's short cut past callbacks. Where answers mean durable data, ``commit`` has to follow.
@@ -177,7 +178,7 @@ class Shards:
             return None
         write = self._write_copy
         try:
-            if write is not None and key[1] == REPLICA and write(key, data, offset):
+            if write is not None and key[1] == REPLICA and write(key, data, offset, look):
                 return 0
             return 0 if self.store.try_write(key, data, offset_bytes=offset) else None
         except SheepdogError as error:

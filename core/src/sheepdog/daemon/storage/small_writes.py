@@ -35,6 +35,7 @@ from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemor
 from sheepdog.daemon.storage.summed_incoming import WrappedIncoming
 from sheepdog.errors import ConfigError, StoreError
 from sheepdog.model.journal_entry import JournalKind, entry_bytes
+from sheepdog.toolkit.filestore_open import Look
 
 logger = logging.getLogger(__name__)
 
@@ -382,7 +383,7 @@ class SmallWriteStore(JournaledStore):
         self.inner.close()
 
 
-def direct_way(store: ObjectStore) -> Callable[[ShardKey, Buffer, int], bool] | None:
+def direct_way(store: ObjectStore) -> Callable[[ShardKey, Buffer, int, Look | None], bool] | None:
     """What may be tried instead of ``store.try_write`` for whole copies, where nothing is logged of these."""
     if isinstance(store, SmallWriteStore) and not store._log.of_copies and isinstance(store.inner, ChecksummedStore):
         return store.inner.write_blocks
