@@ -23,6 +23,7 @@ FLAG_WRITE = 0x0001
 REQUEST = Struct("<BBHIIIQQBBBBIII")
 # proto, opcode, flags, epoch, id, data_length, result, variant
 RESPONSE = Struct("<BBHIIII28s")
+pack_answer = Struct("<xB2xIIII28x").pack  # a response with opcode, epoch, id, data_length and result alone
 RESPONSE_HEAD = Struct("<BBHIIII")
 _ZEROS28 = bytes(28)
 assert REQUEST.size == RESPONSE.size == HEADER_BYTES

@@ -151,7 +151,7 @@ def lose(plane):
 
 
 def is_written(plane):
-    plane.gateway._writing[OID] = 1
+    plane.gateway.in_flight[OID] = 1
 
 
 @pytest.mark.parametrize("what", [hold, doubt, close_gate, lose, is_written])

@@ -64,7 +64,7 @@ class Gateway:
         self.loans = Loans(state, placer, primary, peers, striped.undo)
         self._borrowed = self.loans.borrowed
         self.parked = Parked(state, outbox, clock)
-        self._writing: dict[int, int] = {}  # oid -> changes in flight through us
+        self.in_flight: dict[int, int] = {}  # oid -> changes in flight through us
         self._drains: list[_Drain] = []
 
     # ---- what the others call
@@ -92,7 +92,7 @@ class Gateway:
         return (
             placement.local
             and self.shards is not None
-            and (placement.here or (oid not in self._writing and oid not in self.primary.unsettled.oids))
+            and (placement.here or (oid not in self.in_flight and oid not in self.primary.unsettled.oids))
         )
 
     def submit_read_whole(self, oid: int, offset: int, length: int, done: Done) -> None:
@@ -126,10 +126,10 @@ class Gateway:
         ):  # fmt: skip
             self._change(FORWARD_WRITE, oid, offset, data, done, copies, policy, 0, 0, checked, client)
             return
-        writing = self._writing
+        writing = self.in_flight
         writing[oid] = writing.get(oid, 0) + 1
         epoch = self.state.epoch
-        write = _Write(self, oid, offset, data, done, copies, policy, client, epoch)
+        write = FirstAttempt(self, oid, offset, data, done, copies, policy, client, epoch)
         link = placement.primary_link
         if link is None or oid in self._borrowed:
             (self.primary if placement.identical else self.striped).write(oid, offset, data, placement, write.applied)
@@ -218,7 +218,7 @@ class Gateway:
                 done(Result.NETWORK_ERROR, None)
                 return
             wanted = client.may_wait
-        writing = self._writing
+        writing = self.in_flight
         writing[oid] = writing.get(oid, 0) + 1
         _Change(
             self, opcode, oid, offset, data, done, copies, policy, cow_oid, flags, checked, client, wanted or always
@@ -228,19 +228,20 @@ class Gateway:
 
     async def drain(self, vid: int) -> None:
         """Every change of the volume's objects that is in flight through this gateway now has ended."""
-        oids = {oid: count for oid, count in self._writing.items() if vid_of(oid) == vid}
+        oids = {oid: count for oid, count in self.in_flight.items() if vid_of(oid) == vid}
         if not oids:
             return
         drain = _Drain(oids)
         self._drains.append(drain)
         await drain.event.wait()
 
-    def _ended(self, oid: int) -> None:
-        count = self._writing[oid] - 1
+    def ended(self, oid: int) -> None:
+        """One change less is ``in_flight``."""
+        count = self.in_flight[oid] - 1
         if count:
-            self._writing[oid] = count
+            self.in_flight[oid] = count
         else:
-            del self._writing[oid]
+            del self.in_flight[oid]
         if self._drains:
             for drain in self._drains:
                 drain.ended(oid)
@@ -249,11 +250,11 @@ class Gateway:
     @property
     def changes_in_flight(self) -> int:
         """Changes that have not ended."""
-        return sum(self._writing.values())
+        return sum(self.in_flight.values())
 
     def writing(self, oid: int) -> bool:
         """A change of the object is in flight through this gateway."""
-        return oid in self._writing
+        return oid in self.in_flight
 
     # ---- limits that concern every request
 
@@ -370,11 +371,11 @@ class _Change(Operation):
             self.finish(Result.NETWORK_ERROR, None)
 
     def finish(self, result: int, data: Any) -> None:  # Any: as in Operation
-        self.gateway._ended(self.oid)
+        self.gateway.ended(self.oid)
         self.done(result, data)
 
 
-class _Write:
+class FirstAttempt:
     """The first attempt of a guest's write, as most of them are. What it cannot finish goes on as a ``_Change``."""
 
     __slots__ = ("client", "copies", "data", "done", "epoch", "gateway", "offset", "oid", "policy")
@@ -403,7 +404,7 @@ class _Write:
 
     def applied(self, result: int) -> None:
         if not result:
-            self.gateway._ended(self.oid)
+            self.gateway.ended(self.oid)
             self.done(0, None)
             return
         change = _Change(

@@ -28,8 +28,8 @@ class Placement:
     """
 
     __slots__ = (
-        "copies", "here", "holders", "identical", "index", "links", "local", "object_bytes", "others", "policy",
-        "primary", "primary_link", "replica", "ring", "scheme", "shard_bytes", "short",
+        "copies", "here", "holders", "identical", "index", "keepers", "links", "local", "object_bytes", "others",
+        "policy", "primary", "primary_link", "replica", "ring", "scheme", "shard_bytes", "short",
     )  # fmt: skip
 
     def __init__(
@@ -59,6 +59,8 @@ class Placement:
         self.links = tuple(peers.link(node) for node in self.others)
         self.primary_link = self.links[0] if self.links and not self.here else None
         self.identical = scheme.identical
+        # Equal where the same sheep have whole copies, in whatever order.
+        self.keepers = (self.local, *sorted(map(id, self.links))) if self.identical else None
         self.short = len(self.holders) < scheme.shards  # fewer zones than copies
 
 

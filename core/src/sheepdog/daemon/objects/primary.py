@@ -62,7 +62,15 @@ RETRYABLE = frozenset(
 )
 
 
-class _Lane:
+def worse(so_far: int, result: int) -> int:
+    """What a write has come to, after an error at one more holder. One that no retry can mend outweighs the others."""
+    if so_far and so_far not in RETRYABLE:
+        return so_far
+    # Who lacks the object gets it when it is settled; then the gateway's retry succeeds.
+    return Result.NETWORK_ERROR if result == Result.NO_OBJ else result
+
+
+class Lane:
     """The order of one object's changes while any is under way."""
 
     __slots__ = ("advancing", "alone", "running", "waiting", "wanted")
@@ -137,7 +145,7 @@ class _Write:
     __slots__ = ("done", "epoch", "lane", "left", "oid", "primary", "result", "sequence")
 
     def __init__(
-        self, primary: Primary, epoch: int, oid: int, lane: _Lane, sequence: int, left: int, done: Done
+        self, primary: Primary, epoch: int, oid: int, lane: Lane, sequence: int, left: int, done: Done
     ) -> None:
         self.primary = primary
         self.epoch = epoch
@@ -161,16 +169,16 @@ class _Write:
             self.finish()
 
     def one(self, result: int) -> None:
-        if result and (not self.result or self.result in RETRYABLE):
-            # Who lacks the object gets it when it is settled; then the gateway's retry succeeds.
-            self.result = Result.NETWORK_ERROR if result == Result.NO_OBJ else result
+        if result:
+            self.result = worse(self.result, result)
         self.left -= 1
         if not self.left:
             self.finish()
 
     def finish(self) -> None:
         self.primary.unsettled.end(self.sequence, complete=not self.result)
-        self.primary._finished(self.oid, self.lane, self.done, self.result)
+        self.primary.leave(self.oid, self.lane)
+        self.done(self.result)
 
 
 class Primary:
@@ -191,7 +199,7 @@ class Primary:
         self._placer = placer
         self.unsettled = unsettled
         self.recovery = recovery
-        self._lanes: dict[int, _Lane] = {}
+        self._lanes: dict[int, Lane] = {}
         self.borrowed: set[int] = set()
         """Objects that this sheep orders though others are their primaries (see ``loans``)."""
         self._ring = state.ring
@@ -213,7 +221,7 @@ class Primary:
         """``start(finish)`` runs in the object's lane: at once, or after what came before it."""
         lane = self._lanes.get(oid)
         if lane is None:
-            lane = self._lanes[oid] = _Lane()
+            lane = self._lanes[oid] = Lane()
         elif lane.waiting or lane.alone or (alone and lane.running):
             if lane.waiting is None:
                 lane.waiting = deque()
@@ -228,12 +236,27 @@ class Primary:
         lane = self._lanes.get(oid)
         return lane.waiting[-1][1] if lane is not None and lane.waiting else None
 
-    def _run(self, oid: int, lane: _Lane, alone: bool, start: Start, done: Done) -> None:
+    def _run(self, oid: int, lane: Lane, alone: bool, start: Start, done: Done) -> None:
         lane.running += 1
         lane.alone = alone
         start(partial(self._finished, oid, lane, done))
 
-    def _finished(self, oid: int, lane: _Lane, done: Done, result: int) -> None:
+    def _finished(self, oid: int, lane: Lane, done: Done, result: int) -> None:
+        self.leave(oid, lane)
+        done(result)
+
+    def join(self, oid: int) -> Lane | None:
+        """A plain write runs in the object's lane until ``leave``, if it has to wait for nothing."""
+        lane = self._lanes.get(oid)
+        if lane is None:
+            lane = self._lanes[oid] = Lane()
+        elif lane.alone or lane.waiting:
+            return None
+        lane.running += 1
+        return lane
+
+    def leave(self, oid: int, lane: Lane) -> None:
+        """A change has ended, and what waited for that begins."""
         lane.running -= 1
         if not lane.running:
             lane.alone = False
@@ -248,7 +271,6 @@ class Primary:
                 lane.advancing = False
         if not lane.running and not lane.waiting and self._lanes.get(oid) is lane:
             del self._lanes[oid]
-        done(result)
 
     def busy(self, oid: int) -> bool:
         """A change of this object is under way."""
@@ -376,7 +398,7 @@ class Primary:
             sequence = unsettled.begin(oid)
             if shards is None or shards.try_write(placement.replica, offset, data) == 0:
                 if lane is None:
-                    lane = self._lanes[oid] = _Lane()
+                    lane = self._lanes[oid] = Lane()
                 lane.running += 1
                 links, flushing = placement.links, shards if shards is not None and shards.durable else None
                 epoch, copies, low_water = state.epoch, placement.copies, unsettled.low_water

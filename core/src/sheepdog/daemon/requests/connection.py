@@ -22,7 +22,7 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ProtocolError
 from sheepdog.model.identity import Role
 from sheepdog.wire.codec import First, request_decoder
-from sheepdog.wire.header import RESPONSE, Request
+from sheepdog.wire.header import RESPONSE, Request, pack_answer
 
 logger = logging.getLogger(__name__)
 
@@ -155,22 +155,20 @@ class ClientConnection(Client):
 
     def answer(self, opcode: int, ids: Iterable[int], result: int) -> None:
         """As ``reply``, for requests that were served by the short cut: they do not count as in flight."""
-        if self.open:
-            output, epoch = self._output, self._server.state.epoch
-            first = not output
-            for id_ in ids:
-                output.append(RESPONSE.pack(0, opcode, 0, epoch, id_, 0, result, b""))
-            if first:
-                self._outbox.defer(self.flush)
+        epoch = self._server.state.epoch
+        answers = []
+        for id_ in ids:
+            answers.append(pack_answer(opcode, epoch, id_, 0, result))
+        self.send([b"".join(answers)])
 
-    def began(self, length: int) -> None:
-        """A request for so many bytes is in flight, until ``ended`` sends its answer."""
-        self._inflight += 1
+    def began(self, length: int, count: int = 1) -> None:
+        """Requests for so many bytes are in flight, until ``ended`` sends their answers."""
+        self._inflight += count
         self._inflight_bytes += length
 
-    def ended(self, length: int, answer: list[Buffer]) -> None:
+    def ended(self, length: int, answer: list[Buffer], count: int = 1) -> None:
         """See ``began``."""
-        self._inflight -= 1
+        self._inflight -= count
         self._inflight_bytes -= length
         self.send(answer)
 

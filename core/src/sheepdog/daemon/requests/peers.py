@@ -11,7 +11,7 @@ before the other side knows whose it is and has ended what older ones there were
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
 from functools import partial
 from struct import Struct
 from typing import Protocol, TypeAlias
@@ -24,7 +24,7 @@ from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.errors import ProtocolError, TransportError
 from sheepdog.model.node import NodeId
 from sheepdog.toolkit.splicing import SPLICED_BYTES_MIN, Spliced
-from sheepdog.toolkit.tcp import TcpChannel
+from sheepdog.toolkit.tcp import JOIN_BYTES, TcpChannel
 from sheepdog.wire.codec import response_decoder
 from sheepdog.wire.header import FLAG_WRITE, HEADER_BYTES, REQUEST, Request, Response
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op
@@ -38,7 +38,8 @@ SECOND_CONNECT_S = 2.0  # over the second network, while there is the main addre
 FOR_EVER = float("inf")  # instead of the time since when an answer is awaited
 ANSWER_S = 30.0  # a peer that answers nothing for so long loses the connection
 TRACED = 0x80000000  # ids from here on say to which trace a request belongs (``spans``)
-ID_MAX = TRACED - 1  # of other requests; then they begin again
+COMMON = 0x40000000  # ids from here on are of requests that several nodes get alike
+ID_MAX = COMMON - 1  # of other requests; then they begin again
 HEAD_START = 8  # changes that leave before the end of the pass, for a node that has nothing else of ours to do
 RETRY_S = 0.2  # between attempts to reach a node that refused
 
@@ -438,6 +439,7 @@ class PeerPool:
         self.trace: Trace | None = None
         """What is sent now belongs to it."""
         self._links: dict[NodeId, PeerLink] = {}
+        self._next_common = COMMON
 
     def link(self, node: NodeId) -> PeerLink:
         """The connection to ``node``, made when first used."""
@@ -449,6 +451,33 @@ class PeerPool:
     def links(self) -> list[PeerLink]:
         """All connections that were used."""
         return list(self._links.values())
+
+    def common_ids(self, links: Sequence[PeerLink], count: int) -> int:
+        """The first of so many ids for ``send_common`` in this pass; 0 where each request has to be made by itself."""
+        if self.trace is not None or not links:
+            return 0
+        for link in links:
+            if not link._ready:
+                return 0
+        first = self._next_common if self._next_common + count <= TRACED else COMMON
+        self._next_common = first + count
+        return first
+
+    def send_common(
+        self, links: Sequence[PeerLink], ids: range, requests: list[Buffer], low_water: int, done: Answer
+    ) -> None:
+        """As ``change_request`` for each link and each request, of which headers and bodies are given."""
+        pending = dict.fromkeys(ids, (done, self.now, RESULT))
+        if sum(map(len, requests)) <= JOIN_BYTES:
+            requests = [b"".join(requests)]
+        for link in links:
+            link.told = low_water
+            link._pending.update(pending)
+            link._output += requests
+            if len(link._pending) == HEAD_START:
+                link._flush()
+            else:
+                self.outbox.defer(link._flush)
 
     async def call(self, node: NodeId, request: Request) -> Response:
         """The answer to one request, awaited.
