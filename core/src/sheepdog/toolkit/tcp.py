@@ -150,6 +150,13 @@ class TcpChannel(Channel):
         else:
             self._write_many(queue)
 
+    def write_now(self, data: Buffer) -> None:
+        """As ``write``, for who knows that nothing follows soon."""
+        if self._queue or self._backlog or self._ended:
+            self.write((data,))
+        else:
+            self._transport.write(data)
+
     def splice(self, before: Sequence[Buffer], body: Buffer) -> Spliced | None:
         """As ``write`` of both, where that can be without a copy of the body. For core alone: see ``splicing``."""
         parts = None if self._ended or self._cork.pipe.refused else cut(body)

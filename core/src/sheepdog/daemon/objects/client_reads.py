@@ -13,7 +13,7 @@ from typing import Any
 
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.requests import loads
-from sheepdog.daemon.requests.connection import ClientConnection
+from sheepdog.daemon.requests.connection import HEAD_START, ClientConnection
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.stats import Stats
 from sheepdog.daemon.state import OK, SheepState
@@ -24,7 +24,6 @@ from sheepdog.wire.header import FLAG_WRITE, HEADER_BYTES, RESPONSE, Buffer
 from sheepdog.wire.opcodes import PROTO_VER, Flag, Op
 
 READ_OBJ = int(Op.READ_OBJ)
-HEAD_START = 8  # answers that leave before the others are read, so that the client is at work meanwhile
 
 # As ``wire.header.REQUEST``, without what says nothing here: three fields in one, id, data_length, oid, offset.
 _HEADER = Struct("<I4xIIQ16xI4x")
@@ -99,7 +98,9 @@ class ClientReads:
                 connection.send(answers)
                 connection.flush()
                 answers = []
-        if answers:
+        if len(answers) == 1 and start == end:
+            connection.send_now(answers[0])
+        elif answers:
             connection.send(answers)
         stats.gateway.by_opcode[READ_OBJ] += (start - first) // HEADER_BYTES
         stats.gateway.active += passed

@@ -112,7 +112,7 @@ class PeerWrites:
             stats.active += len(made)
             shards.commit_all(unflushed, _Applied(self, connection, epoch, made).flushed)
         elif made:
-            connection.answer(WRITE_PEER, made, 0)
+            connection.answer(WRITE_PEER, made, 0, start == end)
         return start
 
     def applied(self, connection: ClientConnection, epoch: int, ids: list[int], result: int) -> None:

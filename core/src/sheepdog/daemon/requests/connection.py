@@ -21,12 +21,14 @@ from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ProtocolError
 from sheepdog.model.identity import Role
+from sheepdog.toolkit.tcp import TcpChannel
 from sheepdog.wire.codec import First, request_decoder
 from sheepdog.wire.header import RESPONSE, Request, pack_answer
 
 logger = logging.getLogger(__name__)
 
 MiB = 1024 * 1024
+HEAD_START = 8  # answers that do not wait for those of other requests, so that the client is at work meanwhile
 INFLIGHT_MAX = 4096
 INFLIGHT_BYTES_MAX = 256 * MiB
 
@@ -78,7 +80,7 @@ class ClientConnection(Client):
 
     __slots__ = (
         "_dispatch", "_first", "_inflight", "_inflight_bytes", "_limited", "_outbox", "_output", "_paused", "_server",
-        "applied", "channel", "decoder", "number",
+        "_write_now", "applied", "channel", "decoder", "get_buffer", "number",
     )  # fmt: skip
 
     def __init__(self, server: Accepting, channel: Channel) -> None:
@@ -86,6 +88,8 @@ class ClientConnection(Client):
         self.channel = channel
         self.number = server.accepted  # tells connections apart in the log
         self.decoder = request_decoder(larger=server.state.object_bytes_max)
+        self.get_buffer = self.decoder.get_buffer
+        self._write_now = channel.write_now if type(channel) is TcpChannel else None
         self._limited = True  # by what is in flight; not for other sheep
         self.applied: AppliedLog = deque()
         self._server = server
@@ -101,9 +105,6 @@ class ClientConnection(Client):
         self._inflight = 0
         self._inflight_bytes = 0
         self._paused = False
-
-    def get_buffer(self, size_hint: int) -> memoryview:
-        return self.decoder.get_buffer()
 
     def buffer_updated(self, count: int) -> None:
         if not self.open:
@@ -153,13 +154,19 @@ class ClientConnection(Client):
             self._limited = False
             self.decoder.widen()
 
-    def answer(self, opcode: int, ids: Iterable[int], result: int) -> None:
-        """As ``reply``, for requests that were served by the short cut: they do not count as in flight."""
+    def answer(self, opcode: int, ids: Iterable[int], result: int, last: bool = False) -> None:
+        """As ``reply``, for requests that were served by the short cut: they do not count as in flight.
+
+        :param last: no other answer follows in this pass.
+        """
         epoch = self._server.state.epoch
-        answers = []
+        answers: list[Buffer] = []
         for id_ in ids:
             answers.append(pack_answer(opcode, epoch, id_, 0, result))
-        self.send([b"".join(answers)])
+        if last:
+            self.send_now(b"".join(answers))
+        else:
+            self.send(answers)
 
     def began(self, length: int, count: int = 1) -> None:
         """Requests for so many bytes are in flight, until ``ended`` sends their answers."""
@@ -170,7 +177,10 @@ class ClientConnection(Client):
         """See ``began``."""
         self._inflight -= count
         self._inflight_bytes -= length
-        self.send(answer)
+        if (self._inflight and count < HEAD_START) or len(answer) > 1:
+            self.send(answer)
+        else:
+            self.send_now(answer[0])
 
     def send(self, answers: list[Buffer]) -> None:
         """As ``answer``, for whole answers with their headers."""
@@ -180,6 +190,13 @@ class ClientConnection(Client):
             output += answers
             if first:
                 self._outbox.defer(self.flush)
+
+    def send_now(self, answers: Buffer) -> None:
+        """As ``send``, without waiting for the end of the pass."""
+        if self._write_now is None or self._output or self._paused:
+            self.send([answers])
+        else:
+            self._write_now(answers)
 
     def flush(self) -> None:
         """The answers so far go to the channel."""

@@ -83,13 +83,14 @@ class PeerLink:
 
     __slots__ = (
         "_channel", "_connecting", "_failed_at", "_forgotten", "_held", "_into", "_next_id", "_output", "_pending",
-        "_pool", "_ready", "decoder", "node", "told", "told_at_tick",
+        "_pool", "_ready", "decoder", "get_buffer", "node", "told", "told_at_tick",
     )  # fmt: skip
 
     def __init__(self, pool: PeerPool, node: NodeId) -> None:
         self.node = node
         self._pool = pool
         self.decoder = response_decoder(larger=pool.object_bytes_max, place=self._place)
+        self.get_buffer = self.decoder.get_buffer
         self._channel: Channel | None = None
         self._connecting = False
         self._forgotten = False
@@ -292,6 +293,7 @@ class PeerLink:
     def _opened(self, channel: Channel) -> PeerLink:
         self._channel = channel
         self.decoder = response_decoder(larger=self._pool.object_bytes_max, place=self._place)
+        self.get_buffer = self.decoder.get_buffer
         if self._forgotten:
             channel.abort()
         elif self._pool.hello is not None:
@@ -315,9 +317,6 @@ class PeerLink:
 
     def _place(self, response: Response) -> memoryview | None:
         return self._into.get(response.id)
-
-    def get_buffer(self, size_hint: int) -> memoryview:
-        return self.decoder.get_buffer()
 
     def buffer_updated(self, count: int) -> None:
         outbox = self._pool.outbox
