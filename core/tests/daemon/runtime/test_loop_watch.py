@@ -1,5 +1,6 @@
 """What holds the event loop is named, and nothing else is."""
 
+import gc
 import inspect
 import os
 import signal
@@ -257,3 +258,34 @@ async def test_warnings_do_not_repeat_themselves(caplog):
 
     assert len(caplog.messages) == len({hold.stack[0][0] for hold in holds})
     assert all("the event loop was busy for 0." in message for message in caplog.messages)
+
+
+@alone
+async def test_watching_stops_nobody(monkeypatch):
+    """Threads are started while garbage has finalizers that let others run: the process goes on."""
+    monkeypatch.setattr("sheepdog.daemon.runtime.loop_watch.STEP_S", 0.001)
+    current_frames, looks = sys._current_frames, []
+
+    class Garbage:
+        def __init__(self):
+            self.circle = self
+
+        def __del__(self):
+            time.sleep(0.002)
+
+    def with_garbage():
+        looks.append(gc.collect(0))  # the count begins again
+        Garbage()
+        return current_frames()
+
+    monkeypatch.setattr(sys, "_current_frames", with_garbage)
+    gc.set_threshold(2)
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    signal.alarm(20)  # nothing in Python could end it
+    with LoopWatch():
+        while len(looks) < 100:
+            thread = threading.Thread(target=int)
+            thread.start()
+            thread.join()
+
+    assert gc.isenabled()

@@ -12,6 +12,7 @@ up to two looks, are not seen: what is said of its duration is true, and a littl
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
 import logging
 import signal
@@ -113,9 +114,7 @@ class LoopWatch:
                 self._next(None)
                 return
             now_s, cpu_s = time.monotonic(), time.clock_gettime(self._cpu_clock)
-            frame = sys._current_frames().get(self._thread_id)
-            stack, outermost = self._callback(frame)
-            del frame
+            stack, outermost = self._look()
             if outermost is None or outermost is not self._frame or self._answered:
                 self._next(outermost)
                 delay_s = -1.0
@@ -139,6 +138,21 @@ class LoopWatch:
                     self._tell(lasts=True)
             del outermost
             seen_s, seen_cpu_s = now_s, cpu_s
+
+    def _look(self) -> tuple[Stack, FrameType | None]:
+        """As ``_callback``, of the loop's thread at this moment.
+
+        No garbage is collected meanwhile. ``_current_frames`` of Python 3.11 may do that while it has the list of
+        threads locked; a finalizer lets others run, and one that starts a thread then waits for the list without
+        letting go of the interpreter: the whole process stands still for ever, and takes no signal.
+        """
+        collects = gc.isenabled()
+        gc.disable()
+        try:
+            return self._callback(sys._current_frames().get(self._thread_id))
+        finally:
+            if collects:
+                gc.enable()
 
     def _next(self, outermost: FrameType | None) -> None:
         """Another callback runs, or none; the former one has ended."""
