@@ -11,6 +11,7 @@ from dataclasses import replace
 import pytest
 
 from sheepdog.errors import ConfigError
+from sheepdog.testing.sheep_process import ports_in_a_row
 from sheepdog.toolkit import textfiles
 from sheepdog_cli.setup import addresses, choices, command, driver, files
 from sheepdog_cli.setup.choices import Given
@@ -24,14 +25,13 @@ HERE = "127.0.0.1"
 
 @pytest.fixture
 def host(tmp_path, monkeypatch):
-    """A host of its own for configuration and data, with a free port."""
+    """A host of its own for configuration and data, with free ports for two sheep."""
     monkeypatch.setenv("SHEEPDOG_CONFIG", str(tmp_path / "etc" / "sheep.toml"))
     monkeypatch.setattr(choices, "store_path", lambda: str(tmp_path / "data"))
     monkeypatch.chdir(tmp_path)
-    with socket.socket() as probe:
-        probe.bind((HERE, 0))
-        monkeypatch.setattr(choices, "DEFAULT_PORT", probe.getsockname()[1])
-    return tmp_path
+    with ports_in_a_row(2) as port:
+        monkeypatch.setattr(choices, "DEFAULT_PORT", port)
+        yield tmp_path
 
 
 def typed(monkeypatch, *lines: str) -> Questions:

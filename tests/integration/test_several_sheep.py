@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import random
 import re
 import signal
 import socket
@@ -11,13 +10,12 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
 from sheepdog.client.nbd import NbdClient
-from sheepdog.testing.cluster import HOST, reserve_port, run_python, wait_until
+from sheepdog.testing.cluster import HOST, ports_in_a_row, run_python, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 
@@ -59,30 +57,10 @@ class Family:
         return [(path / "sheep.log").read_text() for path in self.paths]
 
 
-@contextmanager
-def ports(*counts: int) -> Iterator[list[int]]:
-    """For each count the first of so many ports in a row, which nobody else gets meanwhile."""
-    with ExitStack() as held:
-        found = []
-        for count in counts:
-            while True:
-                first = random.randrange(10_000, 30_000)  # the system gives away others
-                with ExitStack() as row:
-                    try:
-                        for port in range(first, first + count):
-                            row.enter_context(reserve_port(port))
-                    except OSError:
-                        continue
-                    held.push(row.pop_all())
-                found.append(first)
-                break
-        yield found
-
-
 @pytest.fixture
 def family(tmp_path: Path) -> Iterator[Family]:
     """Three sheep of a formatted cluster."""
-    with ports(COUNT, 1) as (port, nbd_port):
+    with ports_in_a_row(COUNT) as port, ports_in_a_row(1) as nbd_port:
         one = Family(tmp_path, port, nbd_port)
         started = one.start()
         assert (started.returncode, started.stderr) == (0, "")
@@ -146,7 +124,7 @@ def test_nobody_is_left(family: Family) -> None:
 
 def test_first_host(tmp_path: Path) -> None:
     """``sheep init --processes`` has a sheep on each disk, and the first one votes for all."""
-    with ports(2, 1) as (port, raft):
+    with ports_in_a_row(2) as port, ports_in_a_row(1) as raft:
         disks = [str(tmp_path / name) for name in ("one", "two")]
         words = [
             "init", "--processes", "--disk", disks[0], "--disk", disks[1], "--address", HOST, "--port", str(port),
@@ -168,7 +146,7 @@ def test_first_host(tmp_path: Path) -> None:
 
 def test_one_that_cannot_start(tmp_path: Path) -> None:
     """The others serve, the terminal says why it does not, and it comes as soon as it can."""
-    with ports(COUNT, 1) as (port, nbd_port):
+    with ports_in_a_row(COUNT) as port, ports_in_a_row(1) as nbd_port:
         family = Family(tmp_path, port, nbd_port)
         family.paths[0] = tmp_path / "not mounted" / "disk0"
         family.command[-COUNT] = str(family.paths[0])
@@ -187,7 +165,7 @@ def test_one_that_cannot_start(tmp_path: Path) -> None:
 
 def test_none_can_start(tmp_path: Path) -> None:
     """That is said at once."""
-    with ports(COUNT, 1) as (port, nbd_port):
+    with ports_in_a_row(COUNT) as port, ports_in_a_row(1) as nbd_port:
         family = Family(tmp_path, port, nbd_port)
         for path in family.paths:
             path.mkdir()
@@ -202,7 +180,11 @@ def test_none_can_start(tmp_path: Path) -> None:
 
 def test_service_manager(tmp_path: Path) -> None:
     """It hears when all serve, and that they stop; from the one process that it started."""
-    with ports(COUNT, 1) as (port, nbd_port), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+    with (
+        ports_in_a_row(COUNT) as port,
+        ports_in_a_row(1) as nbd_port,
+        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager,
+    ):
         manager.bind(f"{tmp_path}/notify")
         manager.settimeout(60)
         command = [*Family(tmp_path, port, nbd_port).command, "-f"]

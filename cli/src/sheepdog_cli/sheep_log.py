@@ -209,6 +209,7 @@ def start(config: LogConfig, port: int, early: logging.Handler, *, terminal: boo
     """
     handler: logging.Handler
     if config.destination == "stdout":
+        faulthandler.enable(2)  # the stacks of a process that crashes, as in a file
         return None  # the early handler is the right one
     if config.destination == "syslog":
         from logging.handlers import SysLogHandler

@@ -7,16 +7,19 @@ nobody else is given the number, and a restarted sheep finds its port free.
 from __future__ import annotations
 
 import os
+import random
 import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
 HOST = "127.0.0.1"
 START_S = 30.0  # a loaded two-core machine needs seconds for a dozen interpreters
+ABORT_S = 2.0
 LOG_TAIL_BYTES = 6000
 
 
@@ -42,6 +45,21 @@ def reserve_port(port: int = 0) -> socket.socket:
         holder.close()
         raise
     return holder
+
+
+@contextmanager
+def ports_in_a_row(count: int) -> Iterator[int]:
+    """The first of so many ports, each of them reserved as by ``reserve_port``."""
+    while True:
+        first = random.SystemRandom().randrange(10_000, 30_000)  # the system gives others to connections
+        with ExitStack() as row:
+            try:
+                for port in range(first, first + count):
+                    row.enter_context(reserve_port(port))
+            except OSError:
+                continue
+            yield first
+            return
 
 
 class Sheep:
@@ -155,7 +173,7 @@ class Sheep:
     def end(self, number: int, *, timeout_s: float = START_S) -> int:
         """The process is gone; returns its exit code (negative: the signal that ended it). Resumed first if paused.
 
-        :raises ClusterFailure: it did not end in time; it was killed then.
+        :raises ClusterFailure: it did not end in time; it was killed then, and the message has its stacks.
         """
         assert self.process is not None
         self.killed = number == signal.SIGKILL
@@ -166,6 +184,9 @@ class Sheep:
         try:
             code = self.process.wait(timeout_s)
         except subprocess.TimeoutExpired:
+            self.process.send_signal(signal.SIGABRT)  # it logs where its threads stand
+            with suppress(subprocess.TimeoutExpired):
+                self.process.wait(ABORT_S)
             self.process.kill()
             self.process.wait()
             raise ClusterFailure(
