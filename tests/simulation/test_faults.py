@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 import trio
 
-from sheepdog.daemon.objects import loans
+from sheepdog.daemon.objects import client_writes, convoys, loans
 from sheepdog.daemon.objects.client_reads import ClientReads
 from sheepdog.daemon.objects.peer_writes import PeerWrites
 from sheepdog.daemon.recovery import recovery
+from sheepdog.daemon.requests.peers import MADE, PeerPool
 from sheepdog.testing.simulation import SimulationFailed, simulate
 from sheepdog.testing.simulation_workload import Workload
 
@@ -140,12 +141,13 @@ def eager(monkeypatch):
     monkeypatch.setattr(loans, "SHARED", 0)
 
 
-async def crowded(simulation, faults, *, gateways=0):
+async def crowded(simulation, faults, *, gateways=0, **load):
     """Guests on several sheep write the same blocks of one object without a pause."""
     await simulation.start(4)
     await simulation.start(gateways, gateways=True)
     await simulation.format(copies=COPIES, shift=20)
-    workload = Workload(simulation, rate=3000, shared=1.0, objects=1, blocks=12, snapshots=0, discards=1)
+    usual = {"rate": 3000, "shared": 1.0, "objects": 1, "blocks": 12, "snapshots": 0, "discards": 1}
+    workload = Workload(simulation, **usual | load)
     await workload.prepare(COPIES)
     rng = simulation.fork_random()
     async with trio.open_nursery() as nursery:
@@ -192,6 +194,42 @@ def test_order_given_back_too_early(monkeypatch):
     with pytest.raises(SimulationFailed, match="differs"):
         for seed in range(1, 60):
             simulate(seed, lambda simulation: crowded(simulation, calm))
+
+
+BATCHES = {"guests": 2, "objects": 2, "blocks": 48, "snapshots": 1, "gather_s": 0.002, "lanes": 12, "sectors": (1, 8)}
+
+
+@pytest.mark.usefixtures("eager")
+@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("faults", [broken_connections, mixed], ids=lambda faults: faults.__name__)
+def test_convoys(faults, seed, monkeypatch):
+    """Writes that guests send together travel together, with and without flushes, and nothing is lost by it."""
+    taken = []
+
+    def counted(*words):
+        taken.append(convoys.start_convoy(*words))
+        return taken[-1]
+
+    monkeypatch.setattr(client_writes, "start_convoy", counted)
+    simulate(seed, lambda simulation: crowded(simulation, faults, gateways=1, **BATCHES), nosync=bool(seed % 2))
+
+    assert max(taken) > 1
+
+
+@pytest.mark.usefixtures("eager")
+def test_convoy_that_ends_too_early(monkeypatch):
+    """The judge notices a convoy that is answered while its writes are still on their way to the holders."""
+    send = PeerPool.send_common
+
+    def hasty(pool, links, ids, requests, low_water, done):
+        send(pool, links, ids, requests, low_water, lambda response: None)
+        for _ in range(len(links) * len(ids)):
+            pool.outbox.defer(lambda: done(MADE))
+
+    monkeypatch.setattr(PeerPool, "send_common", hasty)
+    with pytest.raises(SimulationFailed, match=r"differs|allowed"):
+        for seed in range(1, 20):
+            simulate(seed, lambda simulation: crowded(simulation, broken_connections, **BATCHES))
 
 
 @pytest.mark.parametrize("seed", seeds()[:2])

@@ -12,6 +12,7 @@ collect_ignore = (
     [
         "objects/test_client_reads.py",
         "objects/test_client_writes.py",
+        "objects/test_convoys.py",
         "objects/test_copying.py",
         "objects/test_data_path.py",
         "objects/test_data_path_faults.py",

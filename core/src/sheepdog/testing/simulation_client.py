@@ -33,6 +33,11 @@ class _Connection:
         self.decoder = response_decoder()
         self.waiting: dict[int, tuple[trio.Event, list[Response]]] = {}
         self.open = True
+        self.gathered = bytearray()
+
+    def send_gathered(self) -> None:
+        gathered, self.gathered = self.gathered, bytearray()
+        self.channel.write([gathered])
 
     def get_buffer(self, size_hint: int) -> memoryview:
         return self.decoder.get_buffer()
@@ -86,6 +91,7 @@ class SimulatedClient:
         self.host = name
         self.random = simulation.fork_random()
         self.gateway: int | None = None  # the number of the sheep to talk to; None for any
+        self.gather_s = 0.0  # a request waits so long for others, which leave in one piece with it
         self._transport = simulation.network.transport(name)
         self._connection: _Connection | None = None
         self._connecting = trio.Lock()
@@ -126,7 +132,12 @@ class SimulatedClient:
         event = trio.Event()
         answers: list[Response] = []
         connection.waiting[request.id] = (event, answers)
-        connection.channel.write([request.pack(), request.body])
+        if self.gather_s:
+            if not connection.gathered:
+                self.simulation.network.timers.after(self.gather_s, connection.send_gathered)
+            connection.gathered += request.pack() + request.body
+        else:
+            connection.channel.write([request.pack(), request.body])
         await event.wait()
         return answers[0] if answers else None
 

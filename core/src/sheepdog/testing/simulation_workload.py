@@ -8,6 +8,7 @@ copies must be equal and hold the last values.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 
@@ -65,11 +66,14 @@ class Workload:
     Blocks of one object belong to different guests. Whoever first writes to an object creates it, a copy of the
     snapshot's if there is one, and then writes its map entry, as block drivers do.
 
-    :param rate: requests per virtual second of each of a guest's ``LANES``.
+    :param rate: requests per virtual second of each of a guest's ``lanes``.
     :param abrupt: guests that change to another sheep do so with requests in flight.
     :param snapshots: snapshots of the volume that are made while the guests work.
     :param discards: objects that are given up while the guests work, and then written again.
     :param shared: the part of a guest's writes that goes to blocks of all.
+    :param gather_s: requests that a guest makes within this time are sent together.
+    :param lanes: requests of one guest at a time.
+    :param sectors: the lengths that blocks may have.
     """
 
     def __init__(
@@ -85,6 +89,9 @@ class Workload:
         snapshots: int = 1,
         discards: int = 2,
         shared: float = 0.0,
+        gather_s: float = 0.0,
+        lanes: int = LANES,
+        sectors: Sequence[int] = (1, 1, 8, 8, 16, 200),
     ) -> None:
         self.simulation = simulation
         self.random = simulation.fork_random()
@@ -93,30 +100,33 @@ class Workload:
         self.rate = rate
         self.abrupt = abrupt
         self.shared = shared
+        self.lanes = lanes
         self.vid = 0
         self.copies = 0
         self.done = False
         self.requests = 0
         self._clients: list[SimulatedClient] = [simulation.client(f"vm{number}") for number in range(guests)]
+        for client in self._clients:
+            client.gather_s = gather_s
         self._admin = simulation.client("dog")
         self._reader = simulation.client("reader")
         self._snapshots_left = snapshots
         self._discards_left = discards
         self._next_value = 1
-        self._blocks = self._place(blocks)
+        self._blocks = self._place(blocks, sectors)
         self.owners: dict[int, int] = {}  # object index -> the vid in whose name it exists; as the volume's map says
         self._locks = [trio.Lock() for _ in range(objects)]
         self._writing = [0] * objects
         self._snapshots: list[_Snapshot] = []
 
-    def _place(self, count: int) -> list[_Block]:
+    def _place(self, count: int, lengths: Sequence[int]) -> list[_Block]:
         """Blocks that do not overlap, of a sector to some pages, anywhere in the objects."""
         taken: dict[int, set[int]] = {index: set() for index in range(self.objects)}
         sectors = (1 << self.shift) // ALIGN
         blocks: list[_Block] = []
         while len(blocks) < count:
             index = self.random.randrange(self.objects)
-            length = self.random.choice((1, 1, 8, 8, 16, 200))
+            length = self.random.choice(lengths)
             first = self.random.choice((0, sectors - length, self.random.randrange(sectors - length)))
             wanted = set(range(first, first + length))
             if not wanted & taken[index]:
@@ -134,9 +144,9 @@ class Workload:
         guests = len(self._clients)
         for number, client in enumerate(self._clients):
             own = self._blocks[number::guests]
-            for lane in range(LANES):
-                if own[lane::LANES]:
-                    nursery.start_soon(self._guest, client, own[lane::LANES])
+            for lane in range(self.lanes):
+                if own[lane :: self.lanes]:
+                    nursery.start_soon(self._guest, client, own[lane :: self.lanes])
         nursery.start_soon(self._other_reader)
         nursery.start_soon(self._administrator)
 
