@@ -107,3 +107,18 @@ def test_source_that_cannot_be_read(files, monkeypatch):
 
     with pytest.raises(io.SourceFailed):
         io.copy_contents(*files)
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_large_write_in_pieces(tmp_path, monkeypatch, durable):
+    """The page cache gets no unit that would make later small writes dear; all pieces share one flush."""
+    path, data, calls = tmp_path / "object", os.urandom(4 * io.FOLIO_BYTES_MAX), []
+    path.touch()
+    pwrite = os.pwrite
+    monkeypatch.setattr(os, "pwrite", lambda fd, piece, at: calls.append(len(piece)) or pwrite(fd, piece, at))
+    monkeypatch.setattr(os, "fdatasync", lambda fd: calls.append("flush"))
+
+    io.write_file(str(path), memoryview(data), 0, durable=durable)
+
+    assert calls == [io.FOLIO_BYTES_MAX] * 4 + ["flush"] * durable
+    assert path.read_bytes() == data

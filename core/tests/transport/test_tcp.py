@@ -2,6 +2,7 @@
 
 import os
 import socket
+from unittest.mock import Mock
 
 import anyio
 import pytest
@@ -51,6 +52,17 @@ class TestTcp(TransportKit):
         await until(lambda: server.receivers, "the connection")
 
         assert sorted(made) == [(False, 1, 0), (True, 1, 10_000)]
+
+    def test_no_pacing_within_a_host(self):
+        """Between hosts the administrator's choice of congestion control stays."""
+
+        def options(peer):
+            sock = Mock(getsockname=lambda: ("10.0.0.1", 1), getpeername=lambda: (peer, 2))
+            tune_socket(sock, outgoing=False)
+            return {call.args[:2]: call.args[2] for call in sock.setsockopt.call_args_list}
+
+        assert options("10.0.0.1")[socket.IPPROTO_TCP, socket.TCP_CONGESTION] == b"reno"
+        assert (socket.IPPROTO_TCP, socket.TCP_CONGESTION) not in options("10.0.0.2")
 
     async def test_v6(self, transport):
         """IPv6 addresses are written with brackets, both ways."""

@@ -4,6 +4,7 @@ import os
 import resource
 import shutil
 import threading
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,7 +17,7 @@ from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreDeviceError, Stor
 from sheepdog.testing.store_tools import get, put
 from sheepdog.toolkit import filestore, filestore_open, filestore_written
 from sheepdog.toolkit.filestore_disk import file_name
-from sheepdog.toolkit.filestore_open import native
+from sheepdog.toolkit.filestore_open import native, new_look
 
 from .checksummed import BLOCK, KEY, Flat, flip
 
@@ -170,6 +171,54 @@ def test_loss_shows_at_the_next_call(store, disk, accident, expected):
         read(store)
     with pytest.raises(expected):
         write(store, NEW)
+
+
+def test_writes_that_share_a_look(tmp_path):
+    """In a directory that has long been at rest one look serves them all; what happens to a name shows at the next."""
+    if not filestore_open.IN_C:
+        (pytest.fail if os.environ.get("CI") else pytest.skip)("core was installed without a C compiler")
+    accidents = {
+        "removed": lambda path: path.unlink(),
+        "replaced": lambda path: path.with_name("other").rename(path),
+        "moved": lambda path: path.parent.rename(path.parent.with_name("away")),
+        "another disk": lambda path: (
+            path.parent.rename(tmp_path / "former"),
+            (tmp_path / "spare").rename(path.parent),
+        ),
+    }
+    files = filestore_open.OpenFiles()
+    paths = {name: tmp_path / name / "object" for name in (*accidents, "spare", "link")}
+    for path in paths.values():
+        path.parent.mkdir()
+        path.with_name("other").touch()
+        path.symlink_to(tmp_path / "target") if path is paths["link"] else path.touch()
+        files.keep(str(path), os.open(path, os.O_WRONLY | os.O_CREAT))
+    time.sleep(3.1)  # until the times of the directories can be trusted
+
+    def written(path, look=None):
+        return native.write_cached(files.handle(str(path)).ticket, NEW, 0, look or new_look())
+
+    written(paths["link"])
+    (tmp_path / "target").unlink()
+    assert not written(paths["link"]), "where a link leads changes outside of its directory"
+    for name, accident in accidents.items():
+        path, look, elsewhere = paths[name], new_look(), new_look()
+        assert written(path, look) and written(paths["spare"], elsewhere)
+        accident(path)
+
+        assert not written(path), name
+        assert not written(path, elsewhere), f"{name}: the look at another directory counts"
+        assert written(path, look) or not os.major(tmp_path.stat().st_dev), f"{name}: the look is not shared"
+
+
+def test_directory_that_has_just_changed(store, disk):
+    """Its time may not show the next change, so each write looks for itself."""
+    look = new_look()
+    assert store.write_blocks(KEY, NEW, 0, look)
+    (disk / file_name(KEY)).unlink()
+
+    with pytest.raises(ObjectNotFound):
+        store.write_blocks(KEY, NEW, 0, look)
 
 
 def test_write_that_ends_half_way(store):
