@@ -14,10 +14,11 @@ from sheepdog.daemon.objects.peer_writes import PeerWrites
 from sheepdog.daemon.requests.client import Client
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.storage.store_wrapper import StoreWrapper
-from sheepdog.errors import StoreDeviceError
+from sheepdog.errors import StoreDeviceError, StoreFull
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.ids import data_oid
 from sheepdog.model.vdi_state import VdiState
+from sheepdog.testing.transport_kit import until
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 
@@ -317,6 +318,7 @@ async def test_head_start(make_store):
         holder = next(other for other in sheep if other is not plane)
         guest = Guest(plane)
         assert await guest.write(0, bytes(BLOCK)) == 0
+        plane.primary._lone = False  # as after another batch
         counts = holder.stats.peer.by_opcode
         before, results = counts[Op.WRITE_PEER], []
 
@@ -331,3 +333,67 @@ async def test_head_start(make_store):
                 await anyio.sleep(0.001)
         assert results == [0] * 20
         assert await holder.objects.read(OID, 0, BLOCK) == data
+
+
+async def lone_writer(sheep):
+    """A guest of the primary that has waited for each of its writes; the object has zeros."""
+    know(sheep, copies=3)
+    await sheep[0].objects.create(OID, 0, b"")
+    guest = Guest(next(plane for plane in sheep if plane.placer.placement(OID).here))
+    for _ in range(3):
+        assert await guest.write(0, bytes(BLOCK)) == 0
+    return guest
+
+
+async def test_lone_write_leaves_first(make_store, monkeypatch):
+    """The holders work on it while it is made here. Writes that come in batches are made here first."""
+    async with planes(3, make_store, sheepdog_transport) as sheep:
+        guest = await lone_writer(sheep)
+        plane, sent, results = guest.plane, [], []
+        try_write, link = plane.shards.try_write, plane.placer.placement(OID).links[0]
+        monkeypatch.setattr(plane.shards, "try_write", lambda *how: sent.append(len(link._pending)) or try_write(*how))
+
+        for batch in (1, 2, 2):
+            await until(lambda: link.idle, "a quiet connection")
+            with plane.outbox:
+                for _ in range(batch):
+                    plane.gateway.submit_write(OID, 0, b"data", lambda *end: results.append(end), client=guest.client)
+            await until(lambda: len(results) == len(sent), "the answers")
+
+        assert sent == [1, 1, 1, 0, 1]
+        assert [copy[:4] for copy in copies(sheep)] == [b"data"] * 3
+
+
+async def test_lone_write_that_is_refused_here(make_store, monkeypatch):
+    """The holders, which have made it, are brought in step again; the next one does not reach them."""
+
+    def full(key, data, *, offset_bytes):
+        raise StoreFull("no space")
+
+    async with planes(3, make_store, sheepdog_transport) as sheep:
+        guest = await lone_writer(sheep)
+        monkeypatch.setattr(guest.plane.store, "try_write", full)
+
+        assert await guest.write(0, b"data") == Result.NO_SPACE
+        assert OID in guest.plane.unsettled.oids
+        await until(lambda: not guest.plane.unsettled.oids, "the object to be settled")
+        for _ in range(3):
+            assert await guest.write(0, b"data") == Result.NO_SPACE
+        assert copies(sheep) == [bytes(4 << 20)] * 3
+
+
+@pytest.mark.parametrize("how", ["removed", "lost here", "lost everywhere"])
+async def test_lone_write_to_what_is_missing(make_store, how):
+    """It ends as the next one, which is made here first."""
+    async with planes(3, make_store, sheepdog_transport) as sheep:
+        guest = await lone_writer(sheep)
+        if how == "removed":
+            await sheep[0].objects.remove(OID)
+        for plane in {"removed": [], "lost here": [guest.plane], "lost everywhere": sheep}[how]:
+            plane.store.remove(ShardKey(OID))
+
+        assert await guest.write(0, b"data") == await guest.write(4, b"more")
+        if how == "lost here":
+            assert [copy[:8] for copy in copies(sheep)] == [b"datamore"] * 3
+        else:
+            assert not guest.plane.unsettled.oids

@@ -29,7 +29,7 @@ class Placement:
 
     __slots__ = (
         "copies", "here", "holders", "identical", "index", "keepers", "links", "local", "object_bytes", "others",
-        "policy", "primary", "primary_link", "replica", "ring", "scheme", "shard_bytes", "short",
+        "policy", "primary", "primary_link", "replica", "ring", "scheme", "shard_bytes", "short", "writes_well",
     )  # fmt: skip
 
     def __init__(
@@ -62,6 +62,7 @@ class Placement:
         # Equal where the same sheep have whole copies, in whatever order.
         self.keepers = (self.local, *sorted(map(id, self.links))) if self.identical else None
         self.short = len(self.holders) < scheme.shards  # fewer zones than copies
+        self.writes_well = False  # the last small write to our copy succeeded, and there are others; no promise
 
 
 class PlainObjects(dict[int, Placement | None]):

@@ -202,6 +202,7 @@ class Primary:
         self._lanes: dict[int, Lane] = {}
         self.borrowed: set[int] = set()
         """Objects that this sheep orders though others are their primaries (see ``loans``)."""
+        self._lone = False  # the last small write began while no other change was under way
         self._ring = state.ring
         self._former: list[Ring] = []  # older rings
         self._behind: dict[NodeId, None] = {}  # sheep of which we do not know that they have left the older rings
@@ -395,8 +396,13 @@ class Primary:
             and placement.ring is state.ring and state.status is OK and not self._behind
         ):  # fmt: skip
             # Most writes: as below, in one go. What cannot be made at once is left to the long way.
+            follows_lone, self._lone = self._lone, not unsettled.in_flight
+            if follows_lone and self._lone and placement.writes_well:
+                self._write_lone(oid, offset, data, placement, done)
+                return
             sequence = unsettled.begin(oid)
             if shards is None or shards.try_write(placement.replica, offset, data) == 0:
+                placement.writes_well = shards is not None and bool(placement.links)
                 if lane is None:
                     lane = self._lanes[oid] = Lane()
                 lane.running += 1
@@ -415,6 +421,29 @@ class Primary:
             unsettled.end(sequence, complete=True)
         alone = len(data) > INLINE_BYTES_MAX or (shards is not None and shards.busy(placement.replica))
         self.enter(oid, alone, partial(self.write_now, oid, offset, data, placement), done)
+
+    def _write_lone(self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done) -> None:
+        """For a guest that waits for each write: the other holders make it while we do.
+
+        Should it fail here after all, it has failed as at any holder, and the next attempt is made here first.
+        """
+        lane, links, epoch = self.join(oid), placement.links, self._state.epoch
+        assert lane is not None, "the caller has looked"
+
+        def ended(result: int) -> None:
+            if result:
+                placement.writes_well = False
+                result = worse(0, result)  # what nobody has, the next attempt may still find
+            self.leave(oid, lane)
+            done(result)
+
+        fan = FanOut(1 + len(links), self.unsettled, oid, ended)
+        sequence, low_water, copies, answered = fan.sequence, self.unsettled.low_water, placement.copies, fan.answered
+        for link in links:
+            link.change_request(
+                WRITE_PEER, epoch, oid, offset, data, copies, 0, 0, sequence, low_water, answered, None, False, True
+            )
+        self.shards.write(placement.replica, offset, data, lambda result, _: fan.one(self.ended_at(epoch, result)))
 
     def write_now(
         self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done, *, fetched: bool = False
@@ -528,6 +557,7 @@ class Primary:
             return
         epoch = self._state.epoch
         identical = placement.scheme.identical
+        placement.writes_well = False
 
         def finish(result: int) -> None:
             # A holder that lacked it is no obstacle: nobody has it now, which is what was asked for.

@@ -169,10 +169,13 @@ class PeerLink:
         done: Answer,
         wanted: Callable[[], bool] | None = None,
         patient: bool = False,
+        now: bool = False,
     ) -> None:
         """As ``object_request`` with a body; of the answer ``done`` may look at the result only.
 
         By position: names for so many arguments cost half of all this.
+
+        :param now: it is small, and does not wait for the end of the pass.
         """
         pool = self._pool
         at_once = self._ready and pool.trace is None
@@ -192,7 +195,9 @@ class PeerLink:
             SHEEP_PROTO_VER, opcode, flags | FLAG_WRITE, epoch, id_, length,
             oid, cow_oid, copies, copy_policy, offset, tail,
         )  # fmt: skip
-        if at_once and 0 < length < SPLICED_BYTES_MIN:
+        if now and at_once and not self._output and type(self._channel) is TcpChannel:
+            self._channel.write_now(header + body)
+        elif at_once and 0 < length < SPLICED_BYTES_MIN:
             output = self._output
             output += (header, body)
             if len(output) == 2:
