@@ -13,7 +13,7 @@ from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.model.node import NodeId
 from sheepdog.testing.transport_kit import ASYNCIO, UVLOOP, RecordingReceiver, noise, until
-from sheepdog.toolkit import splicing
+from sheepdog.toolkit import huge_pages, splicing
 from sheepdog.wire.header import HEADER_BYTES, pack_answer
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
@@ -95,18 +95,20 @@ async def test_close_sends_everything(wire):
 
 
 @pytest.mark.parametrize("abandoned", [True, False])
-async def test_body_that_changes_after_a_break(wire, abandoned):
+@pytest.mark.parametrize("memory", [bytearray, huge_pages.take])
+async def test_body_that_changes_after_a_break(wire, memory, abandoned):
     """What was on its way stays as it was, and so does the body. Without ``abandon`` it would not."""
-    body = body_of(MiB)
+    body, content = memory(4 * MiB), body_of(4 * MiB)
+    body[:] = content
     spliced = wire.channel.splice([], body)
     wire.channel.abort()
     if abandoned:
         spliced.abandon()
-    assert body == body_of(MiB)
-    body[:] = bytes(MiB)
+    assert bytes(body) == content
+    body[:] = bytes(4 * MiB)
 
     arrived = await wire.read(32 << 10)
-    assert (arrived == body_of(MiB)[: 32 << 10]) == abandoned
+    assert (arrived == content[: 32 << 10]) == abandoned
 
 
 async def test_system_that_refuses(wire, monkeypatch):

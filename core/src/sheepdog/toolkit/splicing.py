@@ -23,6 +23,7 @@ from ctypes import c_int, c_long, c_size_t, c_ssize_t, c_void_p
 from typing import Final
 
 from sheepdog.contracts.transport import Buffer
+from sheepdog.toolkit import huge_pages
 
 logger = logging.getLogger(__name__)
 
@@ -30,6 +31,7 @@ SPLICED_BYTES_MIN: Final = 1 << 20  # smaller bodies are copied from the process
 PIPE_BYTES: Final = 1 << 20  # the most that everybody may ask for
 WAITING_BYTES: Final = 64 << 10  # are written to a full socket, so that the event loop tells when it has room
 _MOVE_THERE: Final = 3  # MREMAP_MAYMOVE | MREMAP_FIXED
+_OURS: Final = huge_pages.KINDS | {bytearray}
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.vmsplice.argtypes = (c_int, c_void_p, c_size_t, c_int)
@@ -124,7 +126,7 @@ class Pipe:
 def cut(body: Buffer) -> tuple[memoryview, Spliced, memoryview] | None:
     """The whole pages of a large body, and what is around them; ``None`` where it is not plain memory of our own."""
     view = memoryview(body)
-    if len(view) < SPLICED_BYTES_MIN or type(view.obj) is not bytearray or view.readonly:
+    if len(view) < SPLICED_BYTES_MIN or type(view.obj) not in _OURS or view.readonly:
         return None
     start = -_address(view) % mmap.PAGESIZE
     stop = len(view) - (len(view) - start) % mmap.PAGESIZE

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import anyio
 import pytest
 from anyio.streams.buffered import BufferedByteReceiveStream
@@ -9,11 +11,12 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.daemon.requests.loads import Loads
 from sheepdog.model.ids import data_oid, inode_oid
+from sheepdog.toolkit import huge_pages
 from sheepdog.wire.header import HEADER_BYTES, Request, unpack_response
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result
 
-from ..data_plane import planes
+from ..data_plane import planes, random_bytes
 from .test_client_reads import OBJECT, OID, VID, begin
 
 pytestmark = pytest.mark.anyio
@@ -78,6 +81,21 @@ async def test_written_and_counted(make_store):
         assert [bytes(await plane.objects.read(OID, 5000, 4)) for plane in sheep] == [b"data"] * 3
         assert (stats.gateway.by_opcode[Op.WRITE_OBJ], stats.gateway.rx_bytes) == (1, 4)
         assert stats.loads.look()[1][b"volume"]["write"].bytes == 4
+
+
+async def test_large_writes_in_huge_pages(make_store, monkeypatch):
+    """At the gateway and at the holders; memory that is used again shows nothing of the write before."""
+    taken = Mock(wraps=huge_pages.take)
+    async with planes(3, make_store, sheepdog_transport) as sheep:
+        await begin(sheep)
+        monkeypatch.setattr(huge_pages, "take", taken)
+        content = bytearray(OBJECT)
+        for length in (OBJECT, OBJECT - 5000):
+            content[:length] = data = random_bytes(length, length)
+            await send(sheep[0], data_length=length, body=data)
+
+        assert taken.call_count >= 2 * 3
+        assert [await plane.objects.read(OID, 0, OBJECT) == content for plane in sheep] == [True] * 3
 
 
 async def test_a_fault_of_ours(make_store):

@@ -21,9 +21,13 @@ from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ProtocolError
 from sheepdog.model.identity import Role
+from sheepdog.model.ids import is_data
+from sheepdog.toolkit import huge_pages
 from sheepdog.toolkit.tcp import TcpChannel
 from sheepdog.wire.codec import First, request_decoder
+from sheepdog.wire.extensions import FORWARD_CREATE, FORWARD_WRITE
 from sheepdog.wire.header import RESPONSE, Request, pack_answer
+from sheepdog.wire.opcodes import Op
 
 logger = logging.getLogger(__name__)
 
@@ -31,6 +35,9 @@ MiB = 1024 * 1024
 HEAD_START = 8  # answers that do not wait for those of other requests, so that the client is at work meanwhile
 INFLIGHT_MAX = 4096
 INFLIGHT_BYTES_MAX = 256 * MiB
+_WRITES = frozenset(
+    {Op.WRITE_OBJ, Op.CREATE_AND_WRITE_OBJ, Op.WRITE_PEER, Op.CREATE_AND_WRITE_PEER, FORWARD_WRITE, FORWARD_CREATE}
+)
 
 AppliedLog: TypeAlias = deque[tuple[int, int]]
 """What another sheep had us apply and has not called complete: (its number of the change, oid), oldest first."""
@@ -75,6 +82,11 @@ class Accepting(Protocol):
         """Nothing comes over the connection any more."""
 
 
+def _place(request: Request) -> memoryview | None:
+    """What guests write is only passed on, to other sheep and to the disk."""
+    return huge_pages.take(request.data_length) if request.opcode in _WRITES and is_data(request.oid) else None
+
+
 class ClientConnection(Client):
     """Receiver of one accepted connection."""
 
@@ -87,7 +99,7 @@ class ClientConnection(Client):
         super().__init__()
         self.channel = channel
         self.number = server.accepted  # tells connections apart in the log
-        self.decoder = request_decoder(larger=server.state.object_bytes_max)
+        self.decoder = request_decoder(larger=server.state.object_bytes_max, place=_place)
         self.get_buffer = self.decoder.get_buffer
         self._write_now = channel.write_now if type(channel) is TcpChannel else None
         self._limited = True  # by what is in flight; not for other sheep

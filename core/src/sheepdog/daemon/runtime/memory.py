@@ -16,6 +16,8 @@ import gc
 import logging
 from typing import Final
 
+from sheepdog.toolkit import huge_pages
+
 logger = logging.getLogger(__name__)
 
 _TRIM_THRESHOLD: Final = -1  # numbers of parameters, from glibc's <malloc.h>
@@ -42,6 +44,7 @@ def keep_started() -> None:
 
 def give_back() -> None:
     """What was kept, and is not in use, goes back to the kernel."""
+    huge_pages.give_back()
     try:
         trim = ctypes.CDLL(None).malloc_trim
     except (OSError, AttributeError):
