@@ -9,9 +9,11 @@ import pytest
 from anyio.streams.buffered import BufferedByteReceiveStream
 
 from sheepdog.builtin.tcp import sheepdog_transport
+from sheepdog.daemon.requests import server
 from sheepdog.daemon.requests.loads import Loads
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.toolkit import huge_pages
+from sheepdog.wire.codec import WIDE_RECEIVE_BYTES
 from sheepdog.wire.header import HEADER_BYTES, Request, unpack_response
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result
@@ -96,6 +98,31 @@ async def test_large_writes_in_huge_pages(make_store, monkeypatch):
 
         assert taken.call_count >= 2 * 3
         assert [await plane.objects.read(OID, 0, OBJECT) == content for plane in sheep] == [True] * 3
+
+
+async def test_wide_buffers_for_some(make_store, monkeypatch):
+    """Who writes 64 KiB at a time gets room for many such writes, as long as only few have."""
+    monkeypatch.setattr(server, "WIDE_MAX", 1)
+    async with planes(1, make_store, sheepdog_transport) as (plane,):
+        await begin([plane], copies=1)
+
+        def after_a_cut_write(length):
+            connection = plane.server.accept(Mock(identity=None, congested=False))
+            request = Request(Op.WRITE_OBJ, oid=OID, flags=Flag.WRITE, data_length=length)
+            for piece in (
+                request.pack() + bytes(length // 2),
+                bytes(length // 2),
+                Request(Op.READ_OBJ, oid=OID).pack(),
+            ):
+                connection.get_buffer()[: len(piece)] = piece
+                connection.buffer_updated(len(piece))
+            return connection
+
+        connections = [after_a_cut_write(length) for length in (4096, 64 << 10, 64 << 10)]
+        connections[1].closed(None)
+        connections.append(after_a_cut_write(64 << 10))
+
+        assert [len(one.get_buffer()) == WIDE_RECEIVE_BYTES for one in connections] == [False, True, False, True]
 
 
 async def test_a_fault_of_ours(make_store):

@@ -18,12 +18,14 @@ from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.stats import Stats
 from sheepdog.daemon.state import OK, SheepState
+from sheepdog.daemon.storage.shards import INLINE_BYTES_MAX
 from sheepdog.model.ids import TYPE_BITS, vid_of
 from sheepdog.toolkit.filestore_open import new_look
 from sheepdog.wire.header import FLAG_WRITE, HEADER_BYTES, Buffer, pack_answer
 from sheepdog.wire.opcodes import PROTO_VER, Flag, Op
 
 WRITE_OBJ = int(Op.WRITE_OBJ)
+WIDE_BYTES_MIN = 16 << 10  # of writes that are often cut by the end of the usual receive buffer
 MISSES_MAX = 2  # convoys that are tried in vain for one receive: among many sheep few objects have the same holders
 
 # As ``wire.header.REQUEST``, without what says nothing here: three fields in one, id, data_length, oid, copies,
@@ -54,7 +56,11 @@ class ClientWrites:
         first = start
         while (body := start + HEADER_BYTES) <= end:
             head, id_, length, oid, copies, policy, offset = _HEADER.unpack_from(view, start)
-            if head & _TELLING != _WRITE or head & 0xFF > PROTO_VER or oid & TYPE_BITS or body + length > end:
+            if head & _TELLING != _WRITE or head & 0xFF > PROTO_VER or oid & TYPE_BITS:
+                break
+            if body + length > end:
+                if WIDE_BYTES_MIN <= length <= INLINE_BYTES_MAX:
+                    connection.widen()
                 break
             start = body + length
             writes.append((oid, offset, view[body:start].tobytes(), copies, policy, id_))

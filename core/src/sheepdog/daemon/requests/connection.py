@@ -78,6 +78,9 @@ class Accepting(Protocol):
     def accepted(self) -> int:
         """Connections so far, with this one."""
 
+    def widen(self, connection: ClientConnection) -> None:
+        """The connection of a client receives more at once, unless too many do."""
+
     def closed(self, connection: ClientConnection) -> None:
         """Nothing comes over the connection any more."""
 
@@ -165,6 +168,10 @@ class ClientConnection(Client):
         if self._limited:
             self._limited = False
             self.decoder.widen()
+
+    def widen(self) -> None:
+        """A client sends more than the usual buffer takes."""
+        self._server.widen(self)
 
     def answer(self, opcode: int, ids: Iterable[int], result: int, last: bool = False) -> None:
         """As ``reply``, for requests that were served by the short cut: they do not count as in flight.

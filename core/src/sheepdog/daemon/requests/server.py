@@ -9,6 +9,8 @@ from sheepdog.daemon.requests.connection import AppliedLog, ClientConnection
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.runtime.outbox import Outbox
 
+WIDE_MAX = 64  # clients with a wide receive buffer, of 1 MiB each
+
 
 class Server:
     """The connections of one sheep."""
@@ -21,6 +23,7 @@ class Server:
         self.outbox = outbox
         self.state = dispatcher.state
         self.connections: set[ClientConnection] = set()
+        self._wide: set[ClientConnection] = set()
         self.accepted = 0  # connections so far
 
     def accept(self, channel: Channel) -> ClientConnection:
@@ -30,10 +33,17 @@ class Server:
         self.connections.add(connection)
         return connection
 
+    def widen(self, connection: ClientConnection) -> None:
+        """The connection of a client receives more at once, unless too many do."""
+        if len(self._wide) < WIDE_MAX:
+            self._wide.add(connection)
+            connection.decoder.widen()
+
     def closed(self, connection: ClientConnection) -> None:
         """Nothing comes over the connection any more."""
         with self.outbox:
             self.connections.discard(connection)
+            self._wide.discard(connection)
             for tell in self.gone:
                 tell(connection)
             if connection.applied:
