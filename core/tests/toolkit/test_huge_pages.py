@@ -10,6 +10,8 @@ from sheepdog.toolkit import huge_pages
 from sheepdog.toolkit.huge_pages import KEPT_BYTES_MAX, LENGTH_MAX, PAGE_BYTES, take
 from sheepdog.toolkit.splicing import cut
 
+ENABLED = Path("/sys/kernel/mm/transparent_hugepage/enabled")
+
 
 @pytest.fixture(autouse=True)
 def nothing_kept():
@@ -65,9 +67,35 @@ def test_only_so_much_is_kept():
 
 def test_the_system_is_asked():
     """Where it has huge pages at all."""
-    if not Path("/sys/kernel/mm/transparent_hugepage").exists():
+    if not ENABLED.exists():
         pytest.skip("this kernel has no huge pages")
     memory = take(PAGE_BYTES)
     mapping = Path("/proc/self/smaps").read_text().partition(f"\n{address(memory):x}-")[2]
 
     assert "hg" in mapping.partition("VmFlags:")[2].splitlines()[0].split()
+
+
+def test_spent_pages_are_not_used_again():
+    """Until the last view has gone they keep their bytes."""
+    memory = take(PAGE_BYTES)
+    memory[:4] = b"data"
+    huge_pages.spend(memory)
+    assert memory[:4] == b"data"
+
+    del memory
+    assert take(PAGE_BYTES)[:4] == bytes(4)
+
+
+def test_nothing_is_spent_without_huge_pages(monkeypatch):
+    """A process that gets none finds that out, and takes them up again when there are some."""
+    if not ENABLED.exists() or "[never]" in ENABLED.read_text():
+        pytest.skip("this system gives no huge pages")
+    monkeypatch.setattr(huge_pages, "_supply", huge_pages._Supply())
+    prctl, no_huge_pages = ctypes.CDLL(None).prctl, 41
+    prctl(no_huge_pages, 1, 0, 0, 0)
+    try:
+        assert huge_pages.take_to_spend(PAGE_BYTES) is None
+    finally:
+        prctl(no_huge_pages, 0, 0, 0, 0)
+
+    assert any(huge_pages.take_to_spend(PAGE_BYTES) for _ in range(20 * huge_pages.TRIAL_EVERY))

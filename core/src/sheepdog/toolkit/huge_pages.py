@@ -5,12 +5,16 @@ fragment by fragment. With pages of 2 MiB a write of 4 MiB to three sheep takes 
 such pages only to who asks, and the heap cannot: ``malloc`` has touched both ends of a buffer before anybody sees it.
 
 Where the system has none, these are ordinary pages.
+
+Memory that the kernel may read at any later time (``splicing``) is *spent*: it gets new pages before its next use.
+Clearing huge pages costs less than the copy that is saved, getting small ones much more (``take_to_spend``).
 """
 
 from __future__ import annotations
 
 import ctypes
 import mmap
+import resource
 from collections import deque
 from contextlib import suppress
 from typing import Final
@@ -18,41 +22,71 @@ from typing import Final
 PAGE_BYTES: Final = 2 << 20
 LENGTH_MAX: Final = 4 * PAGE_BYTES
 KEPT_BYTES_MAX: Final = 32 << 20  # of each size, while nobody uses them
+TRIAL_EVERY: Final = 256  # uses of pages that are to be spent
+
+
+class _Pages:
+    """Some whole pages in a mapping of their own. What lies around them is never touched."""
+
+    def __init__(self, size_bytes: int) -> None:
+        self.mapping = mmap.mmap(-1, size_bytes + PAGE_BYTES, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+        self.start = -ctypes.addressof(ctypes.c_char.from_buffer(self.mapping)) % PAGE_BYTES
+        self.spent = False
+        with suppress(OSError):
+            self.mapping.madvise(mmap.MADV_HUGEPAGE, self.start, size_bytes)
 
 
 class _Size:
     """The mappings of so many pages."""
 
-    def __init__(self, pages: int) -> None:
-        self.size_bytes = pages * PAGE_BYTES
-        free: deque[tuple[mmap.mmap, int]] = deque(maxlen=KEPT_BYTES_MAX // self.size_bytes)
-        self.free = free
-
-        def returned(lent: object) -> None:  # with the last view of it, on any thread
-            free.append(vars(lent)["place"])
-
+    def __init__(self, count: int) -> None:
+        self.size_bytes = count * PAGE_BYTES
+        self.free: deque[_Pages] = deque(maxlen=KEPT_BYTES_MAX // self.size_bytes)
         self.lent: type[ctypes.Array[ctypes.c_ubyte]] = type(
-            "Lent", (ctypes.c_ubyte * self.size_bytes,), {"__del__": returned}
+            "Lent", (ctypes.c_ubyte * self.size_bytes,), {"__del__": lambda lent: self._returned(lent.pages)}
         )
 
     def take(self) -> memoryview:
         try:
-            place = self.free.pop()
+            pages = self.free.pop()
         except IndexError:
-            place = self._map()
-        lent = self.lent.from_buffer(*place)
-        vars(lent)["place"] = place
+            pages = _Pages(self.size_bytes)
+        lent = self.lent.from_buffer(pages.mapping, pages.start)
+        vars(lent)["pages"] = pages
         return memoryview(lent).cast("B")
 
-    def _map(self) -> tuple[mmap.mmap, int]:
-        """A mapping, and where its first whole page begins. What lies around the pages is never touched."""
-        memory = mmap.mmap(-1, self.size_bytes + PAGE_BYTES, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-        start = -ctypes.addressof(ctypes.c_char.from_buffer(memory)) % PAGE_BYTES
-        with suppress(OSError, AttributeError):
-            memory.madvise(mmap.MADV_HUGEPAGE, start, self.size_bytes)
-        return memory, start
+    def _returned(self, pages: _Pages) -> None:
+        """With the last view of them, on any thread."""
+        with suppress(OSError):  # memory that is locked, which goes as a whole then
+            if pages.spent:
+                pages.mapping.madvise(mmap.MADV_DONTNEED)
+                pages.spent = False
+            self.free.append(pages)
 
 
+class _Supply:
+    """Whether the system has huge pages at present: it may have none at all, or its memory may be in splinters."""
+
+    def __init__(self) -> None:
+        self._uses = 0
+        self._plenty = False
+
+    def plenty(self) -> bool:
+        if not self._uses % TRIAL_EVERY:
+            self._plenty = self._trial()
+        self._uses += 1
+        return self._plenty
+
+    def _trial(self) -> bool:
+        """A single fault brings both ends of a page."""
+        pages = _Pages(PAGE_BYTES)
+        pages.mapping[pages.start] = 1
+        faults = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
+        pages.mapping[pages.start + PAGE_BYTES - 1] = 1
+        return 0 < faults == resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
+
+
+_supply: Final = _Supply()
 _SIZES: Final = [_Size(pages + 1) for pages in range(LENGTH_MAX // PAGE_BYTES)]
 KINDS: Final = frozenset(size.lent for size in _SIZES)
 """What ``obj`` of such memory is."""
@@ -63,6 +97,16 @@ def take(length: int) -> memoryview | None:
     if not PAGE_BYTES <= length <= LENGTH_MAX:
         return None
     return _SIZES[(length - 1) // PAGE_BYTES].take()[:length]
+
+
+def take_to_spend(length: int) -> memoryview | None:
+    """As ``take``, for the body of an answer; ``None`` also where new pages would be dear."""
+    return take(length) if length >= PAGE_BYTES and _supply.plenty() else None
+
+
+def spend(memory: memoryview) -> None:
+    """Nobody changes it any more, and its pages are never used again."""
+    vars(memory.obj)["pages"].spent = True
 
 
 def give_back() -> None:

@@ -4,8 +4,8 @@
 ``splice`` hand it our own pages instead. It reads them until the receiving program has the bytes, also after we have
 closed the connection, and tells nobody when that is: memory that was used again would change what is on its way.
 
-Only an answer proves that a body has arrived, so this is for requests. Where none comes, the kernel keeps the pages,
-and the body gets others with the same bytes at the same address.
+Only an answer proves that a request has arrived. Where none comes, the kernel keeps the pages, and the body gets others
+with the same bytes at the same address. Of an answer nobody hears, so its pages are spent (``huge_pages``).
 """
 
 from __future__ import annotations
@@ -51,10 +51,11 @@ def _address(memory: memoryview) -> int:
 class Spliced:
     """The whole pages of one body. It must not change before ``arrived`` or ``abandon``."""
 
-    __slots__ = ("pages", "sent")
+    __slots__ = ("_spent", "pages", "sent")
 
     def __init__(self, pages: memoryview) -> None:
         self.pages = pages
+        self._spent = False
         self.sent = 0
         """The kernel may look at so many bytes of them."""
 
@@ -62,10 +63,15 @@ class Spliced:
         """The receiving program has said that it has all of the body."""
         self.sent = 0
 
+    def spend(self) -> None:
+        """Instead of either, at once: the body is of ``huge_pages``, and never changes again."""
+        huge_pages.spend(self.pages)
+        self._spent = True
+
     def abandon(self) -> None:
         """The connection has ended. What may still be on its way stays as it is, whatever happens to the body."""
         length, self.sent = self.sent + -self.sent % mmap.PAGESIZE, 0
-        if not length:
+        if not length or self._spent:
             return
         address = _address(self.pages)
         copy = _libc.mmap(None, length, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE | mmap.MAP_ANON, -1, 0)

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import anyio
 import pytest
+from anyio.streams.buffered import BufferedByteReceiveStream
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.client.connection import Connection
@@ -19,6 +20,7 @@ from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.vdi_state import VdiState
+from sheepdog.toolkit import huge_pages
 from sheepdog.wire.header import HEADER_BYTES, Request
 from sheepdog.wire.opcodes import Flag, Op
 
@@ -271,6 +273,25 @@ async def test_large_read_leaves_the_loop_free(make_store, monkeypatch, cached):
 
         assert [body for _, body in answers] == [CONTENT, CONTENT[BLOCK:] + bytes(BLOCK)]
         assert threads[0] is not threading.current_thread()
+
+
+async def test_large_answer_that_waits_in_the_socket(make_store, monkeypatch, anyio_backend):
+    """It left without a copy, and stays what it was while its memory serves other reads. Front ends get a bytearray."""
+    spend, spent, half = huge_pages.spend, [], OBJECT // 2
+    monkeypatch.setattr(huge_pages, "spend", lambda memory: spent.append(spend(memory)))
+    monkeypatch.setattr(huge_pages._supply, "plenty", lambda: True)
+    async with planes(1, make_store, sheepdog_transport) as (plane,):
+        await begin([plane], copies=1)
+        async with await anyio.connect_tcp("127.0.0.1", plane.node.id.port) as stream:
+            await stream.send(Request(Op.READ_OBJ, oid=OID, data_length=half).pack())
+            slow = BufferedByteReceiveStream(stream)
+            await slow.receive_exactly(HEADER_BYTES)
+            answers = await ask(plane, [(OID, half, half), (OID, 0, BLOCK), (OID, half, half)])
+
+            assert [body for _, body in answers] == [CONTENT[half:], CONTENT[:BLOCK], CONTENT[half:]]
+            assert await slow.receive_exactly(half) == CONTENT[:half]
+        assert len(spent) == (3 if anyio_backend == "asyncio" else 0)
+        assert type(await plane.objects.read(OID, 0, OBJECT)) is bytearray
 
 
 async def test_head_start(make_store):

@@ -69,15 +69,20 @@ class Gateway:
 
     # ---- what the others call
 
-    def submit_read(self, oid: int, offset: int, length: int, done: Done, *, copies: int = 0) -> None:
-        """``done(SUCCESS, bytes)`` with exactly ``length`` bytes; what was never stored reads as zeros."""
+    def submit_read(
+        self, oid: int, offset: int, length: int, done: Done, *, copies: int = 0, to_send: bool = False
+    ) -> None:
+        """``done(SUCCESS, bytes)`` with exactly ``length`` bytes; what was never stored reads as zeros.
+
+        :param to_send: as in ``Shards.read``.
+        """
         state = self.state
         placement = self.placer.placement(oid, copies)
         if (
             placement.local or not placement.identical or not placement.links
             or state.status is not OK or not state.alive()
         ):  # fmt: skip
-            Read(self, oid, offset, length, done, copies).start()
+            Read(self, oid, offset, length, done, copies, to_send=to_send).start()
         else:
             self.read_far(oid, offset, length, done, copies, placement)
 

@@ -203,7 +203,7 @@ class ObjectOperations:
             if stats.loads is None
             else stats.loads.timed(loads.READ, request.oid >> VID_SHIFT & VID_MASK, length, done)
         )
-        self._gateway.submit_read(request.oid, request.offset, length, answer, copies=request.copies)
+        self._gateway.submit_read(request.oid, request.offset, length, answer, copies=request.copies, to_send=True)
 
     def _write_obj(self, connection: ClientConnection, request: Request) -> None:
         self._stats.gateway.began(request)
@@ -437,7 +437,7 @@ class ObjectOperations:
         def seen(result: int, content: Buffer | None) -> None:
             answer(result, None if content is None else part_of(content, request.offset, length))
 
-        shards.read(key, request.offset, length, done)
+        shards.read(key, request.offset, length, done, to_send=True)
 
     def _write_peer(self, connection: ClientConnection, request: Request) -> None:
         shards = self._shards

@@ -69,17 +69,30 @@ class FarRead:
 class Read(Operation):
     """A read: from our own copy, else from the primary, else from any holder that has it."""
 
-    __slots__ = ("epoch", "gateway", "length", "offset", "placement", "trying", "whole", "worst")
+    __slots__ = ("epoch", "gateway", "length", "offset", "placement", "to_send", "trying", "whole", "worst")
 
     def __init__(
-        self, gateway: Reader, oid: int, offset: int, length: int, done: Done, copies: int, *, whole: bool = False
+        self,
+        gateway: Reader,
+        oid: int,
+        offset: int,
+        length: int,
+        done: Done,
+        copies: int,
+        *,
+        whole: bool = False,
+        to_send: bool = False,
     ) -> None:
-        """:param whole: strips are read between two changes, never during one."""
+        """
+        :param whole: strips are read between two changes, never during one.
+        :param to_send: as in ``Shards.read``.
+        """
         super().__init__(gateway.parked, oid, done, copies, 0)
         self.gateway = gateway
         self.offset = offset
         self.length = length
         self.whole = whole
+        self.to_send = to_send
 
     def go_on(self, epoch: int, placement: Placement, response: Response | Found) -> None:
         """The primary was asked already, and this is what it said."""
@@ -133,7 +146,7 @@ class Read(Operation):
     def _local(self) -> None:
         shards = self.gateway.shards
         assert shards is not None, "checked by the caller"
-        shards.read(self.placement.replica, self.offset, self.length, self._local_done)
+        shards.read(self.placement.replica, self.offset, self.length, self._local_done, to_send=self.to_send)
 
     def _local_done(self, result: int, data: Any) -> None:  # Any: the bytes on success
         if not result:

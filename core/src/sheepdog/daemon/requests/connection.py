@@ -155,10 +155,25 @@ class ClientConnection(Client):
         output.append(
             RESPONSE.pack(0, request.opcode, 0, self._server.state.epoch, request.id, length, result, variant)
         )
+        if length >= huge_pages.PAGE_BYTES and self._splice(body):
+            return
         if length:
             output.append(body)
         if first:
             self._outbox.defer(self.flush)
+
+    def _splice(self, body: Buffer) -> bool:
+        """The answers so far have left, and the body without a copy; unless it is in other memory than is for that."""
+        channel = self.channel
+        if type(channel) is not TcpChannel or type(memoryview(body).obj) not in huge_pages.KINDS:
+            return False
+        output, self._output = self._output, []
+        spliced = channel.splice(output, body)
+        if spliced is not None:
+            spliced.spend()
+        if self._paused:
+            self._throttle()
+        return True
 
     def is_there(self) -> bool:
         return self.channel.is_there()

@@ -24,6 +24,7 @@ from sheepdog.daemon.storage.small_writes import direct_way
 from sheepdog.daemon.storage.strip_memory import StripChange
 from sheepdog.errors import ShardCorrupt, SheepdogError, StoreDeviceError, StoreError
 from sheepdog.model.ids import is_data
+from sheepdog.toolkit import huge_pages
 from sheepdog.toolkit.filestore_open import Look
 from sheepdog.wire.buffers import new_buffer
 from sheepdog.wire.results import Result
@@ -114,14 +115,17 @@ class Shards:
 
     # ---- reads
 
-    def read(self, key: ShardKey, offset: int, length: int, done: Done) -> None:
-        """``done(SUCCESS, bytes)``; what lies beyond the end of the shard reads as zeros."""
+    def read(self, key: ShardKey, offset: int, length: int, done: Done, *, to_send: bool = False) -> None:
+        """``done(SUCCESS, bytes)``; what lies beyond the end of the shard reads as zeros.
+
+        :param to_send: the bytes are for the answer to a request, and for nothing else.
+        """
         if self.gate is not None and self._gated(key, done):
             return
-        buffer = new_buffer(length)
         if length < ASIDE_BYTES_MIN or key.index != REPLICA or not is_data(key.oid):
-            self._read(key, offset, buffer, done)
+            self._read(key, offset, new_buffer(length), done)
             return
+        buffer = (huge_pages.take_to_spend(length) if to_send else None) or new_buffer(length)
 
         def tried(result: int, count: int | None) -> None:
             if result or count == length:
@@ -131,7 +135,7 @@ class Shards:
 
         self._submit(partial(self.store.try_read_into, key, memoryview(buffer), offset_bytes=offset), tried)
 
-    def _read(self, key: ShardKey, offset: int, buffer: bytearray, done: Done) -> None:
+    def _read(self, key: ShardKey, offset: int, buffer: bytearray | memoryview, done: Done) -> None:
         view, length = memoryview(buffer), len(buffer)
         try:
             count = self.store.try_read_into(key, view, offset_bytes=offset)
@@ -144,7 +148,7 @@ class Shards:
             done(0, buffer)
             return
 
-        def work() -> bytearray:
+        def work() -> Buffer:
             count = self.store.read_into(key, view, offset_bytes=offset)
             if count < length:
                 view[count:] = bytes(length - count)
