@@ -138,6 +138,7 @@ def test_few_are_asked(seed, monkeypatch):
 def eager(monkeypatch):
     """Each write makes its gateway ask for the order of the object, also where others write."""
     monkeypatch.setattr(loans, "HABIT", 1)
+    monkeypatch.setattr(loans, "MUCH_BYTES", 8192)
     monkeypatch.setattr(loans, "SHARED", 0)
 
 

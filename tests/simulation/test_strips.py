@@ -18,6 +18,7 @@ POLICY, STRIPS, STRIP_BYTES = 0x11, 3, 256  # 2:1
 @pytest.fixture(autouse=True)
 def _eager(monkeypatch):
     monkeypatch.setattr(loans, "HABIT", 1)
+    monkeypatch.setattr(loans, "MUCH_BYTES", 8192)
     monkeypatch.setattr(loans, "SHARED", 0)
 
 

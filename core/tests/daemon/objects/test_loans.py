@@ -106,6 +106,25 @@ async def test_without_a_copy(make_store, durable):
         assert OID not in gateway.gateway.loans.borrowed
 
 
+async def test_large_write_asks_first(make_store):
+    """Where the gateway has a copy, it is not sent to the primary and back; unless others write the object, too."""
+    async with planes(4, make_store, sheepdog_transport, copies=3) as sheep:
+        for plane in sheep:
+            plane.state.vdis.put(VdiState(VID, block_size_shift=22, copies=3))
+        await sheep[0].objects.create(OID, 0, b"")
+        stranger, primary, holder, other = sorted(sheep, key=lambda plane: plane.placer.placement(OID).index)
+        guests, hops = {plane: Client() for plane in sheep}, []
+        for plane, client in guests.items():
+            assert await write(plane, client, 0, b"first") == 0
+        for number, plane in enumerate((stranger, holder, holder, primary, holder)):
+            before, data = forwarded(sheep), random_bytes(number, SIZE)
+            assert await write(plane, guests[plane], 0, data) == 0
+            assert copies([primary, holder, other]) == [data] * 3
+            hops.append(forwarded(sheep) - before)
+
+        assert hops == [1, 0, 0, 0, 1]
+
+
 @pytest.mark.parametrize("through_primary", [False, True])
 async def test_somebody_else_writes(make_store, through_primary):
     """Writes of the same bytes through two sheep at once end the same in all copies, and those that follow as well."""

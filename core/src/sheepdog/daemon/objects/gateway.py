@@ -14,6 +14,7 @@ import anyio
 
 from sheepdog.contracts.services import Clock
 from sheepdog.contracts.store import Buffer
+from sheepdog.daemon.objects import loans
 from sheepdog.daemon.objects.attempts import Done, Operation, Parked
 from sheepdog.daemon.objects.changes import Changes
 from sheepdog.daemon.objects.loans import Loans
@@ -136,6 +137,8 @@ class Gateway:
         epoch = self.state.epoch
         write = FirstAttempt(self, oid, offset, data, done, copies, policy, client, epoch)
         link = placement.primary_link
+        if link is not None and len(data) >= loans.MUCH_BYTES:
+            self.loans.will_write_much(oid, placement)
         if link is None or oid in self._borrowed:
             (self.primary if placement.identical else self.striped).write(oid, offset, data, placement, write.applied)
             return

@@ -1,8 +1,9 @@
 """The order of an object is lent to the gateway that writes it.
 
 Changes of an object go through its primary, which puts them in order. But most volumes have one guest. So a gateway
-that has brought several writes of an object to its primary asks to put them in order itself, until somebody else wants
-to change it. Then a write takes one hop instead of two, and where the gateway has a copy, one message less.
+that has brought several writes of an object to its primary, or has a large one, asks to put them in order itself, until
+somebody else wants to change it. Then a write takes one hop instead of two, and where the gateway has a copy, one
+message less.
 
 At every moment of an epoch exactly one sheep orders an object:
 
@@ -40,6 +41,7 @@ from sheepdog.wire.header import Response
 from sheepdog.wire.results import Result
 
 HABIT = 4  # writes of an object that go to its primary before its order is asked for
+MUCH_BYTES = 1 << 20  # of a write that does not wait for a habit
 SHARED = -64  # where the count begins again after somebody else wanted it
 HABITS_MAX = 1 << 14  # objects whose writes are counted
 LENT_MAX = 1 << 12  # by one primary; the oldest is called back for another
@@ -167,7 +169,16 @@ class Loans:
                 habits.clear()
             habits[oid] = count
             return
-        habits.pop(oid, None)
+        self._borrow(oid, placement)
+
+    def will_write_much(self, oid: int, placement: Placement) -> None:
+        """A large write of a plain object is about to be made. Asking first costs less than sending it once more."""
+        saves = placement.local or not placement.identical  # whole copies for others have as far to go from here
+        if saves and oid not in self.borrowed and self._habits.get(oid, 0) >= 0 and not self._primary.busy(oid):
+            self._borrow(oid, placement)
+
+    def _borrow(self, oid: int, placement: Placement) -> None:
+        self._habits.pop(oid, None)
         self._number += 1
         self.borrowed[oid] = self._asking[oid] = self._number
         self._primary.enter(oid, True, partial(self._ask, oid, self._number, placement), _ignore)
