@@ -145,10 +145,33 @@ static PyObject *write_cached(PyObject *module, PyObject *const *arguments, Py_s
     return transfer(arguments, count, 0);
 }
 
+/* Coming back to the interpreter after each piece, and waiting there for other threads, is a tenth of a large write. */
+static PyObject *write_pieces(PyObject *module, PyObject *arguments)
+{
+    (void)module;
+    int fd;
+    Py_buffer view;
+    long long offset;
+    Py_ssize_t piece, done = 0;
+    if (!PyArg_ParseTuple(arguments, "iy*Ln", &fd, &view, &offset, &piece))
+        return NULL;
+    Py_BEGIN_ALLOW_THREADS
+    while (done < view.len) {
+        ssize_t moved = pwrite(fd, (char *)view.buf + done, Py_MIN(piece, view.len - done), offset + done);
+        if (moved <= 0)
+            break;
+        done += moved;
+    }
+    Py_END_ALLOW_THREADS
+    PyBuffer_Release(&view);
+    return PyLong_FromSsize_t(done);
+}
+
 static PyMethodDef functions[] = {
     {"identify", identify, METH_O, "What a ticket for the open file begins with; None where there can be none."},
     {"read_cached", (PyCFunction)(void (*)(void))read_cached, METH_FASTCALL, "Whether the page cache filled the buffer."},
     {"write_cached", (PyCFunction)(void (*)(void))write_cached, METH_FASTCALL, "Whether all was written."},
+    {"write_pieces", write_pieces, METH_VARARGS, "How much was written, in calls for a piece each."},
     {NULL, NULL, 0, NULL},
 };
 

@@ -2,7 +2,9 @@
 
 import errno
 import os
+import resource
 import tracemalloc
+from pathlib import Path
 
 import pytest
 
@@ -109,16 +111,45 @@ def test_source_that_cannot_be_read(files, monkeypatch):
         io.copy_contents(*files)
 
 
+@pytest.fixture(params=[True, False], ids=["C", "Python"])
+def either_way(request, monkeypatch):
+    monkeypatch.setattr(io, "IN_C", io.IN_C and request.param)
+
+
+def write_calls():
+    """Of this thread so far."""
+    return int(Path("/proc/thread-self/io").read_text().partition("syscw:")[2].split()[0])
+
+
+@pytest.mark.usefixtures("either_way")
 @pytest.mark.parametrize("durable", [False, True])
 def test_large_write_in_pieces(tmp_path, monkeypatch, durable):
     """The page cache gets no unit that would make later small writes dear; all pieces share one flush."""
-    path, data, calls = tmp_path / "object", os.urandom(4 * io.FOLIO_BYTES_MAX), []
+    if not Path("/proc/thread-self/io").exists():
+        pytest.skip("this kernel does not count calls")
+    path, data, flushes = tmp_path / "object", os.urandom(4 * io.FOLIO_BYTES_MAX + 1), []
     path.touch()
-    pwrite = os.pwrite
-    monkeypatch.setattr(os, "pwrite", lambda fd, piece, at: calls.append(len(piece)) or pwrite(fd, piece, at))
-    monkeypatch.setattr(os, "fdatasync", lambda fd: calls.append("flush"))
+    monkeypatch.setattr(os, "fdatasync", flushes.append)
+    before = write_calls()
 
-    io.write_file(str(path), memoryview(data), 0, durable=durable)
+    io.write_file(str(path), memoryview(data), 7, durable=durable)
 
-    assert calls == [io.FOLIO_BYTES_MAX] * 4 + ["flush"] * durable
-    assert path.read_bytes() == data
+    assert (write_calls() - before, len(flushes)) == (5, durable)
+    assert path.read_bytes() == bytes(7) + data
+
+
+@pytest.mark.usefixtures("either_way")
+def test_large_write_that_ends_half_way(tmp_path):
+    """The error of a later piece is told."""
+    far = 1 << 30  # beyond every other file of this process
+    path = tmp_path / "object"
+    path.touch()
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (far, limits[1]))
+    try:
+        with pytest.raises(OSError, match="too large"):
+            io.write_file(str(path), memoryview(bytes(1 << 20)), far - io.FOLIO_BYTES_MAX - 5)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+
+    assert path.stat().st_size == far

@@ -15,6 +15,8 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from sheepdog.toolkit.filestore_open import IN_C, native
+
 BLOCK_BYTES = 4096
 SECTOR_BYTES = 512  # unit of st_blocks, and what O_DIRECT needs of offset and length
 CHUNK_BYTES = 1 << 20  # read size of copies and digests
@@ -73,6 +75,9 @@ def write_all(fd: int, data: memoryview, offset: int) -> None:
     Linux makes the units of its cache (folios) as large as the write, and ext4 goes through all blocks of a unit for
     each later write to it: 4 KiB cost three times as much in a file that was written in one piece.
     """
+    if IN_C and len(data) > FOLIO_BYTES_MAX:
+        written = native.write_pieces(fd, data, offset, FOLIO_BYTES_MAX)  # what it leaves is tried below, and tells why
+        data, offset = data[written:], offset + written
     while data:
         written = os.pwrite(fd, data[:FOLIO_BYTES_MAX], offset)
         data = data[written:]

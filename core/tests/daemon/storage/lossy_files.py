@@ -48,6 +48,7 @@ class LossyFiles:
         for name in CALLS:
             monkeypatch.setattr(os, name, getattr(self, f"on_{name}"))
         monkeypatch.setattr(io, "exchange", self.on_exchange)
+        monkeypatch.setattr(io, "IN_C", False)  # large writes would go unseen
 
     # ---- the calls
 
