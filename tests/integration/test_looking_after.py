@@ -87,6 +87,7 @@ def test_jobs(cluster):
         wait_until(lambda: [(job["what"], job["done"]) for job in listed()] == [("copy of a", MiB)], "the job")
         assert " 25 %  4.0 MB " in out(cluster, "cluster", "jobs")
         cluster.kill(2)
+        cluster.wait_members()  # until then dog tells of a sheep that does not answer
         wait_until(lambda: [job["what"] for job in listed() if job["unit"] == "bytes"] == ["copy of a"], "it to go on")
     finally:
         ended.set()

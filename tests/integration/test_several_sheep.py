@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 from sheepdog.client.nbd import NbdClient
-from sheepdog.testing.cluster import HOST, ports_in_a_row, run_python, wait_until
+from sheepdog.testing.cluster import HOST, run_python, wait_until
+from sheepdog.testing.sheep_process import ports_in_a_row
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 

@@ -101,6 +101,7 @@ async def test_body_that_changes_after_a_break(wire, memory, abandoned):
     body, content = memory(4 * MiB), body_of(4 * MiB)
     body[:] = content
     spliced = wire.channel.splice([], body)
+    await until(lambda: spliced.sent, "the first pages to leave")
     wire.channel.abort()
     if abandoned:
         spliced.abandon()
@@ -121,14 +122,16 @@ async def test_system_that_refuses(wire, monkeypatch):
     monkeypatch.setattr(splicing._libc, "vmsplice", forbidden)
     body = body_of(2 * MiB)
     first = wire.channel.splice([b"head"], body)
+    await until(lambda: first.sent, "the first bytes to leave")
 
-    assert first is not None and wire.channel.splice([b"head"], body) is None
+    assert wire.channel.splice([b"head"], body) is None
     assert await wire.read(2 * (4 + len(body))) == 2 * (b"head" + body)
 
 
 async def test_other_side_goes(wire):
     """The channel ends, with nothing left in the pipe that all connections share."""
     spliced = wire.channel.splice([], body_of(16 * MiB))
+    await until(lambda: spliced.sent, "the first pages to leave")
     wire.other.close()
     await until(lambda: wire.channel._ended, "the end of the connection")
 
@@ -137,7 +140,6 @@ async def test_other_side_goes(wire):
     with ours, theirs:
         assert wire.channel._cork.pipe.send(ours.fileno(), memoryview(body)) == 4
         assert theirs.recv(100) == b"next"
-    assert spliced.sent
 
 
 @pytest.mark.parametrize("answered", [True, False])
@@ -158,6 +160,7 @@ async def test_request_to_another_sheep(wire, answered):
         link.get_buffer()[:HEADER_BYTES] = pack_answer(Op.WRITE_PEER, 1, 1, 0, 0)
         link.buffer_updated(HEADER_BYTES)
     else:
+        await anyio.sleep(0.01)  # older versions of uvloop write in the next turn
         link.abort()
         link.closed(None)
         arrived = await wire.read(32 << 10)
