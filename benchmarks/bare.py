@@ -1,8 +1,8 @@
-"""Bare loops that move the bytes of large requests as sheep do, and do nothing else: what no tuning of Python can save.
+"""Bare loops that move the bytes of large requests and do nothing else: what that costs without a sheep around it.
 
-Processes with blocking sockets on the loopback, and one buffer each. They copy, cut, encode and make checksums with the
-code that sheep use. They have no protocol, order, threads or records, and survive no accident. ``aims.py`` and
-``recovery.py`` put them beside sheep.
+Processes with blocking sockets on the loopback, and one buffer each. They store, cut, encode and make checksums with
+the code that sheep use, and copy into sockets where sheep may splice. They have no protocol, order, threads or records,
+and survive no accident. ``aims.py`` and ``recovery.py`` put them beside sheep.
 """
 
 from __future__ import annotations
