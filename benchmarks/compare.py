@@ -197,7 +197,7 @@ class Bench:
         cpu = (cluster.cpu_s() - cpu_before) / report["requests"] * 1e6
         row = Row(
             "sheep (wire)", "wire_load", op, "random", block, depth, report["per_second"], report["mb_per_second"],
-            report["p50_ms"], report["p99_ms"], round(cpu, 1),
+            report["p50_ms"], report["p99_ms"], cpu,
         )  # fmt: skip
         self.outcome.rows.append(row)
 
@@ -224,7 +224,7 @@ class Bench:
             self.outcome.rows.append(
                 Row(
                     name, tool, op, report.pattern, block, depth, report.per_second, report.mb_per_second,
-                    report.p50_ms, report.p99_ms, None if cpu is None else round(cpu, 1),
+                    report.p50_ms, report.p99_ms, cpu,
                 )
             )  # fmt: skip
 

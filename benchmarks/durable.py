@@ -103,11 +103,8 @@ def local_rows(directory: Path, block: int, depth: int, seconds: float) -> list[
         path.unlink()
     times.sort()
     rate = count / (now - started)
-    row = Row(
-        LOCAL, size_name(block), depth, round(rate), round(rate * block / 1e6, 1),
-        round(times[len(times) // 2], 2), round(times[int(len(times) * 0.99)], 2),
-    )  # fmt: skip
-    return [row]
+    p50, p99 = times[len(times) // 2], times[int(len(times) * 0.99)]
+    return [Row(LOCAL, size_name(block), depth, rate, rate * block / 1e6, p50, p99)]
 
 
 def one_each_row(directory: Path, seconds: float) -> list[Row]:
@@ -123,7 +120,7 @@ def one_each_row(directory: Path, seconds: float) -> list[Row]:
         data = dice.randbytes(4 * KiB)
         count = 0
         started = time.perf_counter()
-        while (spent := time.perf_counter() - started) < seconds:
+        while (spent := time.perf_counter() - started) < seconds or not count:
             place = dice.randrange(VOLUME_BYTES // len(data)) * len(data)
             for file in files:
                 os.pwrite(file, data, place)
@@ -134,7 +131,7 @@ def one_each_row(directory: Path, seconds: float) -> list[Row]:
             os.close(file)
             path.unlink()
     rate = count / spent
-    return [Row(ONE_EACH, size_name(4 * KiB), 1, round(rate), round(rate * 4 * KiB / 1e6, 1))]
+    return [Row(ONE_EACH, size_name(4 * KiB), 1, rate, rate * 4 * KiB / 1e6)]
 
 
 async def write_fresh(address: str) -> float:
@@ -194,7 +191,7 @@ def cluster_rows(
         cluster.format()
         if not singly:
             rate = asyncio.run(write_fresh(cluster.address()))
-            rows.append(Row(name, f"new {LARGE // MiB} MiB", LARGE_DEPTH, round(rate), round(rate * LARGE / 1e6, 1)))
+            rows.append(Row(name, f"new {LARGE // MiB} MiB", LARGE_DEPTH, rate, rate * LARGE / 1e6))
         for pattern, block, depth in loads:
             report = wire_load.run_on_loop(
                 wire_load.Options(
@@ -212,7 +209,7 @@ def cluster_rows(
                     name,
                     size_name(block),
                     depth,
-                    round(report.per_second),
+                    report.per_second,
                     report.mb_per_second,
                     report.p50_ms,
                     report.p99_ms,
@@ -248,13 +245,13 @@ def compare(made: list[Row], before: list[Row]) -> None:
             continue
         same = known.get((LOCAL, row.what, row.depth)) or known.get((LOCAL, row.what, 1))
         if same is not None:
-            row.of_local = round(row.per_second / same.per_second, 3)
+            row.of_local = row.per_second / same.per_second
         singly = known.get((COPIES_SINGLY, row.what, row.depth))
         if singly is not None and row.target.startswith(COPIES_NAME):
-            row.of_singly = round(row.per_second / singly.per_second, 2)
+            row.of_singly = row.per_second / singly.per_second
         one_each = known.get((ONE_EACH, row.what, 1))  # not with --only
         if one_each is not None and row.target.startswith(COPIES_NAME):
-            row.of_one_each = round(row.per_second / one_each.per_second, 2)
+            row.of_one_each = row.per_second / one_each.per_second
 
 
 def coding(policy: str, seconds: float) -> list[Row]:
@@ -279,7 +276,7 @@ def coding(policy: str, seconds: float) -> list[Row]:
         while (spent := time.process_time() - started) < seconds:
             work()
             count += 1
-        return Row(f"{policy} on one core", what, 1, round(count / spent), round(count * LARGE / spent / 1e6))
+        return Row(f"{policy} on one core", what, 1, count / spent, count * LARGE / spent / 1e6)
 
     return [
         measure("encode 4 MiB", lambda: scheme.split(data, offset_bytes=0)),

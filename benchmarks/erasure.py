@@ -70,7 +70,7 @@ def coding_rows(seconds: float) -> Iterator[Row]:
         target[:] = data
 
     reference = rate(copy, OBJECT, seconds, time.process_time)
-    yield Row("memory", "copy 4 MiB", round(reference), 1.0)
+    yield Row("memory", "copy 4 MiB", reference, 1.0)
     for name in CODERS:
         try:
             coder = make_coder(name)
@@ -92,7 +92,7 @@ def coding_rows(seconds: float) -> Iterator[Row]:
                 (f"decode, {lost} lost", join),
             ):
                 found = rate(work, OBJECT, seconds, time.process_time)
-                yield Row(f"{name} {policy}", what, round(found), round(found / reference, 3))
+                yield Row(f"{name} {policy}", what, found, found / reference)
 
 
 def read_rows(seconds: float) -> Iterator[Row]:
@@ -105,7 +105,7 @@ def read_rows(seconds: float) -> Iterator[Row]:
         for block, _ in READS:
             work = partial(_read_somewhere, file.fileno(), dice, block)
             references[block] = rate(work, block, seconds, time.perf_counter)
-            yield Row("local file", f"read {_text(block)}", round(references[block], 1), 1.0)
+            yield Row("local file", f"read {_text(block)}", references[block], 1.0)
     with SheepCluster(6, driver="local", store="plain", redundancy="4:2") as cluster:
         cluster.format()
         load = partial(wire_load.Options, cluster.address(), vdi="bench", size=VOLUME_BYTES)
@@ -121,7 +121,7 @@ def read_rows(seconds: float) -> Iterator[Row]:
                     load(op="read", pattern="random", block=block, depth=depth, seconds=seconds)
                 )
                 ratio = report.mb_per_second / references[block]
-                yield Row(f"4:2, {state}", f"read {_text(block)}", report.mb_per_second, round(ratio, 3))
+                yield Row(f"4:2, {state}", f"read {_text(block)}", report.mb_per_second, ratio)
 
 
 def _read_somewhere(descriptor: int, dice: random.Random, block: int) -> None:

@@ -68,10 +68,7 @@ def qemu_bench(target: str, op: str, block: int, depth: int, seconds: float) -> 
     while taken < seconds / 4 and count < 50_000_000:
         count = min(int(count * min(seconds / taken, 50)), 50_000_000)
         taken = bench(count)
-    return Report(
-        "qemu-img", op, "sequential", block, depth, count, round(taken, 3), round(count / taken, 1),
-        round(count * block / taken / 1e6, 2),
-    )  # fmt: skip
+    return Report("qemu-img", op, "sequential", block, depth, count, taken, count / taken, count * block / taken / 1e6)
 
 
 def fio(target: str, op: str, pattern: str, block: int, depth: int, seconds: float, size: int) -> Report:
@@ -92,13 +89,13 @@ def fio(target: str, op: str, pattern: str, block: int, depth: int, seconds: flo
     side = job[op]
     latency = side["clat_ns"].get("percentile", {})
     return Report(
-        "fio", op, pattern, block, depth, side["total_ios"], round(side["runtime"] / 1000, 3), round(side["iops"], 1),
-        round(side["bw_bytes"] / 1e6, 2), _milliseconds(latency, "50.000000"), _milliseconds(latency, "99.000000"),
+        "fio", op, pattern, block, depth, side["total_ios"], side["runtime"] / 1000, side["iops"],
+        side["bw_bytes"] / 1e6, _milliseconds(latency, "50.000000"), _milliseconds(latency, "99.000000"),
     )  # fmt: skip
 
 
 def _milliseconds(latency: dict[str, int], key: str) -> float | None:
-    return round(latency[key] / 1e6, 3) if key in latency else None
+    return latency[key] / 1e6 if key in latency else None
 
 
 def parse_size(text: str) -> int:
@@ -136,7 +133,7 @@ def main(arguments: list[str] | None = None) -> int:
         print(json.dumps([asdict(report) for report in reports]))
         return 0
     for report in reports:
-        latency = "" if report.p50_ms is None else f", p50 {report.p50_ms} p99 {report.p99_ms} ms"
+        latency = "" if report.p50_ms is None else f", p50 {report.p50_ms:.3f} p99 {report.p99_ms:.3f} ms"
         print(
             f"{report.tool} {report.op} {report.pattern} block {report.block} depth {report.depth}: "
             f"{report.per_second:.0f}/s {report.mb_per_second:.1f} MB/s{latency}"

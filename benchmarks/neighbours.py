@@ -64,10 +64,7 @@ def measure(cluster: SheepCluster, beside: str, seconds: float, *, alone: bool) 
             time.sleep(1)
         times = sorted(quiet(address, seconds))
         done = 0.0 if other is None else other.result().per_second
-    return Row(
-        beside, round(len(times) / seconds), round(statistics.median(times), 2),
-        round(times[len(times) * 99 // 100], 2), round(done),
-    )  # fmt: skip
+    return Row(beside, len(times) / seconds, statistics.median(times), times[len(times) * 99 // 100], done)
 
 
 def main() -> int:

@@ -93,7 +93,7 @@ def copy_rows(directory: Path, count: int, *, sync: bool) -> tuple[Row, Row]:
         path.unlink()
     took, worked = bare.copy(sorted(source.iterdir()), copies, sync=sync)
     loops = _moved("bare loops", count * OBJECT_BYTES, took, 2)
-    plain.of_copy, loops.of_copy, loops.cpu_ms = 1.0, round(seconds / took, 2), round(worked * 1000 / count, 2)
+    plain.of_copy, loops.of_copy, loops.cpu_ms = 1.0, seconds / took, worked * 1000 / count
     return plain, loops
 
 
@@ -108,7 +108,7 @@ def warm(directory: Path, size: int) -> None:
 
 def _moved(what: str, amount: int, seconds: float, receivers: int) -> Row:
     rate = amount / seconds / 1e6
-    return Row(what, round(seconds, 3), round(amount / 1e6, 1), round(rate, 1), round(rate / receivers, 1))
+    return Row(what, seconds, amount / 1e6, rate, rate / receivers)
 
 
 def stored_bytes(cluster: SheepCluster, index: int) -> int:
@@ -180,7 +180,7 @@ class Bench:
         time.sleep(SETTLE_S)
         moved = _moved(what, sum(gained), took, max(1, sum(1 for amount in gained if amount > 0)))
         if not op:
-            moved.cpu_ms = round(worked * 1000 * OBJECT_BYTES / max(1, sum(gained)), 2)
+            moved.cpu_ms = worked * 1000 * OBJECT_BYTES / max(1, sum(gained))
         return [moved, *(latency(f"{what} of 4 KiB", report, self.idle[op]) for report in reports)]
 
     def _switch(self, on: bool) -> None:
@@ -203,7 +203,7 @@ class Bench:
 
 def latency(what: str, report: wire_load.Report, idle: wire_load.Report | None = None) -> Row:
     """As a row."""
-    ratio = None if idle is None else round(report.p99_ms / idle.p99_ms, 2)
+    ratio = None if idle is None else report.p99_ms / idle.p99_ms
     return Row(
         what,
         report.seconds,
@@ -227,7 +227,7 @@ def measure(size: int, *, sync: bool, seconds: float, ops: Sequence[str]) -> Ite
             for what, change in (("death", bench.die), ("join", bench.join)):
                 rows = bench.recover(f"{what}{during}", change, op, seconds)
                 assert rows[0].mb_per_second is not None and plain.mb_per_second is not None, "rates were measured"
-                rows[0].of_copy = round(rows[0].mb_per_second / plain.mb_per_second, 2)
+                rows[0].of_copy = rows[0].mb_per_second / plain.mb_per_second
                 yield from rows
 
         yield from (plain, loops)

@@ -86,11 +86,11 @@ def measure(cluster: SheepCluster, shift: int, count: int, snapshots: int) -> li
         rows.append(
             Row(
                 (1 << shift) / MiB,
-                round(statistics.median(first), 1),
-                round(max(first), 1),
-                round(statistics.median(later), 2),
-                round(used / count * 1000, 1),
-                round(grown / 1024, 1),
+                statistics.median(first),
+                max(first),
+                statistics.median(later),
+                used / count * 1000,
+                grown / 1024,
             )
         )
     return rows

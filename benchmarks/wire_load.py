@@ -458,7 +458,7 @@ class _Worker:
 
 def percentile(ordered: list[float], fraction: float) -> float:
     """Milliseconds."""
-    return round(ordered[min(len(ordered) - 1, int(len(ordered) * fraction))] * 1000, 3)
+    return ordered[min(len(ordered) - 1, int(len(ordered) * fraction))] * 1000
 
 
 async def run(options: Options) -> Report:
@@ -492,15 +492,15 @@ async def run(options: Options) -> Report:
         depth=options.depth,
         connections=options.connections,
         requests=done,
-        seconds=round(seconds, 3),
-        per_second=round(done / seconds, 1),
-        mb_per_second=round(done * options.block / seconds / 1e6, 2),
+        seconds=seconds,
+        per_second=done / seconds,
+        mb_per_second=done * options.block / seconds / 1e6,
         p50_ms=percentile(ordered, 0.5),
         p95_ms=percentile(ordered, 0.95),
         p99_ms=percentile(ordered, 0.99),
         p999_ms=percentile(ordered, 0.999),
         max_ms=percentile(ordered, 1.0),
-        client_cpu_us=round(cpu_s / done * 1e6, 2),
+        client_cpu_us=cpu_s / done * 1e6,
         verified_blocks=load.verified,
     )
 
@@ -548,8 +548,9 @@ def main(arguments: list[str] | None = None) -> int:
     else:
         print(
             f"{report.op} {report.pattern} block {report.block} depth {report.depth} x {report.connections}: "
-            f"{report.per_second:.0f}/s {report.mb_per_second:.1f} MB/s, p50 {report.p50_ms} p99 {report.p99_ms} "
-            f"max {report.max_ms} ms, client CPU {report.client_cpu_us} us each"
+            f"{report.per_second:.0f}/s {report.mb_per_second:.1f} MB/s, "
+            f"p50 {report.p50_ms:.3f} p99 {report.p99_ms:.3f} max {report.max_ms:.3f} ms, "
+            f"client CPU {report.client_cpu_us:.2f} us each"
             + (f", {report.verified_blocks} blocks verified" if report.verified_blocks else "")
         )
     return 0

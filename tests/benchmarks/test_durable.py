@@ -20,3 +20,20 @@ def test_parts(part, rows):
     assert len(found) == rows
     assert all(row["per_second"] > 0 and row["mb_per_second"] > 0 for row in found)
     assert len({(row["target"], row["what"], row["depth"]) for row in found}) == rows
+
+
+SLOW_DISK = """
+import os, runpy, sys, time
+os.fdatasync = lambda file: time.sleep(0.1)
+sys.argv = sys.argv[1:]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+
+
+def test_slow_disk():
+    """A disk that is busy with other things has a low rate, not none."""
+    arguments = [sys.executable, "-c", SLOW_DISK, str(SCRIPT), "--only", "local", "--seconds", "0.05", "--json"]
+    found = json.loads(subprocess.check_output(arguments, timeout=60))
+
+    assert all(row["mb_per_second"] > 0 for row in found)
+    assert found[0]["mb_per_second"] == pytest.approx(found[0]["per_second"] * 4096 / 1e6)
