@@ -16,6 +16,8 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from nbd_load import runtime
+
 from sheepdog.testing.cluster import SheepCluster
 
 LOADS = (
@@ -32,7 +34,7 @@ def fio(where: Sequence[str], pattern: str, block: str, jobs: int, seconds: floa
     """Requests per second."""
     command = [
         "fio", "--name=load", f"--rw={pattern}", f"--bs={block}", "--size=256m", "--time_based", "--thread",
-        f"--runtime={seconds}", "--output-format=json", f"--numjobs={jobs}", "--group_reporting", *where,
+        runtime(seconds), "--output-format=json", f"--numjobs={jobs}", "--group_reporting", *where,
     ]  # fmt: skip
     done = subprocess.run(command, capture_output=True, text=True, timeout=seconds + 60, check=True)
     report = json.loads(done.stdout[done.stdout.index("{") :])["jobs"][0]

@@ -71,6 +71,11 @@ def qemu_bench(target: str, op: str, block: int, depth: int, seconds: float) -> 
     return Report("qemu-img", op, "sequential", block, depth, count, taken, count / taken, count * block / taken / 1e6)
 
 
+def runtime(seconds: float) -> str:
+    """The option of fio, which takes half a second for none and then goes through the whole target."""
+    return f"--runtime={max(1, int(seconds * 1000))}ms"
+
+
 def fio(target: str, op: str, pattern: str, block: int, depth: int, seconds: float, size: int) -> Report:
     """``fio`` with its nbd engine, or its psync/io_uring engines on a file."""
     if "://" in target:
@@ -80,7 +85,7 @@ def fio(target: str, op: str, pattern: str, block: int, depth: int, seconds: flo
     kind = ("rand" if pattern == "random" else "") + op
     command = [
         "fio", "--name=load", *engine, f"--rw={kind}", f"--bs={block}", f"--iodepth={depth}", f"--size={size}",
-        f"--runtime={seconds}s", "--time_based", "--output-format=json", "--randrepeat=1", "--norandommap",
+        runtime(seconds), "--time_based", "--output-format=json", "--randrepeat=1", "--norandommap",
     ]  # fmt: skip
     output = _run(command, seconds * 2 + PATIENCE_S)
     job = json.loads(output[output.index("{") :])["jobs"][0]

@@ -13,9 +13,7 @@ from __future__ import annotations
 
 import argparse
 import os
-import random
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -32,29 +30,16 @@ from benchmarks import nbd_load  # noqa: E402  # found by the line above: this i
 from benchmarks.compare import program  # noqa: E402
 from benchmarks.cpu import used_s  # noqa: E402
 
+from sheepdog.testing.sheep_process import ports_in_a_row  # noqa: E402
+
 HOSTS = 3
 GUESTS = 8
 LOADS = (("read", 1), ("read", 16), ("write", 1), ("write", 16))
-SIZE = 64 << 20
-
-
-def free_ports(count: int) -> int:
-    """The first of so many in a row."""
-    while True:
-        first = random.randrange(10_000, 30_000)  # the system gives away others
-        with ExitStack() as stack:
-            try:
-                for port in range(first, first + count):
-                    stack.enter_context(socket.socket()).bind(("127.0.0.1", port))
-            except OSError:
-                continue
-            return first
 
 
 @contextmanager
-def host(directory: Path, number: int, processes: int, nbd_port: int) -> Iterator[tuple[int, int]]:
-    """(port of its first sheep, process id of the command)."""
-    port = free_ports(processes)
+def host(directory: Path, number: int, processes: int, port: int, nbd_port: int) -> Iterator[int]:
+    """The process id of its command."""
     place = directory / f"host{number}"
     place.mkdir()
     command = [
@@ -65,7 +50,7 @@ def host(directory: Path, number: int, processes: int, nbd_port: int) -> Iterato
     with open(place / "output", "wb") as output:
         process = subprocess.Popen(command, stdout=output, stderr=output, start_new_session=True)
     try:
-        yield port, process.pid
+        yield process.pid
     finally:
         process.send_signal(signal.SIGTERM)
         process.wait()
@@ -83,27 +68,31 @@ def dog(port: int, *words: str) -> str:
     return done.stdout if not done.returncode else ""
 
 
-def measure(processes: int, seconds: float) -> None:
+def measure(processes: int, seconds: float, size: int) -> None:
     """One line for each load."""
     with tempfile.TemporaryDirectory(prefix="processes-") as name, ExitStack() as stack:
-        nbd_port = free_ports(HOSTS)
-        hosts = [stack.enter_context(host(Path(name), one, processes, nbd_port + one)) for one in range(HOSTS)]
-        port, pids = hosts[0][0], [pid for _, pid in hosts]
+        port = stack.enter_context(ports_in_a_row(HOSTS * (processes + 1)))
+        nbd_port = port + HOSTS * processes
+        pids = [
+            stack.enter_context(host(Path(name), one, processes, port + one * processes, nbd_port + one))
+            for one in range(HOSTS)
+        ]
         deadline = time.monotonic() + 60
         while len(dog(port, "node", "list", "-r").splitlines()) < HOSTS * processes:
             if time.monotonic() > deadline:
-                raise SystemExit("processes: the sheep do not find each other")
+                said = "".join(path.read_text() for path in sorted(Path(name).glob("host*/output")))
+                raise SystemExit(f"{said}processes: the sheep do not find each other; above is what they said")
             time.sleep(0.1)
         dog(port, "cluster", "format", "-c", "3")
         for guest in range(GUESTS):
-            dog(port, "vdi", "create", "-P", f"guest{guest}", str(SIZE))
+            dog(port, "vdi", "create", "-P", f"guest{guest}", str(size))
         for op, depth in LOADS:
             begin = cpu_s(pids)
             with ThreadPoolExecutor(GUESTS) as pool:
                 reports = list(
                     pool.map(
                         lambda guest, op=op, depth=depth: nbd_load.fio(
-                            f"nbd://127.0.0.1:{nbd_port}/guest{guest}", op, "random", 4096, depth, seconds, SIZE
+                            f"nbd://127.0.0.1:{nbd_port}/guest{guest}", op, "random", 4096, depth, seconds, size
                         ),
                         range(GUESTS),
                     )
@@ -120,10 +109,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="what several processes of one host cost and gain")
     parser.add_argument("--seconds", type=float, default=3.0, help="for each load")
     parser.add_argument("--processes", type=int, action="append", help="of each host; several times for several")
+    parser.add_argument("--size", type=nbd_load.parse_size, default="64M", help="of each volume (default: 64M)")
     options = parser.parse_args()
     print(f"{os.cpu_count()} cores")
     for count in options.processes or (1, 2, 4):
-        measure(count, options.seconds)
+        measure(count, options.seconds, options.size)
     return 0
 
 

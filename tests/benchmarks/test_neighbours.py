@@ -11,6 +11,7 @@ SCRIPT = Path(__file__).resolve().parents[2] / "benchmarks" / "neighbours.py"
 
 
 @pytest.mark.processes
+@pytest.mark.usefixtures("fio")
 def test_rows():
     """Three rows; the greedy guest gets what it was left."""
     arguments = [sys.executable, str(SCRIPT), "--seconds", "2", "--iops", "50", "--json"]
