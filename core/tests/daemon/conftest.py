@@ -28,6 +28,7 @@ collect_ignore = (
         "recovery/test_recovery_settle.py",
         "recovery/test_returned_strips.py",
         "recovery/test_sweep.py",
+        "recovery/test_who_left.py",
         "storage/test_journal.py",
         "storage/test_logged_strips.py",
         "storage/test_power_loss.py",

@@ -103,6 +103,14 @@ class Placer:
         self._ring: Ring | None = None
         self._cache: dict[int, tuple[Placement, tuple[int, ...]]] = {}
         self._plain = PlainObjects(self, state.ring, state.vdis)
+        self._members: tuple[Ring | None, frozenset[NodeId]] = (None, frozenset())
+        peers.in_ring = self._in_ring  # placements outlive their ring in work that is under way
+
+    def _in_ring(self, node: NodeId) -> bool:
+        ring = self._state.ring
+        if self._members[0] is not ring:
+            self._members = (ring, frozenset(member.id for member in ring.nodes))
+        return node in self._members[1]
 
     def placement(self, oid: int, copies: int = 0, policy: int = 0) -> Placement:
         """Where ``oid`` belongs now.

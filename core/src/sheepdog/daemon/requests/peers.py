@@ -130,10 +130,15 @@ class PeerLink:
     ) -> None:
         """Sends an object request. With ``body`` it is a write; otherwise ``length`` bytes of answer are expected.
 
+        One that has left is not asked: if it lives on, it lets the request wait for an epoch that it never sees.
+
         :param patient: it may take as long as the other sheep is a member.
         :param into: of ``length`` bytes; a large answer is received there, and is a part of it then.
         :param wanted: if the request has to wait for a connection, whether it is still to be sent then.
         """
+        if not self._pool.in_ring(self.node):
+            done(Response(Result.NETWORK_ERROR))
+            return
         id_ = self._begin(opcode, done, patient)
         if id_ is None:
             return
@@ -439,6 +444,8 @@ class PeerPool:
         self.spawn = spawn
         self.hello: Callable[[], bytes] | None = None
         """The first request of each connection, with id 0."""
+        self.in_ring: Callable[[NodeId], bool] = lambda _: True
+        """Whether a node is a member in the present epoch."""
         self.now = clock.monotonic()  # of the last tick: exact enough for deadlines
         self.trace: Trace | None = None
         """What is sent now belongs to it."""
