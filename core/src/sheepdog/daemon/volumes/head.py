@@ -472,22 +472,27 @@ class Head:
             return False
         return True
 
-    def _wait(self, part: Waiting) -> None:
+    def _wait(self, part: Waiting, pause_s: float = 0.0) -> None:
         self._waiting.append(part)
         if not self._looking:
             self._looking = True
-            self._spawn(self._look_again)
+            self._spawn(self._look_again, pause_s)
 
-    def doubt(self, part: Part) -> None:
-        """The part starts again after the volume was looked at again, or at once if it went by an older look."""
+    def doubt(self, part: Part, pause_s: float = 0.0) -> None:
+        """The part starts again after the volume was looked at again, or at once if it went by an older look.
+
+        :param pause_s: before that look, unless one has begun.
+        """
         if part.vid != self.vid and not self.frozen:
             part.start()
         else:
-            self._wait(part)
+            self._wait(part, pause_s)
 
-    async def _look_again(self) -> None:
+    async def _look_again(self, pause_s: float = 0.0) -> None:
         error: Exception | None = SheepdogError("the sheep is stopping")  # unless this comes to an end
         try:
+            if pause_s:
+                await anyio.sleep(pause_s)
             await self.refresh()
             error = None
         except SheepdogError as caught:

@@ -36,6 +36,8 @@ MiB = 1024 * 1024
 ZEROS = memoryview(bytes(4 * MiB))
 ATTEMPTS_MAX = 10  # of one part; each failed one waits until the volume was looked at again
 DOUBTS_MAX = 4  # of them because an object was missing that the map names
+PAUSE_S_FIRST, PAUSE_S_MAX = 0.001, 0.1  # after the second refusal of a change, and after later ones
+REFUSALS_MAX = 3000  # of one part: with these pauses as long as the gateway tries
 
 ChangeStored: TypeAlias = Callable[[int], None]
 """Told the result code of one map change; READONLY: it does not count, begin again."""
@@ -79,7 +81,7 @@ class Disk(Protocol):
     def claim(self, part: Waiting) -> None:
         """The part starts again when the map is exact here."""
 
-    def doubt(self, part: Part) -> None:
+    def doubt(self, part: Part, pause_s: float = 0.0) -> None:
         """The part starts again after the volume was looked at again, or at once if it went by an older look."""
 
     def change(self, index: int, owner: int, vid: int, stored: ChangeStored, client: Client) -> None:
@@ -102,7 +104,7 @@ class Disk(Protocol):
 class Part:
     """What a request does to one data object."""
 
-    __slots__ = ("attempts", "begin", "client", "data", "done", "doubts", "head", "index", "owner", "vid")
+    __slots__ = ("attempts", "begin", "client", "data", "done", "doubts", "head", "index", "owner", "refusals", "vid")
 
     def __init__(self, head: Disk, index: int, begin: int, data: Buffer, done: Done, client: Client) -> None:
         self.head = head
@@ -112,7 +114,7 @@ class Part:
         self.done = done
         self.client = client
         self.attempts = 0
-        self.doubts = 0
+        self.doubts = self.refusals = 0
         self.vid = self.owner = 0  # what the last attempt went by
 
     def start(self) -> None:
@@ -122,13 +124,15 @@ class Part:
     def failed(self, result: int) -> None:
         """An attempt ended with an error: either another follows, or the request fails."""
         head = self.head
-        self.attempts += 1
         if head.ended is not None:
             self.done(head.ended, None)
             return
-        again = result == Result.READONLY or (result == Result.NETWORK_ERROR and self._wanted())
-        if again and self.attempts <= ATTEMPTS_MAX and not head.snapshot:
-            # A snapshot was made; or the change waited while this sheep was no member, and was given up below.
+        if result == Result.READONLY and not head.snapshot:
+            self._refused()
+            return
+        self.attempts += 1
+        if result == Result.NETWORK_ERROR and self._wanted() and self.attempts <= ATTEMPTS_MAX and not head.snapshot:
+            # The change waited while this sheep was no member, and was given up below.
             head.doubt(self)
             return
         if self.attempts <= ATTEMPTS_MAX and result == Result.NO_OBJ:
@@ -144,6 +148,15 @@ class Part:
                 return
             logger.error("volume %s: oid=%06x%08x is missing", head.label, self.owner, self.index)
         self.done(error_of(result), None)
+
+    def _refused(self) -> None:
+        """A snapshot is being made. This sheep may be the last to hear of it, and finds nothing new until then."""
+        before = self.refusals
+        self.refusals += 1
+        if before >= (REFUSALS_MAX if self._wanted() else ATTEMPTS_MAX):
+            self.done(error_of(Result.READONLY), None)
+        else:
+            self.head.doubt(self, min(PAUSE_S_FIRST * before * before, PAUSE_S_MAX))
 
     def _wanted(self) -> bool:
         """Whoever asked for a change still waits for it."""
@@ -162,7 +175,7 @@ class Read(Part):
         self.length = length
         self.done = done
         self.attempts = 0
-        self.doubts = 0
+        self.doubts = self.refusals = 0
 
     def start(self) -> None:
         head = self.head

@@ -1,0 +1,62 @@
+"""Sheep hear of a snapshot one after the other: the primary of an object may refuse what a gateway still allows."""
+
+import pytest
+import trio
+
+from sheepdog.contracts.services import completed
+from sheepdog.testing.simulation import simulate
+
+MiB, BLOCK = 1 << 20, 4096
+OBJECTS = 12
+CHANGES = {
+    "write": lambda volume, at, value, done: volume.write(at, bytes([value]) * BLOCK, done),
+    "zeroes": lambda volume, at, _, done: volume.write_zeroes(at, BLOCK, True, done),
+}
+
+
+@pytest.mark.parametrize("late_s", [0.3, 1.0])
+@pytest.mark.parametrize("change", CHANGES)
+def test_guest_of_the_sheep_that_hears_last(change, late_s):
+    """Its changes wait and are made, however soon each refusal comes."""
+
+    async def scenario(simulation):
+        await simulation.start(3)
+        await simulation.format(copies=3, shift=20)
+        dog = simulation.client("dog")
+        dog.gateway = 0
+        vid = await dog.create_volume("disk", OBJECTS * MiB)
+        sheep = simulation.nodes[2].sheep
+        volume = await sheep.volumes.open("disk")
+
+        async def ask(what, *arguments):
+            def start(done):
+                with sheep.outbox:
+                    what(*arguments, done)
+
+            with trio.fail_after(60):
+                return await completed(start)
+
+        for index in range(OBJECTS):
+            await ask(volume.write, index * MiB, b"\xff" * 2 * BLOCK)
+        simulation.cluster.delay(sheep.state.me.id, late_s)
+        made = trio.Event()
+
+        async def guest(at):
+            value = 0
+            while not made.is_set():
+                value = value % 250 + 1
+                await ask(CHANGES[change], volume, at, value)
+                expected = value if change == "write" else 0
+                assert bytes(await ask(volume.read, at, BLOCK)) == bytes([expected]) * BLOCK
+                await trio.sleep(0.05)
+
+        async with trio.open_nursery() as nursery:
+            for index in range(OBJECTS):
+                nursery.start_soon(guest, index * MiB)
+            for _ in range(2):
+                vid = await dog.snapshot("disk", vid, OBJECTS * MiB)
+                await trio.sleep(5 * late_s)
+            made.set()
+        await simulation.idle()
+
+    simulate(1, scenario, latency_s=(0.0001, 0.0003))
