@@ -24,7 +24,12 @@ from scenes import (
     write,
 )
 
+from sheepdog.client import admin
+from sheepdog.client.volume import create_vdi
+from sheepdog.model.ids import inode_oid
+from sheepdog.model.inode import TAG_OFFSET
 from sheepdog.testing.cluster import SheepCluster
+from sheepdog.wire.opcodes import Op
 
 pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.timeout(180)]
 
@@ -94,6 +99,24 @@ def test_tags(cluster: SheepCluster) -> None:
     assert [(row[0], row[2], row[9]) for row in rows(cluster, "tags")] == [
         ("s", "1", "once"), ("s", "2", ""), ("s", "3", ""), ("s", "4", "12ab"), ("=", "0", ""),
     ]  # fmt: skip
+
+
+@pytest.mark.parametrize("own", [True, False], ids=["as dog", "the second as QEMU"])
+def test_two_clients_of_one_sheep_keep_their_tags(cluster: SheepCluster, own: bool) -> None:
+    """Both have set a tag before either asks for its snapshot: each tag shows the moment of its own request."""
+    name = f"tagged{own}"
+    cluster.dog("vdi", "create", name, "1M")
+    vid = vid_of_name(cluster, name)
+    with cluster.connect(0) as first, cluster.connect(0) as second, cluster.connect(0) as third:
+        for connection, tag in ((first, b"early"), (second, b"late")):
+            admin.expect(
+                connection.request(Op.WRITE_OBJ, oid=inode_oid(vid), offset=TAG_OFFSET, body=tag.ljust(256, b"\0"))
+            )
+        for connection, content in ((first, b"1"), (second if own else third, b"2")):
+            write(cluster, name, 0, content * 512)
+            create_vdi(connection.request, name.encode(), size=MiB, base_vid=vid, shift=20, snap_id=1)
+
+    assert [bytes(read(cluster, name, 0, 1, tag=tag)) for tag in ("early", "late")] == [b"1", b"2"]
 
 
 def test_live_snapshots_under_scattered_writes(cluster: SheepCluster) -> None:

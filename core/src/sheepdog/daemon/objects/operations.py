@@ -229,7 +229,9 @@ class ObjectOperations:
             with self._outbox:
                 answer(result, None)
 
-        headers.submit(request.oid, request.offset, request.body, write, lambda: connection.open, done)
+        headers.submit(
+            request.oid, request.offset, request.body, write, lambda: connection.open, done, connection.number
+        )
 
     def _write_map(self, connection: ClientConnection, request: Request, answer: Callable[[int, Any], None]) -> None:
         write = partial(self._submit_write, connection, request)

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextvars import ContextVar
 
 from sheepdog.model.node import NodeId
+
+ASKED_OVER: ContextVar[int] = ContextVar("asked_over", default=0)
+"""In the task that answers a request: the number of its connection."""
 
 
 class Client:

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Protocol, TypeAlias
 
+from sheepdog.daemon.requests.client import ASKED_OVER
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
@@ -139,6 +140,7 @@ class Dispatcher:
 
     async def _run_task(self, connection: ClientConnection, request: Request, handler: TaskHandler) -> None:
         response = Response(Result.SYSTEM_ERROR)
+        ASKED_OVER.set(connection.number)
         try:
             response = await handler(request)
         except Exception as error:

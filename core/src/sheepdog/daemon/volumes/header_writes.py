@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from typing import TypeAlias
 
 import anyio
@@ -60,21 +61,30 @@ class HeaderWrites:
         )
 
     def submit(
-        self, oid: int, offset: int, data: Buffer, write: Write, wanted: Callable[[], bool], done: Callable[[int], None]
+        self,
+        oid: int,
+        offset: int,
+        data: Buffer,
+        write: Write,
+        wanted: Callable[[], bool],
+        done: Callable[[int], None],
+        connection: int = 0,
     ) -> None:
         """``done(result)`` once the change is made, or refused.
 
         :param wanted: false when the client has gone: then nothing is tried again.
+        :param connection: the number of the client's.
         """
-        self._spawn(self._run, oid, offset, data, write, wanted, done)
+        apply = partial(self.apply, oid=oid, offset=offset, data=data, write=write, connection=connection)
+        self._spawn(self._run, apply, wanted, done)
 
     async def _run(
-        self, oid: int, offset: int, data: Buffer, write: Write, wanted: Callable[[], bool], done: Callable[[int], None]
+        self, apply: Callable[[Section], Awaitable[int]], wanted: Callable[[], bool], done: Callable[[int], None]
     ) -> None:
         while True:
             try:
                 async with self._vdis.sections.exclusive() as section:
-                    result = await self.apply(section, oid, offset, data, write)
+                    result = await apply(section)
             except (ClusterUnavailable, SessionLost) as error:
                 if wanted():
                     await anyio.sleep(RETRY_S)
@@ -85,7 +95,9 @@ class HeaderWrites:
             break
         done(result)
 
-    async def apply(self, section: Section, oid: int, offset: int, data: Buffer, write: Write) -> int:
+    async def apply(
+        self, section: Section, oid: int, offset: int, data: Buffer, write: Write, connection: int = 0
+    ) -> int:
         """The header is changed as far as the write means to. Returns the result of storing it.
 
         :raises VdiNotFound: the volume is deleted.
@@ -100,10 +112,13 @@ class HeaderWrites:
         written = InodeHeader.unpack(stored[:offset] + bytes(data[: end - offset]) + stored[end:])
         tag_alone = offset == TAG_OFFSET and len(data) == NAME_BYTES
         if now.is_snapshot and (tag_alone or not written.is_snapshot):
-            await self._elsewhere(section, now, written, tag_alone)
+            if tag_alone:  # the volume was still the working one when the client looked
+                self._vdis.tags.put(now.vdi_id, written.tag, connection)
+            else:
+                await self._elsewhere(section, now, written)
             return 0
         if not now.is_snapshot and (tag_alone or written.tag not in (b"", now.tag)):
-            self._vdis.tags.put(vid, written.tag)
+            self._vdis.tags.put(vid, written.tag, connection)
         merged = replace(
             now,
             tag=written.tag if tag_alone or written.tag else now.tag,
@@ -117,11 +132,9 @@ class HeaderWrites:
             await section.finish(CHANGED, vid=vid)
         return result
 
-    async def _elsewhere(self, section: Section, now: InodeHeader, written: InodeHeader, tag_alone: bool) -> None:
+    async def _elsewhere(self, section: Section, now: InodeHeader, written: InodeHeader) -> None:
         """The volume was still the working one when the client looked."""
-        if tag_alone:
-            self._vdis.tags.put(now.vdi_id, written.tag)
-        elif written.vdi_size > now.vdi_size:
+        if written.vdi_size > now.vdi_size:
             vid, working = (await self._vdis.lookup(section, now.name)).found()
             await self.grow(section, vid, working, written.vdi_size)
         else:

@@ -29,6 +29,7 @@ from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section, Sections
 from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Backend, Objects, PeerCaller, Spawn
+from sheepdog.daemon.requests.client import ASKED_OVER
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.volumes.deletions import DELETED, DELETING, Deletions, to_delete
 from sheepdog.daemon.volumes.half_done import CREATED, PREPARE, UNDONE, HalfDoneChildren, number_lists
@@ -293,7 +294,7 @@ class Vdis:
                 raise RequestError("every vdi number is in use", result=Result.FULL_VDI)
             if wanted.snapid:
                 working, now = result.found()
-                tag = self.tags.take(wanted.base_vdi_id) if tag is None else tag
+                tag = self.tags.take(wanted.base_vdi_id, ASKED_OVER.get()) if tag is None else tag
                 if wanted.base_vdi_id != working and tag is not None:
                     # The client set the tag when its base was the working volume, which it means: what was written
                     # since somebody else's snapshot belongs to the volume, too.
