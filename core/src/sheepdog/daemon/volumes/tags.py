@@ -25,7 +25,7 @@ class SentTags:
         self._clock = clock
         self._sent: OrderedDict[int, list[tuple[float, bytes, int]]] = OrderedDict()
 
-    def put(self, vid: int, tag: bytes, connection: int) -> None:
+    def put(self, vid: int, tag: bytes, connection: int = 0) -> None:
         """The client on the connection of that number has set that tag for the next snapshot of the volume."""
         self._sent.setdefault(vid, []).append((self._clock.monotonic(), tag, connection))
         self._sent.move_to_end(vid)
