@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from sheepdog.daemon.recovery import fetch, pace
+from sheepdog.daemon.recovery import asking, pace
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.model.ids import inode_oid, vid_of
 from sheepdog.model.inode import INODE_BYTES, InodeHeader
@@ -89,7 +89,7 @@ async def test_new_copy(make_store, answered, old):
 
 async def test_more_than_one_answer(make_store, monkeypatch):
     """An inode that holds more than fits into one answer arrives whole."""
-    monkeypatch.setattr(fetch, "HELD_BYTES_FIRST", 10_000)
+    monkeypatch.setattr(asking, "HELD_BYTES_FIRST", 10_000)
     for name in ("PIECE_BYTES", "PIECE_BYTES_URGENT"):
         monkeypatch.setattr(pace, name, 30_000)
     full = random_bytes(3, 200_000)
