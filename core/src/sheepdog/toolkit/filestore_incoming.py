@@ -53,7 +53,6 @@ class IncomingFile(Incoming):
         self._become = become
         self._lock = threading.Lock()
         self._made = False
-        self._space_bytes = 0  # that was written, so that it has its space
 
     def write(self, data: Buffer, *, offset_bytes: int) -> None:
         view = memoryview(data)
@@ -67,8 +66,6 @@ class IncomingFile(Incoming):
                 else:
                     start, stop = io.trim_zero_blocks(view, offset_bytes)
                     io.write_all(fd, view[start:stop], offset_bytes + start)
-                    with self._lock:
-                        self._space_bytes += stop - start
             finally:
                 os.close(fd)
         except OSError as error:
@@ -79,13 +76,12 @@ class IncomingFile(Incoming):
         try:
             if os.fstat(fd).st_size != self._size_bytes:
                 return False
-            self._make()
+            self._make(reserved=False)
             target = os.open(self._temporary, _WRITE)
             try:
                 io.copy_contents(fd, target)
             finally:
                 os.close(target)
-            self._space_bytes = self._size_bytes  # as much as the other one has
         except io.SourceFailed:
             return False  # who reads it in the ordinary way hears what the matter is
         except OSError as error:
@@ -94,7 +90,7 @@ class IncomingFile(Incoming):
             os.close(fd)
         return True
 
-    def _make(self) -> None:
+    def _make(self, *, reserved: bool = True) -> None:
         with self._lock:
             if self._made:
                 return
@@ -105,7 +101,13 @@ class IncomingFile(Incoming):
             fd = new_file(self._disk, self._temporary)
             self._made = True
             try:
-                os.ftruncate(fd, self._size_bytes)
+                if reserved and not self._sparse:
+                    io.reserve(fd, self._size_bytes)
+                else:
+                    os.ftruncate(fd, self._size_bytes)
+            except OSError:
+                self.discard()  # nobody goes on with a file of another size
+                raise
             finally:
                 os.close(fd)
 
@@ -113,14 +115,10 @@ class IncomingFile(Incoming):
         try:
             try:
                 self._make()
-                reserves = not self._sparse and self._space_bytes != self._size_bytes
-                if reserves or durable:
+                if durable:
                     fd = os.open(self._temporary, _WRITE)
                     try:
-                        if reserves:
-                            io.reserve(fd, self._size_bytes)
-                        if durable:
-                            os.fdatasync(fd)
+                        os.fdatasync(fd)
                     finally:
                         os.close(fd)
                 self._become(durable)
