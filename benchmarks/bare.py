@@ -1,8 +1,8 @@
 """Bare loops that move the bytes of large requests and do nothing else: what that costs without a sheep around it.
 
 Processes with blocking sockets on the loopback, and one buffer each. They store, cut, encode and make checksums with
-the code that sheep use, and copy into sockets where sheep may splice. They have no protocol, order, threads or records,
-and survive no accident. ``aims.py`` and ``recovery.py`` put them beside sheep.
+the code that sheep use, and copy writes into sockets where sheep may splice. They have no protocol, order,
+threads or records, and survive no accident. ``aims.py`` and ``recovery.py`` put them beside sheep.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from sheepdog.contracts.store import Buffer
 from sheepdog.daemon.runtime.memory import keep_freed
 from sheepdog.daemon.storage.block_sums import sums_of
 from sheepdog.model.policy import CopyPolicy
-from sheepdog.toolkit.filestore_io import read_file, write_file
+from sheepdog.toolkit.filestore_io import reserve, write_file
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 OBJECT_BYTES = 4 << 20
@@ -82,18 +82,16 @@ def _holder(gateway: socket.socket, files: Sequence[Path], shard_bytes: int) -> 
 
 
 def _serve(peer: socket.socket, files: Sequence[Path]) -> None:
-    buffer = memoryview(bytearray(PIECE_BYTES))
     for path in files:
-        for offset in range(0, OBJECT_BYTES, PIECE_BYTES):
-            read_file(str(path), buffer, offset)
-            sums_of(buffer)
-            peer.sendall(buffer)
+        with path.open("rb") as file:
+            peer.sendfile(file)
 
 
 def _fetch(peer: socket.socket, files: Sequence[Path], sync: bool) -> None:
     buffer = memoryview(bytearray(PIECE_BYTES))
     for path in files:
         with path.open("wb") as file:
+            reserve(file.fileno(), OBJECT_BYTES)
             for _ in range(OBJECT_BYTES // PIECE_BYTES):
                 sums_of(_receive(peer, buffer))
                 file.write(buffer)

@@ -4,7 +4,7 @@ Four sheep on one disk, three copies of everything, a volume filled with random 
 
 * a plain copy of as many bytes in files of the same size, one after the other, which is the best that the disk and the
   kernel give here (flushed file by file with ``--sync``, as the sheep then do),
-* the same files through sockets, with checksums at both ends, by loops that do nothing else (``bare.py``),
+* the same files through sockets, with checksums where they arrive, by loops that do nothing else (``bare.py``),
 * *death*: one sheep is gone, the three others make its copies again among themselves,
 * *join*: it comes back with an empty directory, the three others fill it,
 * the latency of 4 KiB writes and reads, one at a time, through a sheep that lives on: idle, and during both, from the
@@ -18,6 +18,7 @@ machine may have taken free memory back, and provides it again page by page when
 cache then cost eight times as much as otherwise on the machine of the CI, whoever fills them. ::
 
     python benchmarks/recovery.py --size 1024
+    python benchmarks/recovery.py --size 384 --rounds 11     # only the rates without clients, in turn: medians
 """
 
 from __future__ import annotations
@@ -30,9 +31,10 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from statistics import median
 
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent))
@@ -49,7 +51,7 @@ NODES, COPIES = 4, 3
 VICTIM = NODES - 1
 OBJECT_BYTES = 4 * MiB
 LOAD_OBJECTS = 8
-POLL_S = 0.02
+POLL_S = 0.005
 SETTLE_S = 0.5  # between two measurements, for what the one before left to do
 
 
@@ -63,6 +65,7 @@ class Row:
     mb_per_second: float | None = None
     mb_per_second_each: float | None = None  # of each sheep that receives
     of_copy: float | None = None  # the rate, as a part of the plain copy's
+    of_copy_each: list[float] | None = None  # the same in each round
     cpu_ms: float | None = None  # of all sheep, for each object
     per_second: float | None = None
     p50_ms: float | None = None
@@ -156,9 +159,10 @@ class Bench:
         cluster.wait_members()
         time.sleep(SETTLE_S)
         live = [sheep.index for sheep in cluster.live]
+        links = [cluster.connect(index, timeout_s=60.0) for index in live]
+        self._wait(links)  # until all have set aside what has left them, which would count as bytes that went
         before = {index: stored_bytes(cluster, index) for index in live}
         reports: list[wire_load.Report] = []
-        links = [cluster.connect(index, timeout_s=60.0) for index in live]
         warm(cluster.base, self.size)
         worked = cpu_s(cluster)
         begin = time.perf_counter()
@@ -167,8 +171,7 @@ class Bench:
         thread = threading.Thread(target=lambda: reports.append(self.load(op, seconds, over.is_set)))
         if op:
             thread.start()
-        while any(self._recovers(link) for link in links):
-            time.sleep(POLL_S)
+        self._wait(links)
         took = time.perf_counter() - begin
         worked = cpu_s(cluster) - worked
         over.set()
@@ -186,6 +189,11 @@ class Bench:
     def _switch(self, on: bool) -> None:
         with self.cluster.connect(0) as connection:
             admin.expect(connection.request(Op.ENABLE_RECOVER if on else Op.DISABLE_RECOVER))
+
+    def _wait(self, links: Sequence[Connection]) -> None:
+        for link in links:
+            while self._recovers(link):
+                time.sleep(POLL_S)
 
     def _recovers(self, link: Connection) -> bool:
         response = admin.expect(link.request(admin.OP_STAT_RECOVERY, data_length=24))
@@ -225,10 +233,8 @@ def measure(size: int, *, sync: bool, seconds: float, ops: Sequence[str]) -> Ite
 
         def changes(during: str, op: str = "") -> Iterator[Row]:
             for what, change in (("death", bench.die), ("join", bench.join)):
-                rows = bench.recover(f"{what}{during}", change, op, seconds)
-                assert rows[0].mb_per_second is not None and plain.mb_per_second is not None, "rates were measured"
-                rows[0].of_copy = rows[0].mb_per_second / plain.mb_per_second
-                yield from rows
+                moved, *loads = bench.recover(f"{what}{during}", change, op, seconds)
+                yield from (_beside(moved, plain), *loads)
 
         yield from (plain, loops)
         yield from (latency(f"idle: {op}s of 4 KiB", report) for op, report in bench.idle.items())
@@ -237,13 +243,41 @@ def measure(size: int, *, sync: bool, seconds: float, ops: Sequence[str]) -> Ite
             yield from changes(f", {op}s", op)
 
 
+def in_turn(size: int, *, sync: bool, rounds: int) -> list[Row]:
+    """The rates without clients. Each figure is the median of all rounds, in which each has its own plain copy."""
+    measured: list[list[Row]] = []
+    with SheepCluster(NODES, driver="local", store="plain", redundancy=str(COPIES), sync=sync) as cluster:
+        bench = Bench(cluster, size, SETTLE_S)
+        for _ in range(rounds):
+            os.sync()  # what was left for later would be written beside whatever comes next
+            with tempfile.TemporaryDirectory() as directory:
+                plain, loops = copy_rows(Path(directory), size * COPIES // NODES // OBJECT_BYTES, sync=sync)
+            rows = [*bench.recover("death", bench.die), *bench.recover("join", bench.join)]
+            measured.append([plain, loops, *(_beside(row, plain) for row in rows)])
+    return [_median(rows) for rows in zip(*measured, strict=True)]
+
+
+def _beside(row: Row, plain: Row) -> Row:
+    assert row.mb_per_second is not None and plain.mb_per_second is not None, "rates were measured"
+    row.of_copy = row.mb_per_second / plain.mb_per_second
+    return row
+
+
+def _median(rows: Sequence[Row]) -> Row:
+    names = [name for name, value in vars(rows[0]).items() if isinstance(value, float)]
+    row = replace(rows[0], **{name: median(getattr(row, name) for row in rows) for name in names})
+    row.of_copy_each = [row.of_copy for row in rows if row.of_copy is not None]
+    return row
+
+
 def show(row: Row) -> None:
     """One line."""
     if row.mb is not None:
         worked = "" if row.cpu_ms is None else f", {row.cpu_ms:.1f} ms of CPU for each object"
+        spread = f" ({min(row.of_copy_each):.2f} to {max(row.of_copy_each):.2f})" if row.of_copy_each else ""
         print(
             f"{row.what:28} {row.mb:8.0f} MB in {row.seconds:6.2f} s: {row.mb_per_second:7.0f} MB/s, "
-            f"{row.mb_per_second_each:7.0f} MB/s each, {row.of_copy:.2f} of the copy{worked}",
+            f"{row.mb_per_second_each:7.0f} MB/s each, {row.of_copy:.2f} of the copy{spread}{worked}",
             flush=True,
         )
     else:
@@ -261,9 +295,16 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--seconds", type=float, default=5.0, help="of each load, at most (default: %(default)s)")
     parser.add_argument("--sync", action="store_true", help="everything is flushed, as without sheep -n")
     parser.add_argument("--op", choices=("write", "read"), action="append", help="of clients (default: both)")
+    parser.add_argument("--rounds", type=int, help="only the rates without clients, so many times in turn")
     parser.add_argument("--json", action="store_true")
     chosen = parser.parse_args(arguments)
-    rows = measure(chosen.size * MiB, sync=chosen.sync, seconds=chosen.seconds, ops=chosen.op or ("write", "read"))
+    rows: Iterable[Row]
+    if chosen.rounds is None:
+        rows = measure(chosen.size * MiB, sync=chosen.sync, seconds=chosen.seconds, ops=chosen.op or ("write", "read"))
+    elif chosen.rounds > 0:
+        rows = in_turn(chosen.size * MiB, sync=chosen.sync, rounds=chosen.rounds)
+    else:
+        parser.error("--rounds must be 1 or more")
     if chosen.json:
         print(json.dumps([asdict(row) for row in rows]))
     else:

@@ -27,3 +27,12 @@ def test_rows():
     amounts = [row["mb"] for row in moved]
     assert max(amounts) - min(amounts) < 4.3, "the same objects each time; one may be moving while they are counted"
     assert all(rows[f"{what}, writes of 4 KiB"]["p99_ms"] > 0 for what in ("death", "join"))
+
+
+def test_rounds():
+    """Each ratio is the median of those that the rounds had to their own plain copy."""
+    arguments = [sys.executable, str(SCRIPT), "--size", "16", "--rounds", "2", "--json"]
+    rows = json.loads(subprocess.run(arguments, capture_output=True, check=True, timeout=110).stdout)
+
+    assert [row["what"] for row in rows] == ["plain copy", "bare loops", "death", "join"]
+    assert all(len(row["of_copy_each"]) == 2 and row["of_copy"] == sum(row["of_copy_each"]) / 2 > 0 for row in rows)
