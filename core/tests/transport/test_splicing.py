@@ -88,9 +88,9 @@ async def test_close_sends_everything(wire):
     body = body_of(16 * MiB)
     spliced = wire.channel.splice([b"head"], body)
     wire.channel.write([b"end"])
+    assert spliced.sent < len(spliced.pages)
     wire.channel.close()
 
-    assert spliced.sent < len(spliced.pages)
     assert await wire.read(17 * MiB) == b"head" + body + b"end"
 
 

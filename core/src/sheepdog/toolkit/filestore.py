@@ -30,6 +30,7 @@ from sheepdog.model.ids import SPARSE_BITS, is_data, is_sparse
 from sheepdog.model.ordering import in_order
 from sheepdog.toolkit import filestore_io as io
 from sheepdog.toolkit import filestore_stale as stale
+from sheepdog.toolkit.file_ranges import FileRange, cached_range
 from sheepdog.toolkit.filestore_digest import digest_file
 from sheepdog.toolkit.filestore_disk import (
     STALE,
@@ -374,6 +375,10 @@ class FileStore(ObjectStore):
         paths = self._paths
         handle = (self._written if writing else self._reading).handle(paths[key])
         return handle if self._paths is paths else CLOSED
+
+    def file_range(self, key: ShardKey, offset: int, length: int) -> FileRange | None:
+        """May stand for ``read_into``, unless that goes past the page cache. For core alone."""
+        return None if self._direct else self._anywhere(key, lambda path: cached_range(path, offset, length))
 
     def _drop(self, path: str) -> None:
         """Another file has the name now, or none."""

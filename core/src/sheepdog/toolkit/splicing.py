@@ -24,6 +24,7 @@ from typing import Final
 
 from sheepdog.contracts.transport import Buffer
 from sheepdog.toolkit import huge_pages
+from sheepdog.toolkit.file_ranges import FileRange
 
 logger = logging.getLogger(__name__)
 
@@ -58,6 +59,16 @@ class Spliced:
         self._spent = False
         self.sent = 0
         """The kernel may look at so many bytes of them."""
+
+    def __len__(self) -> int:
+        """What is left to be sent."""
+        return len(self.pages) - self.sent
+
+    def take(self, length: int) -> memoryview:
+        """The next bytes, so many unless fewer are left."""
+        taken = self.pages[self.sent : self.sent + length]
+        self.sent += len(taken)
+        return taken
 
     def arrived(self) -> None:
         """The receiving program has said that it has all of the body."""
@@ -139,7 +150,7 @@ def cut(body: Buffer) -> tuple[memoryview, Spliced, memoryview] | None:
     return view[:start], Spliced(view[start:stop]), view[stop:]
 
 
-class Backlog(deque[list[Buffer] | Spliced]):
+class Backlog(deque[list[Buffer] | Spliced | FileRange]):
     """Of one connection: pages that wait until the event loop has nothing left to write, and what follows them."""
 
     def __init__(self, transport: asyncio.Transport, pipe: Pipe) -> None:
@@ -160,10 +171,13 @@ class Backlog(deque[list[Buffer] | Spliced]):
             if transport.get_write_buffer_size():
                 transport.set_write_buffer_limits(0, 0)
                 return
-            first.sent += self._pipe.send(transport.get_extra_info("socket").fileno(), first.pages[first.sent :])
-            waiting = first.pages[first.sent : first.sent + WAITING_BYTES]
-            first.sent += len(waiting)
-            if first.sent == len(first.pages):
+            socket_fd = transport.get_extra_info("socket").fileno()
+            if isinstance(first, Spliced):
+                first.sent += self._pipe.send(socket_fd, first.pages[first.sent :])
+            else:
+                first.send(socket_fd)
+            waiting = first.take(WAITING_BYTES)
+            if not first:
                 self.popleft()
             if waiting:
                 write([waiting])
@@ -174,4 +188,4 @@ class Backlog(deque[list[Buffer] | Spliced]):
         """All that waits, to be written as usual."""
         while self:
             first = self.popleft()
-            yield first if isinstance(first, list) else [first.pages[first.sent :]]
+            yield first if isinstance(first, list) else [first.take(len(first))]

@@ -27,6 +27,7 @@ import anyio.abc
 
 from sheepdog.contracts.transport import Accept, Address, Buffer, Channel, Listener, Receiver, Transport
 from sheepdog.errors import TransportError
+from sheepdog.toolkit.file_ranges import FileRange
 from sheepdog.toolkit.splicing import Backlog, Pipe, Spliced, cut
 from sheepdog.toolkit.streams import (
     StreamListening,
@@ -164,13 +165,21 @@ class TcpChannel(Channel):
             self.write([*before, body])
             return None
         head, spliced, tail = parts
-        self.write([*before, head])
+        self._write_before([*before, head], (spliced, [tail]) if tail else (spliced,))
+        return spliced
+
+    def send_file(self, before: Sequence[Buffer], body: FileRange) -> None:
+        """As ``write`` of both. For core alone: see ``file_ranges``."""
+        if not self._ended:
+            self._write_before(before, (body,))
+
+    def _write_before(self, before: Sequence[Buffer], rest: Sequence[list[Buffer] | Spliced | FileRange]) -> None:
+        self.write(before)
         self.flush()
         if self._backlog is None:
             self._backlog = Backlog(self._transport, self._cork.pipe)
-        self._backlog += (spliced, [tail]) if tail else (spliced,)
+        self._backlog += rest
         self._backlog.advance(self._write_many)
-        return spliced
 
     def _write_many(self, queue: list[Buffer]) -> None:
         if self._gathers:

@@ -70,6 +70,10 @@ DISCARDS = 0x0800
 # question without the flag.
 WITHOUT_ZEROS = 0x1000
 
+# Flag of READ_PEER for recovery, never with that one: who asks compares the bytes with their checksums. Where the last
+# u32 of the answer's variant is not 0, it is the summary of these, and nobody has looked at the bytes.
+ASKER_COMPARES = 0x2000
+
 # first byte of the variant of a REPAIR_REPLICA answer: the copy was right by the time it was looked at
 REPAIR_NEEDLESS = 1
 RECOVERY_POINT = 0xEA  # answer: the last epoch of which everybody has everything (recovery_fetch.VERSION)

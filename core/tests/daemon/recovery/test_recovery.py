@@ -337,7 +337,7 @@ class Cramped(Incoming):
             raise StoreFull("no space")
 
     def write(self, data, *, offset_bytes):
-        if offset_bytes:
+        if offset_bytes + len(data) == OBJECT:
             self._refuse("write")
         self.inner.write(data, offset_bytes=offset_bytes)
 
@@ -349,11 +349,13 @@ class Cramped(Incoming):
         self.inner.discard()
 
 
+@pytest.mark.parametrize("pieces", [1, 2])
 @pytest.mark.parametrize("step", ["write", "finish"])
-async def test_full_disk_during_recovery(make_store, monkeypatch, step):
+async def test_full_disk_during_recovery(make_store, monkeypatch, step, pieces):
     """What finds no space at its new holder stays where it was set aside, is served again once there is space, and only
     then is cleaned up. Nothing is left of what was received in vain."""
     monkeypatch.setattr(recovery, "ROOM_RETRY_S", 0.1)
+    monkeypatch.setattr(recovery_pace, "PIECE_BYTES", OBJECT // pieces)
     async with world(2, make_store, copies=1) as w:
         oid, content = w.object_on(0, copies=1), random_bytes(1, OBJECT)
         await w.sheep[0].objects.create(oid, 0, content)

@@ -51,6 +51,7 @@ from sheepdog.model.ids import (
 )
 from sheepdog.model.inode import SHORT_INODE_BYTES
 from sheepdog.wire.extensions import (
+    ASKER_COMPARES,
     COPY_SHARD,
     DISCARD,
     DISCARDS,
@@ -418,6 +419,8 @@ class ObjectOperations:
         recovery = self.recovery
         if request.flags & Flag.RECOVERY:
             assert recovery is not None, "a sheep with a store has recovery"
+            if not connection.sends_files:
+                request.flags &= ~ASKER_COMPARES
             recovery.serve(key, request, self._version_answer(connection, request))
             return
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from array import array
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -21,11 +22,13 @@ from sheepdog.daemon.recovery.versions import LIVE, VERSION, VersionReader
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.block_sums import summary_of, sums_of
 from sheepdog.errors import RequestError, ShardCorrupt, SheepdogError, TransportError
 from sheepdog.model.ids import is_sparse
 from sheepdog.model.node import NodeId
+from sheepdog.toolkit import huge_pages
 from sheepdog.wire.buffers import new_buffer
-from sheepdog.wire.extensions import WITHOUT_ZEROS
+from sheepdog.wire.extensions import ASKER_COMPARES, WITHOUT_ZEROS
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Flag, Op
 from sheepdog.wire.payloads import HashResponse
@@ -34,6 +37,7 @@ from sheepdog.wire.without_zeros import unpack
 
 logger = logging.getLogger(__name__)
 
+COMPARED_BYTES_MIN = 1 << 20  # of a piece that we compare; less is not worth a change of thread to its source
 HELD_BYTES_FIRST = 64 << 10  # of the first answer without zeros: all that most inodes have
 
 Receive: TypeAlias = Callable[[], Incoming]
@@ -49,6 +53,7 @@ class Answer:
     vouched: bool = True
     incoming: Incoming | None = None  # that has the content
     without_zeros: bool = False  # the content is a body of ``wire.without_zeros``
+    sums: array[int] | None = None  # of all of the content, where we have made them
 
 
 class Asker:
@@ -106,7 +111,24 @@ class Asker:
             answer = await self._ask_held(node, key, placement, older, length, receive)
             if answer is not None:
                 return answer
-        return await self._ask_pieces(node, key, placement, older, length, receive)
+        answer = await self._ask_whole(node, key, placement, older, length)
+        return answer or await self._ask_pieces(node, key, placement, older, length, receive)
+
+    async def _ask_whole(
+        self, node: NodeId, key: ShardKey, placement: Placement, older: int, length: int
+    ) -> Answer | None:
+        """As ``ask``, in one answer; ``None`` when that is too much for one by the time that it has its turn."""
+        epoch, pace = self._state.epoch, self._pace
+        if length > pace.piece_bytes(key.oid):
+            return None
+        counted = await pace.breath(key.oid)
+        try:
+            if length > pace.piece_bytes(key.oid):
+                return None
+            self._still(epoch)
+            return await self._ask_piece(node, key, placement, older, 0, length, into=huge_pages.take(length))
+        finally:
+            pace.over(counted)
 
     async def _ask_held(
         self, node: NodeId, key: ShardKey, placement: Placement, older: int, length: int, receive: Receive | None
@@ -218,7 +240,7 @@ class Asker:
                 await writer.all_written()
             answer, filled = _joined(node, key, answers, trouble)
             if answer.content is not None:
-                answer.content = whole[:filled]
+                answer.content, answer.sums = whole[:filled], None
                 answer.incoming, incoming = incoming, None
             return answer
         finally:
@@ -283,13 +305,19 @@ class Asker:
         into: memoryview | None = None,
         without_zeros: bool = False,
     ) -> Answer:
-        response = await self.request(
-            node, Op.READ_PEER, key.oid, flags=Flag.RECOVERY | (WITHOUT_ZEROS if without_zeros else 0),
-            tgt_epoch=older, offset=offset, length=length, into=into,
+        ask = partial(
+            self.request, node, Op.READ_PEER, key.oid, tgt_epoch=older, offset=offset, length=length, into=into,
             ec_index=max(key.index, 0), copy_policy=placement.policy if key.index != REPLICA else 0,
         )  # fmt: skip
-        variant = response.variant.ljust(VERSION.size, b"\0")
-        version, lossy, removed, doubted, busy, as_asked = VERSION.unpack_from(variant)
+        how = WITHOUT_ZEROS if without_zeros else ASKER_COMPARES if length >= COMPARED_BYTES_MIN else 0
+        response = await ask(flags=Flag.RECOVERY | how)
+        summary = _told(response)[-1] if how == ASKER_COMPARES else 0
+        sums = sums_of(memoryview(response.body)) if summary else None
+        if sums is not None and summary_of(sums) != summary:
+            # It was written to meanwhile, is corrupt there, or was spoilt on its way: the source finds out which.
+            logger.info("oid=%016x from node=%s does not fit its checksums, asking again", key.oid, node.text)
+            response, sums = await ask(flags=Flag.RECOVERY), None
+        version, lossy, removed, doubted, busy, as_asked = _told(response)
         if busy:
             self._pace.source_busy()
         if response.result == Result.NO_OBJ:
@@ -300,7 +328,8 @@ class Asker:
             return Answer(None, LIVE, lossy, removed, corrupt=True)
         if response.result:
             raise TransportError(f"node {node.text} answers 0x{response.result:02x} for oid={key.oid:016x}")
-        return Answer(response.body, version, lossy, removed, vouched=not doubted, without_zeros=bool(as_asked))
+        packed = without_zeros and bool(as_asked)
+        return Answer(response.body, version, lossy, removed, vouched=not doubted, without_zeros=packed, sums=sums)
 
     # ---- requests to one node
 
@@ -339,6 +368,10 @@ class Asker:
             send(done)
         await event.wait()
         return answers[0]
+
+
+def _told(response: Response) -> tuple[int, ...]:
+    return VERSION.unpack_from(response.variant.ljust(VERSION.size, b"\0"))
 
 
 def _joined(

@@ -19,6 +19,7 @@ others do not suffice, and of those first that stayed longest.
 from __future__ import annotations
 
 import logging
+from array import array
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -60,6 +61,7 @@ class Found:
     :param own: the one part is our own, and was set aside in this epoch.
     :param vouched: where the parts come from, checksums say that they are what was stored.
     :param incoming: what was received into the store already, instead of the content of the one part.
+    :param sums: of the blocks of a whole copy, if they were made on its way.
     :param passed_over: a holder that was away was not asked.
     """
 
@@ -72,6 +74,7 @@ class Found:
     own: int = 0
     vouched: bool = True
     incoming: Incoming | None = None
+    sums: array[int] | None = None
     passed_over: bool = False
 
 
@@ -203,7 +206,7 @@ class Finder(Asker):
                     return Found(removed=True)
                 if answer.content is not None:
                     found.parts[index] = answer.content
-                    found.incoming = answer.incoming
+                    found.incoming, found.sums = answer.incoming, answer.sums if replica else None
                     found.vouched = found.vouched and answer.vouched
                     found.version = min(found.version, answer.version)
                     if len(found.parts) >= need:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from array import array
 from collections import deque
 from collections.abc import Callable
 from typing import Any
@@ -14,6 +15,7 @@ from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.storage.shards import Shards
+from sheepdog.daemon.storage.summed_incoming import write_whole
 from sheepdog.errors import RequestError, StoreDeviceError
 from sheepdog.model.ids import is_sparse
 
@@ -100,8 +102,13 @@ class Keeper:
 
         return await self.in_lane(key, work)
 
-    async def finish(self, key: ShardKey, incoming: Incoming, *, vouched: bool) -> int:
-        """As ``store``, for what was received into the store already."""
+    async def finish(
+        self, key: ShardKey, incoming: Incoming, *, vouched: bool, content: Buffer = b"", sums: array[int] | None = None
+    ) -> int:
+        """As ``store``, past any journal, for what was received into the store already, or is all in ``content``.
+
+        :param sums: of ``content``, if they are at hand.
+        """
         shards = self.shards
         store, durable = shards.store, shards.durable
 
@@ -110,6 +117,8 @@ class Keeper:
                 incoming.discard()
                 return
             try:
+                if len(content):
+                    write_whole(incoming, content, sums)
                 incoming.finish(durable=durable)
             except BaseException:
                 incoming.discard()

@@ -17,7 +17,7 @@ from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.recovery.elsewhere import search_elsewhere
 from sheepdog.daemon.recovery.fetch import Finder, Found
 from sheepdog.daemon.recovery.keep import Keeper
-from sheepdog.daemon.recovery.pace import Pace
+from sheepdog.daemon.recovery.pace import PIECE_BYTES_MIN, Pace
 from sheepdog.daemon.recovery.standing import Standing
 from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.daemon.recovery.wanted import Wanted
@@ -127,6 +127,14 @@ class Missing:
         """As ``fetch``, awaited."""
         return await result_of(self._outbox, lambda done: self.fetch(oid, index, done, urgent=urgent))
 
+    async def bring(self, key: ShardKey) -> None:
+        """As ``fetched``, in its turn, by the caller's own task."""
+        if key in self._fetching:
+            await self.fetched(key.oid, key.index, urgent=False)
+        else:
+            self._fetching[key] = []
+            await self._fetch_task(key)
+
     def mend(self, oid: int, done: Fetched) -> None:
         """All shards of the object are where they belong, which its primary sees to."""
         placement = self._placer.placement(oid)
@@ -217,7 +225,11 @@ class Missing:
         if found.incoming is not None:
             incoming, found.incoming = found.incoming, None
             return await self._keep.finish(key, incoming, vouched=found.vouched)
-        return await self._keep.store(key, found.parts[REPLICA], placement.object_bytes, vouched=found.vouched)
+        content, size = found.parts[REPLICA], placement.object_bytes
+        if PIECE_BYTES_MIN < len(content) <= size:
+            incoming = self._keep.shards.store.receive(key, size, sparse=is_sparse(key.oid))
+            return await self._keep.finish(key, incoming, vouched=found.vouched, content=content, sums=found.sums)
+        return await self._keep.store(key, content, size, vouched=found.vouched)
 
     def _not_found(self, key: ShardKey, found: Found) -> int:
         if not found.doubtful:

@@ -17,7 +17,7 @@ import anyio
 from sheepdog.contracts.services import Clock
 
 LOOK_S = 0.5  # a wait is at most so long before it is looked whether recovery was replaced
-PIECE_BYTES = 2 << 20  # small answers of the same connection do not wait behind a whole object
+PIECE_BYTES = 4 << 20  # an object of the usual size is one
 PIECE_BYTES_URGENT = 512 << 10  # others of whoever waits for the object may want something small at the same time
 PIECE_BYTES_MIN = 256 << 10  # while clients are at work
 WRITE_BYTES = 2 << 20

@@ -58,6 +58,7 @@ logger = logging.getLogger(__name__)
 
 PREPARING, RECOVERING, NOTIFYING = 0, 1, 2
 PARALLEL_PER_DISK = 4  # objects; each of them in pieces, one after the other
+PIECES_SPARE = 2  # under way, beside one for every other object: the rest is being written down
 ASK_ALL_MAX = 16  # sheep: that costs little, and finds what went missing unnoticed
 RETRY_S = 0.5
 ROOM_RETRY_S = 5.0  # for what found no space on our disks, until somebody makes some
@@ -102,7 +103,7 @@ class Recovery:
         answers = VersionServer(state, shards, reader, standing, lambda: self.pace.busy_here())
         self.serve, self.point = answers.serve, answers.point
         self.requests: Callable[[], int] = int  # of clients and other sheep, so far
-        self.pace = Pace(clock, lambda: self.requests() - answers.served, self._parallel)
+        self.pace = Pace(clock, lambda: self.requests() - answers.served, PIECES_SPARE + self._parallel // 2)
         self.throttle, self.set_throttle = self.pace.throttle, self.pace.set_throttle
         self.finder = Finder(state, peers, executor, outbox, reader, standing, self.pace)
         self._wanted = wanted = Wanted(state, standing, outbox)
@@ -512,7 +513,7 @@ class Recovery:
                 if self._halted():
                     return
                 if key in self.missing.todo:
-                    await self.fetched(key.oid, key.index, urgent=False)
+                    await self.missing.bring(key)
 
         async with anyio.create_task_group() as tasks:
             for _ in range(self._parallel):

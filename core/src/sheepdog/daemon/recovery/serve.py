@@ -4,22 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeAlias
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.recovery.standing import Standing
 from sheepdog.daemon.recovery.versions import LIVE, VERSION, VersionReader
 from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.checked_reads import checked_reads_of
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.errors import SheepdogError
+from sheepdog.errors import ObjectNotFound, SheepdogError
+from sheepdog.toolkit.file_ranges import FileRange
 from sheepdog.wire.buffers import new_buffer
-from sheepdog.wire.extensions import WITHOUT_ZEROS
+from sheepdog.wire.extensions import ASKER_COMPARES, WITHOUT_ZEROS
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
 from sheepdog.wire.without_zeros import pack
 
 ROOM_BYTES_MIN = 8 << 10  # in an answer without zeros there is a block at least
+
+Answer: TypeAlias = Callable[[int, Any, bytes], None]  # result, body (Any: on success), variant
 
 
 class VersionServer:
@@ -42,13 +46,13 @@ class VersionServer:
         self.served = 0
         """Requests of other sheep that recover, so far."""
 
-    def serve(self, key: ShardKey, request: Request, answer: Callable[[int, Any, bytes], None]) -> None:
+    def serve(self, key: ShardKey, request: Request, answer: Answer) -> None:
         """Another sheep recovers: our live version, else a set-aside one of the epoch it asks for, or newer.
 
         The range that was asked for is answered, shorter at the end of the object, and which version it is.
         """
-        shards, reader = self._shards, self._reader
-        assert shards is not None and reader is not None, "asked of a sheep with a store"
+        shards = self._shards
+        assert shards is not None, "asked of a sheep with a store"
         self.served += 1
         if shards.gate is not None and shards.gate(key):
             answer(Result.NETWORK_ERROR, None, b"")
@@ -57,8 +61,35 @@ class VersionServer:
         offset, length = request.offset, request.data_length
         if request.flags & WITHOUT_ZEROS and length >= ROOM_BYTES_MIN:
             self._serve_held(key, epoch, offset, length, answer)
-            return
+        elif request.flags & ASKER_COMPARES:
+            self._serve_unread(key, epoch, offset, length, answer)
+        else:
+            self._serve_read(key, epoch, offset, length, answer)
 
+    def _serve_unread(self, key: ShardKey, epoch: int, offset: int, length: int, answer: Answer) -> None:
+        """Of the live version we only say what it must be, if we know."""
+        shards = self._shards
+        assert shards is not None, "asked of a sheep with a store"
+        checked = checked_reads_of(shards.store)
+
+        def work() -> tuple[FileRange, int] | None:
+            with suppress(ObjectNotFound):
+                return checked.unread(key, offset, length) if checked is not None else None
+            return None
+
+        def done(result: int, found: tuple[FileRange, int] | None) -> None:
+            if result:
+                answer(result, None, b"")
+            elif found is None:
+                self._serve_read(key, epoch, offset, length, answer)
+            else:
+                answer(0, found[0], self._variant(key, LIVE, vouched=True, as_asked=found[1]))
+
+        shards.submit(work, done)
+
+    def _serve_read(self, key: ShardKey, epoch: int, offset: int, length: int, answer: Answer) -> None:
+        shards, reader = self._shards, self._reader
+        assert shards is not None and reader is not None, "asked of a sheep with a store"
         view = memoryview(new_buffer(length))  # only what is read into it is answered
 
         def work() -> tuple[memoryview, int, int, bool]:
@@ -84,9 +115,7 @@ class VersionServer:
         else:
             shards.submit(work, done)
 
-    def _serve_held(
-        self, key: ShardKey, epoch: int, offset: int, length: int, answer: Callable[[int, Any, bytes], None]
-    ) -> None:
+    def _serve_held(self, key: ShardKey, epoch: int, offset: int, length: int, answer: Answer) -> None:
         shards, reader = self._shards, self._reader
         assert shards is not None and reader is not None, "asked of a sheep with a store"
 
@@ -101,14 +130,14 @@ class VersionServer:
                 answer(result, None, b"")
                 return
             body, version, vouched = found
-            variant = self._variant(key, version, vouched=vouched, without_zeros=True)
+            variant = self._variant(key, version, vouched=vouched, as_asked=1)
             answer(Result.NO_OBJ if body is None else 0, body, variant)
 
         shards.submit(work, done)
 
-    def _variant(self, key: ShardKey, version: int, *, vouched: bool, without_zeros: bool = False) -> bytes:
+    def _variant(self, key: ShardKey, version: int, *, vouched: bool, as_asked: int = 0) -> bytes:
         lossy, removed = self._standing.progress.lossy, self._standing.removed_in(key.oid)
-        return VERSION.pack(version, lossy, removed, not vouched, self._busy(), without_zeros)
+        return VERSION.pack(version, lossy, removed, not vouched, self._busy(), as_asked)
 
     def point(self, request: Request) -> tuple[int, bytes]:
         """RECOVERY_POINT: result and variant of the answer, which tells the last epoch gathered."""

@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 LIVE = 0xFFFFFFFF  # in place of the epoch of a set-aside version
 # Variant of an answer: epoch of the version (0: none), Progress.lossy, epoch of a removal, whether no checksums vouch,
-# whether whoever answers has clients at work, whether zeros were left out as asked (``WITHOUT_ZEROS``).
+# whether whoever answers has clients at work, what the question's flag says (``WITHOUT_ZEROS``, ``ASKER_COMPARES``).
 VERSION = Struct("<4xIIIIII")
 
 

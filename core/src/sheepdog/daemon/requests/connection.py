@@ -23,6 +23,7 @@ from sheepdog.errors import ProtocolError
 from sheepdog.model.identity import Role
 from sheepdog.model.ids import is_data
 from sheepdog.toolkit import huge_pages
+from sheepdog.toolkit.file_ranges import FileRange
 from sheepdog.toolkit.tcp import TcpChannel
 from sheepdog.wire.codec import First, request_decoder
 from sheepdog.wire.extensions import FORWARD_CREATE, FORWARD_WRITE
@@ -140,8 +141,11 @@ class ClientConnection(Client):
             self._outbox.end()
         self._throttle()
 
-    def reply(self, request: Request, result: int, variant: bytes = b"", body: Buffer = b"") -> None:
-        """The answer to ``request`` leaves with this pass. Called exactly once for each request."""
+    def reply(self, request: Request, result: int, variant: bytes = b"", body: Buffer | FileRange = b"") -> None:
+        """The answer to ``request`` leaves with this pass. Called exactly once for each request.
+
+        :param body: of a file only if the connection ``sends_files``.
+        """
         self._inflight -= 1
         self._inflight_bytes -= request.data_length
         tracer = self._server.dispatcher.tracer
@@ -155,6 +159,9 @@ class ClientConnection(Client):
         output.append(
             RESPONSE.pack(0, request.opcode, 0, self._server.state.epoch, request.id, length, result, variant)
         )
+        if isinstance(body, FileRange):
+            self._send_file(body)
+            return
         if length >= huge_pages.PAGE_BYTES and self._splice(body):
             return
         if length:
@@ -174,6 +181,18 @@ class ClientConnection(Client):
         if self._paused:
             self._throttle()
         return True
+
+    @property
+    def sends_files(self) -> bool:
+        """Nothing stands between us and a socket, no cipher for example."""
+        return type(self.channel) is TcpChannel
+
+    def _send_file(self, body: FileRange) -> None:
+        assert isinstance(self.channel, TcpChannel), "a connection that sends files"
+        output, self._output = self._output, []
+        self.channel.send_file(output, body)
+        if self._paused:
+            self._throttle()
 
     def is_there(self) -> bool:
         return self.channel.is_there()

@@ -82,6 +82,11 @@ def sums_of_new(data: memoryview, offset: int, size: int) -> array[int]:
     return sums
 
 
+def summary_of(sums: array[int]) -> int:
+    """One number for all of them; 0 unless all are known."""
+    return xxh3_64_intdigest(sums, len(sums)) & MASK if all(sums) else 0
+
+
 def block_count(size: int) -> int:
     return (size + INSIDE) >> 12
 

@@ -22,6 +22,7 @@ from sheepdog.daemon.storage.block_sums import (
     PART_BYTES,
     block_count,
     sum_of,
+    summary_of,
     sums_of_new,
     with_stored,
 )
@@ -30,6 +31,7 @@ from sheepdog.daemon.storage.known_sums import KnownSums
 from sheepdog.daemon.storage.store_wrapper import StoreWrapper
 from sheepdog.daemon.storage.sum_table import SumTable
 from sheepdog.errors import ShardCorrupt, StoreBusy
+from sheepdog.toolkit.file_ranges import FileRange
 from sheepdog.toolkit.filestore import FileStore
 from sheepdog.toolkit.filestore_open import CLOSED, Handle, native
 
@@ -120,6 +122,21 @@ class CheckedReads(StoreWrapper):
                 raise ShardCorrupt(key.oid, key.index, reason)
             self._closed.wait(_PAUSE_S)
         raise StoreBusy(f"oid={key.oid:016x} changes all the time")
+
+    def unread(self, key: ShardKey, offset: int, length: int) -> tuple[FileRange, int] | None:
+        """What ``read_into`` would give, for somebody else to compare, and the summary of its checksums.
+
+        ``None`` unless these are whole blocks of a file, all with checksums. May wait for the disk.
+
+        :raises ObjectNotFound: no live shard.
+        """
+        state = self._table.load(key)
+        length = min(length, state.size - offset)
+        if type(self.inner) is not FileStore or state.sums is None or length <= 0 or (offset | length) & INSIDE:
+            return None
+        summary = summary_of(state.sums[offset >> 12 : (offset + length) >> 12])
+        found = self.inner.file_range(key, offset, length) if summary else None
+        return None if found is None else (found, summary)
 
     def _certain(self, key: ShardKey, state: KnownSums, changes: int) -> bool:
         """Nothing changed the shard since ``changes`` was read, so bytes and sums were of one moment."""
@@ -212,7 +229,7 @@ class CheckedReads(StoreWrapper):
 
     def summary(self, key: ShardKey) -> int:
         sums = self._table.load(key).sums
-        return 0 if sums is None or not all(sums) else xxh3_64_intdigest(sums, len(sums)) & MASK
+        return 0 if sums is None else summary_of(sums)
 
     def known(self, key: ShardKey) -> bool:
         state = self._states.get(key)
@@ -220,6 +237,15 @@ class CheckedReads(StoreWrapper):
 
     def doubt(self, key: ShardKey) -> None:
         self._table.doubt(key)
+
+
+def checked_reads_of(store: ObjectStore) -> CheckedReads | None:
+    """What compares the reads of ``store``, which may be behind others."""
+    while isinstance(store, StoreWrapper):
+        if isinstance(store, CheckedReads):
+            return store
+        store = store.inner
+    return None
 
 
 def _no_file(key: ShardKey, *, writing: bool) -> Handle:

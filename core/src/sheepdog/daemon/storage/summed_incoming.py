@@ -40,6 +40,12 @@ class SummedIncoming(Incoming):
         assert self._sums is not None, "pieces of a shard that was taken as a whole"
         self._sums[first : first + len(sums)] = sums
 
+    def write_summed(self, data: Buffer, sums: array[int]) -> None:
+        """As ``write`` from the beginning, of whole blocks that have these sums."""
+        self._inner.write(data, offset_bytes=0)
+        assert self._sums is not None and len(sums) << 12 == len(data) <= self._size_bytes, "sums of these blocks"
+        self._sums[: len(sums)] = sums
+
     def take(self, source: ShardKey) -> bool:
         """Nobody reads the bytes. The sums are those of the other shard, also where a disk has changed it since."""
         state = self._known(source)
@@ -60,17 +66,26 @@ class WrappedIncoming(Incoming):
     """``inner``, which becomes a shard in another way: by ``finish(durable=...)``."""
 
     def __init__(self, inner: Incoming, finish: Callable[..., None]) -> None:
-        self._inner = inner
+        self.inner = inner
         self._finish = finish
 
     def write(self, data: Buffer, *, offset_bytes: int) -> None:
-        self._inner.write(data, offset_bytes=offset_bytes)
+        self.inner.write(data, offset_bytes=offset_bytes)
 
     def take(self, source: ShardKey) -> bool:
-        return self._inner.take(source)
+        return self.inner.take(source)
 
     def finish(self, *, durable: bool) -> None:
         self._finish(durable=durable)
 
     def discard(self) -> None:
-        self._inner.discard()
+        self.inner.discard()
+
+
+def write_whole(incoming: Incoming, data: Buffer, sums: array[int] | None) -> None:
+    """``data`` is the one piece. Where its ``sums`` were made already, they are not made again."""
+    summed = incoming.inner if isinstance(incoming, WrappedIncoming) else incoming
+    if sums is not None and isinstance(summed, SummedIncoming):
+        summed.write_summed(data, sums)
+    else:
+        incoming.write(data, offset_bytes=0)

@@ -1,0 +1,102 @@
+"""Bytes that somebody else compares with their checksums: only where that is as good as comparing them here."""
+
+import pytest
+
+from sheepdog.contracts.store import StoreOptions
+from sheepdog.daemon.storage.block_sums import summary_of, sums_of
+from sheepdog.daemon.storage.checked_reads import checked_reads_of
+from sheepdog.daemon.storage.checksum_files import ChecksumFiles
+from sheepdog.daemon.storage.checksums import ChecksummedStore
+from sheepdog.daemon.storage.store_wrapper import StoreWrapper
+from sheepdog.daemon.storage.summed_incoming import write_whole
+from sheepdog.errors import ShardCorrupt
+from sheepdog.testing.store_kit import content, get, put
+from sheepdog.toolkit.filestore import FileStore
+
+from .checksummed import BLOCK, KEY, Flat, flip, open_store
+
+DATA = content(1, 8 * BLOCK)
+
+
+@pytest.fixture
+def store(tmp_path):
+    store = open_store(tmp_path)
+    put(store, KEY, DATA)
+    yield store
+    store.close()
+
+
+def received(store, offset, length):
+    """The bytes, and whether they fit what the store says of them."""
+    found, summary = store.unread(KEY, offset, length)
+    data = found.take(length)
+    return data, summary_of(sums_of(memoryview(data))) == summary
+
+
+def test_right_bytes_fit(store, tmp_path):
+    """A part, up to the end, and after a restart."""
+    assert received(store, BLOCK, 2 * BLOCK) == (DATA[BLOCK : 3 * BLOCK], True)
+    store.close()
+    again = open_store(tmp_path)
+    assert received(again, 6 * BLOCK, 100 * BLOCK) == (DATA[6 * BLOCK :], True)
+    again.close()
+
+
+def test_wrong_bytes_do_not(store):
+    """Those beside them do."""
+    flip(store, KEY, 3 * BLOCK + 5)
+    assert not received(store, 0, len(DATA))[1]
+    assert received(store, 0, 3 * BLOCK)[1]
+
+
+def test_write_before_the_bytes_arrive(store):
+    """Nobody takes a mixture of two versions."""
+    found, summary = store.unread(KEY, 0, len(DATA))
+    first = found.take(BLOCK)
+    store.write(KEY, content(2, 2 * BLOCK), offset_bytes=0, durable=False)
+    assert summary_of(sums_of(memoryview(first + found.take(len(DATA))))) != summary
+
+
+@pytest.mark.parametrize(("offset", "length"), [(1, BLOCK), (0, BLOCK + 1), (8 * BLOCK, BLOCK), (0, 0)])
+def test_whole_blocks_only(store, offset, length):
+    """There is no checksum of anything else."""
+    assert store.unread(KEY, offset, length) is None
+
+
+def test_not_without_checksums(store):
+    """Of all blocks or of one."""
+    store._states[KEY].sums[2] = 0
+    assert store.unread(KEY, 0, len(DATA)) is None
+    store.doubt(KEY)
+    assert store.unread(KEY, 0, BLOCK) is None
+
+
+class Derived(FileStore):
+    """May store other bytes than it is given."""
+
+
+@pytest.mark.parametrize(("kind", "direct"), [(Derived, False), (FileStore, True)])
+def test_plain_files_only(tmp_path, kind, direct):
+    """And not past the wish to keep them out of the page cache."""
+    (tmp_path / "disk").mkdir()
+    inner = kind(StoreOptions((str(tmp_path / "disk"),), direct_io=direct), Flat())
+    store = ChecksummedStore(inner, ChecksumFiles(str(tmp_path), durable=False, boot_id="b"))
+    put(store, KEY, DATA)
+    assert checked_reads_of(StoreWrapper(store)).unread(KEY, 0, BLOCK) is None
+    assert checked_reads_of(inner) is None
+    store.close()
+
+
+def test_sums_that_came_along_are_kept(store):
+    """What happens to the bytes after they were compared is found by the next read."""
+    data = bytearray(content(3, 8 * BLOCK))
+    sums = sums_of(memoryview(data))
+    data[5 * BLOCK] ^= 1
+    incoming = store.receive(KEY, 9 * BLOCK, sparse=False)
+    write_whole(incoming, data, sums)
+    incoming.finish(durable=False)
+
+    assert get(store, KEY, 5 * BLOCK) == data[: 5 * BLOCK]
+    assert get(store, KEY, BLOCK, 8 * BLOCK) == bytes(BLOCK)
+    with pytest.raises(ShardCorrupt):
+        get(store, KEY, BLOCK, 5 * BLOCK)

@@ -1,0 +1,55 @@
+"""A sheep that recovers compares what it is sent with the checksums of the source, and takes nothing else."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from recovery_scenes import fill, shards, wipe
+from scenes import MiB, vid_of_name
+
+from sheepdog.model.ids import data_oid
+from sheepdog.testing.cluster import SheepCluster, wait_until
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+COUNT = 20  # so that the first sheep is the first holder of some
+
+
+@pytest.mark.parametrize(("transport", "shift"), [("tcp", 22), ("tcp", 23), ("tls", 22)])
+def test_spoilt_sources(start_cluster: Callable[..., SheepCluster], transport: str, shift: int) -> None:
+    """Every copy of one source has a wrong byte or is cut off, and one object is wrong at both: it alone is missing.
+
+    Through a cipher the source compares.
+    """
+    cluster = start_cluster(3, driver="local", redundancy="3", transport=transport)
+    cluster.format("-z", str(shift))
+    size = 1 << shift
+    content = fill(cluster, "spoilt", 1, size=COUNT * size)
+    oids = [data_oid(vid_of_name(cluster, "spoilt"), index) for index in range(COUNT)]
+    cluster.stop(2)
+    cluster.wait_members()
+    cluster.wait_recovered()
+    cluster.dog("cluster", "recover", "disable")
+    wipe(cluster, 2)
+    cluster.restart(2)
+    cluster.wait_members()
+    first, second = shards(cluster, 0), shards(cluster, 1)
+    os.truncate(first[oids[0], -1], MiB)
+    for path in [*(first[oid, -1] for oid in oids[1:]), second[oids[-1], -1]]:
+        with open(path, "r+b") as file:
+            file.seek(size - 5000)
+            file.write(b"spoilt")
+
+    cluster.dog("cluster", "recover", "enable")
+
+    def log() -> str:
+        return cluster.sheep[2].log_tail(MiB)
+
+    wait_until(lambda: "1 objects are missing" in log(), "the end of the recovery", timeout_s=120)
+    here = shards(cluster, 2)
+    assert (oids[-1], -1) not in here
+    for index, oid in enumerate(oids[:-1]):
+        assert Path(here[oid, -1]).read_bytes() == content[index * size : (index + 1) * size], f"object {index}"
+    assert ("does not fit its checksums" in log()) == (transport == "tcp")
