@@ -12,7 +12,7 @@ from sheepdog.api import ClusterUnavailable, ConfigError
 from sheepdog.testing.cluster_kit import PATIENCE_S, assert_one_order, assert_sound, kit_node, payloads, settle
 from sheepdog.testing.cluster_worker import SessionMember
 from sheepdog.testing.services import hold_ports
-from sheepdog_cluster_raft.asking import ask
+from sheepdog_cluster_raft.asking import _command, ask
 from sheepdog_cluster_raft.driver import RaftDriver
 from sheepdog_cluster_raft.options import RaftOptions
 
@@ -233,3 +233,43 @@ async def test_two_at_once(herd):
         assert roles == {0: "follower", 1: "follower", 2: "voter", 3: "voter", 4: "voter"}
         assert [member.lost for member in members] == [None] * 5
         assert_one_order(members, b"mark")
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("newcomer", ["connects", "is connected to"])
+@pytest.mark.parametrize("role", ["voter", "follower"])
+async def test_leader_that_one_has_not_heard_of(herd, monkeypatch, role, newcomer):
+    """A member misses that another one becomes a voter, and that one leads: it catches up and stays a member."""
+    monkeypatch.setitem(globals(), "TIMEOUT_S", 2 * PATIENCE_S)  # no session ends, after which all would be well
+    async with herd(5) as sheep:
+        # Of two voters the one with the greater address connects.
+        sheep.addresses.sort(reverse=newcomer != "connects")
+        sheep.voters = tuple(sheep.addresses[:3])
+        await sheep.all(0, 1, 2)
+        await sheep.all(3, 4)
+        leader = await sheep.leader()
+        deaf = (leader + 1) % 3 if role == "voter" else 3
+        log = sheep.members[deaf].session._running._log
+        transport = log._SyncObj__transport
+        hear, send = transport._onMessageReceivedCallback, transport.send
+        transport.setOnMessageReceivedCallback(lambda *_: None)
+        transport.send = lambda node, message: message["type"] != "request_vote" and send(node, message)
+
+        await sheep.replace(leader, None, 4)
+        with anyio.fail_after(PATIENCE_S):
+            while (leads := (await sheep.members[4].status())["leader"]) != sheep.addresses[4]:
+                if leads is not None:
+                    await anyio.to_thread.run_sync(_command, leads, SECRET, ["transfer", sheep.addresses[4]])
+                await anyio.sleep(0.2)
+        assert sheep.addresses[4] not in log.voters.addresses
+        transport.setOnMessageReceivedCallback(hear)
+
+        with anyio.fail_after(PATIENCE_S):
+            while sheep.addresses[4] not in log.voters.addresses:
+                await anyio.sleep(0.05)
+        transport.send = send
+        members = list(sheep.members.values())
+        await settle(members, b"mark")
+        assert [member.lost for member in members] == [None] * 5
+        assert_one_order(members, b"mark")
+        assert not log._guests and sheep.addresses[4] in {node.id for node in log.otherNodes}

@@ -32,7 +32,9 @@ BYTES_MAX = 64 << 20  # of any other message; our batches are a few MiB
 STRANGERS_MAX = 64  # connections that have not said who they are
 STRANGER_S = 5.0  # that long
 
-NO_PROMISES = ("apply_command", "apply_command_response")  # a wish, and at which place of the log it may come true
+WHICH_VOTERS, THESE_VOTERS = "which_voters", "these_voters"  # between servers (``voting``); others ignore them
+# A wish, at which place of the log it may come true, and whom to listen to.
+NO_PROMISES = ("apply_command", "apply_command_response", WHICH_VOTERS, THESE_VOTERS)
 
 LENGTH = struct.Struct("=i")
 
@@ -107,6 +109,8 @@ class GuardedTransport(TCPTransport):  # type: ignore[misc]  # the library is no
             self._tried_s = float("-inf")
 
     def addNode(self, node: Any) -> None:
+        if node in self._nodes:
+            return  # a guest, whose connection stays
         super().addNode(node)
         connection = self._connections.get(node)
         if connection is not None:

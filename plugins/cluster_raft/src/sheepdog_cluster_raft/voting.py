@@ -2,15 +2,22 @@
 
 The library can change its members too, but it forgets to wait until the change before is agreed upon, goes by the old
 list between a restart and the next agreement, and leaves a removed server in the belief that it votes.
+
+Only the leader hands out the log, and the library talks only to voters that it knows. So a server that has missed the
+entry with a new voter would never hear of it once that one leads. Who hears no leader therefore asks the others for
+their lists, and lets the strangers in them connect as *guests*: they may lead, and count for no majority.
 """
 
 from __future__ import annotations
 
 import math
+import time
 from typing import Any
 
 from pysyncobj import SyncObj
+from pysyncobj.node import TCPNode
 
+from sheepdog_cluster_raft.transport import THESE_VOTERS, WHICH_VOTERS
 from sheepdog_cluster_raft.voters import VoterLists, Voters, voters_in
 
 
@@ -21,6 +28,8 @@ class VotingLog(SyncObj):  # type: ignore[misc]  # the library is not typed
     address: str | None = None
     """Where others reach us, be it as a voter or not."""
     votes = False
+    _guests: frozenset[str] = frozenset()
+    _led_s = -math.inf  # when we heard a leader last, or asked for want of one
 
     @property
     def voters(self) -> Voters:
@@ -44,7 +53,38 @@ class VotingLog(SyncObj):  # type: ignore[misc]  # the library is not typed
     def _onTick(self, timeToWait: float = 0.0) -> None:
         if self._is_current is False:
             self._SyncObj__raftElectionDeadline = math.inf  # until somebody leads us again
+        if self._isLeader():
+            self._admit(frozenset())
+        elif time.monotonic() - self._led_s > self.conf.raftMinTimeout:
+            self._led_s = time.monotonic()
+            for node in self.otherNodes:
+                self._SyncObj__transport.send(node, {"type": WHICH_VOTERS})
         super()._onTick(timeToWait)
+
+    # -- a leader that we do not know ---------------------------------------------------------------------------
+
+    def _SyncObj__onMessageReceived(self, node: Any, message: dict[str, Any]) -> None:  # Any: the library is not typed
+        """The name is what the library calls its own method."""
+        if message["type"] == WHICH_VOTERS:
+            self._SyncObj__transport.send(node, {"type": THESE_VOTERS, "voters": list(self.voters.addresses)})
+        elif message["type"] == THESE_VOTERS:
+            self._admit(self._guests.union(message["voters"]))
+        else:
+            if message["type"] == "append_entries" and message["term"] >= self.raftCurrentTerm:
+                self._led_s = time.monotonic()
+                self._admit(self._guests & {node.id})
+            super()._SyncObj__onMessageReceived(node, message)
+
+    def _admit(self, addresses: frozenset[str]) -> None:
+        """Those of them are guests that the library does not know, and no others."""
+        if addresses == self._guests:
+            return
+        guests = addresses - {self.address, *(node.id for node in self.otherNodes)}
+        for address in self._guests - guests:
+            self._SyncObj__transport.dropNode(TCPNode(address))
+        for address in guests - self._guests:
+            self._SyncObj__transport.addNode(TCPNode(address))
+        self._guests = guests
 
     # -- a leader asks itself before it appends -----------------------------------------------------------------
 
@@ -79,6 +119,7 @@ class VotingLog(SyncObj):  # type: ignore[misc]  # the library is not typed
         nodes = {node.id: node for node in self.otherNodes}
         for address in wanted - nodes.keys():
             self._SyncObj__doChangeCluster(["add", address])
+            self._guests -= {address}
         for address in nodes.keys() - wanted:
             if self._isLeader() and self.isNodeConnected(nodes[address]):
                 self._serve_without_vote(nodes[address])
