@@ -407,6 +407,24 @@ async def test_completion_of_recovery():
         assert two.backend.recovery.completions == [(1, one.node.id)]
 
 
+async def test_times_that_a_leaver_was_not_told():
+    """Who left before it heard when its last epochs began learns that when it is back."""
+    async with machines() as world:
+        one, two, three, four = await formatted(world, 4)
+        await world.kill(four)
+        await world.agreed(one, two, three, epoch=2)
+        await world.kill(three)
+        await world.agreed(one, two, epoch=3)
+        await world.until(lambda: two.epochs == one.epochs, "common history")
+        await two.control.membership.log.stamped([[2, 12345]])  # as its own clock said; that of epoch 3 is right
+        assert two.epochs != one.epochs
+        await world.kill(two)
+        (two,) = await world.start_all(1)
+        await world.agreed(one, two, epoch=5)
+
+        await world.until(lambda: two.epochs == one.epochs, "common history")
+
+
 async def test_forked_history():
     """A sheep that logged epochs which a forced recovery cut off takes over the history of the others."""
     async with machines() as world:

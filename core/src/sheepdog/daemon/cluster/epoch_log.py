@@ -160,17 +160,28 @@ class EpochLog:
                 await self._backend.executor.run(partial(storedir.write_epoch, epoch, record))
 
     async def _compare(self, members: Sequence[NodeId]) -> None:
-        """Logged epochs that other members tell differently are replaced, down to the first that is the same."""
+        """Logged epochs that other members tell differently are replaced, until some in a row are the same.
+
+        Of our last ones we may have left too soon to be told the times, and one of these may be right by chance.
+        """
         storedir = self._backend.storedir
+        same = 0
         while self._doubtful and members:
             epoch = self._doubtful
             ours = await self._backend.executor.run(partial(storedir.read_epoch, epoch))
             theirs = await self._fetch(members, epoch)
-            if ours is None or theirs is None or ours.nodes == theirs.nodes:
+            if self._doubtful != epoch:
+                continue  # another task is ahead, or the cluster was formatted
+            same = same + 1 if ours == theirs else 0
+            if ours is None or theirs is None or same == STAMPED_EPOCHS:
                 self._doubtful = 0
                 return
-            logger.warning("epoch=%d was logged in a history that the cluster does not share, replacing it", epoch)
-            await self._backend.executor.run(partial(storedir.write_epoch, epoch, theirs))
+            if ours.nodes != theirs.nodes:
+                logger.warning("epoch=%d was logged in a history that the cluster does not share, replacing it", epoch)
+            if not same:
+                await self._backend.executor.run(partial(storedir.write_epoch, epoch, theirs))
+                if epoch in self._times:
+                    self._times[epoch] = theirs.time
             self._doubtful = epoch - 1
 
     async def ring(self, epoch: int, members: Sequence[NodeId]) -> Ring | None:
