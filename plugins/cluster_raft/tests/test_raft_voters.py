@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
@@ -240,20 +241,22 @@ async def test_two_at_once(herd):
 @pytest.mark.parametrize("role", ["voter", "follower"])
 async def test_leader_that_one_has_not_heard_of(herd, monkeypatch, role, newcomer):
     """A member misses that another one becomes a voter, and that one leads: it catches up and stays a member."""
-    monkeypatch.setitem(globals(), "TIMEOUT_S", 2 * PATIENCE_S)  # no session ends, after which all would be well
+    monkeypatch.setitem(globals(), "TIMEOUT_S", 300.0)  # no session ends, which would mend it, and none beats
     async with herd(5) as sheep:
         # Of two voters the one with the greater address connects.
         sheep.addresses.sort(reverse=newcomer != "connects")
         sheep.voters = tuple(sheep.addresses[:3])
         await sheep.all(0, 1, 2)
         await sheep.all(3, 4)
+        members = list(sheep.members.values())
         leader = await sheep.leader()
         deaf = (leader + 1) % 3 if role == "voter" else 3
         log = sheep.members[deaf].session._running._log
         transport = log._SyncObj__transport
-        hear, send = transport._onMessageReceivedCallback, transport.send
+        hear = transport._onMessageReceivedCallback
+        log._SyncObj__generateRaftTimeout = lambda: math.inf  # after an election somebody else might lead
+        await settle(members, b"all have all")  # of what was before, a new voter can give only a snapshot
         transport.setOnMessageReceivedCallback(lambda *_: None)
-        transport.send = lambda node, message: message["type"] != "request_vote" and send(node, message)
 
         await sheep.replace(leader, None, 4)
         with anyio.fail_after(PATIENCE_S):
@@ -267,8 +270,6 @@ async def test_leader_that_one_has_not_heard_of(herd, monkeypatch, role, newcome
         with anyio.fail_after(PATIENCE_S):
             while sheep.addresses[4] not in log.voters.addresses:
                 await anyio.sleep(0.05)
-        transport.send = send
-        members = list(sheep.members.values())
         await settle(members, b"mark")
         assert [member.lost for member in members] == [None] * 5
         assert_one_order(members, b"mark")
