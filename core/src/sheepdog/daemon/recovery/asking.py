@@ -20,7 +20,6 @@ from sheepdog.daemon.recovery.pace import PIECE_BYTES, PIECE_BYTES_MIN, Pace
 from sheepdog.daemon.recovery.standing import Standing
 from sheepdog.daemon.recovery.versions import LIVE, VERSION, VersionReader
 from sheepdog.daemon.requests.peers import PeerPool
-from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.block_sums import summary_of, sums_of
 from sheepdog.errors import RequestError, ShardCorrupt, SheepdogError, TransportError
@@ -64,7 +63,6 @@ class Asker:
         state: SheepState,
         peers: PeerPool,
         executor: Executor,
-        outbox: Outbox,
         reader: VersionReader | None,
         standing: Standing,
         pace: Pace,
@@ -72,7 +70,6 @@ class Asker:
         self._state = state
         self._peers = peers
         self._executor = executor
-        self._outbox = outbox
         self._reader = reader
         self._standing = standing
         self._pace = pace
@@ -348,26 +345,13 @@ class Asker:
 
     async def request(self, node: NodeId, opcode: int, oid: int, **fields: Any) -> Response:  # Any: of object_request
         """The answer to one object request under the present epoch; NETWORK_ERROR when there is none."""
-        return await self._answer(
+        return await self._peers.answer_to(
             lambda done: self._peers.link(node).object_request(opcode, self._state.epoch, oid, done, **fields)
         )
 
     async def send(self, node: NodeId, request: Request) -> Response:
         """The answer to any other request; NETWORK_ERROR when there is none."""
-        return await self._answer(lambda done: self._peers.link(node).send(request, done))
-
-    async def _answer(self, send: Callable[[Callable[[Response], None]], None]) -> Response:
-        event = anyio.Event()
-        answers: list[Response] = []
-
-        def done(response: Response) -> None:
-            answers.append(response)
-            event.set()
-
-        with self._outbox:
-            send(done)
-        await event.wait()
-        return answers[0]
+        return await self._peers.answer_to(lambda done: self._peers.link(node).send(request, done))
 
 
 def _told(response: Response) -> tuple[int, ...]:

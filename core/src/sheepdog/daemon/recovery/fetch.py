@@ -34,7 +34,6 @@ from sheepdog.daemon.recovery.pace import Pace
 from sheepdog.daemon.recovery.standing import Standing
 from sheepdog.daemon.recovery.versions import LIVE, VersionReader
 from sheepdog.daemon.requests.peers import PeerPool
-from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import TransportError
 from sheepdog.model.node import NodeId
@@ -86,12 +85,11 @@ class Finder(Asker):
         state: SheepState,
         peers: PeerPool,
         executor: Executor,
-        outbox: Outbox,
         reader: VersionReader | None,
         standing: Standing,
         pace: Pace,
     ) -> None:
-        super().__init__(state, peers, executor, outbox, reader, standing, pace)
+        super().__init__(state, peers, executor, reader, standing, pace)
         self.ring_of: RingOf = _no_ring
         self._rings: dict[int, Ring | None] = {}
 

@@ -87,11 +87,10 @@ class Missing:
         """The shard belongs here and is missing for want of space: to bring it again would fail again."""
         return key in self.no_room
 
-    def fetch(self, oid: int, index: int, done: Fetched, *, urgent: bool = True) -> None:
+    def fetch(self, oid: int, index: int, done: Fetched) -> None:
         """The shard is here, brought from wherever it exists; ``done(result)``, NO_OBJ when nobody has it."""
         key = ShardKey(oid, index)
-        if urgent:
-            self._pace.hurry(oid)
+        self._pace.hurry(oid)
         waiting = self._fetching.get(key)
         if waiting is not None:
             waiting.append(done)
@@ -123,14 +122,14 @@ class Missing:
         """Somebody waits for the shard already."""
         return key in self._fetching
 
-    async def fetched(self, oid: int, index: int, *, urgent: bool = True) -> int:
+    async def fetched(self, oid: int, index: int) -> int:
         """As ``fetch``, awaited."""
-        return await result_of(self._outbox, lambda done: self.fetch(oid, index, done, urgent=urgent))
+        return await result_of(self._outbox, lambda done: self.fetch(oid, index, done))
 
     async def bring(self, key: ShardKey) -> None:
-        """As ``fetched``, in its turn, by the caller's own task."""
+        """As ``fetched``, without hurry, by the caller's own task."""
         if key in self._fetching:
-            await self.fetched(key.oid, key.index, urgent=False)
+            await result_of(self._outbox, self._fetching[key].append)
         else:
             self._fetching[key] = []
             await self._fetch_task(key)

@@ -105,7 +105,7 @@ class Recovery:
         self.requests: Callable[[], int] = int  # of clients and other sheep, so far
         self.pace = Pace(clock, lambda: self.requests() - answers.served, PIECES_SPARE + self._parallel // 2)
         self.throttle, self.set_throttle = self.pace.throttle, self.pace.set_throttle
-        self.finder = Finder(state, peers, executor, outbox, reader, standing, self.pace)
+        self.finder = Finder(state, peers, executor, reader, standing, self.pace)
         self._wanted = wanted = Wanted(state, standing, outbox)
         self.missing = missing = Missing(
             standing, self._keep, wanted, self.finder, self._index, state, placer, peers, executor, outbox, spawn,

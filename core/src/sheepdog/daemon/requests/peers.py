@@ -495,6 +495,13 @@ class PeerPool:
 
         :raises TransportError: no answer; the request may or may not have been carried out.
         """
+        response = await self.answer_to(lambda done: self.link(node).send(request, done))
+        if response.result == Result.NETWORK_ERROR:
+            raise TransportError(f"node {node.text} does not answer")
+        return response
+
+    async def answer_to(self, send: Callable[[Answer], None]) -> Response:
+        """What ``done`` is given of the request that ``send(done)`` makes; NETWORK_ERROR when no answer came."""
         event = anyio.Event()
         answers: list[Response] = []
 
@@ -503,12 +510,9 @@ class PeerPool:
             event.set()
 
         with self.outbox:
-            self.link(node).send(request, done)
+            send(done)
         await event.wait()
-        response = answers[0]
-        if response.result == Result.NETWORK_ERROR:
-            raise TransportError(f"node {node.text} does not answer")
-        return response
+        return answers[0]
 
     def tick(self) -> None:
         """Once in a while: deadlines, and connections to nodes that are gone."""
