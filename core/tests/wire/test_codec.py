@@ -102,6 +102,19 @@ def test_wide_buffer(size):
     assert [bytes(request.body) for request in got] == [request.body for request in sent]
 
 
+@pytest.mark.parametrize("size", [WIDE_RECEIVE_BYTES // 2, WIDE_RECEIVE_BYTES])
+def test_strips_pass_the_wide_buffer(size):
+    """One strip after the other is received where it is needed, though most of it would fit into the buffer."""
+    strip = Request(0x03, flags=1, data_length=size, body=bytes(size))
+    decoder = request_decoder()
+    decoder.widen()
+    feed(decoder, Request(0x02).pack(), [])
+
+    feed(decoder, strip.pack() + strip.body, [HEADER_BYTES])
+
+    assert len(decoder.get_buffer()) == NEXT_BYTES
+
+
 @given(st.lists(requests, max_size=6), st.lists(st.integers(0, 10**6), max_size=12), st.integers(0, 6))
 def test_who_looks_first(sent, cuts, most):
     """What is taken from the front of the bytes is no frame any more, and all others are."""
