@@ -21,6 +21,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 EXTENSIONS = {
     "src/sheepdog/daemon/storage/_block_sums.abi3.so": ("native/block_sums.c", "native/sum_blocks.h"),  # x86-64 only
     "src/sheepdog/toolkit/_open_files.abi3.so": ("native/open_files.c",),
+    "src/sheepdog/toolkit/_stripes.abi3.so": ("native/stripes.c",),
 }
 
 

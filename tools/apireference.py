@@ -38,7 +38,7 @@ CHAPTERS = {
         "sheepdog.toolkit.filestore",
         "sheepdog.toolkit.filestore_disk",
     ),
-    "Redundancy": ("sheepdog.contracts.redundancy",),
+    "Redundancy": ("sheepdog.contracts.redundancy", "sheepdog.toolkit.stripes"),
     "Transports": (
         "sheepdog.contracts.transport",
         "sheepdog.toolkit.tcp",

@@ -143,6 +143,7 @@ if TYPE_CHECKING:
     )
     from sheepdog.toolkit.httpusers import read_http_users
     from sheepdog.toolkit.streams import StreamListening, StreamTransport
+    from sheepdog.toolkit.stripes import gather_strips, new_strips, scatter_strip
     from sheepdog.toolkit.tcp import TcpTransport
     from sheepdog.toolkit.textfiles import read_secret
     from sheepdog.toolkit.tls import NoTls, connect_tls
@@ -153,6 +154,9 @@ API_VERSION = (1, 1)
 
 # Halves of plugins. They bring an event loop and other libraries, so they are loaded when first asked for.
 _LATE = {
+    "gather_strips": "sheepdog.toolkit.stripes",
+    "new_strips": "sheepdog.toolkit.stripes",
+    "scatter_strip": "sheepdog.toolkit.stripes",
     "Credentials": "sheepdog.toolkit.credentials",
     "EventStream": "sheepdog.toolkit.groupsession",
     "FileStore": "sheepdog.toolkit.filestore",
@@ -339,6 +343,7 @@ __all__ = [
     "fnv1a",
     "format_oid",
     "format_size",
+    "gather_strips",
     "hash_oid",
     "hookimpl",
     "index_of",
@@ -352,10 +357,12 @@ __all__ = [
     "is_vmstate",
     "ledger_oid",
     "map_errors",
+    "new_strips",
     "next_hash",
     "object_bytes",
     "read_http_users",
     "read_secret",
+    "scatter_strip",
     "sd_hash",
     "vid_of",
     "vmstate_oid",

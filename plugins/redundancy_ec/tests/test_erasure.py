@@ -2,6 +2,7 @@
 
 import json
 import os
+import random
 
 import pytest
 
@@ -10,7 +11,7 @@ from sheepdog.testing.redundancy_kit import RedundancyKit, StoredObject
 from sheepdog.testing.vectors import vectors_path
 from sheepdog_redundancy_ec.coders import CODERS, CoderUnavailable, make_coder
 from sheepdog_redundancy_ec.galois import invert_matrix, make_code, multiply, multiply_matrices
-from sheepdog_redundancy_ec.scheme import ErasureFactory, unpack_policy
+from sheepdog_redundancy_ec.scheme import PART_BYTES, ErasureFactory, unpack_policy
 
 
 @pytest.fixture(scope="module", params=list(CODERS))
@@ -86,6 +87,20 @@ def test_coders_agree(coder, data, parity):
     plain = ErasureFactory(make_coder("python")).scheme(policy, data + parity).split(content, offset_bytes=0)
 
     assert [bytes(write.data) for write in ours] == [bytes(write.data) for write in plain]
+
+
+@pytest.mark.parametrize("data", [2, 4, 16])
+@pytest.mark.parametrize("length", [PART_BYTES, PART_BYTES + 512, 6 * PART_BYTES - 512])
+def test_encoded_in_parts(coder, data, length):
+    """Strips of a long write are those that its stripes have, whichever part they were cut with."""
+    content = random.Random(length).randbytes(length)
+    width = 512 // data
+    rows = [b"".join(content[at : at + width] for at in range(k * width, length, 512)) for k in range(data)]
+
+    writes = ErasureFactory(coder).scheme(policy_of(data, 2), data + 2).split(content, offset_bytes=1024)
+
+    assert [bytes(write.data) for write in writes] == rows + make_coder("python").encode(make_code(data, 2), rows)
+    assert {write.offset_bytes for write in writes} == {1024 // data}
 
 
 def test_every_loss_of_two_of_six(coder):

@@ -11,7 +11,7 @@ from __future__ import annotations
 from sheepdog.api import RedundancyFactory, hookimpl
 from sheepdog_redundancy_ec.scheme import ErasureFactory
 
-SHEEPDOG_API = (1, 0)
+SHEEPDOG_API = (1, 1)
 
 
 @hookimpl

@@ -12,19 +12,16 @@ import importlib
 import importlib.util
 import logging
 from abc import ABC, abstractmethod
+from array import array
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from sheepdog.api import Buffer
+from sheepdog.api import Buffer, new_strips
 from sheepdog_redundancy_ec.galois import Code, Matrix, make_code, product_table
-from sheepdog_redundancy_ec.memory import Pinned, new_buffer
 
 logger = logging.getLogger(__name__)
-
-JOINED_BYTES_MAX = 16 << 10  # of a strip: up to here copying it costs less than asking for its address
 
 
 class CoderUnavailable(Exception):
@@ -43,6 +40,12 @@ class Coder(ABC):
     @abstractmethod
     def reconstruct(self, code: Code, parts: Mapping[int, Buffer], wanted: Sequence[int]) -> list[Buffer]:
         """The wanted strips, in that order, from any d others."""
+
+    def complete(self, code: Code, strips: memoryview, length: int, distance: int) -> None:
+        """The parity strips follow the data strips in ``strips``, where one begins every ``distance`` bytes."""
+        places = [strips[at : at + length] for at in range(0, (code.data + code.parity) * distance, distance)]
+        for place, parity in zip(places[code.data :], self.encode(code, places[: code.data]), strict=True):
+            place[:] = parity
 
 
 class IsalCoder(Coder):
@@ -66,27 +69,26 @@ class IsalCoder(Coder):
         self._init_tables(columns, len(rows), b"".join(rows), tables)
         return tables
 
+    def _compute(self, rows: Matrix, addresses: Sequence[int], length: int) -> None:
+        """:param addresses: of the strips that are given, then of the results."""
+        pointers = array("L", addresses)  # a long is as wide as an address
+        sources, given = pointers.buffer_info()[0], len(rows[0])
+        self._encode_data(length, given, len(rows), self._tables(rows), sources, sources + given * pointers.itemsize)
+
     def _combine(self, rows: Matrix, strips: Sequence[Buffer]) -> list[Buffer]:
         length = len(strips[0])
         assert set(map(len, strips)) == {length} and len(strips) == len(rows[0])
-        if 0 < length <= JOINED_BYTES_MAX:
-            return self._combine_joined(rows, strips, length)
-        results = [new_buffer(length) for _ in rows]
-        with ExitStack() as pinned:
-            sources = (ctypes.c_void_p * len(strips))(*(pinned.enter_context(Pinned(s)).address for s in strips))
-            targets = (ctypes.c_void_p * len(rows))(*(pinned.enter_context(Pinned(r)).address for r in results))
-            self._encode_data(length, len(strips), len(rows), self._tables(rows), sources, targets)
+        results = [new_strips(length) for _ in rows]
+        if length:
+            views = [_writable(strip) for strip in strips]
+            self._compute(rows, [_address(view) for view in (*views, *results)], length)
         return list(results)
 
-    def _combine_joined(self, rows: Matrix, strips: Sequence[Buffer], length: int) -> list[Buffer]:
-        """Strips and results lie in one buffer."""
-        whole = bytearray().join((*strips, bytes(length * len(rows))))
-        first = ctypes.addressof(ctypes.c_char.from_buffer(whole))
-        given = length * len(strips)
-        sources = (ctypes.c_void_p * len(strips))(*range(first, first + given, length))
-        targets = (ctypes.c_void_p * len(rows))(*range(first + given, first + len(whole), length))
-        self._encode_data(length, len(strips), len(rows), self._tables(rows), sources, targets)
-        return [whole[at : at + length] for at in range(given, len(whole), length)]
+    def complete(self, code: Code, strips: memoryview, length: int, distance: int) -> None:
+        span = (code.data + code.parity) * distance
+        assert 0 < length <= distance and span - distance + length <= len(strips), (length, distance, len(strips))
+        first = _address(strips)
+        self._compute(code.parity_rows, range(first, first + span, distance), length)
 
     def encode(self, code: Code, strips: Sequence[Buffer]) -> list[Buffer]:
         return self._combine(code.parity_rows, strips)
@@ -94,6 +96,17 @@ class IsalCoder(Coder):
     def reconstruct(self, code: Code, parts: Mapping[int, Buffer], wanted: Sequence[int]) -> list[Buffer]:
         sources = tuple(sorted(parts))[: code.data]
         return self._combine(code.recipe(sources, tuple(wanted)), [parts[index] for index in sources])
+
+
+def _writable(strip: Buffer) -> memoryview:
+    """Of no other memory does ctypes tell the address."""
+    view = memoryview(strip)
+    return memoryview(bytearray(view)) if view.readonly else view
+
+
+def _address(memory: memoryview) -> int:
+    """Good for as long as the caller keeps it."""
+    return ctypes.addressof(ctypes.c_char.from_buffer(memory))
 
 
 def _load_isal() -> Any:  # Any: ctypes.CDLL resolves functions dynamically
@@ -182,7 +195,9 @@ def make_coder(name: str) -> Coder:
     strips: list[Buffer] = [data[i : i + 128] for i in range(0, 512, 128)]
     reference = PythonCoder().encode(code, strips)
     parity = coder.encode(code, strips)
-    if [bytes(strip) for strip in parity] != reference:
+    completed = memoryview(bytearray(data + bytes(256)))
+    coder.complete(code, completed, 128, 128)
+    if [bytes(strip) for strip in parity] != reference or completed[512:] != b"".join(reference):
         raise CoderUnavailable(f"{name} encodes a known stripe wrongly")
     lost = coder.reconstruct(code, {0: strips[0], 2: strips[2], 4: parity[0], 5: parity[1]}, [1, 3])
     if [bytes(strip) for strip in lost] != [strips[1], strips[3]]:

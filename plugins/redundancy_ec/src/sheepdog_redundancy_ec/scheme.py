@@ -10,12 +10,22 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from sheepdog.api import Buffer, ConfigError, RedundancyFactory, RedundancyScheme, ShardRange, ShardWrite
+from sheepdog.api import (
+    Buffer,
+    ConfigError,
+    RedundancyFactory,
+    RedundancyScheme,
+    ShardRange,
+    ShardWrite,
+    gather_strips,
+    new_strips,
+    scatter_strip,
+)
 from sheepdog_redundancy_ec.coders import Coder, fastest_coder
 from sheepdog_redundancy_ec.galois import make_code
-from sheepdog_redundancy_ec.memory import gather_strips, scatter_strip
 
 STRIPE_BYTES = 512
+PART_BYTES = 256 << 10  # are encoded as soon as they are cut, while the processor still has them in its cache
 DATA_STRIPS = (2, 4, 8, 16)
 PARITY_MAX = 15
 
@@ -77,15 +87,15 @@ class ErasureScheme(RedundancyScheme):
             offset_bytes,
             len(data),
         )
-        if len(data) == STRIPE_BYTES:
-            source = memoryview(data)  # one stripe: its strips are where they must be
-        else:
-            source = memoryview(gather_strips(data, self._data, self._strip_bytes))
-        length = len(data) // self._data
-        strips: list[Buffer] = [source[start : start + length] for start in range(0, len(data), length)]
-        strips += self._coder.encode(self._code, strips)
-        offset = offset_bytes // self._data
-        return [ShardWrite(index, offset, strip) for index, strip in enumerate(strips)]
+        count, stripes = self._data, memoryview(data)
+        length = len(data) // count
+        strips = new_strips(length * self._shards)
+        for at in range(0, len(data), PART_BYTES):
+            part, target = stripes[at : at + PART_BYTES], strips[at // count :]
+            gather_strips(target, part, count, self._strip_bytes, length)
+            self._coder.complete(self._code, target, len(part) // count, length)
+        offset = offset_bytes // count
+        return [ShardWrite(k, offset, strips[k * length : (k + 1) * length]) for k in range(self._shards)]
 
     def _needed(self, offset: int, length: int) -> dict[int, tuple[int, int]]:
         """Data shard -> (first byte, byte after the last) of its file that the range covers."""

@@ -1,17 +1,21 @@
-"""Addresses of buffers, and the transposition that turns stripes into strips.
+"""Stripes become strips, and strips stripes: what every erasure code does besides its arithmetic.
 
-Python has no strided copy of blocks larger than eight bytes. The C interface of the interpreter has one:
-``PyBuffer_FromContiguous`` spreads bytes over any strided array (stable since 3.11). It reads the stripes once, in
-order; its sibling ``ToContiguous`` would go through them for each strip and copy everything twice. The way back is a
-slice assignment between two memoryviews whose items are whole strips.
+Python has no strided copy of blocks larger than eight bytes. ``native/stripes.c`` has one, and so has the C interface
+of the interpreter, which serves where nothing could be compiled: ``PyBuffer_FromContiguous`` spreads bytes over any
+strided array (stable since 3.11). It reads the stripes once, in order; its sibling ``ToContiguous`` would go through
+them for each strip and copy everything twice. The way back is a slice assignment between two memoryviews whose items
+are whole strips.
 """
 
 from __future__ import annotations
 
 import ctypes
+from collections.abc import Callable
 from types import TracebackType
 
-from sheepdog.api import Buffer
+from sheepdog.contracts.store import Buffer
+from sheepdog.toolkit import huge_pages
+from sheepdog.wire.buffers import new_buffer
 
 _SSIZES = ctypes.POINTER(ctypes.c_ssize_t)
 
@@ -48,23 +52,7 @@ _view_of.argtypes = [ctypes.POINTER(_PyBuffer)]
 _view_of.restype = ctypes.py_object
 
 
-_make = ctypes.pythonapi.PyByteArray_FromStringAndSize
-_make.argtypes = [ctypes.c_char_p, ctypes.c_ssize_t]
-_make.restype = ctypes.py_object
-
-
-SMALL_BYTES_MAX = 32 * 1024  # so much is zeroed sooner than ctypes calls
-
-
-def new_buffer(length: int) -> bytearray:
-    """Of any content, for who overwrites all of it: ``bytearray(length)`` writes zeros first."""
-    if length <= SMALL_BYTES_MAX:
-        return bytearray(length)
-    buffer: bytearray = _make(None, length)
-    return buffer
-
-
-class Pinned:
+class _Pinned:
     """The address of a contiguous buffer, read-only ones included, good inside ``with``."""
 
     __slots__ = ("_view",)
@@ -77,40 +65,66 @@ class Pinned:
     def address(self) -> int:
         return self._view.buf or 0
 
-    def __enter__(self) -> Pinned:
+    def __enter__(self) -> _Pinned:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
         _release(ctypes.byref(self._view))
 
 
-def gather_strips(data: Buffer, strips: int, strip_bytes: int) -> bytearray:
-    """Strip 0 of every stripe, then strip 1 of every stripe, and so on, one after the other in one new buffer.
+def new_strips(length: int) -> memoryview:
+    """Memory of any content, for who overwrites all of it; of a kind that is cheap to send (since API 1.1)."""
+    return huge_pages.take(length) or memoryview(new_buffer(length))
 
-    :param data: whole stripes of ``strips * strip_bytes`` bytes.
+
+def gather_strips(target: memoryview, stripes: Buffer, strips: int, strip_bytes: int, distance: int) -> None:
+    """``target`` begins with strip 0 of every stripe, strip 1 of each follows, and so on (since API 1.1).
+
+    :param stripes: whole ones, of ``strips * strip_bytes`` bytes each.
+    :param distance: from the begin of one row of strips to that of the next, in bytes.
+    :raises ValueError: these do not fit together.
     """
-    total = len(data)
-    stripe_bytes = strips * strip_bytes
-    stripes, rest = divmod(total, stripe_bytes)
-    assert rest == 0, (total, strips, strip_bytes)
-    result = new_buffer(total)
-    shape = (ctypes.c_ssize_t * 2)(stripes, strips)
-    strides = (ctypes.c_ssize_t * 2)(strip_bytes, stripes * strip_bytes)
-    with Pinned(data) as source, Pinned(result) as target:
-        view = _PyBuffer(target.address, None, total, strip_bytes, 0, 2, None, shape, strides, None, None)
+    _gather(target, stripes, strips, strip_bytes, distance)
+
+
+def _gather_by_interpreter(target: memoryview, stripes: Buffer, strips: int, strip_bytes: int, distance: int) -> None:
+    total = len(stripes)
+    if (
+        min(strips, strip_bytes) < 1
+        or total % (strips * strip_bytes)
+        or not total // strips <= distance
+        or (strips - 1) * distance + total // strips > len(target)
+    ):
+        raise ValueError("whole stripes are needed, and room for their strips")
+    if target.readonly:
+        raise TypeError("the target is read-only")
+    shape = (ctypes.c_ssize_t * 2)(total // (strips * strip_bytes), strips)
+    strides = (ctypes.c_ssize_t * 2)(strip_bytes, distance)
+    with _Pinned(stripes) as source, _Pinned(target) as whole:
+        view = _PyBuffer(whole.address, None, total, strip_bytes, 0, 2, None, shape, strides, None, None)
         _spread(ctypes.byref(view), source.address, total, b"C")  # ctypes raises what the interpreter reports
-    return result
+
+
+_gather: Callable[[memoryview, Buffer, int, int, int], None]
+try:
+    from sheepdog.toolkit._stripes import gather as _gather
+except ImportError:  # there was no compiler, or the sources were copied from another kind of machine
+    _gather = _gather_by_interpreter
 
 
 def scatter_strip(target: memoryview, strip: Buffer, index: int, strips: int, strip_bytes: int) -> None:
-    """The strips of one shard are at their places in ``target``.
+    """The strips of one shard are at their places in ``target`` (since API 1.1).
 
     :param target: whole stripes of ``strips * strip_bytes`` bytes, writable.
     :param strip: as many strips as ``target`` has stripes.
+    :raises ValueError: these do not fit together.
     """
     stripes, rest = divmod(len(strip), strip_bytes)
-    assert rest == 0 and len(target) == stripes * strips * strip_bytes, (len(target), len(strip), strips, strip_bytes)
-    with Pinned(strip) as source, Pinned(target) as whole:
+    if rest or len(target) != stripes * strips * strip_bytes or not 0 <= index < strips:
+        raise ValueError(f"{len(strip)} bytes are not strip {index} of {strips} in {len(target)} bytes of stripes")
+    if target.readonly:
+        raise TypeError("the target is read-only")
+    with _Pinned(strip) as source, _Pinned(target) as whole:
         places = _blocks(
             whole.address + index * strip_bytes, stripes, strip_bytes, strips * strip_bytes, readonly=False
         )

@@ -1,0 +1,84 @@
+/* Stripes become strips: part 0 of every stripe in a row, then part 1 of every stripe, and so on. */
+
+#define Py_LIMITED_API 0x030b0000 /* one file serves every CPython from 3.11 on */
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+#include <string.h>
+
+#define RUN_BYTES 128          /* go to one row at a time: the processor follows only a few rows that grow in turn */
+#define MANY_BYTES (256 << 10) /* from here on other threads may run meanwhile */
+
+struct shape {
+    Py_ssize_t stripes, strips, distance;
+};
+
+static inline __attribute__((always_inline)) void gather_as(char *target, const char *source, struct shape shape,
+                                                            Py_ssize_t width)
+{
+    Py_ssize_t run = Py_MAX(RUN_BYTES / width, 1);
+    for (Py_ssize_t first = 0; first < shape.stripes; first += run)
+        for (Py_ssize_t strip = 0; strip < shape.strips; strip++)
+            for (Py_ssize_t stripe = first; stripe < Py_MIN(first + run, shape.stripes); stripe++)
+                memcpy(target + strip * shape.distance + stripe * width,
+                       source + (stripe * shape.strips + strip) * width, width);
+}
+
+/* A copy whose length the compiler knows is a few moves. These are the widths in stripes of 512 bytes. */
+static void gather_any(char *target, const char *source, struct shape shape, Py_ssize_t width)
+{
+    if (width == 32)
+        gather_as(target, source, shape, 32);
+    else if (width == 64)
+        gather_as(target, source, shape, 64);
+    else if (width == 128)
+        gather_as(target, source, shape, 128);
+    else if (width == 256)
+        gather_as(target, source, shape, 256);
+    else
+        gather_as(target, source, shape, width);
+}
+
+static int fits(Py_ssize_t room, Py_ssize_t length, struct shape shape, Py_ssize_t width)
+{
+    if (shape.strips < 1 || width < 1 || length % shape.strips || length / shape.strips % width)
+        return 0;
+    Py_ssize_t row = length / shape.strips, last;
+    return row <= shape.distance && !__builtin_mul_overflow(shape.strips - 1, shape.distance, &last) &&
+           last <= room - row;
+}
+
+static PyObject *gather(PyObject *module, PyObject *arguments)
+{
+    (void)module;
+    Py_buffer target, source;
+    struct shape shape = {0};
+    Py_ssize_t width;
+    if (!PyArg_ParseTuple(arguments, "w*y*nnn", &target, &source, &shape.strips, &width, &shape.distance))
+        return NULL;
+    int possible = fits(target.len, source.len, shape, width);
+    if (possible) {
+        shape.stripes = source.len / shape.strips / width;
+        PyThreadState *state = source.len >= MANY_BYTES ? PyEval_SaveThread() : NULL;
+        gather_any(target.buf, source.buf, shape, width);
+        if (state != NULL)
+            PyEval_RestoreThread(state);
+    }
+    PyBuffer_Release(&target);
+    PyBuffer_Release(&source);
+    if (possible)
+        Py_RETURN_NONE;
+    PyErr_SetString(PyExc_ValueError, "whole stripes are needed, and room for their strips");
+    return NULL;
+}
+
+static PyMethodDef functions[] = {
+    {"gather", gather, METH_VARARGS, "The target begins with the strips of the source."},
+    {NULL, NULL, 0, NULL},
+};
+
+static struct PyModuleDef module = {PyModuleDef_HEAD_INIT, .m_name = "_stripes", .m_methods = functions};
+
+PyMODINIT_FUNC PyInit__stripes(void)
+{
+    return PyModuleDef_Init(&module);
+}

@@ -1,0 +1,122 @@
+"""Stripes become strips and come back, whoever cuts them: the extension in C or the interpreter."""
+
+import random
+import subprocess
+import sys
+
+import pytest
+
+from sheepdog.api import gather_strips, new_strips, scatter_strip
+from sheepdog.toolkit import filestore_open, huge_pages, splicing, stripes
+
+WAYS = [gather_strips, stripes._gather_by_interpreter]
+WITHOUT_EXTENSION = """
+import sys
+sys.modules["sheepdog.toolkit._stripes"] = None
+from sheepdog.api import gather_strips
+target = memoryview(bytearray(8))
+gather_strips(target, b"aabbAABB", 2, 2, 4)
+assert target == b"aaAAbbBB"
+"""
+
+
+def rows_of(data, strips, width):
+    starts = range(0, len(data), strips * width)
+    return [b"".join(data[at + k * width : at + (k + 1) * width] for at in starts) for k in range(strips)]
+
+
+def test_extension_is_used():
+    """Wherever the others could be compiled."""
+    assert (stripes._gather is not stripes._gather_by_interpreter) == filestore_open.IN_C
+
+
+def test_without_extension():
+    """Where nothing could be compiled, strips are cut all the same."""
+    subprocess.run([sys.executable, "-c", WITHOUT_EXTENSION], check=True, timeout=60)
+
+
+@pytest.mark.parametrize("gather", WAYS)
+@pytest.mark.parametrize(("strips", "width"), [(2, 256), (4, 128), (8, 64), (16, 32), (3, 5), (1, 1000)])
+@pytest.mark.parametrize("count", [0, 1, 3, 5, 1027])
+@pytest.mark.parametrize("gap", [0, 7])
+def test_gathered(gather, strips, width, count, gap):
+    """Each row has its strips in order, and nothing around the rows is touched."""
+    data = random.Random(count).randbytes(count * strips * width)
+    expected = b"." + (b"." * gap).join(rows_of(data, strips, width)) + b"."
+    memory = memoryview(bytearray(b"." * len(expected)))
+
+    gather(memory[1:-1], data, strips, width, count * width + gap)
+
+    assert memory == expected
+
+
+@pytest.mark.parametrize("gather", WAYS)
+@pytest.mark.parametrize(
+    ("room", "length", "strips", "width", "distance"),
+    [
+        (15, 16, 2, 4, 8),
+        (16, 16, 2, 4, 9),
+        (16, 16, 2, 4, 7),
+        (16, 16, 2, 4, -8),
+        (16, 12, 2, 4, 8),
+        (16, 15, 2, 4, 8),
+        (16, 16, 0, 4, 8),
+        (16, 16, 2, 0, 8),
+        (16, 16, -2, -4, 8),
+        (16, 16, 4, 4, sys.maxsize),
+    ],
+)
+def test_what_does_not_fit(gather, room, length, strips, width, distance):
+    """A plugin's mistake is an error, and writes nowhere."""
+    memory = memoryview(bytearray(64))
+
+    with pytest.raises(ValueError, match="whole stripes are needed"):
+        gather(memory[24 : 24 + room], b"x" * length, strips, width, distance)
+
+    assert not any(memory)
+
+
+@pytest.mark.parametrize("gather", WAYS)
+def test_read_only_target(gather):
+    """Bytes stay what they are."""
+    target = memoryview(bytes(4))
+
+    with pytest.raises(TypeError):
+        gather(target, b"abcd", 2, 1, 2)
+    with pytest.raises(TypeError):
+        scatter_strip(target, b"ab", 0, 2, 1)
+
+    assert not any(target)
+
+
+def test_scattered():
+    """All rows give the stripes back."""
+    data = random.Random(1).randbytes(9 * 512)
+    target = new_strips(len(data))
+
+    for index, row in enumerate(rows_of(data, 4, 128)):
+        scatter_strip(target, row, index, 4, 128)
+
+    assert target == data
+
+
+@pytest.mark.parametrize(("room", "length", "index"), [(15, 8, 0), (16, 9, 0), (16, 8, 2), (16, 8, -1)])
+def test_strip_that_does_not_fit(room, length, index):
+    """Nothing is written beside the target."""
+    with pytest.raises(ValueError, match="are not strip"):
+        scatter_strip(memoryview(bytearray(room)), bytes(length), index, 2, 4)
+
+
+@pytest.mark.parametrize("length", [1 << 20, 6 << 20, huge_pages.LENGTH_MAX + 1])
+def test_memory_for_strips(length):
+    """Whatever its size, it goes to a socket without a copy, and is nobody else's while a part of it is in use."""
+    whole = new_strips(length)
+    assert len(whole) == length
+    assert splicing.cut(whole) is not None
+    part = whole[:4]
+    part[:] = b"mine"
+    del whole
+
+    new_strips(length)[:4] = b"else"
+
+    assert part == b"mine"
