@@ -69,8 +69,8 @@ class Journal:
         self.failed = False
         self.gone = False  # no file is left that could be replayed
         self.entry_bytes_max = size_bytes // 2
-        self._mutex = threading.RLock()  # of what follows; held for moments
-        self._lock = threading.Condition(self._mutex)
+        self._lock = threading.RLock()  # of what follows; held for moments
+        self._news = threading.Condition(self._lock)  # is waited for only while a file is full
         self._pending: list[JournalEntry] = []
         self._applying: set[int] = set()  # entries whose change is not made yet
         self._full: JournalFile | None = None  # waits to be emptied
@@ -119,7 +119,7 @@ class Journal:
 
         :param applying: the change is still to be made; ``applied`` tells when it is.
         """
-        with self._mutex:
+        with self._lock:
             if self.failed:
                 return 0
             self._number = number = self._number + 1
@@ -142,7 +142,8 @@ class Journal:
         """The changes of entries that were added with ``applying`` are made."""
         with self._lock:
             self._applying.difference_update(numbers)
-            self._lock.notify_all()
+            if self._full is not None:
+                self._news.notify_all()
 
     def add_strips(self, changes: Sequence[StripChange], redos: Sequence[bool]) -> list[int]:
         """Entries that undo changes of strips, and with ``redo`` make them; their numbers, 0 where there is none.
@@ -303,7 +304,8 @@ class Journal:
                 with self._lock:
                     file.keys.update(keys)
                     file.last_number = self._durable = batch[done - 1].number
-                    self._lock.notify_all()
+                    if self._full is not None:
+                        self._news.notify_all()
             if done < len(batch):
                 assert done > first or file.end, f"an entry of {len(batch[done])} bytes fits no journal file"
                 if not self._switch():
@@ -347,7 +349,7 @@ class Journal:
             if self._cleaner is None or not self._cleaner.is_alive():
                 self._cleaner = threading.Thread(target=self._clean, name="sheepdog-journal", daemon=True)
                 self._cleaner.start()
-            self._lock.notify_all()
+            self._news.notify_all()
             return True
 
     def _may_empty(self) -> bool:
@@ -360,7 +362,7 @@ class Journal:
         while True:
             with self._lock:
                 while not self._may_empty():
-                    self._lock.wait()
+                    self._news.wait()
                 file = self._full
                 if file is None or self.failed:
                     self._cleaner = None
@@ -373,8 +375,8 @@ class Journal:
                     logger.error("journal: %s", error)
                 with self._lock:
                     self._trouble = error
-                    self._lock.notify_all()
-                    self._lock.wait(RETRY_S)
+                    self._news.notify_all()
+                    self._news.wait(RETRY_S)
                 continue
             try:
                 file.clear()
@@ -382,7 +384,7 @@ class Journal:
                 with self._lock:
                     self._broken = error  # who writes next takes the journal out of use
                     self._cleaner = None
-                    self._lock.notify_all()
+                    self._news.notify_all()
                 return
             with self._lock:
                 self._full = None
@@ -390,7 +392,7 @@ class Journal:
                 self._cleaner = (
                     None  # the thread lives on for a moment, and whoever waited may fill the next file in it
                 )
-                self._lock.notify_all()
+                self._news.notify_all()
                 return
 
     def _fail(self, error: OSError, batch: Iterable[JournalEntry]) -> None:
@@ -400,7 +402,7 @@ class Journal:
             self._unsafe = {key for file in self._files for key in file.keys}
             self._pending[:0] = batch
             self._full = None
-            self._lock.notify_all()
+            self._news.notify_all()
         self._give_up()
 
     def _give_up(self) -> None:
@@ -417,7 +419,7 @@ class Journal:
         self._flush_store(keys)
         with self._lock:
             self.failed = True
-            self._lock.notify_all()
+            self._news.notify_all()
         self._remove_files()
 
     # ---- the end
@@ -472,7 +474,7 @@ class Journal:
             if self._trouble is not None:
                 trouble, self._trouble = self._trouble, None
                 raise trouble
-            self._lock.wait()
+            self._news.wait()
 
     def finish(self) -> None:
         """A clean end: the shards have everything, and the files are gone."""
@@ -494,7 +496,7 @@ class Journal:
                 return
             with self._lock:
                 self.failed = True
-                self._lock.notify_all()
+                self._news.notify_all()
             if remove:
                 logger.info("cleaning journal file")
                 self._remove_files()
