@@ -50,6 +50,18 @@ def digest_file(path: str, *, cache: bool) -> bytes:
         os.close(fd)
 
 
+def forget_digest(path: str) -> None:
+    """No digest lies beside the file. Mostly none did, and one question costs less than two refusals."""
+    try:
+        attributes = os.listxattr(path)
+    except OSError:  # none is possible here
+        return
+    for attribute in attributes:
+        if attribute in (DIGEST_ATTRIBUTE, DIGEST_OF_ATTRIBUTE):
+            with suppress(OSError):
+                os.removexattr(path, attribute)
+
+
 def _remembered_digest(fd: int, of: bytes) -> bytes | None:
     """The digest beside the file if it was taken of exactly this modification time and size.
 

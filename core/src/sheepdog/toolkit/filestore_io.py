@@ -359,9 +359,9 @@ def exchange(one: str, other: str) -> bool:
     raise OSError(code, os.strerror(code), one)
 
 
-def file_id(path: str) -> int:
+def file_id(status: os.stat_result) -> int:
     """Tells the file from all others of its disk, whatever its name; the same after a restart."""
-    return os.stat(path).st_ino
+    return status.st_ino
 
 
 class _Bounce(threading.local):

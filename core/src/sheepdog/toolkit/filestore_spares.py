@@ -29,7 +29,7 @@ from dataclasses import dataclass
 from sheepdog.contracts.store import Buffer, ShardKey, Staged
 from sheepdog.errors import StoreBusy
 from sheepdog.toolkit import filestore_io as io
-from sheepdog.toolkit.filestore_digest import DIGEST_ATTRIBUTE, DIGEST_OF_ATTRIBUTE
+from sheepdog.toolkit.filestore_digest import forget_digest
 from sheepdog.toolkit.filestore_disk import SPARE, STALE, TEMPORARY, Disk
 
 logger = logging.getLogger(__name__)
@@ -49,6 +49,7 @@ class _Spare:
     disk: str
     size: int
     directory: str = ""  # where the object is whose content it had
+    number: int = 0  # of the file, when it was last set free; 0: never
 
 
 class Spares:
@@ -126,10 +127,10 @@ class Spares:
         """
         self._used = True
         try:
-            size = os.stat(path).st_size
-            old = io.file_id(path)
+            status = os.stat(path)
         except FileNotFoundError:
             return None
+        size = status.st_size
         if size != len(data):
             return None
         spare = None
@@ -143,7 +144,7 @@ class Spares:
             if spare is None:
                 return None
             write(spare.path, memoryview(data))
-            staged = Staged(key, io.file_id(spare.path), old)
+            staged = Staged(key, spare.number or io.file_id(os.stat(spare.path)), io.file_id(status))
         except OSError as error:
             if spare is not None:
                 _unlink([spare])
@@ -245,7 +246,7 @@ class Spares:
         """
         with self._lock:
             spare = self._staged.get((staged.key, staged.new))
-        if spare is None or io.file_id(path) != staged.old:
+        if spare is None or io.file_id(os.stat(path)) != staged.old:
             self.unstage(staged)
             raise StoreBusy(f"oid={staged.key.oid:016x} was replaced while it was being written")
         _exchange(spare.path, path)
@@ -259,7 +260,7 @@ class Spares:
 
         :param settle: makes the names durable, if that is asked for: the other content is not needed from then on.
         """
-        if io.file_id(path) == old:
+        if io.file_id(os.stat(path)) == old:
             return True
         with self._lock:
             spare = self._kept.get((key, old))
@@ -281,14 +282,14 @@ class Spares:
     def _set_free(self, spares: Sequence[_Spare]) -> None:
         for spare in spares:
             try:
-                if os.stat(spare.path).st_nlink > 1:  # a version that was set aside is the same file
-                    _unlink([spare])
-                    continue
-                for attribute in (DIGEST_ATTRIBUTE, DIGEST_OF_ATTRIBUTE):
-                    with suppress(OSError):
-                        os.removexattr(spare.path, attribute)
+                status = os.stat(spare.path)
             except OSError:
                 continue
+            if status.st_nlink > 1:  # a version that was set aside is the same file
+                _unlink([spare])
+                continue
+            spare.number = io.file_id(status)
+            forget_digest(spare.path)
             with self._lock:
                 room = sum(free.size for free in self._free if free.disk == spare.disk) + spare.size <= BYTES_MAX
                 if room:
@@ -316,10 +317,11 @@ class Spares:
         places: dict[tuple[int, int], str] = {}
         for path in (*spares, *paths.values()):
             with suppress(FileNotFoundError):
-                places[os.stat(path).st_dev, io.file_id(path)] = path
+                status = os.stat(path)
+                places[status.st_dev, io.file_id(status)] = path
         for wanted, key in claims.items():
             target = paths[key]
-            now = wanted[0], io.file_id(target)
+            now = wanted[0], io.file_id(os.stat(target))
             source = places.get(wanted)
             if source is None or source == target:
                 continue

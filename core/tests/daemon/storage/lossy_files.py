@@ -151,9 +151,8 @@ class LossyFiles:
 
     # ---- the loss
 
-    def file_id(self, path):
+    def file_id(self, status):
         """As ``filestore_io.file_id``, in images too."""
-        status = os.stat(path)
         return self._numbers.get((status.st_dev, status.st_ino), status.st_ino)
 
     def _length(self, path):
