@@ -15,17 +15,21 @@ import pytest
 
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
 from sheepdog.daemon.objects.striped_undo import _put_back
+from sheepdog.daemon.runtime.clock import SystemClock
+from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, Left, left_journal, replay
 from sheepdog.daemon.storage.journaled_store import JournaledStore
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWriteStore
 from sheepdog.daemon.storage.strip_memory import Record, StripChange
 from sheepdog.errors import ObjectNotFound, StoreBusy
 from sheepdog.model.node import NodeId
 from sheepdog.toolkit import filestore_io as io
 from sheepdog.toolkit import filestore_spares
+from sheepdog.toolkit.filestore_digest import DIGEST_ATTRIBUTE, DIGEST_OF_ATTRIBUTE
 from sheepdog_store_plain import sheepdog_object_store as plain
 from sheepdog_store_tree import sheepdog_object_store as tree
 
@@ -335,3 +339,84 @@ def test_replaced_or_gone_meanwhile(sheep):
     with pytest.raises(ObjectNotFound):
         sheep.inner.exchange(staged)
     assert REPLICA not in {key.index for key in sheep.store.keys()}  # noqa: SIM118
+
+
+def test_digest_does_not_pass_to_the_next_content(sheep):
+    """What was noted beside a file is gone when the file serves again, and what others noted there stays."""
+    path = sheep.files._paths[KEYS[0]]
+    first = os.stat(path).st_ino
+    for attribute in (DIGEST_ATTRIBUTE, DIGEST_OF_ATTRIBUTE, "user.other"):
+        os.setxattr(path, attribute, b"noted")
+
+    for count in range(1, 40):
+        assert sheep.change(KEYS[0], count, bytes([count]) * SIZE, count)
+        assert sheep.records[KEYS[0].oid].exchange.new == os.stat(path).st_ino
+        if os.stat(path).st_ino == first:
+            break
+
+    assert [name for name in os.listxattr(path) if name.startswith("user.")] == ["user.other"]
+
+
+class Holder:
+    """Whole strips come to a sheep with ``-n``, whose workers do nothing before they are told to."""
+
+    def __init__(self, directory):
+        self.sheep = Sheep(directory, plain, synced=False)
+        self.sheep.put(KEYS[0], b"a" * SIZE)
+        self.sheep.store.meet_primary(PRIMARY >> 32, 0)
+        self.waiting = []
+        self.results = []
+        self.shards = Shards(
+            self.sheep.store, self, Outbox(), SystemClock(), None, durable=False, device_failed=lambda _: False
+        )
+
+    def submit(self, work, finished):
+        self.waiting.append(lambda: finished(None, work()))
+
+    def stage(self, content):
+        staged = self.sheep.store.stage(KEYS[0], content, durable=False)
+        return StripChange(Record(PRIMARY | 1, 5, 9, KEYS[0], (), HOLDERS, exchange=staged), 1, (), staged)
+
+    def write(self, change):
+        self.shards.write_strip(change, lambda result, _: self.results.append(result))
+
+
+def test_exchange_waits_for_nobody(tmp_path):
+    """With ``-n`` it is made and on record at once, and can be taken back after the end of the process."""
+    holder = Holder(tmp_path)
+
+    holder.write(holder.stage(b"b" * SIZE))
+
+    assert (holder.results, holder.waiting) == ([0], [])
+    holder.sheep.crash()
+    again = Sheep(tmp_path, plain, synced=False)
+    check(again, {KEYS[0]: b"b" * SIZE}, {KEYS[0]: (1, b"a" * SIZE)})
+    again.end()
+
+
+def test_exchange_does_not_overtake(tmp_path):
+    """What a worker is doing to the strip comes first."""
+    holder = Holder(tmp_path)
+    seen = []
+    holder.shards.run(KEYS[0], lambda: seen.append(holder.sheep.get(KEYS[0])), lambda *_: None)
+
+    holder.write(holder.stage(b"b" * SIZE))
+    assert holder.results == []
+    holder.waiting.pop()()
+
+    assert (seen, holder.results, holder.sheep.get(KEYS[0])) == ([b"a" * SIZE], [0], b"b" * SIZE)
+    holder.sheep.end()
+
+
+def test_exchange_that_fails_at_once(tmp_path):
+    """It is answered with its error, and leaves the strip to others."""
+    holder = Holder(tmp_path)
+    change = holder.stage(b"b" * SIZE)
+    holder.sheep.put(KEYS[0], b"c" * SIZE)
+
+    holder.write(change)
+
+    assert holder.results == [StoreBusy.result]
+    assert not holder.shards.busy(KEYS[0])
+    assert holder.sheep.get(KEYS[0]) == b"c" * SIZE
+    holder.sheep.end()

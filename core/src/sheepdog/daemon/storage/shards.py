@@ -65,8 +65,7 @@ class Shards:
         :param direct: the store writes past the page cache, so that no write to a data object may run inline.
         :param device_failed: told of each disk error; says whether the sheep still has a disk: a retry can help then.
         """
-        self.store = store
-        self._write_copy = direct_way(store)
+        self.replace(store)
         self._executor = executor
         self._outbox = outbox
         self.durable = durable
@@ -94,6 +93,7 @@ class Shards:
         """Another store takes over (format). Work under way still ends on the old one."""
         self.store = store
         self._write_copy = direct_way(store)
+        self._journaled = store if isinstance(store, JournaledStore) else None
 
     def busy(self, key: ShardKey) -> bool:
         """A worker is changing this shard."""
@@ -355,23 +355,25 @@ class Shards:
         key = change.record.key
         if self.gate is not None and self._gated(key, done):
             return
-        if not isinstance(self.store, JournaledStore):
+        store, lane = self._journaled, self._lanes.get(key)
+        if store is None:
             self._write_pieces(change, done)
-            return
-        lane = self._lanes.get(key)
-        if lane is not None:
+        elif lane is not None:
             lane.append(lambda: self._add_strip(change, done))
-            return
-        self._lanes[key] = deque()
-        self._add_strip(change, done)
+        elif change.staged is not None and store.ready_for((change,)):  # these come one by one, and share nothing
+            (failure,) = store.write_strips((change,))
+            done(self._failed(failure) if failure else 0, None)
+        else:
+            self._lanes[key] = deque()
+            self._add_strip(change, done)
 
     def stage(self, key: ShardKey, data: Buffer, done: Callable[[Staged | None], None]) -> None:
         """``data`` lies ready to be all of the shard, if it is as large and the store can do that.
 
         Nobody need have the shard's lane. Trouble comes up again, and is reported, by whoever writes in place then.
         """
-        store, durable = self.store, self.durable
-        if not isinstance(store, JournaledStore):
+        store, durable = self._journaled, self.durable
+        if store is None:
             done(None)
             return
 
@@ -433,8 +435,8 @@ class Shards:
         while self._strips and size <= SMALL_BYTES_MAX and len(batch) < SMALL_COUNT_MAX:
             batch.append(self._strips.popleft())
             size += batch[-1][0].size_bytes
-        store = self.store
-        assert isinstance(store, JournaledStore), "the store in use changes to one of the same kind"
+        store = self._journaled
+        assert store is not None, "the store in use changes to one of the same kind"
         changes = [change for change, _ in batch]
         if store.ready_for(changes):
             results = store.write_strips(changes)
@@ -445,8 +447,8 @@ class Shards:
         return len(batch)
 
     def _submit_strips(self, batch: list[tuple[StripChange, Done]]) -> None:
-        store = self.store
-        assert isinstance(store, JournaledStore), "the store in use changes to one of the same kind"
+        store = self._journaled
+        assert store is not None, "the store in use changes to one of the same kind"
         changes = [change for change, _ in batch]
 
         self._executor.submit(partial(self._write_strips, store, changes), partial(self._strips_written, batch))

@@ -330,9 +330,11 @@ class SmallWriteStore(JournaledStore):
         journal = self._log.made
         if self._log.synced or journal is None:
             return False
-        length = sum(change.size_bytes for change in changes)
-        if not all(self.inner.ready(change.record.key) for change in changes):
-            return False
+        length = 0
+        for change in changes:
+            if not self.inner.ready(change.record.key):
+                return False
+            length += change.size_bytes
         # Old bytes, and what is around them in an entry.
         return length <= INLINE_BYTES_MAX and journal.ready(length + len(changes) * entry_bytes(4096))
 
