@@ -1,4 +1,4 @@
-/* Stripes become strips: part 0 of every stripe in a row, then part 1 of every stripe, and so on. */
+/* Stripes become strips: part 0 of every stripe in a row, then part 1 of every stripe, and so on. And back. */
 
 #define Py_LIMITED_API 0x030b0000 /* one file serves every CPython from 3.11 on */
 #define PY_SSIZE_T_CLEAN
@@ -47,6 +47,16 @@ static int fits(Py_ssize_t room, Py_ssize_t length, struct shape shape, Py_ssize
            last <= room - row;
 }
 
+static PyObject *ended(Py_buffer *target, Py_buffer *source, int possible)
+{
+    PyBuffer_Release(target);
+    PyBuffer_Release(source);
+    if (possible)
+        Py_RETURN_NONE;
+    PyErr_SetString(PyExc_ValueError, "whole stripes are needed, and strips that fit them");
+    return NULL;
+}
+
 static PyObject *gather(PyObject *module, PyObject *arguments)
 {
     (void)module;
@@ -63,16 +73,31 @@ static PyObject *gather(PyObject *module, PyObject *arguments)
         if (state != NULL)
             PyEval_RestoreThread(state);
     }
-    PyBuffer_Release(&target);
-    PyBuffer_Release(&source);
-    if (possible)
-        Py_RETURN_NONE;
-    PyErr_SetString(PyExc_ValueError, "whole stripes are needed, and room for their strips");
-    return NULL;
+    return ended(&target, &source, possible);
+}
+
+static PyObject *scatter(PyObject *module, PyObject *arguments)
+{
+    (void)module;
+    Py_buffer target, source;
+    Py_ssize_t index, strips, width;
+    if (!PyArg_ParseTuple(arguments, "w*y*nnn", &target, &source, &index, &strips, &width))
+        return NULL;
+    int possible = 0 <= index && index < strips && width > 0 && source.len % width == 0 && target.len % strips == 0 &&
+                   target.len / strips == source.len;
+    if (possible) {
+        PyThreadState *state = source.len >= MANY_BYTES ? PyEval_SaveThread() : NULL;
+        for (Py_ssize_t at = 0; at < source.len; at += width)
+            memcpy((char *)target.buf + at * strips + index * width, (const char *)source.buf + at, width);
+        if (state != NULL)
+            PyEval_RestoreThread(state);
+    }
+    return ended(&target, &source, possible);
 }
 
 static PyMethodDef functions[] = {
     {"gather", gather, METH_VARARGS, "The target begins with the strips of the source."},
+    {"scatter", scatter, METH_VARARGS, "One row of strips is at its places in the target."},
     {NULL, NULL, 0, NULL},
 };
 

@@ -10,6 +10,8 @@ from sheepdog.api import gather_strips, new_strips, scatter_strip
 from sheepdog.toolkit import filestore_open, huge_pages, splicing, stripes
 
 WAYS = [gather_strips, stripes._gather_by_interpreter]
+WAYS_BACK = [scatter_strip, stripes._scatter_by_interpreter]
+SHAPES = [(2, 256), (4, 128), (8, 64), (16, 32), (3, 5), (1, 1000)]
 WITHOUT_EXTENSION = """
 import sys
 sys.modules["sheepdog.toolkit._stripes"] = None
@@ -36,7 +38,7 @@ def test_without_extension():
 
 
 @pytest.mark.parametrize("gather", WAYS)
-@pytest.mark.parametrize(("strips", "width"), [(2, 256), (4, 128), (8, 64), (16, 32), (3, 5), (1, 1000)])
+@pytest.mark.parametrize(("strips", "width"), SHAPES)
 @pytest.mark.parametrize("count", [0, 1, 3, 5, 1027])
 @pytest.mark.parametrize("gap", [0, 7])
 def test_gathered(gather, strips, width, count, gap):
@@ -76,35 +78,44 @@ def test_what_does_not_fit(gather, room, length, strips, width, distance):
     assert not any(memory)
 
 
-@pytest.mark.parametrize("gather", WAYS)
-def test_read_only_target(gather):
+@pytest.mark.parametrize("way", WAYS + WAYS_BACK)
+def test_read_only_target(way):
     """Bytes stay what they are."""
     target = memoryview(bytes(4))
 
     with pytest.raises(TypeError):
-        gather(target, b"abcd", 2, 1, 2)
-    with pytest.raises(TypeError):
-        scatter_strip(target, b"ab", 0, 2, 1)
+        way(target, b"ab", 1, 2, 2)
 
     assert not any(target)
 
 
-def test_scattered():
-    """All rows give the stripes back."""
-    data = random.Random(1).randbytes(9 * 512)
-    target = new_strips(len(data))
+@pytest.mark.parametrize("scatter", WAYS_BACK)
+@pytest.mark.parametrize(("strips", "width"), SHAPES)
+@pytest.mark.parametrize("count", [0, 1, 1027])
+def test_scattered(scatter, strips, width, count):
+    """All rows give the stripes back, and nothing around them is touched."""
+    data = random.Random(count).randbytes(count * strips * width)
+    memory = memoryview(bytearray(len(data) + 2))
 
-    for index, row in enumerate(rows_of(data, 4, 128)):
-        scatter_strip(target, row, index, 4, 128)
+    for index, row in enumerate(rows_of(data, strips, width)):
+        scatter(memory[1:-1], row, index, strips, width)
 
-    assert target == data
+    assert memory == b"\0" + data + b"\0"
 
 
-@pytest.mark.parametrize(("room", "length", "index"), [(15, 8, 0), (16, 9, 0), (16, 8, 2), (16, 8, -1)])
-def test_strip_that_does_not_fit(room, length, index):
-    """Nothing is written beside the target."""
-    with pytest.raises(ValueError, match="are not strip"):
-        scatter_strip(memoryview(bytearray(room)), bytes(length), index, 2, 4)
+@pytest.mark.parametrize("scatter", WAYS_BACK)
+@pytest.mark.parametrize(
+    ("room", "length", "index", "width"),
+    [(15, 8, 0, 4), (17, 8, 0, 4), (18, 9, 0, 4), (16, 12, 0, 4), (16, 8, 2, 4), (16, 8, -1, 4), (16, 8, 0, 0)],
+)
+def test_strip_that_does_not_fit(scatter, room, length, index, width):
+    """Nothing is written beside the target, or in it."""
+    memory = memoryview(bytearray(64))
+
+    with pytest.raises(ValueError, match="whole stripes are needed"):
+        scatter(memory[24 : 24 + room], b"x" * length, index, 2, width)
+
+    assert not any(memory)
 
 
 @pytest.mark.parametrize("length", [1 << 20, 6 << 20, huge_pages.LENGTH_MAX + 1])

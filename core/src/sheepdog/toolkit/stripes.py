@@ -89,27 +89,13 @@ def gather_strips(target: memoryview, stripes: Buffer, strips: int, strip_bytes:
 
 def _gather_by_interpreter(target: memoryview, stripes: Buffer, strips: int, strip_bytes: int, distance: int) -> None:
     total = len(stripes)
-    if (
-        min(strips, strip_bytes) < 1
-        or total % (strips * strip_bytes)
-        or not total // strips <= distance
-        or (strips - 1) * distance + total // strips > len(target)
-    ):
-        raise ValueError("whole stripes are needed, and room for their strips")
-    if target.readonly:
-        raise TypeError("the target is read-only")
+    _check(target, strips > 0 and strip_bytes > 0 and not total % (strips * strip_bytes))
+    _check(target, total // strips <= min(distance, len(target) - (strips - 1) * distance))
     shape = (ctypes.c_ssize_t * 2)(total // (strips * strip_bytes), strips)
     strides = (ctypes.c_ssize_t * 2)(strip_bytes, distance)
     with _Pinned(stripes) as source, _Pinned(target) as whole:
         view = _PyBuffer(whole.address, None, total, strip_bytes, 0, 2, None, shape, strides, None, None)
         _spread(ctypes.byref(view), source.address, total, b"C")  # ctypes raises what the interpreter reports
-
-
-_gather: Callable[[memoryview, Buffer, int, int, int], None]
-try:
-    from sheepdog.toolkit._stripes import gather as _gather
-except ImportError:  # there was no compiler, or the sources were copied from another kind of machine
-    _gather = _gather_by_interpreter
 
 
 def scatter_strip(target: memoryview, strip: Buffer, index: int, strips: int, strip_bytes: int) -> None:
@@ -119,16 +105,27 @@ def scatter_strip(target: memoryview, strip: Buffer, index: int, strips: int, st
     :param strip: as many strips as ``target`` has stripes.
     :raises ValueError: these do not fit together.
     """
-    stripes, rest = divmod(len(strip), strip_bytes)
-    if rest or len(target) != stripes * strips * strip_bytes or not 0 <= index < strips:
-        raise ValueError(f"{len(strip)} bytes are not strip {index} of {strips} in {len(target)} bytes of stripes")
-    if target.readonly:
-        raise TypeError("the target is read-only")
+    _scatter(target, strip, index, strips, strip_bytes)
+
+
+def _scatter_by_interpreter(target: memoryview, strip: Buffer, index: int, strips: int, strip_bytes: int) -> None:
+    total = len(strip)
+    _check(
+        target, 0 <= index < strips and strip_bytes > 0 and not total % strip_bytes and len(target) == total * strips
+    )
+    stripes = total // strip_bytes
     with _Pinned(strip) as source, _Pinned(target) as whole:
         places = _blocks(
             whole.address + index * strip_bytes, stripes, strip_bytes, strips * strip_bytes, readonly=False
         )
         places[:] = _blocks(source.address, stripes, strip_bytes, strip_bytes, readonly=True)
+
+
+def _check(target: memoryview, fits: bool) -> None:
+    if target.readonly:
+        raise TypeError("the target is read-only")
+    if not fits:
+        raise ValueError("whole stripes are needed, and strips that fit them")
 
 
 def _blocks(address: int, count: int, block_bytes: int, stride_bytes: int, *, readonly: bool) -> memoryview:
@@ -144,3 +141,12 @@ def _blocks(address: int, count: int, block_bytes: int, stride_bytes: int, *, re
     )  # the memoryview copies shape and strides
     result: memoryview = _view_of(ctypes.byref(view))
     return result
+
+
+_gather: Callable[[memoryview, Buffer, int, int, int], None]
+_scatter: Callable[[memoryview, Buffer, int, int, int], None]
+try:
+    from sheepdog.toolkit._stripes import gather as _gather
+    from sheepdog.toolkit._stripes import scatter as _scatter
+except ImportError:  # there was no compiler, or the sources were copied from another kind of machine
+    _gather, _scatter = _gather_by_interpreter, _scatter_by_interpreter
