@@ -1,5 +1,6 @@
 """What holds the event loop is named, and nothing else is."""
 
+import faulthandler
 import gc
 import inspect
 import os
@@ -25,6 +26,7 @@ def alone(test):
         reading, writing = os.pipe()
         child = os.fork()
         if child == 0:
+            gc.freeze()  # garbage of earlier tests may have finalizers that wait for threads which are not here
             failure = ""
             try:
                 name, options = backend
@@ -281,6 +283,7 @@ async def test_watching_stops_nobody(monkeypatch):
     monkeypatch.setattr(sys, "_current_frames", with_garbage)
     gc.set_threshold(2)
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    faulthandler.register(signal.SIGALRM, file=2, chain=True)  # tells where it stood
     signal.alarm(20)  # nothing in Python could end it
     with LoopWatch():
         while len(looks) < 100:
