@@ -118,11 +118,10 @@ async def test_not_in_the_list(voter, ports):
 
 
 @pytest.mark.anyio
-async def test_ipv6(tmp_path):
+async def test_ipv6(tmp_path, ports):
     """Addresses may be of IPv6, in brackets."""
     try:
-        with socket.create_server(("::1", 0), family=socket.AF_INET6) as free:
-            port = free.getsockname()[1]
+        (port,) = hold_ports(1, ports, "::1")
     except OSError as error:
         pytest.skip(f"no IPv6 here: {error}")
     (tmp_path / "secret").write_text(SECRET)

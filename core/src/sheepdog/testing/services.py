@@ -63,7 +63,7 @@ def no_hang(request: pytest.FixtureRequest) -> Iterator[None]:
         yield
 
 
-def hold_ports(count: int, stack: ExitStack) -> list[int]:
+def hold_ports(count: int, stack: ExitStack, host: str = HOST) -> list[int]:
     """Ports that are ours until ``stack`` is closed.
 
     On each there is a bound, silent socket: a server that allows the reuse of addresses can listen there, but the
@@ -71,9 +71,9 @@ def hold_ports(count: int, stack: ExitStack) -> list[int]:
     """
     ports = []
     for _ in range(count):
-        holder = stack.enter_context(socket.socket())
+        holder = stack.enter_context(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET))
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        holder.bind((HOST, 0))
+        holder.bind((host, 0))
         ports.append(holder.getsockname()[1])
     return ports
 
