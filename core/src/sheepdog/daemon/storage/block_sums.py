@@ -61,8 +61,6 @@ IN_C: Final = _in_c is not None  # the extension is used
 
 def sums_of_new(data: memoryview, offset: int, size: int) -> array[int]:
     """Of a shard of zeros but for ``data``."""
-    if len(data) == size >= MANY * BLOCK_BYTES and not (offset or size & INSIDE):
-        return sums_of(data)
     sums = array("I", [_ZERO_SUM]) * block_count(size)
     if size & INSIDE:
         sums[-1] = sum_of(bytes(size & INSIDE))
