@@ -5,6 +5,9 @@ into groups, each group is plugged into a bridge of its own: packets to the othe
 no process is told, as when a switch dies. Nothing of the host's own network is touched. Clients enter the namespace of
 the sheep that they talk to, so they reach it whatever is cut.
 
+``Network.drop`` makes finer faults with nftables rules on the bridge: one direction, one pair of sheep, one port, or a
+share of the packets.
+
 Sheep may have a second interface each, as with ``sheep -i``, on a network of its own.
 
 It needs root and the program ``ip``. The local driver meets in a file and does not notice the cut, only the data
@@ -20,6 +23,7 @@ import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 CLONE_NEWNET = 0x40000000
@@ -46,8 +50,38 @@ def why_not() -> str | None:
     return None if bridge.returncode == 0 else "this kernel has no bridges"
 
 
-def _ip(*words: str, check: bool = True) -> subprocess.CompletedProcess[bytes]:
-    done = subprocess.run(["ip", *words], capture_output=True, check=False)
+def why_not_drop() -> str | None:
+    """Why ``Network.drop`` cannot be used here; ``None`` when it can."""
+    if (reason := why_not()) is not None:
+        return reason
+    if shutil.which("nft") is None:
+        return "no program 'nft' here (Debian: apt-get install nftables)"
+    try:
+        with Network(1) as probe:
+            probe.drop(Packets(source=0, port=1, percent=50))
+    except OSError as error:
+        return f"this kernel cannot filter packets on a bridge: {error}"
+    return None
+
+
+@dataclass(frozen=True, slots=True)
+class Packets:
+    """A selection of the IP packets between sheep. A field that is ``None`` matches every packet.
+
+    :param source: index of the sheep that sends them.
+    :param target: index of the sheep that they are sent to.
+    :param port: a TCP port, at either end of the connection.
+    :param percent: 1 to 100; the kernel picks this share of the matching packets at random.
+    """
+
+    source: int | None = None
+    target: int | None = None
+    port: int | None = None
+    percent: int = 100
+
+
+def _ip(*words: str, check: bool = True, stdin: str = "") -> subprocess.CompletedProcess[bytes]:
+    done = subprocess.run(["ip", *words], input=stdin.encode(), capture_output=True, check=False)
     if check and done.returncode:
         raise OSError(f"ip {' '.join(words)}: {done.stderr.decode(errors='replace').strip()}")
     return done
@@ -139,6 +173,32 @@ class Network:
     def heal(self) -> None:
         """Everybody reaches everybody."""
         self.split(range(self.count))
+
+    def drop(self, *selections: Packets) -> None:
+        """The bridge silently drops these packets, in place of those of the previous call; ``drop()`` ends the fault.
+
+        The rules are independent of ``split`` and ``heal``. They need the program ``nft``.
+        """
+        rules = "".join(f"{match} drop\n" for packets in selections for match in self._matches(packets))
+        # One transaction. Declaring the table first lets the deletion succeed when there is no table yet.
+        script = "table bridge faults\ndelete table bridge faults\n"
+        script += f"table bridge faults {{\nchain forward {{\ntype filter hook forward priority 0\n{rules}}}\n}}\n"
+        _ip("netns", "exec", self._hub, "nft", "-f", "-", stdin=script)
+
+    def pids(self, index: int) -> list[int]:
+        """The other processes that run in the namespace of one sheep, in ascending order."""
+        found = map(int, _ip("netns", "pids", self.namespace(index)).stdout.split())
+        return sorted(pid for pid in found if pid != os.getpid())
+
+    def _matches(self, packets: Packets) -> list[str]:
+        match = "ether type ip"
+        if packets.source is not None:
+            match += f" ip saddr {self.host(packets.source)}"
+        if packets.target is not None:
+            match += f" ip daddr {self.host(packets.target)}"
+        ports = [""] if packets.port is None else [f" tcp {end} {packets.port}" for end in ("sport", "dport")]
+        share = f" numgen random mod 100 < {packets.percent}" if packets.percent < 100 else ""
+        return [match + port + share for port in ports]
 
     def _bridge(self, label: str) -> str:
         name = f"bridge-{label}"
