@@ -113,16 +113,6 @@ def loop_devices() -> None:
         missing_service(lacking)
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Tests marked ``soak`` run only with ``-m soak``, which is what ``./check --soak`` says."""
-    if "soak" in (config.getoption("markexpr") or ""):
-        return
-    kept = [item for item in items if item.get_closest_marker("soak") is None]
-    if len(kept) < len(items):
-        config.hook.pytest_deselected(items=[item for item in items if item not in kept])
-        items[:] = kept
-
-
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """What held the event loop of a sheep is named, whether a test failed for it or not."""
     if _holds:

@@ -1,0 +1,152 @@
+"""Hosts in network namespaces, set up by ``sheep init`` and ``sheep join`` as docs/getting-started.md describes."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from sheepdog.client.nbd import NbdClient
+from sheepdog.testing.cluster import wait_until
+from sheepdog.testing.network import Network
+
+DATA_PORT = 7000
+RAFT_PORT = 7100
+NBD_PORT = 10809
+COMMAND_S = 120.0
+EXIT_S = 60.0
+TIMED_OUT = 124  # the exit code that timeout(1) uses
+
+
+class Hosts:
+    """Use it in a ``with`` block inside that of the network. The logs and data stay in ``base``."""
+
+    def __init__(self, network: Network, base: Path) -> None:
+        self.network = network
+        self.base = base
+        self.all = tuple(range(network.count))
+        self.pids: dict[int, int] = {}
+        self._children: list[subprocess.Popen[bytes]] = []
+
+    def __enter__(self) -> Hosts:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.kill_all()
+
+    def kill_all(self) -> None:
+        """No process is left on any host."""
+        for host in self.all:
+            for pid in self.network.pids(host):  # only this object starts processes in these namespaces
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+        for child in self._children:
+            child.kill()
+            child.wait()
+
+    def set_up(self, redundancy: str) -> None:
+        """The first host has made a cluster, and the others have joined it."""
+        token = ""
+        for host in self.all:
+            self._config(host).parent.mkdir(parents=True)
+            verb = ("join", token) if token else ("init", "--copies", redundancy)
+            place = ("--address", self.network.host(host), "--directory", str(self._directory(host) / "data"))
+            output = self.must(host, "sheep", *verb, "--yes", "--no-service", *place)
+            token = token or re.findall(r"sheep1_\S+", output)[0]
+            self.pids[host] = self.network.pids(host)[0]
+
+    # ---- processes
+
+    def start(self, host: int) -> None:
+        """Starts the sheep of a host, and does not wait for it."""
+        with (self._directory(host) / "stderr.log").open("ab") as log:
+            command = self._command(host, "sheep", "--foreground", "--config", str(self._config(host)))
+            child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
+        self._children.append(child)
+        self.pids[host] = child.pid
+
+    def runs(self, host: int) -> bool:
+        try:
+            state = Path(f"/proc/{self.pids[host]}/stat").read_text().rpartition(")")[2].split()[0]
+        except (FileNotFoundError, ProcessLookupError):
+            return False
+        # The main thread can be a zombie while other threads still hold the lock and the ports.
+        with suppress(FileNotFoundError, ProcessLookupError):
+            return state != "Z" or len(os.listdir(f"/proc/{self.pids[host]}/task")) > 1
+        return False
+
+    def send(self, host: int, number: signal.Signals) -> None:
+        assert self.runs(host), f"the sheep of host {host} has exited by itself"
+        os.kill(self.pids[host], number)
+
+    def wait_exit(self, host: int) -> None:
+        wait_until(lambda: not self.runs(host), f"the sheep of host {host} to exit", timeout_s=EXIT_S)
+
+    def logs(self, host: int) -> list[Path]:
+        return sorted([*self._directory(host).glob("stderr.log"), *self._directory(host).glob("data/sheep.log*")])
+
+    # ---- commands
+
+    def run(self, host: int, *words: str, timeout_s: float = COMMAND_S) -> subprocess.CompletedProcess[str]:
+        """Runs ``sheep`` or ``dog`` on a host. A command that takes too long ends with ``TIMED_OUT``."""
+        command = self._command(host, *words)
+        environment = {**os.environ, "SHEEPDOG_CONFIG": str(self._config(host))}
+        try:
+            return subprocess.run(
+                command, env=environment, input="", capture_output=True, text=True, timeout=timeout_s, check=False
+            )
+        except subprocess.TimeoutExpired:
+            return subprocess.CompletedProcess(command, TIMED_OUT, "", f"no answer within {timeout_s:.0f} s")
+
+    def must(self, host: int, *words: str) -> str:
+        """The output of a command that has to succeed."""
+        done = self.run(host, *words)
+        assert done.returncode == 0, f"host {host}: {' '.join(words[:3])} failed:\n{done.stdout}{done.stderr}"
+        return done.stdout
+
+    def healthy(self) -> bool:
+        """Whether every host is a member and ``dog cluster health`` finds nothing."""
+        done = self.run(0, "dog", "cluster", "health", "--json", timeout_s=30)
+        return done.returncode == 0 and len(json.loads(done.stdout)["nodes"]) == len(self.all)
+
+    def is_member(self, host: int, *, asked: int) -> bool:
+        return f"{self.network.host(host)}:" in self.run(asked, "dog", "node", "list", "-r", timeout_s=10).stdout
+
+    def leader(self) -> int | None:
+        """The host that leads the Raft cluster."""
+        status = self.run(0, "dog", "cluster", "driver", "-r", timeout_s=10).stdout
+        return next((host for host in self.all if f"\nleader {self.network.host(host)}:" in status), None)
+
+    # ---- NBD
+
+    def nbd_socket(self, host: int) -> socket.socket:
+        """A connection from a program on that host to the NBD port of its own sheep."""
+        with self.network.beside(host):
+            connected = socket.create_connection(("127.0.0.1", NBD_PORT), COMMAND_S)
+        connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return connected
+
+    def image(self, host: int, export: str) -> bytes:
+        """All bytes of a volume or snapshot.
+
+        :raises SheepdogError: they cannot be read.
+        """
+        with self.network.beside(host):
+            client = NbdClient.connect(f"127.0.0.1:{NBD_PORT}", timeout_s=COMMAND_S)
+        with client:
+            return client.read(0, client.go(export).size_bytes)
+
+    def _command(self, host: int, program: str, *words: str) -> list[str]:
+        return [*self.network.command(host), str(Path(sys.executable).with_name(program)), *words]
+
+    def _directory(self, host: int) -> Path:
+        return self.base / f"host{host}"
+
+    def _config(self, host: int) -> Path:
+        return self._directory(host) / "etc" / "sheep.toml"

@@ -1,0 +1,155 @@
+"""One run: sets a cluster up, injects faults under the workload, and collects the findings."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from sheepdog.testing.network import Network
+
+from .availability import Outcome, Window, outcomes
+from .clock import NEVER, now, say
+from .consistency import violations
+from .history import Kind, Request
+from .hosts import Hosts
+from .injection import FAULTS, Step
+from .machine import Machine
+from .worker import Worker
+from .workload import Workload
+
+HEALTHY_S = 150.0
+HEALTH_POLL_S = 1.0
+QUIET_S = 2.0  # before the first fault and after each one, for the guests to connect
+EXAMPLES_MAX = 3  # of each kind of finding
+TRACEBACK = "Traceback (most recent call last)"
+
+
+def run(base: Path, host_count: int, redundancy: str, seed: int, steps: Iterable[Step]) -> list[str]:
+    """The findings of one run. The logs and data of the hosts stay in ``base``, with the histories after a finding."""
+    with Network(host_count) as network, Hosts(network, base) as hosts:
+        hosts.set_up(redundancy)
+        return _Scenario(hosts, redundancy, seed).run(steps)
+
+
+class _Scenario:
+    def __init__(self, hosts: Hosts, redundancy: str, seed: int) -> None:
+        self._hosts = hosts
+        copies, _, parity = redundancy.partition(":")
+        self._failures_max = int(parity) if parity else int(copies) - 1
+        self._workload = Workload(hosts, seed)
+        self._machine = Machine(lambda: list(hosts.pids.values()), hosts.base / "probe")
+        self._windows: list[Window] = []
+        self._healthy_at: list[float] = []
+        self._findings: list[str] = []
+
+    def run(self, steps: Iterable[Step]) -> list[str]:
+        if not self._wait_healthy("the setup"):
+            return self._findings
+        with ExitStack() as running:
+            running.callback(Worker("CPU meter", self._machine.watch_cpu).stop)
+            running.callback(Worker("disk meter", self._machine.watch_disk).stop)
+            running.callback(self._workload.stop)
+            running.push(lambda failure, *_: self._abort() if failure else None)
+            self._workload.start()
+            time.sleep(QUIET_S)
+            recovered = all(self._inject(step) for step in steps)
+            if not recovered:
+                self._abort()
+        if recovered and self._wait_healthy("the guests stopped"):
+            self._workload.read_everything()
+            self._check_replicas()
+        self._findings += self._workload.findings
+        self._findings += [*self._check_consistency(), *self._check_availability(), *self._check_logs()]
+        say(f"{len(self._windows)} faults, {len(self._requests())} requests, commands: {dict(self._workload.counts)}")
+        if not self._workload.counts["clone"]:
+            self._findings.append("no snapshot could be taken and cloned during the whole run")
+        if self._findings:
+            for volume in self._workload.volumes:
+                (self._hosts.base / f"{volume.name}.history").write_text("\n".join(map(str, volume.requests)))
+        return self._findings
+
+    def _abort(self) -> None:
+        """Kills all sheep, so that no guest keeps waiting for a cluster that is stuck."""
+        self._windows.append(Window("the end of the run", now(), NEVER, self._hosts.all, NEVER))
+        self._hosts.kill_all()
+
+    def _inject(self, step: Step) -> bool:
+        """Whether the cluster got healthy again after the fault."""
+        fault = FAULTS[step.name]
+        affected = fault.affected(self._hosts, step)
+        name = f"{step.name} of host {' and '.join(map(str, affected))}"
+        say(f"{name} for {step.seconds:.0f} s; host {self._hosts.leader()} is the Raft leader")
+        start = now()
+        fault.inject(self._hosts, step)
+        removed = now()
+        say("  the fault is removed")
+        time.sleep(HEALTH_POLL_S)
+        healthy = self._wait_healthy(name)
+        say(f"  {'healthy' if healthy else 'still not healthy'} after {now() - removed:.0f} s")
+        time.sleep(QUIET_S)
+        # With more failures than the redundancy covers, guests have to wait for a host to return, but get no error.
+        limit_s = fault.limit_s if fault.failures <= self._failures_max else NEVER
+        self._windows.append(Window(f"fault {len(self._windows) + 1}, {name}", start, now(), affected, limit_s))
+        return healthy
+
+    def _wait_healthy(self, after: str) -> bool:
+        hosts, deadline = self._hosts, now() + HEALTHY_S
+        while (asked := now()) < deadline:
+            if exited := [host for host in hosts.all if not hosts.runs(host)]:
+                self._findings.append(f"the sheep of host {exited[0]} exited by itself after {after}")
+                return False
+            if hosts.healthy():
+                self._healthy_at.append(asked)
+                return True
+            time.sleep(HEALTH_POLL_S)
+        answers = [hosts.run(host, "dog", "cluster", "health", timeout_s=30) for host in hosts.all]
+        self._findings.append(
+            f"the cluster is not healthy {HEALTHY_S:.0f} s after {after}:\n"
+            + "".join(f"host {host}: {done.stdout}{done.stderr}\n" for host, done in enumerate(answers))
+        )
+        return False
+
+    def _requests(self) -> list[Request]:
+        return [request for volume in self._workload.volumes for request in volume.requests]
+
+    def _check_replicas(self) -> None:
+        done = self._hosts.run(0, "dog", "cluster", "check", "--dry-run")
+        if done.returncode:
+            self._findings.append(f"'dog cluster check' finds damage:\n{(done.stdout + done.stderr)[-2000:]}")
+
+    def _check_consistency(self) -> Iterator[str]:
+        for volume in self._workload.volumes:
+            by_rule = defaultdict(dict)
+            for violation in violations(volume, self._healthy_at):
+                by_rule[violation.rule].setdefault(violation.requests, violation)  # one block of a large request
+            for rule, found in by_rule.items():
+                yield _finding(f"{volume.name}: {rule}", list(found.values()))
+
+    def _check_availability(self) -> Iterator[str]:
+        by_fault: dict[str, list[Outcome]] = {window.name: [] for window in self._windows}
+        for outcome in outcomes(self._requests(), self._windows, self._machine.delay):
+            by_fault.setdefault(outcome.fault, []).append(outcome)
+        for fault, found in by_fault.items():
+            found.sort(key=lambda outcome: outcome.stall_s, reverse=True)
+            if guests := [outcome for outcome in found if outcome.request.kind is not Kind.IMAGE]:
+                longest_s = max(outcome.wait_s for outcome in guests)
+                say(f"{fault}: longest wait {longest_s:.2f} s; longest {guests[0].timing()}")
+            if failed := sorted((o.request for o in found if o.request.error), key=lambda request: request.end):
+                yield _finding(f"{fault}: guests on healthy hosts got errors", failed)
+            if slow := [f"{outcome.request}\n  {outcome.timing()}" for outcome in found if outcome.too_slow]:
+                yield _finding(f"{fault}: guests on healthy hosts stalled", slow)
+
+    def _check_logs(self) -> Iterator[str]:
+        for host in self._hosts.all:
+            for path in self._hosts.logs(host):
+                text = path.read_text(errors="replace")
+                if (at := text.find(TRACEBACK)) >= 0:
+                    first = text[max(0, at - 200) : at + 2000]
+                    yield f"{path} has {text.count(TRACEBACK)} tracebacks; the first:\n{first}"
+
+
+def _finding(title: str, cases: Sequence[object]) -> str:
+    return "\n".join([f"{title} ({len(cases)} cases)", *map(str, cases[:EXAMPLES_MAX])])

@@ -1,0 +1,171 @@
+"""The volumes and guests of a run, and an administrator who takes snapshots and makes clones during the faults."""
+
+from __future__ import annotations
+
+import itertools
+import random
+import threading
+from collections import Counter
+from dataclasses import dataclass
+
+from sheepdog.errors import SheepdogError
+
+from . import blocks
+from .clock import now, say
+from .guest import Guest
+from .history import Kind, Request, Volume
+from .hosts import Hosts
+from .worker import Worker
+
+OBJECT_BLOCKS = 1024
+PAUSE_S = (2.0, 6.0)
+SNAPSHOTS_MAX = 4
+CLONES_MAX = 2
+CLONE_EVERY = 3  # snapshots
+
+
+@dataclass(slots=True, eq=False)
+class Snapshot:
+    """:param taking: the command that took it. It counts as a read of the volume, with the values first read here."""
+
+    volume: Volume
+    tag: str
+    taking: Request
+
+    @property
+    def export(self) -> str:
+        return f"{self.volume.name}@{self.tag}"
+
+
+class Workload:
+    """Each host has a guest with a private volume and a guest on the shared one. One more guest roams."""
+
+    def __init__(self, hosts: Hosts, seed: int) -> None:
+        self.volumes: list[Volume] = []  # deleted clones stay here, for their history
+        self.findings: list[str] = []
+        self.counts: Counter[str] = Counter()
+        self._hosts, self._seed = hosts, seed
+        self._random = random.Random(f"{seed}/administrator")
+        self._originals: list[Volume] = []
+        self._clones: list[Volume] = []
+        self._snapshots: list[Snapshot] = []
+        self._guests: list[Worker] = []
+        self._clone_guest: Worker | None = None
+        self._administrator: Worker | None = None
+
+    def start(self) -> None:
+        shared, roaming = self._create("shared", 4), self._create("roaming", 2)
+        private = [self._create(f"private{host}", 2) for host in self._hosts.all]
+        for host in self._hosts.all:
+            self._start_guest(shared, host)
+            self._start_guest(private[host], host)
+        self._start_guest(roaming, 0, roams=True)
+        self._administrator = Worker("administrator", self._administer)
+
+    def stop(self) -> None:
+        """Every request has ended."""
+        try:
+            if self._administrator is not None:
+                self._administrator.stop()
+        finally:
+            for guest in self._guests:
+                guest.stopping.set()
+        for guest in self._guests:
+            guest.stop()
+
+    def read_everything(self) -> None:
+        """Reads every volume and snapshot on every host. The guests must have stopped."""
+        for volume in self._originals + self._clones:
+            reads = [self._read(volume, volume.name, host) for host in self._hosts.all]
+            volume.requests += reads
+            if len({tuple(read.values) for read in reads if read.acknowledged}) > 1:
+                self.findings.append(f"the hosts read different contents from the idle volume {volume.name}")
+        for snapshot, host in itertools.product(self._snapshots, self._hosts.all):
+            self._verify(snapshot, host)
+
+    def _create(self, name: str, object_count: int) -> Volume:
+        volume = Volume(name, object_count * OBJECT_BLOCKS)
+        self._hosts.must(0, "dog", "vdi", "create", name, str(volume.size_bytes))
+        self.volumes.append(volume)
+        self._originals.append(volume)
+        return volume
+
+    def _start_guest(self, volume: Volume, host: int, *, roams: bool = False) -> Worker:
+        guest = Guest(self._hosts, volume, host, self._seed, roams=roams)
+        self._guests.append(Worker(guest.name, guest.run))
+        return self._guests[-1]
+
+    def _administer(self, stopping: threading.Event) -> None:
+        for turn in itertools.count():
+            if stopping.wait(self._random.uniform(*PAUSE_S)):
+                return
+            shared = self._originals[0]
+            volume = shared if self._random.random() < 0.4 else self._random.choice(self._originals + self._clones)
+            snapshot = self._take_snapshot(volume, f"s{turn}")
+            clone_due = self.counts["clone"] * CLONE_EVERY < self.counts["snapshot"]
+            if snapshot is not None and snapshot.taking.values and clone_due:
+                self._clone(snapshot, f"clone{turn}")
+            if len(self._snapshots) > SNAPSHOTS_MAX:
+                old = self._snapshots.pop(self._random.randrange(SNAPSHOTS_MAX))
+                self._verify(old, self._any_host())
+                self._manage(self._any_host(), "delete", "-s", old.tag, old.volume.name)
+            if len(self._clones) > CLONES_MAX:
+                clone = self._clones.pop(0)
+                self._snapshots = [snapshot for snapshot in self._snapshots if snapshot.volume is not clone]
+                self._manage(self._any_host(), "delete", clone.name)
+
+    def _take_snapshot(self, volume: Volume, tag: str) -> Snapshot | None:
+        taking = Request(Kind.IMAGE, f"snapshot {tag}", self._any_host(), now(), count=volume.block_count)
+        if not self._manage(taking.host, "snapshot", "-s", tag, volume.name):
+            return None
+        taking.end, taking.acknowledged = now(), True
+        volume.requests.append(taking)
+        self._snapshots.append(Snapshot(volume, tag, taking))
+        self._verify(self._snapshots[-1], self._any_host())
+        return self._snapshots[-1]
+
+    def _clone(self, snapshot: Snapshot, name: str) -> None:
+        """Only the newest clone has a guest, so that the load stays the same."""
+        if not self._manage(self._any_host(), "clone", "-s", snapshot.tag, snapshot.volume.name, name):
+            return
+        if self._clone_guest is not None:
+            self._clone_guest.stop()
+        clone = Volume(name, snapshot.volume.block_count, snapshot.taking.values)
+        self.volumes.append(clone)
+        self._clones.append(clone)
+        self._clone_guest = self._start_guest(clone, self._any_host())
+
+    def _verify(self, snapshot: Snapshot, host: int) -> None:
+        """Reads a snapshot, which must never change."""
+        read = self._read(snapshot.volume, snapshot.export, host)
+        if not read.acknowledged:
+            snapshot.volume.requests.append(read)  # an error is a finding if the host was healthy
+        elif not snapshot.taking.values:
+            snapshot.taking.values = read.values
+        elif read.values != snapshot.taking.values:
+            pairs = enumerate(zip(snapshot.taking.values, read.values, strict=True))
+            changes = [f"block {block} from {old} to {new}" for block, (old, new) in pairs if old != new]
+            self.findings.append(
+                f"the snapshot {snapshot.export} changed in {len(changes)} blocks ({', '.join(changes[:3])}):\n"
+                f"  {snapshot.taking}\n  {read}"
+            )
+
+    def _read(self, volume: Volume, export: str, host: int) -> Request:
+        read = Request(Kind.IMAGE, f"a reader of {export}", host, now(), count=volume.block_count)
+        try:
+            read.values, read.acknowledged = blocks.decode(0, self._hosts.image(host, export)), True
+        except SheepdogError as error:
+            read.error = str(error)
+        read.end = now()
+        return read
+
+    def _manage(self, host: int, verb: str, *words: str) -> bool:
+        """Whether a ``dog vdi`` command succeeded. During a fault it may fail; the guests must not notice that."""
+        done = self._hosts.run(host, "dog", "vdi", verb, *words)
+        self.counts[f"failed {verb}" if done.returncode else verb] += 1
+        if done.returncode:
+            say(f"  'dog vdi {verb} {' '.join(words)}' failed on host {host}: {done.stderr.strip()[:200]!r}")
+        return done.returncode == 0
+
+    def _any_host(self) -> int:
+        return self._random.choice(self._hosts.all)
