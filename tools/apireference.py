@@ -31,6 +31,7 @@ CHAPTERS = {
         "sheepdog.contracts.cluster",
         "sheepdog.toolkit.groupsession",
         "sheepdog.toolkit.grouplog",
+        "sheepdog.toolkit.linux",
     ),
     "Object stores": (
         "sheepdog.contracts.store",

@@ -142,6 +142,7 @@ if TYPE_CHECKING:
         check_size,
     )
     from sheepdog.toolkit.httpusers import read_http_users
+    from sheepdog.toolkit.linux import open_process
     from sheepdog.toolkit.streams import StreamListening, StreamTransport
     from sheepdog.toolkit.stripes import gather_strips, new_strips, scatter_strip
     from sheepdog.toolkit.tcp import TcpTransport
@@ -174,6 +175,7 @@ _LATE = {
     "TcpTransport": "sheepdog.toolkit.tcp",
     "TlsChannel": "sheepdog.toolkit.tls",
     "check_size": "sheepdog.toolkit.groupsession",
+    "open_process": "sheepdog.toolkit.linux",
     "read_http_users": "sheepdog.toolkit.httpusers",
     "connect_tls": "sheepdog.toolkit.tls",
     "read_secret": "sheepdog.toolkit.textfiles",
@@ -360,6 +362,7 @@ __all__ = [
     "new_strips",
     "next_hash",
     "object_bytes",
+    "open_process",
     "read_http_users",
     "read_secret",
     "scatter_strip",

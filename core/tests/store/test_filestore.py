@@ -12,7 +12,7 @@ import pytest
 from sheepdog.contracts.store import ShardKey
 from sheepdog.errors import StoreBusy, StoreDeviceError, StoreFull
 from sheepdog.testing.store_tools import INODE, INODE_BYTES, KEY, OTHER, MiB, get, put
-from sheepdog.toolkit import filestore_disk
+from sheepdog.toolkit import filestore_disk, linux
 from sheepdog.toolkit import filestore_io as io
 
 from .helpers import KEYS, age, files, place, run_in_child
@@ -401,14 +401,13 @@ def test_try_read_without_cache(make, tmp_path, monkeypatch):
     buffer = memoryview(bytearray(8192))
     answers = []
 
-    def preadv(fd, buffers, offset, flags=0):
-        assert flags == os.RWF_NOWAIT
+    def read_cached(fd, buffer, offset):
         answer = answers.pop(0)
         if isinstance(answer, Exception):
             raise answer
         return answer
 
-    monkeypatch.setattr(os, "preadv", preadv)
+    monkeypatch.setattr(linux, "read_cached", read_cached)
     answers[:] = [BlockingIOError(), 4096, 8192]
     assert store.try_read_into(KEY, buffer, offset_bytes=0) is None
     assert store.try_read_into(KEY, buffer, offset_bytes=0) is None
@@ -426,7 +425,7 @@ def test_try_read_answers_from_the_page_cache(make, tmp_path):
     buffer = memoryview(bytearray(4096))
     fd = os.open(place(tmp_path, KEY), os.O_RDONLY)
     try:
-        os.preadv(fd, [bytearray(10)], 0, os.RWF_NOWAIT)
+        linux.read_cached(fd, memoryview(bytearray(10)), 0)
     except OSError:
         pytest.skip("this file system has no RWF_NOWAIT")
     finally:

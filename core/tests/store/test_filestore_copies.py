@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from sheepdog.toolkit import filestore_io as io
+from sheepdog.toolkit import linux
 
 MiB = 1 << 20
 SIZE = 8 * MiB
@@ -33,13 +34,13 @@ def refusing(code, after=0):
     def call(*arguments):
         calls.append(arguments)
         if len(calls) <= after:
-            return real_copy(arguments[0], arguments[1], 1 << 16, *arguments[3:])
+            return real_copy(*arguments[:3], 1 << 16)
         raise OSError(code, os.strerror(code))
 
     return call, calls
 
 
-real_copy = os.copy_file_range
+real_copy = linux.copy_range
 
 
 def same(source, target):
@@ -77,7 +78,7 @@ def test_pieces(files, monkeypatch, code, after):
     """What the kernel does not copy goes through one small buffer, also from the middle on."""
     monkeypatch.setattr(io.fcntl, "ioctl", refusing(errno.EOPNOTSUPP)[0])
     call, calls = refusing(code, after)
-    monkeypatch.setattr(os, "copy_file_range", call)
+    monkeypatch.setattr(linux, "copy_range", call)
     source, target = files
 
     tracemalloc.start()
@@ -95,7 +96,7 @@ def test_pieces(files, monkeypatch, code, after):
 def test_full(files, monkeypatch, call, code):
     """A lack of space is told, not tried in another way."""
     monkeypatch.setattr(io.fcntl, "ioctl", refusing(code if call == "ioctl" else errno.EOPNOTSUPP)[0])
-    monkeypatch.setattr(os, "copy_file_range", refusing(code)[0])
+    monkeypatch.setattr(linux, "copy_range", refusing(code)[0])
 
     with pytest.raises(OSError, match=os.strerror(code)):
         io.copy_contents(*files)
@@ -104,7 +105,7 @@ def test_full(files, monkeypatch, call, code):
 def test_source_that_cannot_be_read(files, monkeypatch):
     """It is the source's disk that has trouble."""
     monkeypatch.setattr(io.fcntl, "ioctl", refusing(errno.EOPNOTSUPP)[0])
-    monkeypatch.setattr(os, "copy_file_range", refusing(errno.EIO)[0])
+    monkeypatch.setattr(linux, "copy_range", refusing(errno.EIO)[0])
     monkeypatch.setattr(os, "preadv", refusing(errno.EIO)[0])
 
     with pytest.raises(io.SourceFailed):

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from sheepdog.errors import ConfigError
 from sheepdog.model.identity import Identity, Role
+from sheepdog.toolkit import linux
 from sheepdog.toolkit.textfiles import write_text
 from sheepdog_cli.places import AUTHORITY_NAME, NODE_NAME
 from sheepdog_cli.reach import VARIABLE
@@ -74,7 +75,7 @@ def read(config: str) -> Authority:
 
 def show_from_here_on(authority: Authority) -> None:
     """What this process asks of sheep, it asks as an administrator. Nothing is written for that."""
-    held = os.memfd_create("certificate")
+    held = linux.memory_file("certificate")
     with open(held, "w", encoding="ascii", closefd=False) as file:
         file.write(authority.issue(Identity(Role.ADMINISTRATOR, "sheep join"), days=1))
     os.environ[VARIABLE] = f"/proc/{os.getpid()}/fd/{held}"

@@ -20,6 +20,7 @@ from typing import Any
 
 from sheepdog.errors import ConfigError
 from sheepdog.model.identity import Identity
+from sheepdog.toolkit import linux
 from sheepdog.toolkit.textfiles import read_text
 
 logger = logging.getLogger(__name__)
@@ -134,7 +135,7 @@ class Credentials:
         if "ENCRYPTED" in key:
             raise ConfigError(f"the key in {self._paths[1]} is encrypted, and nobody is there to type its password")
         texts = [certificate] if key == certificate else [certificate, key]
-        chain = os.memfd_create("certificate")  # ssl takes keys from files only, and people's may be in any encoding
+        chain = linux.memory_file("certificate")  # ssl reads keys only from files, and only in ASCII
         try:
             with open(chain, "w", encoding="ascii", closefd=False) as file:
                 file.write("\n".join(texts) + "\n")

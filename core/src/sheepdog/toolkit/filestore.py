@@ -30,6 +30,7 @@ from sheepdog.model.ids import SPARSE_BITS, is_data, is_sparse
 from sheepdog.model.ordering import in_order
 from sheepdog.toolkit import filestore_io as io
 from sheepdog.toolkit import filestore_stale as stale
+from sheepdog.toolkit import linux
 from sheepdog.toolkit.file_ranges import FileRange, cached_range
 from sheepdog.toolkit.filestore_digest import digest_file
 from sheepdog.toolkit.filestore_disk import (
@@ -414,7 +415,7 @@ class FileStore(ObjectStore):
         except OSError as error:
             raise self._trouble(error, key) from error
         try:
-            count = os.preadv(fd, (buffer,), offset_bytes, os.RWF_NOWAIT)
+            count = linux.read_cached(fd, buffer, offset_bytes)
             if count == len(buffer) or offset_bytes + count >= os.fstat(fd).st_size:
                 return count
             return None  # only the first part was cached

@@ -15,6 +15,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from sheepdog.toolkit import linux
 from sheepdog.toolkit.filestore_open import IN_C, native
 
 BLOCK_BYTES = 4096
@@ -316,7 +317,7 @@ def _copy_inside(source: int, target: int, begin: int, end: int) -> int:
     """The kernel has copied the range up to the offset that is returned."""
     while begin < end:
         try:
-            count = os.copy_file_range(source, target, end - begin, begin, begin)
+            count = linux.copy_range(source, target, begin, end - begin)
         except OSError as error:
             if error.errno in _FULL:
                 raise

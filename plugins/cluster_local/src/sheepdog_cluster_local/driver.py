@@ -41,6 +41,7 @@ from sheepdog.api import (
     RecordDamaged,
     SessionLost,
     check_size,
+    open_process,
 )
 from sheepdog_cluster_local import liveness
 from sheepdog_cluster_local.liveness import TICK_S, Traces
@@ -431,7 +432,7 @@ class LocalSession(ClusterSession):
             traces = Traces.of(member)
             await anyio.lowlevel.checkpoint()  # a scope cancelled before we ran ends here
             try:
-                descriptor = os.pidfd_open(traces.pid)
+                descriptor = open_process(traces.pid)
             except ProcessLookupError:
                 descriptor = -1
             except OSError as error:

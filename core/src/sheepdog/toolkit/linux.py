@@ -1,0 +1,97 @@
+"""Linux calls that not every Python has.
+
+A Python offers these calls only if the C library that it was built against had them. Builds that are meant to run on
+old systems, such as conda-forge's, lack them even on a new system. The functions here then call the C library that is
+present at run time. No other module uses these calls of ``os`` directly; a test in tests/rules enforces that.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+from ctypes import byref, c_char, c_int, c_int64, c_long, c_size_t, c_ssize_t, c_uint, c_void_p
+
+_MFD_CLOEXEC = 1  # linux/memfd.h
+_RWF_NOWAIT = 8  # linux/fs.h
+_SYS_PIDFD_OPEN = 434  # the same on every current architecture; glibc has a wrapper only since 2.36
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+class _IoVector(ctypes.Structure):
+    _fields_ = (("base", c_void_p), ("length", c_size_t))
+
+
+def memory_file(name: str) -> int:
+    """A descriptor of a new, empty file that no directory lists. Child programs do not inherit it.
+
+    The file is in memory, or in the temporary directory on a system without ``memfd_create``.
+
+    :raises OSError: no such file can be made.
+    """
+    try:
+        if hasattr(os, "memfd_create"):
+            return os.memfd_create(name)
+        return _call("memfd_create", c_int, name.encode(), c_uint(_MFD_CLOEXEC))
+    except OSError as error:
+        if error.errno != errno.ENOSYS:
+            raise
+    import tempfile
+
+    with tempfile.TemporaryFile(prefix=name) as file:
+        return os.dup(file.fileno())
+
+
+def open_process(pid: int) -> int:
+    """A descriptor that becomes readable when the process ends. It works like ``os.pidfd_open``, on every Python.
+
+    :raises ProcessLookupError: there is no such process.
+    :raises OSError: the system has no such descriptors.
+    """
+    if hasattr(os, "pidfd_open"):
+        return os.pidfd_open(pid)
+    return _call("syscall", c_long, c_long(_SYS_PIDFD_OPEN), c_long(pid), c_long(0))
+
+
+def read_cached(fd: int, buffer: memoryview, offset: int) -> int:
+    """Reads into ``buffer`` what the page cache holds, without waiting for the disk. Returns the number of bytes.
+
+    :raises BlockingIOError: the first byte is not cached.
+    :raises OSError: with EOPNOTSUPP or ENOSYS if the file system or the system cannot do this.
+    """
+    if hasattr(os, "RWF_NOWAIT"):
+        return os.preadv(fd, (buffer,), offset, os.RWF_NOWAIT)
+    if not buffer.nbytes:
+        return 0
+    first = c_char.from_buffer(buffer)
+    vector = _IoVector(ctypes.addressof(first), buffer.nbytes)
+    try:
+        return _call("preadv64v2", c_ssize_t, c_int(fd), byref(vector), c_int(1), c_int64(offset), c_int(_RWF_NOWAIT))
+    finally:
+        del first  # a traceback would keep it alive, and the caller could not release the buffer
+
+
+def copy_range(source: int, target: int, offset: int, length: int) -> int:
+    """The kernel copies up to ``length`` bytes at ``offset`` to the same offset of ``target``. Returns how many.
+
+    :raises OSError: with ENOSYS if the system cannot do this, or with what ``copy_file_range`` reports.
+    """
+    if hasattr(os, "copy_file_range"):
+        return os.copy_file_range(source, target, length, offset, offset)
+    at_source, at_target = byref(c_int64(offset)), byref(c_int64(offset))
+    return _call(
+        "copy_file_range", c_ssize_t, c_int(source), at_source, c_int(target), at_target, c_size_t(length), c_uint(0)
+    )
+
+
+def _call(name: str, result_type: type, *arguments: object) -> int:
+    """Calls a function of the C library that returns -1 and sets errno on failure."""
+    function = getattr(_libc, name, None)
+    if function is None:
+        raise OSError(errno.ENOSYS, f"the C library has no {name}")
+    function.restype = result_type
+    while (result := function(*arguments)) < 0:
+        if (code := ctypes.get_errno()) != errno.EINTR:
+            raise OSError(code, os.strerror(code))
+    return int(result)
