@@ -12,6 +12,7 @@ import datetime
 import hashlib
 import ipaddress
 import re
+import time
 from collections.abc import Sequence
 
 from cryptography import x509
@@ -122,6 +123,8 @@ class Authority:
         builder = builder.add_extension(_usage(signs_certificates=False), critical=True)
         builder = builder.add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
+        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
+        builder = builder.add_extension(issuer, critical=False)
         return _key_pem(key) + _pem(builder.sign(self._key, hashes.SHA256())) + self.certificate
 
     def renew(self, path: str, days: int | None = None) -> None:
@@ -156,7 +159,7 @@ class Authority:
 
 
 def _begin(subject: x509.Name, key: ec.EllipticCurvePublicKey, days: int) -> x509.CertificateBuilder:
-    now = datetime.datetime.now(datetime.UTC)
+    now = datetime.datetime.fromtimestamp(time.time(), datetime.UTC)
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
@@ -164,6 +167,8 @@ def _begin(subject: x509.Name, key: ec.EllipticCurvePublicKey, days: int) -> x50
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - EARLIER)
         .not_valid_after(now + datetime.timedelta(days=days))
+        # RFC 5280 requires key identifiers, and from Python 3.13 on the default TLS context insists on them.
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
 
 

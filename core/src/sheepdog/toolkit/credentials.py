@@ -5,6 +5,9 @@ old one in one step. Files are looked at for each new connection and read again 
 certificate needs no restart, and connections that exist go on. What cannot be used is named in the log, and the former
 certificate stays in use.
 
+A program that has the authority renews its certificate when it is about to run out, and also when it is not valid yet.
+A certificate that was made under a wrong clock is therefore replaced as soon as the clock is right again.
+
 Reading certificates takes nothing but ``ssl``: a handshake with oneself, in memory, shows what is in one's own
 certificate, and proves that key, certificate and authority fit together.
 """
@@ -27,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 DAY_S = 24 * 3600
 SOON_S = 30 * DAY_S  # so long before its end a certificate is to be renewed; short-lived ones after two thirds
-AGAIN_S = 3600  # until renewing is tried again
+AGAIN_S = 3600  # until a renewal that did not help is tried again
 
 ANY_TIME = ssl.VerifyFlags(0x200000)  # X509_V_FLAG_NO_CHECK_TIME: dates are looked at here, to say more than a failure
 RENEW = "dog cluster certificate renew"
@@ -40,6 +43,7 @@ class _Loaded:
     server: ssl.SSLContext
     client: ssl.SSLContext
     identity: Identity | None
+    begins_s: float
     due_s: float
     ends_s: float
 
@@ -60,13 +64,14 @@ class Credentials:
         self.certificate = certificate
         self._paths = (certificate, key or certificate, authority or certificate)
         self._renew = renew
-        self._renewed_s = 0.0  # when that was tried last
+        self._retry_s = 0.0  # by the monotonic clock, because the wall clock may be what is wrong
         self._stamp = self._look()
         self._loaded = self._load()
         self.refresh()
         check_time(self.certificate, self._loaded.ends_s)
         if self.due_s < time.time():
             logger.warning("%s runs out on %s; %s %s", certificate, day(self.ends_s), RENEW, certificate)
+        self._warn_if_early()
 
     def server(self) -> ssl.SSLContext:
         """For a connection that comes in now. The other side must show a certificate of the authority."""
@@ -95,8 +100,25 @@ class Credentials:
 
     def refresh(self) -> None:
         """Files that have changed are in use, if they can be. It costs a few microseconds if they have not."""
-        if self._renew is not None and max(self.due_s, self._renewed_s + AGAIN_S) < time.time():
+        self._reload()
+        if self._renew is not None and self._needs_renewal() and self._retry_s <= time.monotonic():
             self._renew_now(self._renew)
+            self._reload()
+            if self._needs_renewal():
+                self._retry_s = time.monotonic() + AGAIN_S
+
+    def _needs_renewal(self) -> bool:
+        return not self._loaded.begins_s <= time.time() <= self._loaded.due_s
+
+    def _warn_if_early(self) -> None:
+        """This is no error: the clock of a host that has just booted may still be set."""
+        if time.time() < self._loaded.begins_s:
+            logger.warning(
+                "%s is not valid before %s, and the clock of this host says %s; set the clock, or else run: %s %s",
+                self.certificate, day(self._loaded.begins_s), day(time.time()), RENEW, self.certificate,
+            )  # fmt: skip
+
+    def _reload(self) -> None:
         stamp = self._look()
         if stamp == self._stamp:
             return
@@ -109,9 +131,9 @@ class Credentials:
             return
         self._loaded = loaded
         logger.info("%s was renewed and is valid until %s", self.certificate, day(loaded.ends_s))
+        self._warn_if_early()
 
     def _renew_now(self, path: str) -> None:
-        self._renewed_s = time.time()
         try:
             from sheepdog.toolkit.authority import Authority
 
@@ -156,7 +178,7 @@ class Credentials:
         ends_s = min(ssl.cert_time_to_seconds(shown["notAfter"]), max(ends, default=float("inf")))
         begins_s = ssl.cert_time_to_seconds(shown["notBefore"])
         due_s = ends_s - min(SOON_S, (ends_s - begins_s) / 3)
-        return _Loaded(server, client, Identity.of(shown), due_s, ends_s)
+        return _Loaded(server, client, Identity.of(shown), begins_s, due_s, ends_s)
 
 
 def check_time(path: str, ends_s: float) -> None:
@@ -165,7 +187,10 @@ def check_time(path: str, ends_s: float) -> None:
     :raises ConfigError: it has run out; the message says when, and what to do.
     """
     if ends_s <= time.time():
-        raise ConfigError(f"the certificate {path} ran out on {day(ends_s)}; a new one is made with: {RENEW} {path}")
+        raise ConfigError(
+            f"the certificate {path} ran out on {day(ends_s)}, and the clock of this host says {day(time.time())}; "
+            f"a new one is made with: {RENEW} {path}"
+        )
 
 
 def day(time_s: float) -> str:
@@ -230,6 +255,7 @@ _VERIFICATION = {
 }
 _ALERTS = {
     "SSLV3_ALERT_CERTIFICATE_EXPIRED": "it says that our certificate has run out",
+    "SSLV3_ALERT_BAD_CERTIFICATE": "it refuses our certificate; are both clocks right?",
     "TLSV1_ALERT_UNKNOWN_CA": "our certificate is not of the authority that it trusts",
     "TLSV13_ALERT_CERTIFICATE_REQUIRED": "it wants a certificate, and we showed none",
     "WRONG_VERSION_NUMBER": "it does not speak TLS",
