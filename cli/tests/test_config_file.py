@@ -9,7 +9,7 @@ from replay import standard_streams
 
 from sheepdog.daemon.config import IoAddress, SheepConfig
 from sheepdog.model.node import VnodeMode
-from sheepdog_cli import sheep
+from sheepdog_cli import sheep, sheep_arguments
 from sheepdog_cli.config_file import COMMAND_LINE_ONLY, line_of
 from sheepdog_cli.getopt import Option
 from sheepdog_cli.sheep_options import ALL_OPTIONS, installed
@@ -42,6 +42,16 @@ SAME = {
     "web": ('"8080,token-file=/t"', "8080,token-file=/t"),
     "zone": ("4294967295", "4294967295"),
 }
+
+
+@pytest.fixture(autouse=True)
+def default_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Stands for /tmp. It holds a store, so the files of these tests need not name a directory."""
+    path = tmp_path / "default"
+    (path / "epoch").mkdir(parents=True)
+    (path / "config").touch()
+    monkeypatch.setattr(sheep_arguments, "DEFAULT_PATH", str(path))
+    return path
 
 
 def run(text: str | bytes, directory: Path, *words: str) -> tuple[SheepConfig, bool] | str:
@@ -104,7 +114,42 @@ def test_directories(tmp_path: Path) -> None:
     assert both.journal is not None and both.journal.directory == f"{tmp_path}/j"
     assert both.cluster == f"local:{tmp_path}/shm"
     assert config('directory = "/n0"', tmp_path).disks == ()
-    assert config("", tmp_path).base == "/tmp"
+
+
+@pytest.mark.parametrize("text", ["", "\ufeff", "\r\n", "# written by sheep init\n"])
+def test_empty_file(tmp_path: Path, text: str) -> None:
+    """A file without settings starts no sheep in /tmp, even if a store is there."""
+    assert str(run(text, tmp_path)).startswith("sheep.toml has no settings. Restore the file, ")
+    assert config(text, tmp_path, "/n0").base == "/n0"
+
+
+def test_no_directory(tmp_path: Path, default_path: Path) -> None:
+    """A file that was cut off puts no new data into /tmp. A store that is there, and a gateway, keep working."""
+    assert config("port = 7001", tmp_path).base == str(default_path)
+    (default_path / "config").unlink()
+
+    assert str(run("port = 7001", tmp_path)).startswith("sheep.toml names no directory for the data. ")
+    assert config("gateway = true", tmp_path).base == str(default_path)
+    assert config("port = 7001", tmp_path, "/n0").base == "/n0"
+
+
+@pytest.mark.parametrize(
+    ("typed", "plain"),
+    [
+        ('log = { level = "NOTICE", format = "Json", dst = "SYSLOG" }', 'log = "level=notice,format=json,dst=syslog"'),
+        ('log.level = " Debug "', 'log.level = "debug"'),
+        ('log = "Level=err, FORMAT=json"', 'log = "level=err,format=json"'),
+        ('journal = "size=64m, Dir=J, Skip"', 'journal = "size=64M,dir=J,skip"'),
+        ('scrub.interval = "14 D"', 'scrub.interval = "14d"'),
+        ('cluster = "Local:/x/Shm"', 'cluster = "local:/x/Shm"'),
+        ('transport = "TCP"', 'transport = "tcp"'),
+        ('store = "Tree"', 'store = "tree"'),
+        ('redundancy = "EC"', 'redundancy = "ec"'),
+    ],
+)
+def test_letter_case(tmp_path: Path, typed: str, plain: str) -> None:
+    """Values from a fixed set may have any letter case and blanks around them; paths stay as they are."""
+    assert config(typed, tmp_path) == config(plain, tmp_path)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

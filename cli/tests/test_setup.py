@@ -90,7 +90,11 @@ def test_secret_is_private(tmp_path) -> None:
 
 @pytest.mark.parametrize(
     ("text", "words"),
-    [("port = 7000\n", "was not made by 'sheep init'.*bindaddr"), ("port =\n", "is not understood: .*line 1")],
+    [
+        ("", "has no settings; restore it"),
+        ("port = 7000\n", "was not made by 'sheep init'.*bindaddr"),
+        ("port =\n", "is not understood: .*line 1"),
+    ],
 )
 def test_foreign_configuration(tmp_path, text, words) -> None:
     """A file that somebody else wrote is not guessed at."""

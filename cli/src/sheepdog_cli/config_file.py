@@ -39,7 +39,7 @@ _SYNTAX_HINTS = {
 }
 _TOML_PLACE = re.compile(r" \(at (?:line (\d+), column (\d+)|end of document)\)$")
 _EXPLICIT_PATH = re.compile(r"(?:(?<=[=:,])|^)\.\.?/[^,]*")
-_DIRECTORY_WORD = re.compile(r"(?:(?<=,)|^)dir=([^,]+)")
+_DIRECTORY_WORD = re.compile(r"(?:(?<=,)|^)\s*dir=([^,]+)", re.IGNORECASE)
 
 
 class _Wrong(Exception):
@@ -51,7 +51,7 @@ class _Wrong(Exception):
 
 
 def apply(path: str, arguments: Arguments) -> None:
-    """``arguments`` has what the file says.
+    """``arguments`` has what the file says, and later options outweigh that.
 
     :raises Refused: the file cannot be read, or something in it is wrong; the message has the file and the line.
     """
@@ -75,6 +75,7 @@ def apply(path: str, arguments: Arguments) -> None:
             arguments.default_paths = _paths(settings, directory)
     except _Wrong as error:
         raise Refused(f"{path}:{line_of(text, *error.keys)}: {'.'.join(error.keys)}: {error}") from None
+    arguments.outweigh(path, empty=not settings)
 
 
 def _paths(settings: dict[str, Any], directory: str) -> list[str]:  # Any: whatever stands in the file

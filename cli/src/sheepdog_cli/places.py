@@ -57,7 +57,7 @@ def local_certificate() -> tuple[str, str | None, str | None] | None:
     directory, settings = _local_settings()
     name, _, options = str(settings.get("transport", "")).partition(":")
     words = dict(word.strip().partition("=")[::2] for word in options.split(","))
-    if name != "tls" or "cert" not in words:
+    if name.strip().lower() != "tls" or "cert" not in words:
         return None
     cert, key, ca = (os.path.join(directory, words[what]) if what in words else None for what in ("cert", "key", "ca"))
     return (cert, key, ca) if cert else None

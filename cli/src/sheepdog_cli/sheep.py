@@ -39,12 +39,12 @@ def parse(argv: Sequence[str]) -> tuple[SheepConfig, bool]:
         file = _config_file(program, argv[1:])
         if file is not None:
             config_file.apply(file, arguments)
-            arguments.outweigh(file)
         for option, text in getopt(program, argv[1:], ALL_OPTIONS):
             if option is POSITIONAL:
                 arguments.paths.append(text)
             else:
                 arguments.take(option, text)
+        arguments.check_directory()
     except GetoptError as error:
         sys.stderr.write(f"{error}\n")
         hint = "" if error.option is None else ARGUMENT_HELP.get(error.option.name, "")

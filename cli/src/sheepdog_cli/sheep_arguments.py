@@ -67,7 +67,7 @@ class Arguments:
 
     def __init__(self) -> None:
         self.paths: list[str] = []
-        self.default_paths: Sequence[str] = (DEFAULT_PATH,)
+        self.default_paths: Sequence[str] = ()  # those of the configuration file
         self.foreground = False
         self.bind_address: str | None = None
         self.cluster: str | None = None
@@ -82,6 +82,7 @@ class Arguments:
         self.front_ends: list[FrontEndConfig] = []
         self.front_ends_weaker: list[FrontEndConfig] = []
         self.file: str | None = None
+        self.file_is_empty = False
         self.throttle = Throttle()
         self.recovery_delay_s = 0.0
         self.scrub = ScrubConfig()
@@ -101,15 +102,32 @@ class Arguments:
         """
         getattr(self, "on_" + option.name.replace("-", "_"))(text)
 
-    def outweigh(self, file: str) -> None:
+    def outweigh(self, file: str, *, empty: bool) -> None:
         """All options so far are those of ``file``; where later ones could only add something, they replace it."""
-        self.file = file
+        self.file, self.file_is_empty = file, empty
         self.front_ends_weaker, self.front_ends = self.front_ends, []
         self.log_place_weaker = True
 
+    def check_directory(self) -> None:
+        """A configuration file that names no directory does not put new data into ``/tmp``.
+
+        Such a file is usually empty or cut off by accident. A gateway stores no data, and a store that is in ``/tmp``
+        already keeps working.
+
+        :raises Refused: neither the file nor the command line names a directory.
+        """
+        if self.file is None or self.paths or self.default_paths:
+            return
+        if self.file_is_empty or not ("gateway" in self.flags or holds_store(DEFAULT_PATH)):
+            problem = "has no settings" if self.file_is_empty else "names no directory for the data"
+            _refuse(
+                f'{self.file} {problem}. Restore the file, add a line such as directory = "/var/lib/sheepdog", '
+                "or remove the file and run 'sheep init' or 'sheep join'"
+            )
+
     def config(self) -> SheepConfig:
         """What all options together say."""
-        path, *others = self.paths or self.default_paths
+        path, *others = self.paths or self.default_paths or (DEFAULT_PATH,)
         replaced = {front_end.name for front_end in self.front_ends}
         kept = [front_end for front_end in self.front_ends_weaker if front_end.name not in replaced]
         base, *disks = path.split(",")
@@ -230,6 +248,7 @@ class Arguments:
     # --- plugins ---
 
     def on_cluster(self, text: str) -> None:
+        text = plugin_spec("cluster", text)
         name = text.partition(":")[0]
         if name not in installed("cluster"):
             from sheepdog.plugins import package_for
@@ -248,6 +267,7 @@ class Arguments:
         self._plugin("redundancy", text)
 
     def on_transport(self, text: str) -> None:
+        text = plugin_spec("transport", text)
         self._need("transport", text.partition(":")[0])
         self.plugins["transport"] = text
 
@@ -267,11 +287,12 @@ class Arguments:
         self.on_frontend("http:" + text)
 
     def on_frontend(self, text: str) -> None:
-        name, _, options = text.partition(":")
+        name, _, options = plugin_spec("frontend", text).partition(":")
         self._need("frontend", name)
         self.front_ends.append(FrontEndConfig(name, options))
 
     def _plugin(self, kind: str, name: str) -> None:
+        name = plugin_spec(kind, name)
         self._need(kind, name)
         self.plugins[kind] = name
 
@@ -354,8 +375,8 @@ class Arguments:
         interval, rate = self.scrub.interval_s, self.scrub.rate_bytes
         for key, value, word in _words(text, "scrub"):
             if key == "interval=":
-                unit = TIME_UNITS.get(value[-1:], 0)
-                number = parse_decimal(value[:-1] if unit else value, 0, U32_MAX)
+                unit = TIME_UNITS.get(value[-1:].lower(), 0)
+                number = parse_decimal(value[:-1].rstrip() if unit else value, 0, U32_MAX)
                 if number is None:
                     _refuse(f"Invalid interval '{value}': must be an integer, with s, m, h or d behind it")
                 interval = number * (unit or 1)
@@ -378,21 +399,22 @@ class Arguments:
             if key in ("dir=", "dst=") and self.log_place_weaker:
                 destination, path, self.log_place_weaker = "default", None, False
                 self.foreground = "foreground" in self.flags
+            choice = value.lower()
             if key == "level=":
-                if value not in LOG_LEVELS:
+                if choice not in LOG_LEVELS:
                     levels = "".join(f"\t{name}\n" for name in LOG_LEVELS)
                     raise Refused(f"Invalid log level '{value}'", hint=f"Available log levels:\n{levels}")
-                level = value
+                level = choice
             elif key == "format=":
-                if value not in ("default", "server", "json"):
+                if choice not in ("default", "server", "json"):
                     _refuse(f"invalid log format: {value}", "valid options are:", "\tdefault", "\tserver", "\tjson")
-                form = value
+                form = choice
             elif key == "dir=":
                 path = _log_directory(value)
             elif key == "dst=":
-                if value not in ("default", "stdout", "syslog"):
+                if choice not in ("default", "stdout", "syslog"):
                     _refuse(f"invalid type of log destination: {value}")
-                destination = value
+                destination = choice
             else:
                 _refuse(f"invalid option {word}")
         if path is not None and destination != "default":
@@ -403,13 +425,31 @@ class Arguments:
         self.log = LogConfig(level, form, destination, None if path is None else f"{path}/{LOG_NAME}")
 
 
+def plugin_spec(kind: str, text: str) -> str:
+    """``NAME[:OPTIONS]`` with the name spelled as the installed plugin spells it; unchanged if there is none."""
+    name, colon, options = text.partition(":")
+    names = installed(kind)
+    if name not in names:
+        name = next((known for known in names if known.lower() == name.strip().lower()), name)
+    return name + colon + options
+
+
+def holds_store(directory: str) -> bool:
+    """Whether a sheep has kept its data in this directory."""
+    return os.path.isfile(f"{directory}/config") and os.path.isdir(f"{directory}/epoch")
+
+
 def _words(text: str, option: str) -> list[tuple[str, str, str]]:
-    """(key, value, word) for each word of a list option; the key is empty where none fits."""
+    """(key, value, word) for each word of a list option; the key is empty where none fits.
+
+    Keys may have any letter case. Blanks around a word or a value are ignored, except in the name of a directory.
+    """
     keys = LIST_KEYS[option]
     found = []
     for word in filter(None, text.split(",")):  # as strtok: commas too many do no harm
-        key = next((key for key in keys if word.startswith(key)), "")
-        found.append((key, word[len(key) :], word))
+        key = next((key for key in keys if word.lstrip().lower().startswith(key)), "")
+        value = word.lstrip()[len(key) :]
+        found.append((key, value if key == "dir=" else value.strip(), word))
     return found
 
 

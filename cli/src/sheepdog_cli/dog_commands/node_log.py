@@ -46,13 +46,13 @@ def _get(session: Session) -> None:
 
 
 def _set(session: Session, name: str) -> None:
-    if name not in LEVELS:
+    if name.lower() not in LEVELS:
         complain(f"invalid loglevel: {name}")
         complain("available loglevels:")
         _list()
         raise Quit(EXIT_DAEMON_REFUSED)
     try:
-        response = session.call(OP_SET_LOGLEVEL, body=LEVELS.index(name).to_bytes(4, "little"))
+        response = session.call(OP_SET_LOGLEVEL, body=LEVELS.index(name.lower()).to_bytes(4, "little"))
     except TransportError:
         fail("Failed to execute request", EXIT_DAEMON_REFUSED)
     if response.result != RESULT_SUCCESS:

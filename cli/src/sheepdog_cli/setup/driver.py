@@ -12,7 +12,7 @@ _OF_ONE_HOST = ("password-file", "self", "listen", "dir")
 
 
 def uses_raft(spec: str) -> bool:
-    return spec.partition(":")[0] == RAFT
+    return spec.partition(":")[0].strip().lower() == RAFT
 
 
 def raft_port(driver: str) -> int:

@@ -40,7 +40,7 @@ class Settings:
     @property
     def encrypts(self) -> bool:
         """It shows other hosts a certificate."""
-        return (self.transport or "").startswith("tls:")
+        return (self.transport or "").partition(":")[0].strip().lower() == "tls"
 
     def text(self, unfinished: str = "") -> str:
         """The file.
@@ -79,6 +79,8 @@ def read(path: str) -> tuple[Settings, str] | None:
     try:
         text = textfiles.read_text(path)
         found = tomllib.loads(text)
+        if not found:
+            raise ConfigError("it has no settings; restore it, or remove it to set this host up anew")
         several = isinstance(found.get("directory"), list)
         settings = Settings(
             cluster=found.get("cluster", "local"),
