@@ -2,9 +2,19 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
+from sheepdog.errors import ConfigError
 from sheepdog.model.electorate import Electorate
+from sheepdog_cli.session import Quit
+from sheepdog_cli.setup import command, files, host, sheep, voters
+from sheepdog_cli.setup.files import Settings
+from sheepdog_cli.setup.token import Token
+
+SHEEP = [f"127.0.0.{number}:7000" for number in (1, 2, 3)]
+RAFT = [f"127.0.0.{number}:7100" for number in (1, 2, 3)]
 
 
 def settled(voters: str, living: str) -> tuple[str, int]:
@@ -42,3 +52,96 @@ def test_grows(voters: str, living: str, then: str, changes: int) -> None:
 def test_losses(voters: str, losses: int) -> None:
     """What an operator is told that may fail."""
     assert Electorate(tuple(voters), tuple(voters)).losses == losses
+
+
+class BusyCluster:
+    """Three hosts with one voter, as ``sheep join`` on the third one sees them. Time passes only while that waits."""
+
+    def __init__(self) -> None:
+        self.now_s = 0.0
+        self.admitted_s = 0.0  # until then the joining sheep lists no members
+        self.silent_until_s = 0.0  # the second host does not answer until then
+        self.refusals = 0
+        self.ignores_changes = False
+        self.voters = RAFT[:1]
+        self.address, self.nodes = SHEEP[2], ()
+
+    def sleep(self, seconds: float) -> None:
+        self.now_s += seconds
+
+    def load_nodes(self) -> None:
+        ids = [SimpleNamespace(host=address.partition(":")[0], port=7000) for address in SHEEP]
+        self.nodes = [SimpleNamespace(id=one) for one in ids if self.now_s >= self.admitted_s]
+
+    def close(self) -> None:
+        pass
+
+    def driver(self, address: str) -> dict | None:
+        if address == SHEEP[1] and self.now_s < self.silent_until_s:
+            return None
+        return {"status": {"voters": ",".join(self.voters), "answers_at": RAFT[SHEEP.index(address)]}}
+
+    def change(self, _session: object, old: str | None, new: str) -> None:
+        assert old is None, "nobody is lost"
+        if self.refusals:
+            self.refusals -= 1
+            raise Quit(2)
+        if not self.ignores_changes:
+            self.voters = [*self.voters, new]
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch) -> BusyCluster:
+    """The sheep of the third host runs, and ``sheep join`` has not finished there."""
+    made = BusyCluster()
+    monkeypatch.setattr(sheep, "time", SimpleNamespace(monotonic=lambda: made.now_s, sleep=made.sleep))
+    monkeypatch.setattr(sheep, "health", lambda _: {})
+    monkeypatch.setattr(sheep, "driver", made.driver)
+    monkeypatch.setattr(voters, "change", made.change)
+    monkeypatch.setattr(host, "Session", lambda *_: made)
+    monkeypatch.setenv("SHEEPDOG_CONFIG", str(tmp_path / "sheep.toml"))
+    (tmp_path / "sheep.toml").write_text(Settings(f"raft:{RAFT[0]}", "127.0.0.3", 7000, str(tmp_path)).text("join"))
+    return made
+
+
+def join() -> int:
+    return command.main(["join", "--no-service", str(Token(f"raft:{RAFT[0]}", (SHEEP[0],), "secret", None))])
+
+
+@pytest.mark.parametrize("trouble", [{}, {"admitted_s": 30}, {"silent_until_s": 30}, {"refusals": 2}], ids=str)
+def test_join_waits(cluster: BusyCluster, capsys, trouble: dict) -> None:
+    """On a busy cluster the third host still ends with three voters, and says so."""
+    vars(cluster).update(trouble)
+
+    assert (join(), cluster.voters) == (0, RAFT)
+    assert "The cluster has 3 hosts. It goes on when any one of them fails." in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("trouble", "said"),
+    [
+        ({"admitted_s": 1000}, "has not admitted the sheep at 127.0.0.3:7000"),
+        ({"silent_until_s": 1000}, "no answer from 127.0.0.2:7000"),
+        ({"refusals": 1000}, "127.0.0.2:7100 cannot be made a voter"),
+        ({"ignores_changes": True}, "127.0.0.2:7100 cannot be made a voter"),
+    ],
+)
+def test_join_fails_and_resumes(cluster: BusyCluster, tmp_path, capsys, trouble: dict, said: str) -> None:
+    """``sheep join`` reports no success that it could not check, and the same command finishes the job later."""
+    vars(cluster).update(trouble)
+    code = join()
+    out, err = capsys.readouterr()
+    assert code == 1 and said in err and "The cluster has" not in out
+
+    vars(cluster).update(dict.fromkeys(trouble, 0))
+
+    assert (join(), cluster.voters) == (0, RAFT)
+    assert files.read(str(tmp_path / "sheep.toml"))[1] == ""
+
+
+def test_members_must_agree(cluster: BusyCluster, monkeypatch) -> None:
+    """No voter is changed on the word of a member that lags behind."""
+    monkeypatch.setattr(sheep, "driver", lambda address: {"status": {"voters": RAFT[SHEEP.index(address)]}})
+
+    with pytest.raises(ConfigError, match="do not agree on the voters"):
+        voters.balance(cluster)

@@ -23,7 +23,7 @@ from sheepdog_cli.setup.files import Settings
 from sheepdog_cli.setup.host import Host, questions, session, status
 from sheepdog_cli.setup.questions import Questions
 from sheepdog_cli.setup.token import Token
-from sheepdog_cli.setup.voters import members
+from sheepdog_cli.sheep_arguments import plugin_spec
 from sheepdog_cli.sheep_options import installed
 
 COPIES = "3"
@@ -87,6 +87,7 @@ def _encrypts(given: Given) -> bool:
 
 def _driver(spec: str) -> str:
     """:raises ConfigError: it is not installed, or not understood."""
+    spec = plugin_spec("cluster", spec)
     require("cluster", spec.partition(":")[0])
     if driver.uses_raft(spec):
         driver.raft_port(spec)
@@ -148,7 +149,9 @@ def token(host: Host) -> Token:
     authority = certificates.read(host.config).secret if settings.encrypts else None
     made = session(settings, "info")
     try:
-        return Token(driver.shared(settings.cluster, voters), tuple(members(made)[:MEMBERS_MAX]), secret, authority)
+        return Token(
+            driver.shared(settings.cluster, voters), tuple(sheep.addresses(made)[:MEMBERS_MAX]), secret, authority
+        )
     finally:
         made.close()
 

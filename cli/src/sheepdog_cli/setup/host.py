@@ -128,14 +128,23 @@ class Host:
 
 
 def session(settings: Settings, command: str) -> Session:
-    """As ``dog cluster COMMAND`` has it, with the members.
+    """As ``dog cluster COMMAND`` has it. The sheep of this host is a member, and has listed the members.
 
     :raises Quit: the sheep does not answer; said on stderr.
+    :raises ConfigError: the cluster has not admitted the sheep after a while.
     """
     row = find("cluster", command)
     assert row is not None, command
     made = Session(row, (), Options(), (), settings.address, settings.port, opener())
-    made.load_nodes()
+    try:
+        if sheep.wait_for(lambda: sheep.members(made), START_S) is None:
+            raise ConfigError(
+                f"the cluster has not admitted the sheep at {made.address} after {START_S:.0f} s; "
+                f"{settings.directory}/sheep.log says why. The same command goes on from here"
+            )
+    except BaseException:
+        made.close()
+        raise
     return made
 
 

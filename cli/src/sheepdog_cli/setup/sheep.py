@@ -7,10 +7,10 @@ import time
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from sheepdog.client.connection import Connection
+from sheepdog.client.connection import Connection, format_address
 from sheepdog.errors import ProtocolError, TransportError
 from sheepdog_cli.reach import opener
-from sheepdog_cli.session import RESULT_SUCCESS, decode_map
+from sheepdog_cli.session import RESULT_SUCCESS, Session, decode_map
 
 OP_HEALTH = 0xDE  # of sheepdog.wire.extensions
 OP_DRIVER_STATUS = 0xD2
@@ -46,6 +46,20 @@ def driver(address: str) -> dict[str, Any] | None:  # Any: as above
     """What it knows of the cluster driver and the members; None also if it is no member."""
     status = ask(address, OP_DRIVER_STATUS)
     return status if status is not None and status["session"] == "alive" else None
+
+
+def members(session: Session) -> list[str] | None:
+    """``HOST:PORT`` of each member; None while the contacted sheep is joining and so knows of none.
+
+    :raises Quit: the sheep does not answer; said on stderr.
+    """
+    session.load_nodes()
+    return addresses(session) or None
+
+
+def addresses(session: Session) -> list[str]:
+    """``HOST:PORT`` of each member that the session has loaded."""
+    return [format_address(node.id.host, node.id.port) for node in session.nodes]
 
 
 def wait_for(look: Callable[[], T | None], seconds: float) -> T | None:

@@ -2,48 +2,63 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from sheepdog.client.connection import format_address
-from sheepdog.model.electorate import Electorate
+from sheepdog.errors import ConfigError
+from sheepdog.model.electorate import VOTERS_MAX, Electorate
 from sheepdog_cli.dog_commands.cluster_voters import change
-from sheepdog_cli.session import Session
+from sheepdog_cli.session import Quit, Session
 from sheepdog_cli.setup import sheep
 
-SILENCE_S = 20.0  # twice the time in which a dead member is noticed, as the driver is set up here
+AGREEMENT_S = 60.0  # several times as long as the cluster needs to drop a dead member
+ATTEMPTS_MAX = 2 * VOTERS_MAX  # enough to replace every voter, even if each change fails once
+_AGAIN = "'dog cluster health' says more, and the same command goes on from here"
 
 
-def balance(session: Session) -> Electorate | None:
-    """As many members vote as their number calls for, and none that is lost; None if none of them knows who votes.
+def balance(session: Session) -> Electorate:
+    """As many members vote as their number calls for, none of the voters is lost, and all members confirm that.
 
-    Several hosts may do this at once: each change is refused or repeated harmlessly if another one was first.
+    Several hosts may do this at once, so a change can be refused because another host was first. What counts is what
+    the members report afterwards.
 
-    :raises Quit: a change failed; said on stderr.
+    :raises ConfigError: the members do not answer or do not agree, or the voters cannot be changed.
+    :raises Quit: the sheep of this host does not answer; said on stderr.
     """
-    found = _look(session)
-    while found is not None and (wanted := found.next_change()) is not None:
-        change(session, *wanted)
-        found = _look(session)
+    found, attempts = _agreed(session), 0
+    while (wanted := found.next_change()) is not None:
+        if attempts == ATTEMPTS_MAX:
+            raise ConfigError(f"{wanted[1]} cannot be made a voter; the voters are {', '.join(found.voters)}. {_AGAIN}")
+        attempts += 1
+        try:
+            change(session, *wanted)
+        except Quit:
+            pass  # the reason is on stderr, and the members tell whether another attempt is needed
+        found = _agreed(session)
     return found
 
 
-def _look(session: Session) -> Electorate | None:
-    """What the members say. One that is silent is waited for: it answers again, or is soon no member any more."""
-    heard: list[dict[str, Any]] = []  # Any: whatever a sheep tells
+def _agreed(session: Session) -> Electorate:
+    """Waits until every member answers and all name the same voters.
 
-    def all_answer() -> bool | None:
-        session.load_nodes()
-        heard[:] = [status["status"] for member in members(session) if (status := sheep.driver(member)) is not None]
-        return len(heard) == len(session.nodes) or None
+    A partial answer is never used: a busy member would count as lost, and a sheep that is still joining knows nobody.
+    """
+    obstacle = ""
 
-    sheep.wait_for(all_answer, SILENCE_S)
-    voters = next((status["voters"] for status in heard if status.get("voters")), None)
-    if voters is None:
+    def look() -> Electorate | None:
+        nonlocal obstacle
+        answers = {member: sheep.driver(member) for member in sheep.members(session) or ()}
+        statuses = [answer["status"] for answer in answers.values() if answer is not None]
+        lists = [status["voters"].split(",") for status in statuses if status.get("voters")]
+        if not answers:
+            obstacle = "the sheep of this host is not a member"
+        elif silent := [member for member, answer in answers.items() if answer is None]:
+            obstacle = f"there is no answer from {', '.join(silent)}"
+        elif len({frozenset(voters) for voters in lists}) != 1:
+            obstacle = "the members do not agree on the voters"
+        else:
+            living = sorted(status["answers_at"] for status in statuses if status.get("answers_at"))
+            return Electorate(tuple(lists[0]), tuple(living))
         return None
-    living = sorted(status["answers_at"] for status in heard if status.get("answers_at"))
-    return Electorate(tuple(voters.split(",")), tuple(living))
 
-
-def members(session: Session) -> list[str]:
-    """``HOST:PORT`` of each."""
-    return [format_address(node.id.host, node.id.port) for node in session.nodes]
+    found = sheep.wait_for(look, AGREEMENT_S)
+    if found is None:
+        raise ConfigError(f"the voters cannot be checked: after {AGREEMENT_S:.0f} s, {obstacle}. {_AGAIN}")
+    return found
