@@ -133,14 +133,18 @@ async def test_many_short_callbacks_are_nobodys_fault():
 
 @alone
 async def test_short_callbacks_are_not_taken_for_one():
-    """Another thread takes the signals, so the watch looks once a second only, and cannot know what was in between."""
+    """Another thread takes the signals, so the watch looks rarely, and cannot know what was in between.
+
+    That holds also when a stray signal reaches the watch after a long gap.
+    """
     found = []
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGPROF})
-    taking = threading.Thread(target=time.sleep, args=(3,), daemon=True)
-    taking.start()
+    threading.Thread(target=threading.Event().wait, daemon=True).start()
     with LoopWatch(found.append):
-        end = time.monotonic() + 2.5
-        while time.monotonic() < end:
+        watching = next(thread for thread in threading.enumerate() if thread.name == "sheepdog-watch")
+        for step in range(1, 200):
+            if step % 30 == 0:
+                signal.pthread_kill(watching.ident, signal.SIGPROF)
             compute(0.01)
             await anyio.sleep(0)
 

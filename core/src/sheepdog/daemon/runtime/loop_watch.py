@@ -15,6 +15,7 @@ import asyncio
 import gc
 import inspect
 import logging
+import os
 import signal
 import sys
 import threading
@@ -118,7 +119,7 @@ class LoopWatch:
             if outermost is None or outermost is not self._frame or self._answered:
                 self._next(outermost)
                 delay_s = -1.0
-                if busy and outermost is not None and cpu_s - seen_cpu_s >= HOLD_S:
+                if busy and outermost is not None and cpu_s - seen_cpu_s >= HOLD_S and _gets_every_signal():
                     # The signal came after a fraction of it, but the interpreter could not be had: one long call in C.
                     self._busy_s = cpu_s - seen_cpu_s
             else:
@@ -193,6 +194,27 @@ class LoopWatch:
                 return int(file.read().split()[1]) / 1e9
         except (OSError, IndexError):
             return 0.0
+
+
+def _gets_every_signal() -> bool:
+    """Whether all threads block SIGPROF.
+
+    If one does not, it takes most of the signals. A signal that reaches the watch after a long gap then does not prove
+    that a single call filled the gap.
+    """
+    try:
+        threads = os.listdir("/proc/self/task")
+    except OSError:
+        return False
+    for thread in threads:
+        try:
+            with open(f"/proc/self/task/{thread}/status", "rb") as file:
+                blocked = next(int(line.split()[1], 16) for line in file if line.startswith(b"SigBlk:"))
+        except (OSError, StopIteration):
+            continue  # the thread has ended
+        if not blocked >> (signal.SIGPROF - 1) & 1:
+            return False
+    return True
 
 
 def _plain_callers(frame: FrameType | None) -> frozenset[CodeType]:
