@@ -47,7 +47,7 @@ from sheepdog_cluster_raft.journal import (
     write_snapshot,
 )
 from sheepdog_cluster_raft.options import RaftOptions
-from sheepdog_cluster_raft.transport import WHO_VOTES, GuardedTransport
+from sheepdog_cluster_raft.transport import WHO_VOTES, GuardedTransport, is_loopback
 from sheepdog_cluster_raft.voters import Voters, voters_fields
 from sheepdog_cluster_raft.voting import VotingLog
 
@@ -160,6 +160,7 @@ class ReplicatedLog(VotingLog):
             serializer=self._save,
             deserializer=self._restore,
             useFork=False,
+            bindAddress=options.self_address if is_loopback(options.self_address) else None,
             maxBindRetries=3,
             bindRetryTime=0.3,
         )

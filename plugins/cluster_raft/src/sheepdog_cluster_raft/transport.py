@@ -15,6 +15,7 @@ Private parts of the library are touched here and in ``server``; the version is 
 from __future__ import annotations
 
 import logging
+import re
 import struct
 import time
 from collections.abc import Callable
@@ -60,6 +61,11 @@ def bound(conn: Any, known: Callable[[], bool]) -> None:  # Any: a connection of
     conn._TcpConnection__processRead = bounded
 
 
+def is_loopback(address: str) -> bool:
+    """Whether ``HOST:PORT`` is in 127.0.0.0/8. A server listens only there then, and on all addresses otherwise."""
+    return re.fullmatch(r"127(\.\d+){3}:\d+", address) is not None
+
+
 class GuardedTransport(TCPTransport):  # type: ignore[misc]  # the library is not typed
     """As the library's; ``sync`` is called before any promise is sent, and says whether it can be."""
 
@@ -79,7 +85,7 @@ class GuardedTransport(TCPTransport):  # type: ignore[misc]  # the library is no
         host, _, port = address.rpartition(":")
         self._server = TcpServer(
             self._syncObj._poller,
-            "::" if ":" in host else "0.0.0.0",  # as the library does for voters
+            host if is_loopback(address) else "::" if ":" in host else "0.0.0.0",  # as for voters
             port,
             onNewConnection=self._onNewIncomingConnection,
             sendBufferSize=conf.sendBufferSize,
