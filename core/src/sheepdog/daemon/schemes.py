@@ -102,7 +102,9 @@ def unpack_codings(value: Any) -> dict[int, Coding]:  # Any: as above
 
     :raises ProtocolError: it did not.
     """
-    if not isinstance(value, list) or not all(isinstance(one, list) and len(one) == 3 for one in value):
+    if not isinstance(value, list) or not all(
+        isinstance(one, list) and len(one) == 3 and isinstance(one[0], int) for one in value
+    ):
         raise ProtocolError(f"{value!r} is no record of redundancy plugins")
     return {int(policy): unpack_coding(rest) for policy, *rest in value}
 
