@@ -59,3 +59,15 @@ def test_systemd_understands_it(tmp_path: Path) -> None:
     )
 
     assert (checked.returncode, checked.stderr) == (0, "")
+
+
+def test_unit_waits_for_mounts(tmp_path: Path) -> None:
+    """The unit requires the mounts of the base directory, of every disk and of the journal, and never stops trying."""
+    config = tmp_path / "sheep.toml"
+    config.write_text('directory = "/srv/base"\ndisks = ["/mnt/a b", "/mnt/c"]\njournal = "size=64M,dir=/mnt/fast"\n')
+
+    lines = unit_text("/bin/sheep", str(config), user=False).splitlines()
+
+    mounts = [line.removeprefix("RequiresMountsFor=") for line in lines if line.startswith("RequiresMountsFor=")]
+    assert mounts == ["/srv/base", '"/mnt/a b"', "/mnt/c", "/mnt/fast"]
+    assert "StartLimitIntervalSec=0" in lines[: lines.index("[Service]")]

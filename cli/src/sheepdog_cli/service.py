@@ -10,13 +10,16 @@ import sys
 from importlib.resources import files
 from shutil import which
 
+from sheepdog_cli import config_file
+from sheepdog_cli.sheep_arguments import Arguments, Refused
+
 CONFIG = "/etc/sheepdog/sheep.toml"
 # The manager of a user knows none of these targets, and may not protect its processes from the kernel.
 SYSTEM_ONLY = ("Wants=", "After=", "OOMScoreAdjust=")
 
 
 def unit_text(program: str, config: str, *, user: bool) -> str:
-    """The unit file.
+    """The unit file. It waits for the mounts of the directories that the configuration names at this moment.
 
     :param program: absolute path of ``sheep``.
     :param config: absolute path of its configuration file.
@@ -30,7 +33,22 @@ def unit_text(program: str, config: str, *, user: bool) -> str:
     if user:
         text = "".join(line for line in text.splitlines(keepends=True) if not line.startswith(SYSTEM_ONLY))
     text = text.replace("@TARGET@", "default.target" if user else "multi-user.target")
-    return text.replace("@PROGRAM@", _quoted(program)).replace("@CONFIG@", _quoted(config).replace("$", "$$"))
+    text = text.replace("@PROGRAM@", _quoted(program)).replace("@CONFIG@", _quoted(config).replace("$", "$$"))
+    return text.replace("@MOUNTS@\n", "".join(f"RequiresMountsFor={_quoted(path)}\n" for path in _directories(config)))
+
+
+def _directories(config: str) -> list[str]:
+    """The directories in which the configured sheep store data; none if the file is missing or wrong."""
+    arguments = Arguments()
+    arguments.default_paths = list[str]()
+    try:
+        config_file.apply(config, arguments)
+    except Refused:
+        return []
+    paths = [path for of_one_sheep in arguments.default_paths for path in of_one_sheep.split(",")]
+    if arguments.journal is not None and arguments.journal.directory is not None:
+        paths.append(arguments.journal.directory)
+    return list(dict.fromkeys(os.path.realpath(path) for path in paths))
 
 
 def _quoted(path: str) -> str:
