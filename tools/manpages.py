@@ -93,6 +93,15 @@ wrong usage, or it could not start; the reason is on stderr
 the log, unless
 .B \\-l
 says otherwise
+.TP
+.I PATH/identity, DISK/sheepdog.id
+which disks belong to this host, and how recent they are
+.TP
+.I PATH/sheepdog\\-accept, DISK/sheepdog\\-accept
+create it to start once on a directory that is refused as empty or outdated
+.TP
+.I PATH/sheepdog\\-drop\\-disks
+create it to start without the disks that are refused
 .SH SEE ALSO
 .BR dog (8)
 """

@@ -253,7 +253,7 @@ class Soak:
         return f"restart {index}"
 
     def _forget_disks(self, index: int) -> None:
-        """A sheep starts with the disks of its command line: what was plugged later, and all on it, is gone."""
+        """The disks that were plugged into the sheep are lost while it is down, with all that is on them."""
         for path in self.disks.pop(index, ()):
             shutil.rmtree(path)
 

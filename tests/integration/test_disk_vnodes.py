@@ -161,6 +161,8 @@ def test_nodes_come_and_go(fresh_cluster: Start, tmp_path: Path) -> None:
     assert exited(cluster, 2) == 1
     assert "exists data format mismatch" in cluster.sheep[2].log_tail()
     shutil.move(cluster.sheep[2].directory, tmp_path / "aside")
+    cluster.sheep[2].directory.mkdir()
+    (cluster.sheep[2].directory / "sheepdog-accept").touch()  # a new base directory beside disks that were in use
     cluster.restart(2, wait=False)
     assert exited(cluster, 2) == 1
     assert "every sheep of this cluster is started with --disk-vnodes" in cluster.sheep[2].log_tail()

@@ -336,3 +336,50 @@ def test_more_disks_than_the_protocol_can_list(fresh_cluster: Start) -> None:
     cluster = fresh_cluster(1, driver="local", store="plain", redundancy="1", prepare=prepare)
     cluster.format("-z", "20")
     assert paths(cluster, 0) == [str(path) for path in cluster.sheep[0].disks]
+
+
+def test_disks_over_a_restart(fresh_cluster: Start) -> None:
+    """A plugged disk stays plugged and an unplugged one stays out. An old copy of a disk stops the start, and the
+    cluster says why; without that disk the sheep gets its objects from the others."""
+    cluster = fresh_cluster(3, copies=2, disks=())
+    cluster.format()
+    one, two, own = disk(cluster, "stays"), disk(cluster, "goes"), str(cluster.sheep[2].directory / "obj")
+    cluster.dog("node", "md", "plug", f"{one},{two}", input=b"yes\n", node=2)
+    cluster.dog("node", "md", "unplug", own, input=b"yes\n", node=2)
+    contents = {"kept": fill(cluster, "kept", 1, size=16 * MiB)}
+    cluster.wait_recovered()
+    cluster.stop(2)
+    old = shutil.copytree(two, cluster.base / "old")
+    cluster.restart(2)
+    assert paths(cluster, 2) == sorted([one, two])
+    rewrite(cluster, contents, 2)
+    cluster.stop(2)
+    shutil.rmtree(two)
+    os.rename(old, two)
+
+    def refusal_is_reported() -> bool:
+        cluster.restart(2, wait=False)
+        assert exited(cluster, 2) == 1
+        return f"the disk {two} is an old copy" in cluster.dog("cluster", "health", check=False).stdout.decode()
+
+    wait_until(refusal_is_reported, "a line in the health report", timeout_s=90)
+    (cluster.sheep[2].directory / "sheepdog-drop-disks").touch()
+    cluster.restart(2)
+
+    assert paths(cluster, 2) == [one]
+    complete(cluster, contents)
+
+
+def test_disk_is_mounted_under_a_running_sheep(fresh_cluster: Start) -> None:
+    """A sheep whose only disk turns into another directory ends with an error, so that systemd starts it again."""
+    cluster = fresh_cluster(3, copies=3, disks=())
+    cluster.format()
+    objects = cluster.sheep[2].directory / "obj"
+    (cluster.base / "other").mkdir()
+    objects.rename(cluster.base / "hidden")
+    (cluster.base / "other").rename(objects)
+
+    cluster.dog("vdi", "create", "first", "4M")
+
+    assert exited(cluster, 2) == 1
+    assert not os.listdir(objects)

@@ -172,7 +172,7 @@ def test_recorded_backups(target: SheepCluster) -> None:
 def files_of(cluster: SheepCluster) -> dict[str, bytes]:
     """Every object file of the only sheep."""
     return {
-        file.name: file.read_bytes() for file in (cluster.sheep[0].directory / "obj").iterdir() if file.is_file()
+        file.name: file.read_bytes() for file in (cluster.sheep[0].directory / "obj").glob("[0-9a-f]*")
     }  # fmt: skip
 
 

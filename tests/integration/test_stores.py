@@ -45,7 +45,9 @@ def check_scene(cluster: SheepCluster, node: int) -> None:
 def files(sheep_directory: Path) -> list[Path]:
     objects = sheep_directory / "obj"
     return sorted(
-        path.relative_to(objects) for path in objects.rglob("*") if path.is_file() and ".stale" not in path.parts
+        path.relative_to(objects)
+        for path in objects.rglob("[0-9a-f]*")
+        if path.is_file() and ".stale" not in path.parts
     )
 
 

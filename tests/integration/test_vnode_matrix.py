@@ -21,7 +21,7 @@ def store(directory: Path) -> dict[str, str]:
     """Every file that makes a store, by its content."""
     return {
         str(path.relative_to(directory)): hashlib.sha256(path.read_bytes()).hexdigest()
-        for path in sorted(directory.rglob("*"))
+        for path in sorted(directory.rglob("[0-9a-f]*"))
         if path.is_file() and (path.name == "config" or path.parent.name in ("epoch", "obj"))
     }
 

@@ -85,6 +85,7 @@ class Arguments:
         self.file_is_empty = False
         self.throttle = Throttle()
         self.recovery_delay_s = 0.0
+        self.resume_after_s = 0
         self.scrub = ScrubConfig()
         self.volume_keys: str | None = None
         self.vnodes: int | None = None
@@ -155,6 +156,8 @@ class Arguments:
             journal=self.journal,
             recovery_throttle=self.throttle,
             recovery_delay_s=self.recovery_delay_s,
+            resume_after_s=self.resume_after_s,
+            file=None if self.file is None else os.path.abspath(self.file),
             volume_keys=self.volume_keys,
             scrub=self.scrub,
             thread_counts=tuple(self.threads.items()),
@@ -360,6 +363,10 @@ class Arguments:
     def on_recovery_delay(self, text: str) -> None:
         message = f"Invalid recovery delay '{text}': must be an integer between 0 and {DELAY_MAX_S}"
         self.recovery_delay_s = float(self._number(text, 0, DELAY_MAX_S, message))
+
+    def on_resume_after(self, text: str) -> None:
+        message = f"Invalid grace period '{text}': must be an integer between 0 and {DELAY_MAX_S}"
+        self.resume_after_s = self._number(text, 0, DELAY_MAX_S, message)
 
     def on_volume_keys(self, text: str) -> None:
         from sheepdog.encryption.passphrases import COMMAND, Passphrases

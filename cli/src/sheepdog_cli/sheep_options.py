@@ -48,6 +48,7 @@ EXTENSIONS = (
     ),
     Option("", "processes", "", "a sheep in a process of its own for each of several PATHs, at ports from PORT on"),
     Option("", "recovery-delay", "SECONDS", "wait before moving data when a node left, it may be back soon (0)"),
+    Option("", "resume-after", "SECONDS", "after an outage, go on without absent nodes if no data is lost (0: never)"),
     Option("", "disk-vnodes", "", "vnodes belong to disks, in proportion to their sizes; for every sheep of a cluster"),
     Option("", "volume-keys", "PATH|command:PROGRAM", "passphrases of encrypted volumes"),
     Option("", "scrub", "LIST", "how often and how fast to look for corrupt objects"),

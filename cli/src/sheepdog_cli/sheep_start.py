@@ -52,23 +52,31 @@ def start(config: SheepConfig, *, foreground: bool) -> int:
 def prepare_paths(config: SheepConfig) -> SheepConfig:
     """The base directory and the disks exist; all paths are absolute.
 
-    :raises StartError: one cannot be made.
+    :raises StartError: one cannot be made, or is not the one that the sheep used last; nothing was created then.
     """
+    from sheepdog.daemon.storage.disk_survey import DirectoryRefused, survey
     from sheepdog.daemon.storage.storedir import create_directory, parse_path
 
     path = parse_path(",".join((config.base, *config.disks)))
+    config = replace(config, base=path.base, disks=path.disks)
     try:
+        unused = {disk for disk, record in survey(config).disks.items() if record.out}
         create_directory(path.base)
         create_directory(f"{path.base}/{OBJECTS_NAME}")
         for disk in path.disks:
-            create_directory(disk)
+            if disk not in unused:
+                create_directory(disk)
     except ConfigError as error:
         _log_lines(error)
+        if isinstance(error, DirectoryRefused):
+            from sheepdog.daemon.refused_start import report_refusal
+
+            report_refusal(config, str(error))
         raise StartError from None
     log = config.log
     if log.destination == "default" and log.path is None:
         log = replace(log, path=f"{path.base}/{LOG_NAME}")
-    return replace(config, base=path.base, disks=path.disks, log=log)
+    return replace(config, log=log)
 
 
 def _log_lines(error: ConfigError) -> None:

@@ -11,6 +11,7 @@ from sheepdog.errors import ConfigError
 from sheepdog.toolkit import textfiles
 
 SECRET_NAME = "secret"
+RESUME_AFTER_S = 30  # after an outage, hosts that boot together are back within this time of each other
 _UNFINISHED = "# Not finished; what goes on from here is: sheep "
 _HEAD = "# Options of this host's sheep: a key is the long name of an option, 'sheep --help' lists them."
 
@@ -55,6 +56,7 @@ class Settings:
             "zone": self.zone,
             "nbd": self.nbd,
             "transport": self.transport,
+            "resume-after": RESUME_AFTER_S,
             "processes": self.processes or None,
             "directory": [self.directory, *self.disks] if self.processes else self.directory,
             "disks": None if self.processes else list(self.disks) or None,

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from sheepdog.client.connection import format_address
+from sheepdog.daemon.storage.identity_files import forget_host_files
 from sheepdog.errors import ConfigError
 from sheepdog.toolkit import textfiles
 from sheepdog_cli.places import config_path
@@ -57,6 +58,7 @@ class Host:
         """
         found = files.read(self.config)
         if found is None:
+            forget_host_files(self.config)
             return None
         settings, unfinished = found
         if unfinished not in ("", self.verb):

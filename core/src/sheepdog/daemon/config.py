@@ -6,7 +6,7 @@ them into objects once, before its event loop starts.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from sheepdog import __version__
 from sheepdog.model.node import VnodeMode
@@ -115,6 +115,8 @@ class SheepConfig:
     :param dog: how dog is started, for what is scheduled; empty where there is none.
     :param others: further PATHs; each has a sheep of its own in another process.
     :param shares_ports: front ends listen where those of other sheep of this host do.
+    :param resume_after_s: a waiting cluster continues after so long if the present hosts have all data; 0: never.
+    :param file: absolute path of the configuration file, None without one.
     :param store: name of the store plugin, None for what the cluster was formatted with (``plain`` before that).
     """
 
@@ -142,6 +144,7 @@ class SheepConfig:
     scrub: ScrubConfig = ScrubConfig()
     volume_keys: str | None = None
     recovery_delay_s: float = 0.0  # wait so long before moving data after a member left
+    resume_after_s: int = 0
     thread_counts: tuple[tuple[str, int], ...] = ()
     threads_max: int | None = None
     pid_file: str | None = None  # absolute; written and removed by the command line
@@ -150,6 +153,7 @@ class SheepConfig:
     dog: tuple[str, ...] = ()
     others: tuple[str, ...] = ()
     shares_ports: bool = False
+    file: str | None = field(default=None, compare=False)
 
     def __post_init__(self) -> None:
         assert not (self.gateway and self.vnodes is not None), "a gateway has no vnodes"

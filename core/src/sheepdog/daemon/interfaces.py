@@ -99,6 +99,9 @@ class Recovery(Protocol):
     async def retire_all(self, epoch: int) -> None:
         """Every live shard of this sheep that may be outdated is in the stale area of ``epoch``."""
 
+    async def data_lost(self, epoch: int) -> None:
+        """Before this sheep serves: it is on record that objects which it stored up to ``epoch`` may be gone."""
+
     def disks_changed(self) -> None:
         """A disk came or went: objects are to be looked for anew."""
 

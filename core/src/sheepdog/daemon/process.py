@@ -10,6 +10,7 @@ import logging
 import signal
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any
 
 import anyio
@@ -111,12 +112,20 @@ async def _run_sheep(
     from sheepdog.daemon.runtime.clock import SystemClock
     from sheepdog.daemon.runtime.executor import ThreadExecutor
     from sheepdog.daemon.runtime.loop_watch import LoopWatch
+    from sheepdog.daemon.storage.disk_identity import FileIdentity
+    from sheepdog.daemon.storage.disk_survey import survey
     from sheepdog.daemon.storage.opening import LocalStores
     from sheepdog.daemon.storage.storedir import StoreDirectory
     from sheepdog.model.node import default_zone
 
     watch = LoopWatch()
     storedir = StoreDirectory(config.base, config.vnode_mode)
+    found = survey(config)
+    for path, failure in found.failed.items():
+        logger.warning("the disk %s is not used: %s. 'dog node md plug' erases it and uses it again", path, failure)
+    directories = FileIdentity(config, storedir, found)
+    if not config.gateway:
+        config = replace(config, disks=found.paths)
     storedir.prepare()
     notes = FileNotes(config.base)
     identity = node_id(config, driver)
@@ -129,7 +138,6 @@ async def _run_sheep(
     stores: LocalStores | None = None
     store: ObjectStore | None = None
     space = 0
-    disks: tuple[str, ...] = ()
     if not config.gateway:
         stores = LocalStores(
             config, storedir, disk_config, store_name, identity, int(SystemClock().time() * 1e9),
@@ -153,22 +161,26 @@ async def _run_sheep(
             store=store,
             store_name=store_name,
             store_names=store_names,
-            make_store=_no_store if stores is None else stores.make,
+            make_store=_no_store if stores is None else lambda name: stores.make(name, directories.paths()),
             redundancies=redundancies,
             front_ends=front_ends,
             listen=_listen_addresses(config),
             fixed_store=fixed,
             announcer=plugins.load_observers(),
             notes=notes,
+            identity=directories,
             supervisor=supervisor,
             scrub_notes=ScrubNotes(config.base),
             resting=give_back,
             passphrases=passphrases,
-            disk_watch=DiskWatch((config.base, *disks), executor.working_s, driver.silence_s or driver.detection_s),
+            disk_watch=DiskWatch(
+                lambda: (config.base, *directories.paths()), executor.working_s, driver.silence_s or driver.detection_s
+            ),
             work_waiting=lambda: executor.outstanding,
             run_dog=_dog(config, services.transport) if config.dog else None,
         )
         sheep = Sheep(me, config, parts)
+        sheep.backend.failed |= found.failed
         sheep.backend.expect(config.disks)
         keep_started()
         with watch, _stopping_on_signal(sheep):

@@ -21,11 +21,13 @@ from sheepdog.contracts.services import Services
 from sheepdog.contracts.store import ObjectStore
 from sheepdog.contracts.traces import Told
 from sheepdog.contracts.transport import Listener
+from sheepdog.daemon.admin.directories import Directories
 from sheepdog.daemon.admin.measuring import Measuring
 from sheepdog.daemon.admin.schedules import RunDog, Schedules
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.control import Control
 from sheepdog.daemon.exposure import permitted, sentences
+from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.interfaces import StoreDirectory
 from sheepdog.daemon.objects.access import ObjectAccess
 from sheepdog.daemon.objects.changes import Changes
@@ -74,7 +76,7 @@ from sheepdog.errors import TransportError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.node import Node, NodeId
 from sheepdog.plugins import Announcer
-from sheepdog.wire.extensions import SCRUB
+from sheepdog.wire.extensions import SCRUB, START_REFUSED
 from sheepdog.wire.remote_volumes import OPEN_VOLUME
 from sheepdog.wire.results import Result
 
@@ -133,6 +135,7 @@ class SheepParts:
     work_waiting: Callable[[], int] = lambda: 0  # for the worker threads
     passphrases: Passphrases | None = None  # of encrypted volumes
     run_dog: RunDog | None = None
+    identity: Identity = field(default_factory=Identity)  # has to outlive the sheep, as ``storedir`` does
 
 
 class Sheep:
@@ -253,6 +256,14 @@ class Sheep:
             self._queues, self.scrubber.status,
         )  # fmt: skip
         self.control.health.loads = self.measuring.loads
+        self.backend.identity = parts.identity
+        self.directories = Directories(
+            self.state, self.control.membership, self.backend, self.peers, clock, parts.identity, parts.notes,
+            self.stats, config.resume_after_s,
+        )  # fmt: skip
+        self.dispatcher.task(START_REFUSED, self.directories.refusals.serve, force=True)
+        self.control.health.directories = self.directories.facts
+        self.control.admin.before_shutdown = self.directories.generations.advance_all
         self._epoch_told = 0
         self._listens = self._ready_told = False
         self._standing_told = ""
@@ -365,6 +376,7 @@ class Sheep:
                 tasks.start_soon(self.scrubber.run)
                 tasks.start_soon(self.control.membership.known.run)
                 tasks.start_soon(self.schedules.run)
+                tasks.start_soon(self.directories.run)
                 tasks.start_soon(self._run_membership)
                 if self.parts.disk_watch is not None:
                     tasks.start_soon(self.parts.disk_watch.run, self.control.membership.leave)
@@ -401,6 +413,7 @@ class Sheep:
                     while self.stats.gateway.active > len(self.gateway.parked) or self.dispatcher.tasks_active:
                         await anyio.sleep(0.01)
                     await self.control.membership.known.save()
+                await self.directories.generations.finish()
                 tasks.cancel_scope.cancel()
             self.server.close()
             self.peers.close()
@@ -425,6 +438,7 @@ class Sheep:
                 self.fences.tick(now)
                 self.settler.tick(now)
                 self.progress.tick()
+                self.directories.generations.tick()
                 self.recovery.pace.look()
 
     def _waits(self) -> bool:

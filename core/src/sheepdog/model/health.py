@@ -10,6 +10,7 @@ from os import fsdecode
 from typing import Any, NamedTuple
 
 from sheepdog.model.electorate import Electorate
+from sheepdog.model.host_health import refused_hosts, waiting_advice
 from sheepdog.model.sizes import format_size
 
 HEALTHY, DEGRADED, BROKEN = 0, 1, 2  # exit codes
@@ -82,7 +83,7 @@ class Facts:
 
 def judge(facts: Facts) -> list[Problem]:
     """The worst first."""
-    looks = (_status, _members, _volumes, _recovery, _disks, _voters, _certificates, _schedules, _hosts)
+    looks = (_status, _members, _volumes, _recovery, _disks, _refused, _voters, _certificates, _schedules, _hosts)
     found = [problem for look in looks for problem in look(facts)]
     assert all(problem.about in WRONG for problem in found if problem.severity), "an unknown kind of problem"
     if any(problem.severity for problem in found):
@@ -119,7 +120,7 @@ def _answers(facts: Facts) -> Iterator[tuple[str, dict[str, Any]]]:  # Any: as i
 def _status(facts: Facts) -> Iterator[Problem]:
     for name, health in _answers(facts):
         if health["awaited"]:
-            advice = "start them; if they are lost for good, 'dog cluster recover force' goes on without them"
+            advice = waiting_advice(health.get("resume", {}))
             yield Problem(BROKEN, "waiting", f"the cluster waits for {', '.join(health['awaited'])}", advice)
             return
         if health["status"] == "WAIT" and not health["epoch"]:
@@ -205,6 +206,11 @@ def _disks(facts: Facts) -> Iterator[Problem]:
                     f"{name}: disk {path} is full to {100 - free * 100 // max(size, 1)} %, {format_size(free)} are left"
                 )
                 yield Problem(DEGRADED, "space", text, "add disks or hosts, or delete snapshots")
+
+
+def _refused(facts: Facts) -> Iterator[Problem]:
+    for text, advice in refused_hosts(health for _, health in _answers(facts)):
+        yield Problem(DEGRADED, "disk", text, advice)
 
 
 def _voters(facts: Facts) -> Iterator[Problem]:

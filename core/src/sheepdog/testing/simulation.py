@@ -41,6 +41,7 @@ from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
 from sheepdog.contracts.transport import Accept, Address, Channel, Listener, Transport
 from sheepdog.daemon.cluster.disk_list import with_disks
 from sheepdog.daemon.config import SheepConfig
+from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.recovery.notes import Notes, Progress
 from sheepdog.daemon.sheep import Sheep, SheepParts
 from sheepdog.errors import SheepdogError
@@ -282,6 +283,8 @@ class SimulatedSheep:
         self.paths: list[str] = list(simulation.disks)
         self.storedir = SimulatedStoreDirectory(simulation.mode)
         self.notes = SimulatedNotes()
+        self.identity = Identity()
+        self.resume_after_s = 0
         self.sheep: Sheep | None = None
         self._scope: trio.CancelScope | None = None
         self._executor: SimulatedExecutor | None = None
@@ -326,10 +329,11 @@ class SimulatedSheep:
             redundancies=simulation.redundancies,
             listen=listen,
             notes=self.notes,
+            identity=self.identity,
         )
         config = SheepConfig(
             base="/simulated", disks=tuple(self.paths), nosync=simulation.nosync, vnode_mode=simulation.mode,
-            gateway=self.gateway,
+            gateway=self.gateway, resume_after_s=self.resume_after_s,
         )  # fmt: skip
         self.sheep = Sheep(node, config, parts)
         self._executor = executor

@@ -29,13 +29,14 @@ STALE = ".stale"
 TEMPORARY = ".tmp"  # anywhere in a name: never finished, removed at start
 SPARE = "spare."  # begins the name of a file in the stale area that is none of a set-aside version (filestore_spares)
 WEIGHT_ATTRIBUTE = "user.md.size"
+LABEL_FILE = "sheepdog.id"  # the daemon's: says which disk this is
 DIRECTORY_MODE = 0o770
 ROOM_BYTES = 64 << 20  # of a disk, or a twentieth of a small one, are for no object that takes its whole space
 
 _PROBE_ATTRIBUTE = "user.dummy"
 _WEIGHT = Struct("<Q")
 _PATHS_MAX = 1 << 15
-_KEPT = frozenset({"lost+found"})  # belongs to the file system, not to us
+_KEPT = frozenset({"lost+found", LABEL_FILE})  # they belong to the file system and to the daemon, not to the store
 _NAME = re.compile(r"([0-9a-f]{16})(?:_(0|[1-9][0-9]*))?(?:\.(0|[1-9][0-9]*))?", re.ASCII)
 _NO_OIDS = frozenset({0, (1 << 64) - 1})
 BUSY = frozenset({errno.EMFILE, errno.ENFILE, errno.EINTR, errno.EAGAIN, errno.EEXIST, errno.ENOMEM})
@@ -57,6 +58,10 @@ def parse_file_name(name: str) -> tuple[ShardKey, int | None] | None:
         return None
     key = ShardKey(oid, REPLICA if match[2] is None else int(match[2]))
     return key, None if match[3] is None else int(match[3])
+
+
+class DiskReplaced(StoreDeviceError):
+    """Another directory is at the path of a disk, because something was mounted or unmounted."""
 
 
 class Layout(ABC):
@@ -128,7 +133,7 @@ class Disk:
                 return
         except OSError as error:
             raise StoreDeviceError(f"disk {self.path} failed: {error.strerror}", path=self.path) from error
-        raise StoreDeviceError(f"disk {self.path} failed: another directory is there now", path=self.path)
+        raise DiskReplaced(f"disk {self.path} failed: another directory is there now", path=self.path)
 
     def lose(self, error: OSError, what: str) -> StoreDeviceError:
         """A flush failed, for whatever reason: some of what was written before is gone, and no later flush counts."""
@@ -195,7 +200,7 @@ class Disk:
                     status = os.stat(f"{base}/{name}", follow_symlinks=False)
                 except FileNotFoundError:
                     continue
-                if not stat.S_ISREG(status.st_mode):
+                if not stat.S_ISREG(status.st_mode) or name == LABEL_FILE:
                     continue
                 if status.st_nlink > 1:
                     if status.st_ino in linked:

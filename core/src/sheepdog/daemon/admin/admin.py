@@ -14,7 +14,7 @@ from sheepdog.daemon.cluster.disk_list import DiskList
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Sections
-from sheepdog.daemon.interfaces import Backend, Lifecycle, Spawn
+from sheepdog.daemon.interfaces import Backend, Lifecycle, Spawn, Work
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.volumes.deletions import DELETED
 from sheepdog.daemon.volumes.vdi import ADDED, Vdis
@@ -90,6 +90,7 @@ class Admin:
         self._clock = clock
         self._spawn = spawn
         self._disk_list = disk_list
+        self.before_shutdown: Work | None = None
         for name, applier in (
             (FORMAT, self._apply_format),
             (SHUTDOWN, self._apply_shutdown),
@@ -183,6 +184,8 @@ class Admin:
 
     async def shutdown(self, request: Request) -> Response:
         """SHUTDOWN: every sheep ends."""
+        if self.before_shutdown is not None:
+            await self.before_shutdown()
         await self._sections.submit(SHUTDOWN)
         return Response()
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import astuple, dataclass, field
 from itertools import islice
 from typing import Any
@@ -72,6 +72,7 @@ class Health:
         self.waits: Callable[[], Mapping[bytes, Waits]] = dict
         self.failing: Callable[[], Mapping[str, str]] = dict
         self.jobs: Callable[[], list[dict[str, Any]]] = list
+        self.directories: Callable[[], Awaitable[dict[str, Any]]] | None = None  # see ``Directories.facts``
 
     async def _disks(self) -> Sequence[DiskInfo]:
         """One look at them is under way at most, however many ask: a disk that hangs holds one worker thread."""
@@ -145,6 +146,8 @@ class Health:
             "failing": dict(islice(self.failing().items(), FAILING_MAX)),
             "limited": {name: astuple(waits) for name, waits in self.waits().items() if waits.delayed},
         } | certificate
+        if self.directories is not None:
+            facts |= await self.directories()
         if more:
             facts["loads"] = {kind: _packed(load) for kind, load in self.loads().items()}
         return facts

@@ -46,8 +46,40 @@ class Member:
 
     def admit(self) -> Member:
         """It belongs to the cluster, and what it brought is part of the state: nobody needs to remember that."""
-        greeting = replace(self.greeting, members=(), inventory=(), unfinished=())
+        greeting = replace(self.greeting, members=(), inventory=(), unfinished=(), directory={})
         return replace(self, admitted=True, inventory=(), greeting=greeting)
+
+
+class DirectoryGuard:
+    """Checks the directories of joiners and of this sheep; see ``directory_check``. This one accepts all of them."""
+
+    def greeting(self) -> Fields:
+        """What this sheep says about its directories when it joins."""
+        return {}
+
+    def is_suspect(self, joiner: Member) -> bool:
+        """Whether ``objection`` has to be asked."""
+        return False
+
+    async def objection(self, joiner: Member) -> str | None:
+        """Why the joiner must be refused for its directory; ``None`` if it may join."""
+        return None
+
+    def admitted(self, member: Member) -> None:
+        """The member has been admitted, with its whole greeting."""
+
+    async def prepare(self, before: tuple[Node, ...], epoch: int) -> str | None:
+        """Makes the disks of this sheep fit to serve, or returns why they must not.
+
+        :param before: the members of ``epoch``, the last one in which the cluster may have counted on this sheep.
+        """
+        return None
+
+    async def serving(self) -> None:
+        """The config file is written, and the sheep is about to serve."""
+
+    def session_ended(self, *, on_purpose: bool) -> None:
+        """:param on_purpose: the sheep gave up its membership."""
 
 
 def strategy(auto: bool) -> str:

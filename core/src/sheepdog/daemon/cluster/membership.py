@@ -24,7 +24,7 @@ from sheepdog.contracts.cluster import ClusterDriver, Delivered, Event, Joined, 
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.absence import Absence
-from sheepdog.daemon.cluster.admission import Member, Transfer, refusal
+from sheepdog.daemon.cluster.admission import DirectoryGuard, Member, Transfer, refusal
 from sheepdog.daemon.cluster.epoch_log import EpochLog
 from sheepdog.daemon.cluster.known_volumes import KnownVolumes
 from sheepdog.daemon.cluster.local_volumes import local_states
@@ -36,7 +36,7 @@ from sheepdog.daemon.interfaces import Backend, Lifecycle, PeerCaller
 from sheepdog.daemon.schemes import Coding, unpack_record
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.vdi_table import VdiTable
-from sheepdog.errors import ClusterUnavailable, ProtocolError, SessionLost
+from sheepdog.errors import ClusterUnavailable, JoinRefused, ProtocolError, SessionLost
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus, mode_flag
 from sheepdog.model.epochs import epoch_after
 from sheepdog.model.node import Node, NodeId, VnodeMode
@@ -84,6 +84,7 @@ class Membership(SessionKeeper):
         self.coders: tuple[Coding, ...] = ()  # the redundancy plugins that this sheep has
         self.speaks = messages.PLAIN
         self.distrusted: Distrusted | None = None  # where sheep have to prove who they are
+        self.guard = DirectoryGuard()
         self.known = KnownVolumes(state, backend, lambda: self.admitted)
         self.inventory: Inventory = lambda: (state.vdis.states(), [])  # what we bring to a cluster that we join
         self.merge_unfinished: Callable[[tuple[Any, ...]], None] = lambda entries: None
@@ -246,9 +247,11 @@ class Membership(SessionKeeper):
             codings=dict(state.codings),
             installed=self.coders,
             speaks=self.speaks,
+            directory=self.guard.greeting(),
         )
 
     def _ended(self) -> None:
+        self.guard.session_ended(on_purpose=self._able is not None or self._give_up or self._refusal is not None)
         self._attached = False
         self._deciding = None
         self._serving = False
@@ -374,14 +377,17 @@ class Membership(SessionKeeper):
         node, nonce = joiner.node.id, joiner.greeting.nonce
         self._deciding = (node, nonce)
         reason = refusal(self.state, self._members, joiner)
-        if reason is None and self.distrusted is not None and node != self.state.me.id and self._tasks is not None:
-            self._tasks.start_soon(self._look_at, node, nonce, self.distrusted)
+        doubts = self.distrusted is not None or self.guard.is_suspect(joiner)
+        if reason is None and doubts and node != self.state.me.id and self._tasks is not None:
+            self._tasks.start_soon(self._look_at, joiner)
         else:
             self._judge(node, nonce, reason)
 
-    async def _look_at(self, node: NodeId, nonce: int, distrusted: Distrusted) -> None:
+    async def _look_at(self, joiner: Member) -> None:
         """The joiner is judged. One that the others will not talk to must not get any data."""
-        reason = await distrusted(node)
+        node, nonce = joiner.node.id, joiner.greeting.nonce
+        reason = await self.distrusted(node) if self.distrusted is not None else None
+        reason = reason or await self.guard.objection(joiner)
         if self._deciding == (node, nonce) and self.oldest:
             self._judge(node, nonce, reason)
 
@@ -471,6 +477,7 @@ class Membership(SessionKeeper):
                 state.codings.setdefault(policy, coding)
             for hook in self._returned_hooks:
                 hook(member.node.id, member.inventory)
+        self.guard.admitted(member)
         self._change(member.admit())
         logger.info("node=%s joined", member.node.id.text)
         if not self._ending:
@@ -509,7 +516,7 @@ class Membership(SessionKeeper):
             restore(transfer.extras.get(name))
         state.vdis.drop_strangers({member.node.id for member in self.members()})
         if transfer.status is ClusterStatus.OK:
-            await self._start_serving(transfer.before_nodes, transfer.epoch)
+            await self._start_serving(transfer.before_nodes, transfer.epoch, lifted=transfer.lifted)
             time = transfer.epoch_time or self.log.time(transfer.epoch)
             await self.log.write(transfer.epoch, transfer.epoch_nodes, time)
         ring = self._ring()
@@ -639,19 +646,24 @@ class Membership(SessionKeeper):
         self.log.clean = False
         await self.log.write_config()
         await self.log.write(1, ring.nodes, time)
+        await self.guard.serving()
         state.install(
             status=ClusterStatus.OK, epoch=1, members=tuple(member.node for member in self.members()), ring=ring
         )
 
-    async def _start_serving(self, before: tuple[Node, ...], epoch: int) -> None:
+    async def _start_serving(self, before: tuple[Node, ...], epoch: int, *, lifted: bool = False) -> None:
         """The disks of this sheep are fit for the running cluster; done once per membership.
 
         :param before: the members of the epoch whose data is valid.
-        :param epoch: the newest epoch of the cluster.
+        :param epoch: the newest epoch of the cluster; with ``lifted`` it is the one after that of ``before``.
+        :raises JoinRefused: the directory of this sheep must not be used.
         """
         if self._serving:
             return
         state, backend = self.state, self._backend
+        if reason := await self.guard.prepare(before, epoch - lifted):
+            self._refusal = reason  # ends the session also where the error is caught
+            raise JoinRefused(reason)
         if self.log.own_ctime == state.ctime:
             if self.log.own_epoch and all(node.id != state.me.id for node in before):
                 # We missed an epoch: whatever we hold may be outdated, but others may need it.
@@ -662,6 +674,7 @@ class Membership(SessionKeeper):
             if not self.gateway:
                 await backend.switch(state.store_name)  # and whatever was on the disks is gone
         await self.log.write_config()
+        await self.guard.serving()
         self._serving = True
 
     def _fetch_epochs(self) -> None:

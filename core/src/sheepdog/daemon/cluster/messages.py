@@ -228,6 +228,7 @@ class Greeting:
     codings: Mapping[int, Coding] = field(default_factory=dict)  # what policy bytes mean where it was formatted
     installed: tuple[Coding, ...] = ()  # redundancy plugins; nothing from sheep of 0.1.0
     speaks: int = PLAIN  # how other hosts may talk to it
+    directory: Fields = field(default_factory=dict)  # identity and generations: their own form, see Generations
 
     def pack(self) -> bytes:
         """The greeting as a payload.
@@ -257,6 +258,7 @@ class Greeting:
                 "all": self.complete,
                 "codings": pack_codings(self.codings),
                 "speaks": self.speaks,
+                "dir": self.directory,
                 "coders": [list(coding) for coding in self.installed],
             }
         )
@@ -290,6 +292,7 @@ class Greeting:
             codings=unpack_codings(fields.get("codings", [])),
             installed=tuple(unpack_coding(value) for value in sequence(fields, "coders")),
             speaks=integer(fields, "speaks", PLAIN),
+            directory=fields["dir"] if isinstance(fields.get("dir"), dict) else {},
         )
 
 

@@ -352,6 +352,17 @@ class Recovery:
             progress.disks = disks
             self._save_soon()
 
+    async def data_lost(self, epoch: int) -> None:
+        """Before this sheep serves: it is on record that objects which it stored up to ``epoch`` may be gone."""
+        notes = self.standing.notes
+        if notes.progress.ctime != self._state.ctime:
+            self._fresh = True
+            notes.progress = Progress(ctime=self._state.ctime)
+            notes.forget_removals()
+        notes.progress.lossy = max(notes.progress.lossy, epoch)
+        await self._executor.run(notes.save)
+        self._index.forget()
+
     def lost_disk(self) -> None:
         """A disk and what was on it is gone: that something is missing here proves nothing about the epochs so far."""
         self.standing.progress.lossy = self._state.epoch

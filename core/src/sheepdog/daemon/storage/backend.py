@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ObjectStore
+from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.interfaces import Lifecycle, Recovery, StoreDirectory
 from sheepdog.daemon.requests.stats import Stats
 from sheepdog.daemon.state import SheepState
@@ -17,6 +18,7 @@ from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import PluginError, RequestError, ShardCorrupt, StoreDeviceError, StoreError
 from sheepdog.model.limits import NODE_DISKS_MAX
 from sheepdog.model.node import VnodeMode
+from sheepdog.toolkit.filestore_disk import DiskReplaced
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -58,6 +60,8 @@ class LocalBackend:
         self._paths: list[str] = [] if store is None else list(store.weights())
         self.failed: dict[str, str] = {}  # disks that were taken out since the start, and why
         self.shards: Shards | None = None
+        self.identity = Identity()
+        """Remembers over a restart which disks are in use."""
         self.disks_changed: Callable[[], None] = _nothing
         """Called on the event loop when a disk came or went."""
         self._state = state
@@ -93,6 +97,7 @@ class LocalBackend:
             return new
 
         self.store = await self.executor.run(work)
+        await self.executor.run(self.identity.disks_wiped)
         self.store_name = name
         self._paths = list(self.store.weights())
         if self.shards is not None:
@@ -137,10 +142,13 @@ class LocalBackend:
             else:
                 self._paths.remove(path)
                 self.failed[path] = str(error)
+                self.executor.submit(partial(self.identity.disk_removed, path, str(error)), _nothing)
                 self.recovery.lost_disk()
                 self.disks_changed()
                 return True
-        self._lifecycle.stop(0, "no disks available, going down")
+        # The exit code 1 makes a service manager start the sheep again, which then checks what is mounted.
+        again = isinstance(error, DiskReplaced) or self.identity.may_return(path or "")
+        self._lifecycle.stop(1 if again else 0, "no disks available, going down")
         return False
 
     def expect(self, disks: Iterable[str]) -> None:
@@ -149,6 +157,7 @@ class LocalBackend:
         for path in disks:
             if os.path.realpath(path) not in used:
                 self.failed[_without_slashes(path)] = "it could not be used when the sheep started"
+                self.identity.disk_removed(path, self.failed[_without_slashes(path)])
 
     async def plug(self, path: str) -> None:
         """The directory takes its share of the objects.
@@ -158,7 +167,12 @@ class LocalBackend:
         store = self._own_store()
         if self._state.mode is VnodeMode.DISK and len(self._paths) >= NODE_DISKS_MAX:
             raise StoreError(f"a sheep announces at most {NODE_DISKS_MAX} disks, and has that many")
-        await self.executor.run(lambda: store.add_disk(path))
+
+        def add() -> None:
+            store.add_disk(path)
+            self.identity.disk_added(_without_slashes(path))
+
+        await self.executor.run(add)
         self._paths.append(_without_slashes(path))
         self.failed.pop(_without_slashes(path), None)
         self.recovery.disks_changed()
@@ -167,6 +181,8 @@ class LocalBackend:
     async def unplug(self, path: str) -> None:
         """The directory is not used any more. With the last one the sheep leaves.
 
+        A disk that has failed is not reported any more.
+
         :raises StoreError: nothing changed.
         """
         store = self._own_store()
@@ -174,11 +190,13 @@ class LocalBackend:
         if self._paths == [path]:
             self._lifecycle.stop(0, "no disks available, going down")
             return
-        await self.executor.run(lambda: store.remove_disk(path))
-        if path in self._paths:
-            self._paths.remove(path)
-        self.recovery.lost_disk()
-        self.disks_changed()
+        if self.failed.pop(path, None) is None:
+            await self.executor.run(lambda: store.remove_disk(path))
+            if path in self._paths:
+                self._paths.remove(path)
+            self.recovery.lost_disk()
+            self.disks_changed()
+        await self.executor.run(partial(self.identity.disk_removed, path, None))
 
     def _own_store(self) -> ObjectStore:
         if self.store is None:
@@ -186,7 +204,7 @@ class LocalBackend:
         return self.store
 
 
-def _nothing() -> None:
+def _nothing(*_: object) -> None:
     """Nobody wants to know."""
 
 

@@ -42,13 +42,15 @@ def probe(directory: str) -> None:
 class DiskWatch:
     """Of one sheep."""
 
-    def __init__(self, directories: Sequence[str], working_s: Callable[[], float], limit_s: float) -> None:
+    def __init__(
+        self, directories: Callable[[], Sequence[str]], working_s: Callable[[], float], limit_s: float
+    ) -> None:
         """
-        :param directories: of the sheep, one on each disk.
+        :param directories: those that the sheep uses at the moment, one on each disk.
         :param working_s: for how long the oldest piece of work has been on a worker thread.
         :param limit_s: a disk that is silent for so long hangs.
         """
-        self._directories = tuple(dict.fromkeys(directories))
+        self._directories = directories
         self._working_s = working_s
         self._limit_s = max(limit_s, LIMIT_S_MIN)
         self._asked: set[str] = set()  # directories that have not answered yet
@@ -75,7 +77,7 @@ class DiskWatch:
             logger.warning("%s answers again", hanging)
 
     def _ask(self) -> None:
-        for directory in self._directories:
+        for directory in self._directories():
             if directory not in self._asked:
                 self._asked.add(directory)
                 # Threads of their own: those for work may all be waiting for the disk.

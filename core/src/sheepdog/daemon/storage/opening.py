@@ -92,8 +92,9 @@ class LocalStores:
             return SmallWriteStore(inner, self._small_writes)
         return JournaledStore(inner, self._journal)
 
-    def make(self, name: str) -> ObjectStore:
-        """Another store on the same disks. The one before is closed by now, or will be."""
+    def make(self, name: str, disks: tuple[str, ...] = ()) -> ObjectStore:
+        """Another store on ``disks``, by default the same ones. The one before is closed by now, or will be."""
+        self._disks = disks or self._disks
         return self._in_front(self._checksummed(name, replacing=True))
 
     def finish(self, store: ObjectStore) -> None:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from sheepdog.daemon.storage.identity_files import IDENTITY_FILE
 from sheepdog.daemon.storage.reserve import Reserve
 from sheepdog.errors import ConfigError, ProtocolError
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig, mode_of_flags, pack_store_name, unpack_store_name
@@ -294,6 +295,10 @@ class StoreDirectory:
     def write_settings(self, data: bytes) -> None:
         """``data`` is on disk, in the place of what was written before."""
         self._write(self._settings, data)
+
+    def write_identity(self, data: bytes) -> None:
+        """``data`` is the content of the identity file (``identity_files``)."""
+        self._write(os.path.join(self.base, IDENTITY_FILE), data)
 
     # ---- the store this node prefers
 

@@ -1,0 +1,64 @@
+"""Puts together what checks the directories of the hosts and lets a waiting cluster continue."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import anyio
+
+from sheepdog.contracts.services import Clock
+from sheepdog.daemon.cluster.directory_check import DirectoryCheck
+from sheepdog.daemon.cluster.generations import Activity, Generations
+from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.cluster.refusals import Refusals
+from sheepdog.daemon.cluster.resume import Resume
+from sheepdog.daemon.identity import Identity
+from sheepdog.daemon.interfaces import Backend, PeerCaller
+from sheepdog.daemon.recovery.notes import Notes
+from sheepdog.daemon.requests.stats import Stats
+from sheepdog.daemon.state import SheepState
+
+
+class Directories:
+    """Of one sheep. ``run`` is its background task."""
+
+    def __init__(
+        self,
+        state: SheepState,
+        membership: Membership,
+        backend: Backend,
+        peers: PeerCaller,
+        clock: Clock,
+        identity: Identity,
+        notes: Notes,
+        stats: Stats,
+        resume_after_s: int,
+    ) -> None:
+        self._state = state
+        self._backend = backend
+        self._notes = notes
+        self._stats = stats
+        self.generations = Generations(
+            state, membership.log, membership.sections, backend, identity, self._activity, resume_after_s
+        )
+        self.refusals = Refusals(state, clock)
+        self._resume = Resume(state, membership, self.generations.reports, clock, resume_after_s)
+        membership.guard = DirectoryCheck(state, membership, backend, peers, self.generations, self.refusals)
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self.generations.run)
+            tasks.start_soon(self._resume.run)
+
+    async def facts(self) -> dict[str, Any]:  # Any: what CBOR carries
+        """For health: ``refused`` (address -> reason) and ``resume`` (see ``Resume.outlook``)."""
+        return {"refused": self.refusals.current(), "resume": await self._resume.outlook()}
+
+    def _activity(self) -> Activity:
+        stats, recovery, progress = self._stats, self._backend.recovery, self._notes.progress
+        changes = stats.requests() - stats.gateway.reads - stats.peer.reads
+        incomplete = recovery.lacking and recovery.status().unfinished
+        if progress.ctime != self._state.ctime:
+            return Activity(changes, incomplete=incomplete)
+        return Activity(changes, progress.gathered, progress.lossy, incomplete)

@@ -1,0 +1,157 @@
+"""Compares the base directory of a host with what the cluster remembers of it.
+
+An old copy is erased and rebuilt if the other hosts hold everything. Otherwise it is refused, because the current
+directory may still exist. An empty directory is refused if the mount that it was on is missing.
+
+The check runs twice. The oldest member checks each joiner, so that a refused sheep causes no epoch. Each sheep also
+checks itself before it serves: after a restart of all hosts, those that know better may have joined after it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+
+from sheepdog.daemon.cluster.admission import DirectoryGuard, Member
+from sheepdog.daemon.cluster.coverage import find_gap, redundancies
+from sheepdog.daemon.cluster.generations import Generations
+from sheepdog.daemon.cluster.host_reports import Report
+from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.cluster.refusals import Refusals, tell_refusal
+from sheepdog.daemon.identity import ACCEPT_FILE, is_unmounted
+from sheepdog.daemon.interfaces import Backend, PeerCaller
+from sheepdog.daemon.state import SheepState
+from sheepdog.model.node import Node, NodeId
+
+logger = logging.getLogger(__name__)
+
+
+class DirectoryCheck(DirectoryGuard):
+    """The guard of a sheep that has an identity."""
+
+    def __init__(
+        self,
+        state: SheepState,
+        membership: Membership,
+        backend: Backend,
+        peers: PeerCaller,
+        generations: Generations,
+        refusals: Refusals,
+    ) -> None:
+        self._state = state
+        self._membership = membership
+        self._backend = backend
+        self._peers = peers
+        self._generations = generations
+        self._reports = generations.reports
+        self._refusals = refusals
+        membership.extra("hosts", self._reports.export, self._reports.restore)
+        membership.on_left(generations.member_left)
+
+    def greeting(self) -> Fields:
+        return self._generations.greeting()
+
+    def session_ended(self, *, on_purpose: bool) -> None:
+        self._generations.session_ended(on_purpose=on_purpose)
+
+    def admitted(self, member: Member) -> None:
+        greeting = member.greeting
+        self._refusals.forget(member.node.id.text)
+        if greeting.ctime == self._state.ctime:
+            self._reports.merge_seen(greeting.directory.get("seen"))
+        if (report := Report.unpack(greeting.directory.get("report"))) is not None:
+            self._reports.members[member.node.id] = report
+
+    def is_suspect(self, joiner: Member) -> bool:
+        report = Report.unpack(joiner.greeting.directory.get("report"))
+        if report is None or joiner.greeting.gateway:
+            return False
+        return bool(report.former) or self._reports.is_outdated(joiner.node.id, report)
+
+    async def objection(self, joiner: Member) -> str | None:
+        report = Report.unpack(joiner.greeting.directory.get("report"))
+        if report is None or not self.is_suspect(joiner):
+            return None
+        node, epoch = joiner.node.id, self._state.epoch
+        # A waiting cluster starts when the absent members are back, so they count. The joiner checks again then.
+        awaited = set(self._membership.awaited())
+
+        def has_data(other: NodeId, number: int) -> bool:
+            return other != node and (other in awaited or self._reports.has_data(other, number, epoch))
+
+        members = (*self._membership.epoch_nodes, *joiner.greeting.members)
+        reason = self._misplaced(node, report, members)
+        if reason is None and not report.empty and not report.accepted and self._reports.is_outdated(node, report):
+            gap = await self._gap(report, epoch, has_data)
+            reason = None if gap is None else self._outdated(node, report, gap)
+        if reason is not None:
+            self._refusals.note(node.text, reason)
+        return reason
+
+    async def prepare(self, before: tuple[Node, ...], epoch: int) -> str | None:
+        backend, log, identity = self._backend, self._membership.log, self._generations.identity
+        me, report = self._state.me.id, self._generations.report()
+        if self._membership.gateway:
+            return None
+        outdated = self._reports.is_outdated(me, report)
+        reason = self._misplaced(me, report, before)
+        erase = False
+        if reason is None and outdated and not report.empty:
+            has_data = self._reports.has_data
+            gap = await self._gap(report, epoch, lambda node, number: node != me and has_data(node, number, epoch))
+            erase = gap is None
+            if gap is not None and not report.accepted:
+                reason = self._outdated(me, report, gap)
+        if reason is not None:
+            await tell_refusal(self._peers, self._membership.other_members(), me.text, reason)
+            return reason
+        doubtful = outdated or identity.disk_outdated or bool(report.former and report.accepted)
+        if doubtful or identity.disks_moved:
+            log.clean = False  # recovery has to run, even after a clean shutdown
+            if not report.empty:
+                await log.write_config()
+        if erase or identity.disk_lost or (report.empty and (outdated or any(node.id == me for node in before))):
+            await backend.recovery.data_lost(epoch)
+        if erase:
+            logger.warning("%s is an old copy; its objects are erased and rebuilt from the other hosts", report.base)
+            await backend.switch(self._state.store_name)
+        if doubtful and not report.empty:
+            # Stale versions are used only where no other host has a live one.
+            await backend.recovery.retire_all(log.own_epoch or 1)
+        return None
+
+    async def serving(self) -> None:
+        report = self._generations.report()
+        outdated = self._reports.is_outdated(self._state.me.id, report)
+        await self._generations.begin(incomplete=outdated or report.incomplete)
+
+    async def _gap(self, report: Report, epoch: int, has_data: Callable[[NodeId, int], bool]) -> str | None:
+        """Why the other hosts cannot replace everything that the old copy contains or should contain."""
+        # Not from the cluster's last clean epoch: recovery also ends without objects that only an absent host had.
+        first = max(1, min(report.last_clean_epoch, report.epoch))
+        return await find_gap(range(first, epoch + 1), self._membership.epoch_ring, redundancies(self._state), has_data)
+
+    def _misplaced(self, node: NodeId, report: Report, members: Sequence[Node]) -> str | None:
+        """The reason for a refusal if the directory is that of another host, or an empty mount point."""
+        base = report.base
+        if report.former and not report.accepted and any(member.id == node for member in members):
+            return (
+                f"{base} is the directory of {report.former}, and {node.text} is another member. Give each host its "
+                "own directory back, or start this sheep with its former address or with a new one"
+            )
+        seen = self._reports.seen.get(node.text)
+        if report.empty and not report.accepted and seen is not None and is_unmounted(seen.mount, report.mount):
+            return (
+                f"{base} is empty and {seen.mount} is not mounted, where {node.text} stored its data. Mount it. To "
+                f"start empty and be rebuilt from the other hosts: touch {base}/{ACCEPT_FILE}"
+            )
+        return None
+
+    def _outdated(self, node: NodeId, report: Report, gap: str) -> str:
+        expected = self._reports.generation(report.former or node.text)
+        return (
+            f"{report.base} is an old copy (generation {report.generation}, expected {expected}), and the other hosts "
+            f"cannot replace it: {gap}. Put back the current directory. If it is lost, the old objects are used where "
+            f"no other host has them after: touch {report.base}/{ACCEPT_FILE}"
+        )

@@ -1,0 +1,251 @@
+"""Advances the generation of this host while it stores changes, and tells the other members.
+
+No write waits for this. The first change after a pause advances the generation at once, and further changes advance it
+once per period. An idle sheep writes and sends nothing. Each member stores what it hears, so that the hosts can check
+each other after a restart of all of them.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
+
+import anyio
+
+from sheepdog.daemon.cluster.epoch_log import EpochLog
+from sheepdog.daemon.cluster.host_reports import SEEN_MAX, HostReports, Report
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.cluster.sections import Sections
+from sheepdog.daemon.identity import CRASHED, LEFT, SHUT_DOWN, HostRecord, Identity, Seen
+from sheepdog.daemon.interfaces import Backend
+from sheepdog.daemon.state import SheepState
+from sheepdog.errors import SheepdogError
+from sheepdog.model.clusterinfo import ClusterStatus
+from sheepdog.model.node import NodeId
+
+logger = logging.getLogger(__name__)
+
+REPORT = "host.report"
+ADVANCE = "host.advance"
+PERIOD_S = 1.0  # between two generations of one host, at least
+REPORTS_PER_S = 4  # of all hosts together: the period is longer in a large cluster
+SAVES_PER_PERIOD = 4
+ALL_ADVANCE_S = 5.0  # a shutdown waits so long for the last generations
+LAST_REPORT_S = 0.2  # a sheep that stops waits so long for its last report, and guests wait with it
+LAST_SAVE_S = 2.0
+
+
+class Activity(NamedTuple):
+    """What has happened to the data of this host. A new generation is due when any of it changes."""
+
+    changes: int = 0
+    last_clean_epoch: int = 0
+    lossy_epoch: int = 0
+    incomplete: bool = False
+
+
+class Generations:
+    """The generation of one host. ``run`` is its background task."""
+
+    def __init__(
+        self,
+        state: SheepState,
+        log: EpochLog,
+        sections: Sections,
+        backend: Backend,
+        identity: Identity,
+        activity: Callable[[], Activity],
+        resume_after_s: int,
+    ) -> None:
+        self.identity = identity
+        self.reports = HostReports(state, identity.record.ctime, identity.record.seen)
+        self._state = state
+        self._log = log
+        self._sections = sections
+        self._backend = backend
+        self._activity = activity
+        self._resume_after_s = resume_after_s
+        self._ending = identity.record.ending
+        self._serving = False
+        self._has_served = False
+        self._reported: tuple[int, Activity] | None = None  # the epoch and the activity as of the last report
+        self._due_s = 0.0  # no new generation before this time
+        self._failure = ""
+        self._wake = anyio.Event()
+        self._heard = anyio.Event()
+        self._saving = anyio.Lock()
+        sections.register(REPORT, self._apply_report)
+        sections.register(ADVANCE, self._apply_advance)
+
+    # ---- what this host says
+
+    def report(self) -> Report:
+        """What is true of this host now, according to its stored record."""
+        identity, record = self.identity, self.identity.record
+        moved = record.address not in ("", self._state.me.id.text)
+        return Report(
+            generation=record.generation,
+            base=identity.base,
+            mount=identity.mount,
+            empty=not self._log.own_ctime,
+            former=record.address if moved else "",
+            accepted=identity.accepted,
+            epoch=self._log.own_epoch,
+            last_clean_epoch=record.last_clean_epoch,
+            lossy_epoch=self._activity().lossy_epoch,
+            incomplete=record.incomplete or identity.disk_lost or identity.disk_outdated,
+            ending=self._ending,
+            resume_after_s=self._resume_after_s,
+        )
+
+    def greeting(self) -> Fields:
+        """The part of a greeting that describes directories."""
+        return {"report": self.report().pack(), "seen": self.reports.pack_seen(SEEN_MAX)}
+
+    # ---- life
+
+    async def begin(self, *, incomplete: bool) -> None:
+        """The sheep is about to serve: its record belongs to this cluster and has a new generation.
+
+        :param incomplete: it has to fetch objects that it once had.
+        """
+        self._serving = self._has_served = True
+        self._ending = CRASHED
+        self._reported = None
+        await self._save(self._activity()._replace(incomplete=incomplete or self.identity.record.incomplete))
+        self._wake.set()
+
+    def session_ended(self, *, on_purpose: bool) -> None:
+        """:param on_purpose: the sheep gave up its membership, so the others may go on with its consent."""
+        if self._serving and on_purpose and self._ending == CRASHED:
+            self._ending = LEFT
+            self._wake.set()
+        self._serving = False
+
+    def tick(self) -> None:
+        """Called often while the sheep is at work; costs little."""
+        if self._is_due():
+            self._wake.set()
+
+    async def run(self) -> None:
+        """Stores and reports until cancelled."""
+        while True:
+            with anyio.move_on_after(max(self._due_s - anyio.current_time(), 0) if self._has_news() else None):
+                await self._wake.wait()
+            self._wake = anyio.Event()
+            period_s = max(PERIOD_S, len(self._state.members) / REPORTS_PER_S)
+            if self._is_due():
+                self._due_s = anyio.current_time() + period_s
+                await self._advance()
+            elif not await self._save(None):
+                continue
+            with anyio.move_on_after(period_s / SAVES_PER_PERIOD):
+                while self._due_s:  # a shutdown sets it to 0 and does not wait for this pause
+                    await self._heard.wait()
+
+    async def advance_all(self) -> None:
+        """Before a shutdown: every member that answers in time has reported a new generation."""
+        before = {node: report.generation for node, report in self.reports.members.items()}
+        if self._state.status is not ClusterStatus.OK or not self._all_understand():
+            return
+        with anyio.move_on_after(ALL_ADVANCE_S):
+            await self._sections.submit(ADVANCE)
+            while any(before.get(node) == report.generation for node, report in self.reports.members.items()):
+                await self._heard.wait()
+
+    async def finish(self) -> None:
+        """The sheep stops: its last changes are reported, and its record says how it ended."""
+        shut_down = self._state.status is ClusterStatus.SHUTDOWN
+        if self._serving:
+            self._ending = SHUT_DOWN if shut_down else LEFT
+        with anyio.move_on_after(LAST_SAVE_S):
+            if self._serving and not shut_down and self._reported != (self._state.epoch, self._activity()):
+                await self._save(self._activity())
+                with anyio.move_on_after(LAST_REPORT_S):
+                    await self._tell()
+            await self._save(None)
+
+    # ---- steps
+
+    def _has_news(self) -> bool:
+        state = self._state
+        return self._serving and state.status is ClusterStatus.OK and self._reported != (state.epoch, self._activity())
+
+    def _all_understand(self) -> bool:
+        return all(node.id in self.reports.members for node in self._state.members)
+
+    def _is_due(self) -> bool:
+        return anyio.current_time() >= self._due_s and self._has_news()
+
+    async def _advance(self) -> None:
+        epoch, activity = self._state.epoch, self._activity()
+        await self._save(activity)
+        # A sheep of an older release logs a warning for every report, so it gets one for each epoch at most.
+        silent = not self._all_understand() and self._reported is not None and self._reported[0] == epoch
+        if silent or await self._tell():
+            self._reported = (epoch, activity)
+
+    async def _tell(self) -> bool:
+        try:
+            await self._sections.submit(REPORT, report=self.report().pack())
+        except SheepdogError as error:
+            logger.debug("the generation of this host is not reported: %s", error)
+            return False
+        return True
+
+    async def _save(self, activity: Activity | None) -> bool:
+        """Stores what this host knows, and a new generation if ``activity`` is given. False: nothing was new."""
+        async with self._saving:
+            old = self.identity.record
+            if not self._has_served or not self._state.ctime:
+                return False
+            record = replace(old, ending=self._ending, seen=dict(self.reports.seen))
+            if activity is not None:
+                record = self._next(record, activity)
+            elif record == old or old.ctime != self._state.ctime:
+                return False
+            try:
+                await self._backend.executor.run(partial(self.identity.save, record))
+                self._failure = ""
+            except SheepdogError as error:
+                if str(error) != self._failure:
+                    logger.warning("the generation of this host cannot be stored: %s", error)
+                self._failure = str(error)
+            return True
+
+    def _next(self, record: HostRecord, activity: Activity) -> HostRecord:
+        address = self._state.me.id.text
+        return replace(
+            record,
+            ctime=self._state.ctime,
+            address=address,
+            generation=max(record.generation, self.reports.generation(address)) + 1,
+            last_clean_epoch=activity.last_clean_epoch,
+            incomplete=activity.incomplete,
+        )
+
+    async def _apply_report(self, fields: Fields, sender: NodeId) -> None:
+        report = Report.unpack(fields.get("report"))
+        if report is not None:
+            self.reports.members[sender] = report
+            self.reports.learn(sender.text, Seen(report.generation, report.mount))
+            if sender != self._state.me.id:
+                self._wake.set()
+            self._notify()
+
+    async def _apply_advance(self, fields: Fields, sender: NodeId) -> None:
+        self._reported, self._due_s = None, 0.0
+        self._wake.set()
+        self._notify()
+
+    def member_left(self, node: NodeId) -> None:
+        """Its report does not count any more; its generation is remembered."""
+        self.reports.members.pop(node, None)
+        self._notify()
+
+    def _notify(self) -> None:
+        heard, self._heard = self._heard, anyio.Event()
+        heard.set()

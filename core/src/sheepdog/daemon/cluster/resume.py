@@ -1,0 +1,144 @@
+"""Lets a waiting cluster continue without its absent members when that cannot lose an acknowledged write.
+
+Two things must hold. The present hosts have every object of every epoch that they know (``coverage``), and the absent
+hosts cannot have served in a later epoch. The second is known in two cases:
+
+* More than half of the last epoch's members stopped in a ``dog cluster shutdown`` and have not served since.
+* The sheep are their own Raft voters. The present ones are a majority, so no epoch can have begun without one of them.
+  A sheep that crashed as a member voted for nothing afterwards. One that left on purpose may have voted for the epoch
+  without it, so the cluster waits unless that epoch is known.
+
+With an external coordination service any single host can continue alone, and the others cannot tell after a crash.
+
+Every member evaluates this, so that each can explain it. The oldest one acts when the grace period is over.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+import anyio
+
+from sheepdog.contracts.services import Clock
+from sheepdog.daemon.cluster.coverage import find_gap, redundancies
+from sheepdog.daemon.cluster.host_reports import HostReports, Report
+from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.identity import LEFT, SHUT_DOWN
+from sheepdog.daemon.state import SheepState
+from sheepdog.errors import SheepdogError
+from sheepdog.model.clusterinfo import ClusterStatus
+from sheepdog.model.node import NodeId
+
+logger = logging.getLogger(__name__)
+
+RESUME = "cluster.resume"
+LOOK_S = 1.0
+
+
+class Resume:
+    """Of one sheep. ``run`` is its background task."""
+
+    def __init__(
+        self, state: SheepState, membership: Membership, reports: HostReports, clock: Clock, after_s: int
+    ) -> None:
+        """:param after_s: the grace period; 0: this sheep waits for all members, and so does its cluster."""
+        self._state = state
+        self._membership = membership
+        self._reports = reports
+        self._clock = clock
+        self._after_s = after_s
+        self._due_s: float | None = None
+        self._wake = anyio.Event()
+        state.observe(self._state_changed)
+        membership.sections.register(RESUME, self._apply)
+
+    async def outlook(self) -> dict[str, Any]:  # Any: what CBOR carries
+        """For health: ``in_s`` if the cluster will continue by itself, ``obstacle`` if it cannot, or nothing."""
+        if not self._after_s or not self._is_waiting():
+            return {}
+        obstacle = await self._obstacle()
+        if obstacle is not None:
+            return {"obstacle": obstacle}
+        return {"in_s": self._grace_s() if self._due_s is None else max(self._due_s - self._clock.monotonic(), 0)}
+
+    async def run(self) -> None:
+        """Watches until cancelled."""
+        while self._after_s:
+            self._due_s = None
+            await self._wake.wait()
+            self._wake = anyio.Event()
+            while self._is_waiting():
+                try:
+                    await self._look()
+                except SheepdogError as error:
+                    logger.warning("the cluster cannot continue yet: %s", error)
+                await anyio.sleep(LOOK_S)
+
+    def _state_changed(self) -> None:
+        if self._state.status is ClusterStatus.WAIT:
+            self._wake.set()
+        else:
+            self._due_s = None
+
+    def _is_waiting(self) -> bool:
+        membership = self._membership
+        return self._state.status is ClusterStatus.WAIT and bool(membership.members() and membership.awaited())
+
+    def _grace_s(self) -> int:
+        return max((report.resume_after_s for report in self._reports.members.values()), default=self._after_s)
+
+    def _situation(self) -> list[int]:
+        """Changes with the epoch and whenever a member comes or goes."""
+        return [self._state.epoch, *(member.greeting.nonce for member in self._membership.members())]
+
+    async def _look(self) -> None:
+        situation = self._situation()
+        if await self._obstacle() is not None:
+            self._due_s = None
+        elif self._due_s is None:
+            self._due_s = self._clock.monotonic() + self._grace_s()
+            logger.info("the present hosts have all data; the cluster continues in %d s", self._grace_s())
+        elif self._clock.monotonic() >= self._due_s and self._membership.oldest:
+            await self._membership.sections.submit(RESUME, situation=situation)
+
+    async def _apply(self, fields: Fields, sender: NodeId) -> None:
+        if self._is_waiting() and fields.get("situation") == self._situation():
+            absent = ", ".join(node.text for node in self._membership.awaited())
+            logger.warning("the cluster continues without %s: the present hosts have all data", absent)
+            await self._membership.lift()
+
+    async def _obstacle(self) -> str | None:
+        """Why the cluster has to wait for the absent members; ``None`` if it does not."""
+        reports: dict[NodeId, Report] = {}
+        for member in self._membership.members():
+            report = self._reports.members.get(member.node.id)
+            if report is None or not report.resume_after_s:
+                return f"{member.node.id.text} runs without --resume-after"
+            reports[member.node.id] = report
+        epoch = self._state.epoch
+        first = max(1, min(epoch, max((report.last_clean_epoch for report in reports.values()), default=0)))
+        gap = await find_gap(
+            range(first, epoch + 1),
+            self._membership.epoch_ring,
+            redundancies(self._state),
+            lambda node, number: self._reports.has_data(node, number, epoch),
+        )
+        return gap or await self._later_epoch(reports, epoch)
+
+    async def _later_epoch(self, reports: dict[NodeId, Report], epoch: int) -> str | None:
+        """Why the absent hosts may have served in an epoch after ``epoch``; ``None`` if they cannot have."""
+        last = {node.id for node in self._membership.epoch_nodes}
+        for node, report in reports.items():
+            if self._reports.is_outdated(node, report) or (report.empty and node in last):
+                return f"{node.text} has lost the newest content of its directory, and may have known a later epoch"
+        endings = {node: report.ending for node, report in reports.items() if report.epoch == epoch and node in last}
+        if 2 * sum(ending == SHUT_DOWN for ending in endings.values()) > len(last):
+            return None
+        if not (await self._membership.driver_words()).get("voters"):
+            return "with this cluster driver the absent hosts may have continued alone and have newer data"
+        for node, ending in endings.items():
+            if ending == LEFT:
+                return f"the absent hosts may have continued after {node.text} left, and may have newer data"
+        return None

@@ -1,0 +1,94 @@
+"""What a sheep stores about the identity and the age of its directories.
+
+The *generation* of a host is a counter in its base directory. It grows while the host stores changes, and the other
+hosts remember it (``cluster.generations``). A directory whose generation is lower than the one they remember is an old
+copy. ``storage.disk_identity`` keeps the record in a file and extends it to the object disks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+# How the last membership ended, see ``HostRecord.ending``.
+CRASHED, LEFT, SHUT_DOWN = "crashed", "left", "shut down"
+
+ACCEPT_FILE = "sheepdog-accept"  # the operator wants the directory that contains it to be used as it is
+
+
+class Seen(NamedTuple):
+    """The newest generation that a host has announced, and the mount point of its base directory at that time."""
+
+    generation: int
+    mount: str
+
+
+@dataclass(frozen=True, slots=True)
+class HostRecord:
+    """The persistent state of one host.
+
+    :param ctime: identifies the cluster; 0 until the sheep has served for the first time.
+    :param address: the address under which the sheep served last.
+    :param last_clean_epoch: the newest epoch in which all members had finished recovery.
+    :param incomplete: the host lacked objects for another reason than a change of members, such as a lost disk.
+    :param ending: ``CRASHED`` is stored while the sheep serves, so it is what remains after a crash. ``LEFT`` means
+        that the cluster may have continued without this sheep. ``SHUT_DOWN`` means that all members stopped together.
+    :param seen: what each host has announced, by address.
+    """
+
+    ctime: int = 0
+    address: str = ""
+    generation: int = 0
+    last_clean_epoch: int = 0
+    incomplete: bool = False
+    ending: str = LEFT
+    seen: Mapping[str, Seen] = field(default_factory=dict)
+
+
+class Identity:
+    """Keeps the record in memory, for simulations. The methods of subclasses may block."""
+
+    def __init__(self) -> None:
+        self.record = HostRecord()
+        self.base = "its base directory"
+        """The name of the base directory in messages."""
+        self.mount = "/"
+        """The mount point of the file system that contains the base directory."""
+        self.accepted = False
+        """The operator has accepted the base directory as it is."""
+        self.disks_moved = False
+        """The disks, or their paths, are not those of the previous run."""
+        self.disk_lost = False
+        """A disk of the previous run is gone, and its objects with it."""
+        self.disk_outdated = False
+        """The operator has accepted a disk that may contain old versions."""
+
+    def save(self, record: HostRecord) -> None:
+        """``record`` is on stable storage. If its generation is new, every disk has a new generation too.
+
+        :raises ConfigError: the record cannot be written; the previous one is still valid.
+        """
+        self.record = record
+        self.accepted = self.disks_moved = self.disk_lost = self.disk_outdated = False
+
+    def disk_added(self, path: str) -> None:
+        """The empty directory is a disk of this host, also after a restart."""
+
+    def disk_removed(self, path: str, failure: str | None) -> None:
+        """The disk is not used any more, also after a restart.
+
+        :param failure: why it was taken out; ``None`` if the operator unplugged it.
+        """
+
+    def disks_wiped(self) -> None:
+        """The store has erased its disks, perhaps with their labels; they are labelled again."""
+
+    def may_return(self, path: str) -> bool:
+        """Whether the sheep should be restarted after this disk, its last one, has failed. Does not block."""
+        return False
+
+
+def is_unmounted(mount_before: str, mount_now: str) -> bool:
+    """Whether a directory that was under ``mount_before`` has fallen through to a file system further up."""
+    return mount_before != mount_now and mount_before.startswith(f"{mount_now.rstrip('/')}/")

@@ -1,0 +1,54 @@
+"""Tells the cluster why a sheep does not start, so that ``dog cluster health`` shows it on the other hosts."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+
+import anyio
+
+from sheepdog.daemon.cluster.refusals import tell_refusal
+from sheepdog.daemon.config import SheepConfig
+from sheepdog.daemon.requests.peers import PeerPool
+from sheepdog.daemon.runtime.clock import SystemClock
+from sheepdog.daemon.runtime.outbox import Outbox
+from sheepdog.daemon.runtime.spawner import Spawner
+from sheepdog.daemon.storage.disk_identity import peers_of
+from sheepdog.daemon.storage.identity_files import read_host_file, read_identity
+from sheepdog.errors import SheepdogError
+from sheepdog.model.node import NodeId
+
+logger = logging.getLogger(__name__)
+
+
+def report_refusal(config: SheepConfig, reason: str) -> None:
+    """The members that this host remembers, and that answer within seconds, know ``reason``. Never fails."""
+    with suppress(SheepdogError, ValueError):
+        host_file = read_host_file(config)
+        if host_file is not None:
+            address, peers = host_file.address, host_file.peers.split()
+        elif (stored := read_identity(config.base)) is not None:
+            address, peers = stored[0].address, peers_of(stored[0])
+        else:
+            return
+        anyio.run(_tell, config, [_node_id(peer) for peer in peers], address, reason)
+
+
+def _node_id(address: str) -> NodeId:
+    host, _, port = address.rpartition(":")
+    return NodeId.of(host.strip("[]"), int(port))
+
+
+async def _tell(config: SheepConfig, members: list[NodeId], address: str, reason: str) -> None:
+    from sheepdog import plugins
+
+    transport, spawn = plugins.make_transport(config.transport), Spawner()
+    peers = PeerPool(transport, Outbox(), SystemClock(), spawn)
+    try:
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(spawn.run)
+            await tell_refusal(peers, members, address, reason)
+            tasks.cancel_scope.cancel()
+    finally:
+        peers.close()
+        await transport.aclose()

@@ -1,0 +1,155 @@
+"""Keeps the identity file and the labels of the disks up to date while a sheep runs.
+
+Labels are advanced before the identity file is written. After a crash a label is therefore equal to its record or one
+ahead, and anything else means that the disk or the base directory was put back from a copy.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import threading
+from contextlib import suppress
+from dataclasses import asdict, replace
+
+from sheepdog.daemon.config import SheepConfig
+from sheepdog.daemon.identity import ACCEPT_FILE, HostRecord, Identity, is_unmounted
+from sheepdog.daemon.storage.disk_labels import Label, advance_label, create_label, mount_point
+from sheepdog.daemon.storage.disk_survey import DROP_FILE, Survey, new_disk
+from sheepdog.daemon.storage.identity_files import (
+    UNPLUGGED,
+    HostFile,
+    host_file_path,
+    pack_identity,
+    read_host_file,
+)
+from sheepdog.daemon.storage.storedir import StoreDirectory
+from sheepdog.errors import ConfigError
+from sheepdog.toolkit.filestore_disk import LABEL_FILE
+from sheepdog.toolkit.textfiles import write_text
+
+logger = logging.getLogger(__name__)
+
+PEERS_MAX = 8  # members that are told when this sheep refuses to start
+
+
+def peers_of(record: HostRecord) -> list[str]:
+    """The addresses of some other hosts."""
+    return sorted(set(record.seen) - {record.address})[:PEERS_MAX]
+
+
+class FileIdentity(Identity):
+    """Writes nothing until the sheep serves, so a start that does not get that far leaves no trace."""
+
+    def __init__(self, config: SheepConfig, storedir: StoreDirectory, found: Survey) -> None:
+        super().__init__()
+        self.record, self.accepted = found.host, found.accepted
+        self.disks_moved, self.disk_lost, self.disk_outdated = found.disks_moved, found.disk_lost, found.disk_outdated
+        self.base = config.base
+        self.mount = mount_point(config.base)
+        self._config = config
+        self._storedir = storedir
+        self._disks = dict(found.disks)
+        self._real_paths = {path: os.path.realpath(path) for path in found.paths}
+        self._base_status = os.stat(config.base)
+        self._host_file = read_host_file(config)
+        self._saved = False
+        self._lock = threading.Lock()
+
+    def paths(self) -> tuple[str, ...]:
+        """The disks in use. Takes no lock, which a thread may hold while it waits for a disk that hangs."""
+        return tuple(path for path, disk in self._disks.copy().items() if not disk.out)
+
+    def save(self, record: HostRecord) -> None:
+        with self._lock:
+            if record.generation != self.record.generation:
+                self._advance_labels()
+                self._create_labels(record)
+            self._write(record)
+            super().save(record)
+            if not self._saved:
+                self._saved = True
+                self._remove_markers()
+            self._write_host_file()
+
+    def disk_added(self, path: str) -> None:
+        with self._lock:
+            self._disks[path] = new_disk(path, plugged=path not in self._config.disks)
+            self._real_paths[path] = os.path.realpath(path)
+            self._store_disks()
+
+    def disk_removed(self, path: str, failure: str | None) -> None:
+        with self._lock:
+            disk = self._disks.get(path)
+            if disk is not None:
+                plugged = disk.plugged and failure is not None
+                self._disks[path] = replace(disk, plugged=plugged, out=failure or UNPLUGGED)
+                self._store_disks()
+
+    def disks_wiped(self) -> None:
+        with self._lock:
+            for path, disk in self._disks.items():
+                if not disk.out and not os.path.exists(os.path.join(path, LABEL_FILE)):
+                    self._disks[path] = new_disk(path, plugged=disk.plugged)
+            self._store_disks()
+
+    def may_return(self, path: str) -> bool:
+        disk = self._disks.get(path)
+        unmounted = disk is not None and is_unmounted(disk.mount, mount_point(self._real_paths.get(path, path)))
+        return unmounted or self._config.file is not None
+
+    def _store_disks(self) -> None:
+        if not self._saved:
+            return
+        try:
+            self._create_labels(self.record)
+            self._write(self.record)
+        except ConfigError as error:
+            logger.error("the list of disks is not stored yet: %s", error)  # the next save stores it
+
+    def _advance_labels(self) -> None:
+        for path, disk in self._disks.items():
+            if disk.generation and not disk.out:
+                # A disk that fails here keeps its generation. The store takes it out when it meets the failure.
+                with suppress(OSError):
+                    if advance_label(path, Label(disk.id, disk.generation)):
+                        self._disks[path] = replace(disk, generation=disk.generation + 1)
+
+    def _create_labels(self, record: HostRecord) -> None:
+        new = [path for path, disk in self._disks.items() if not disk.generation and not disk.out]
+        if new:
+            # The ids are recorded first. After a crash, a label with an unknown id would look like a foreign disk.
+            self._write(replace(record, generation=self.record.generation))
+        for path in new:
+            try:
+                create_label(path, Label(self._disks[path].id, 1))
+                self._disks[path] = replace(self._disks[path], generation=1)
+            except OSError as error:
+                logger.debug("the disk %s cannot be labelled yet: %s", path, error.strerror)
+
+    def _write(self, record: HostRecord) -> None:
+        try:
+            same = os.path.samestat(self._base_status, os.stat(self.base))
+        except OSError:
+            same = False
+        if not same:
+            raise ConfigError(f"{self.base} is not the directory that this sheep started on")
+        self._storedir.write_identity(pack_identity(record, self._disks))
+
+    def _remove_markers(self) -> None:
+        for directory in (self.base, *self._real_paths):
+            for marker in (ACCEPT_FILE, DROP_FILE):
+                with suppress(OSError):
+                    os.unlink(os.path.join(directory, marker))
+
+    def _write_host_file(self) -> None:
+        path = host_file_path(self._config)
+        wanted = HostFile(self.base, self.record.address, " ".join(peers_of(self.record)))
+        if path is None or self._config.gateway or wanted == self._host_file:
+            return
+        self._host_file = wanted
+        try:
+            write_text(path, json.dumps(asdict(wanted)) + "\n")
+        except ConfigError as error:
+            logger.info("only the other hosts can notice when %s is not mounted: %s", self.base, error)

@@ -1,0 +1,98 @@
+"""The label of an object disk, and what else can be learnt about a directory without changing it.
+
+The label is a small file with a random id and a generation. It is a file and not an extended attribute so that every
+way of copying a disk copies it, and it has a visible name so that ``rm -r DISK/*`` removes it with the objects.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import suppress
+from typing import NamedTuple
+
+from sheepdog.daemon.identity import ACCEPT_FILE
+from sheepdog.daemon.storage.storedir import FILE_MODE, sync_directory
+from sheepdog.toolkit.filestore_disk import LABEL_FILE
+
+# Every label has the same length, far below a sector: an update in place is atomic and needs no free space.
+_LABEL = re.compile(rb"sheepdog disk ([0-9a-f]{32}) generation ([0-9]{20})\n")
+_LABEL_BYTES_MAX = 512
+_ESCAPE = re.compile(rb"\\([0-7]{3})")
+
+
+class Label(NamedTuple):
+    """Which disk a directory is, and how recent its content is."""
+
+    id: str
+    generation: int
+
+    def pack(self) -> bytes:
+        return f"sheepdog disk {self.id} generation {self.generation:020}\n".encode()
+
+
+def _unpack(data: bytes) -> Label | None:
+    match = _LABEL.fullmatch(data)
+    return None if match is None else Label(match[1].decode(), int(match[2]))
+
+
+def read_label(path: str) -> Label | None:
+    """The label of the directory; ``None`` if it has no valid one or does not exist.
+
+    :raises OSError: the disk cannot be read.
+    """
+    try:
+        with open(os.path.join(path, LABEL_FILE), "rb") as file:
+            return _unpack(file.read(_LABEL_BYTES_MAX))
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+
+
+def create_label(path: str, label: Label) -> None:
+    """The directory has this label on stable storage, whatever it had before.
+
+    :raises OSError: it may have either label or none.
+    """
+    fd = os.open(os.path.join(path, LABEL_FILE), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
+    try:
+        os.ftruncate(fd, os.pwrite(fd, label.pack(), 0))
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+    sync_directory(path)
+
+
+def advance_label(path: str, label: Label) -> bool:
+    """Stores the generation that follows ``label``. Returns False if another disk or an older copy is at ``path``.
+
+    :raises OSError: the label has either generation.
+    """
+    fd = os.open(os.path.join(path, LABEL_FILE), os.O_RDWR | os.O_CLOEXEC)
+    try:
+        found = _unpack(os.pread(fd, _LABEL_BYTES_MAX, 0))
+        if found is None or found.id != label.id or found.generation < label.generation:
+            return False
+        os.pwrite(fd, Label(label.id, label.generation + 1).pack(), 0)
+        os.fdatasync(fd)
+        return True
+    finally:
+        os.close(fd)
+
+
+def is_empty(path: str) -> bool:
+    """Whether the directory is missing or contains no data, at any depth."""
+    for directory, directories, files in os.walk(path):
+        if directory == path and "lost+found" in directories:
+            directories.remove("lost+found")
+        if set(files) - {LABEL_FILE, ACCEPT_FILE}:
+            return False
+    return True
+
+
+def mount_point(real_path: str) -> str:
+    """The mount point that the path is under, or would be under if it existed. Touches no disk."""
+    points = ["/"]
+    with suppress(OSError), open("/proc/self/mountinfo", "rb") as table:
+        for line in table:
+            points.append(os.fsdecode(_ESCAPE.sub(lambda code: bytes([int(code[1], 8)]), line.split(b" ")[4])))
+    return max((point for point in points if f"{real_path}/".startswith(f"{point.rstrip('/')}/")), key=len)

@@ -1,0 +1,224 @@
+"""Checks, before a sheep writes anything, that its directories are the ones that it used last.
+
+A disk is recognised by its label and not by its path, so the disks of one host may change places. If a disk that was in
+use is missing, outdated or foreign, the sheep does not start: the usual cause is a missing mount or a mistake, and
+nothing is lost while the sheep stays down. The operator overrides this with a marker file, which works with every
+service manager and counts for one start only. docs/disks.md lists all cases.
+"""
+
+from __future__ import annotations
+
+import os
+import uuid
+from dataclasses import dataclass, field, replace
+
+from sheepdog.daemon.config import SheepConfig
+from sheepdog.daemon.identity import ACCEPT_FILE, HostRecord, is_unmounted
+from sheepdog.daemon.storage.disk_labels import Label, is_empty, mount_point, read_label
+from sheepdog.daemon.storage.identity_files import UNPLUGGED, DiskRecord, read_host_file, read_identity
+from sheepdog.daemon.storage.storedir import NO_DISK, StoreDirectory
+from sheepdog.errors import ConfigError
+
+DROP_FILE = "sheepdog-drop-disks"  # in the base directory: start without the disks that would be refused
+
+
+class DirectoryRefused(ConfigError):
+    """A directory is not the one that the sheep used last. The message says what the operator can do."""
+
+
+@dataclass(slots=True)
+class Survey:
+    """What was found. The flags have the meaning that they have in ``Identity``.
+
+    :param disks: all disks that the host knows, by path, also those that are not used.
+    :param failed: the disks that are not used although the operator expects them to be, and why.
+    """
+
+    host: HostRecord
+    accepted: bool = False
+    disks: dict[str, DiskRecord] = field(default_factory=dict)
+    failed: dict[str, str] = field(default_factory=dict)
+    disks_moved: bool = False
+    disk_lost: bool = False
+    disk_outdated: bool = False
+
+    @property
+    def paths(self) -> tuple[str, ...]:
+        """The disks to use."""
+        return tuple(path for path, disk in self.disks.items() if not disk.out)
+
+
+def new_disk(path: str, *, plugged: bool = False) -> DiskRecord:
+    """The record of a disk that has no label yet."""
+    return DiskRecord(uuid.uuid4().hex, mount=mount_point(os.path.realpath(path)), plugged=plugged)
+
+
+def survey(config: SheepConfig) -> Survey:
+    """Which directories the sheep may use. Changes nothing, and the directories need not exist.
+
+    :param config: with absolute paths.
+    :raises ConfigError: the sheep must not start; ``DirectoryRefused`` if a directory is not the right one.
+    """
+    try:
+        disk_config = StoreDirectory(config.base).read_config()
+    except ConfigError:
+        # The sheep reports this, and ends, once its log is open.
+        return Survey(HostRecord(), disks={path: new_disk(path) for path in config.disks})
+    ctime = disk_config.ctime if disk_config is not None else 0
+    stored = read_identity(config.base) if ctime else None
+    # A release that does not know the file may have formatted the cluster since it was written.
+    host, known = stored if stored is not None and stored[0].ctime == ctime else (HostRecord(), {})
+    found = Survey(host, accepted=_has(config.base, ACCEPT_FILE))
+    if config.gateway:
+        found.disks = {path: replace(disk, out=disk.out or "the sheep was a gateway") for path, disk in known.items()}
+    elif known:
+        _Comparison(config, known, found).run()
+    else:
+        if not ctime and not found.accepted:
+            _refuse_lost_base(config)
+        found.disks = {path: new_disk(path) for path in config.disks}
+    return found
+
+
+def _has(directory: str, marker: str) -> bool:
+    return os.path.exists(os.path.join(directory, marker))
+
+
+def _refuse_lost_base(config: SheepConfig) -> None:
+    """A sheep with a new base directory erases its disks when it joins, so the directory must really be new."""
+    base = config.base
+    accept = f"mkdir -p {base} && touch {base}/{ACCEPT_FILE}"
+    if read_host_file(config) is not None:
+        raise DirectoryRefused(
+            f"{base} is empty or missing, but this sheep has stored data there. Mount its disk. If the disk was "
+            f"replaced, the sheep starts empty and is rebuilt from the other hosts after: {accept}"
+        )
+    for path in config.disks:
+        try:
+            used = read_label(path) is not None and not is_empty(path)
+        except OSError:
+            continue  # the store reports a disk that cannot be read
+        if used:
+            raise DirectoryRefused(
+                f"the disk {path} contains objects, but the base directory {base} is empty or missing. Mount the base "
+                f"directory, or put back the right disk. To start as a new host, which erases the disks: {accept}"
+            )
+
+
+class _Comparison:
+    """Compares the directories with the disks that the base directory knows, and fills in the survey."""
+
+    def __init__(self, config: SheepConfig, known: dict[str, DiskRecord], found: Survey) -> None:
+        self._config = config
+        self._known = known
+        # A disk that has moved can also be on record, as unused, under its former path.
+        self._by_id = {disk.id: disk for disk in sorted(known.values(), key=lambda disk: not disk.out)}
+        self._found = found
+        self._drop = _has(config.base, DROP_FILE)
+        self._problems: list[str] = []
+
+    def run(self) -> None:
+        config, found = self._config, self._found
+        plugged = [path for path, disk in self._known.items() if disk.plugged]
+        real_paths: set[str] = set()
+        for path in (*config.disks, *plugged):
+            if os.path.realpath(path) not in real_paths:
+                real_paths.add(os.path.realpath(path))
+                disk = self._examine(path)
+                found.disks[path] = replace(disk, plugged=path not in config.disks)
+                if disk.out and disk.out != UNPLUGGED:
+                    found.failed[path] = disk.out
+        if self._problems:
+            drop = f"to start without the disks that are refused: touch {config.base}/{DROP_FILE}"
+            raise DirectoryRefused("\n".join([*self._problems, drop] if found.paths else self._problems))
+        if not found.paths:
+            lines = [f"{path} is not used: {disk.out}. {_replace_it(path)}" for path, disk in found.disks.items()]
+            raise DirectoryRefused("\n".join([*lines, NO_DISK]))
+        before = {path: disk.id for path, disk in self._known.items() if not disk.out}
+        now = {path: found.disks[path].id for path in found.paths}
+        found.disks_moved = before != now
+        found.disk_lost = not set(before.values()) <= set(now.values())
+        for path, disk in self._known.items():
+            if path not in found.disks and disk.id not in now.values():
+                found.disks[path] = replace(disk, plugged=False, out=disk.out or "the sheep has run without it")
+
+    def _examine(self, path: str) -> DiskRecord:
+        expected = self._known.get(path)
+        try:
+            label = read_label(path)
+        except OSError as error:
+            return replace(expected or new_disk(path), out=f"it cannot be read: {error.strerror}")
+        if label is not None and label.id in self._by_id:
+            return self._own(path, label)
+        if expected is not None and not (expected.generation or expected.out or _is_unmounted(path, expected)):
+            return expected  # the previous run did not get to label it
+        if is_empty(path):
+            return self._empty(path, expected)
+        if label is None and (expected is None or self._accepted(path)):
+            self._found.disk_outdated |= expected is not None
+            return new_disk(path)
+        if label is None and expected is not None and self._is_lenient(path, expected):
+            return replace(expected, out=expected.out or "it has lost its label")
+        if label is None:
+            return self._refuse(path, "has lost its label", f"Put back the right disk. {_use_it(path)}")
+        return self._refuse(path, "belongs to another host, or was replaced", "Put back the right disk.")
+
+    def _own(self, path: str, label: Label) -> DiskRecord:
+        """A disk of this host, at its former path or at another one."""
+        disk, base = self._by_id[label.id], self._config.base
+        twin = next((other for other in self._found.paths if self._found.disks[other].id == label.id), None)
+        if twin is not None:
+            return self._refuse(path, f"has the same label as {twin}", "One is a copy; put back the right disk.")
+        if disk.out or label.generation < disk.generation:
+            if self._accepted(path):
+                self._found.disk_outdated = True
+            elif disk.out:
+                return disk
+            else:
+                what = f"is an old copy (generation {label.generation}, expected {disk.generation})"
+                return self._refuse(path, what, f"Put back the current disk. {_use_it(path)}")
+        elif label.generation > disk.generation + 1:
+            if not self._found.accepted:
+                raise DirectoryRefused(
+                    f"the base directory {base} is an old copy: it is older than the disk {path}. Put back the current "
+                    f"one. To use it anyway: touch {base}/{ACCEPT_FILE}"
+                )
+            self._found.disk_outdated = True
+        return DiskRecord(label.id, label.generation, mount_point(os.path.realpath(path)))
+
+    def _empty(self, path: str, expected: DiskRecord | None) -> DiskRecord:
+        if expected is None or self._accepted(path):
+            return new_disk(path)
+        if self._is_lenient(path, expected):
+            if path in self._config.disks:
+                return new_disk(path)
+            return replace(expected, out=expected.out or "it was empty or missing when the sheep started")
+        return self._refuse(path, "is empty or missing", "Mount it.")
+
+    def _is_lenient(self, path: str, expected: DiskRecord) -> bool:
+        """Without a configuration file a sheep starts without a disk, as the original does, unless a mount is gone."""
+        return self._config.file is None and not _is_unmounted(path, expected)
+
+    def _accepted(self, path: str) -> bool:
+        return _has(path, ACCEPT_FILE) or (self._found.accepted and path.startswith(f"{self._config.base}/"))
+
+    def _refuse(self, path: str, what: str, advice: str) -> DiskRecord:
+        """The disk is not used. This stops the start, unless the sheep has done without it before or is told to."""
+        expected = self._known.get(path)
+        if expected is not None and expected.out:
+            return expected
+        if not self._drop:
+            self._problems.append(f"the disk {path} {what}. {advice} {_replace_it(path)}")
+        return replace(expected or new_disk(path), out=f"it {what}")
+
+
+def _is_unmounted(path: str, disk: DiskRecord) -> bool:
+    return is_unmounted(disk.mount, mount_point(os.path.realpath(path)))
+
+
+def _use_it(path: str) -> str:
+    return f"To use its objects where no other host has them: touch {path}/{ACCEPT_FILE}."
+
+
+def _replace_it(path: str) -> str:
+    return f"To use it as a new disk, make it an empty directory, then: touch {path}/{ACCEPT_FILE}"

@@ -1,0 +1,116 @@
+"""The two JSON files that describe the directories of a sheep.
+
+``identity`` in the base directory contains the host's record and the list of its disks. It cannot tell that the base
+directory itself is not mounted, so a sheep that has a configuration file also keeps a *host file* beside that file. The
+host file says that the base directory has been in use, and which members to tell if it is not there.
+"""
+
+from __future__ import annotations
+
+import glob
+import json
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, fields
+from typing import Any, TypeVar
+
+from sheepdog.daemon.config import SheepConfig
+from sheepdog.daemon.identity import HostRecord, Seen
+from sheepdog.errors import ConfigError
+
+IDENTITY_FILE = "identity"
+UNPLUGGED = "it was unplugged"
+
+T = TypeVar("T", "DiskRecord", HostRecord, "HostFile")
+
+
+@dataclass(frozen=True, slots=True)
+class DiskRecord:
+    """What the base directory knows about one object disk.
+
+    :param generation: the label of the disk has this one or the next; 0 while the disk has no label.
+    :param mount: the mount point that the disk was under.
+    :param plugged: ``dog node md plug`` added the disk, and the command line does not name it.
+    :param out: why the disk is not used any more; empty while it is in use.
+    """
+
+    id: str = ""
+    generation: int = 0
+    mount: str = "/"
+    plugged: bool = False
+    out: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class HostFile:
+    """The base directory of a sheep, its address, and the addresses of some other members, separated by blanks."""
+
+    base: str = ""
+    address: str = ""
+    peers: str = ""
+
+
+def pack_identity(host: HostRecord, disks: Mapping[str, DiskRecord]) -> bytes:
+    """The content of the identity file."""
+    return json.dumps({"host": asdict(host), "disks": {path: asdict(disk) for path, disk in disks.items()}}).encode()
+
+
+def read_identity(base: str) -> tuple[HostRecord, dict[str, DiskRecord]] | None:
+    """The host's record and its disks by path; ``None`` if the base directory has no identity file.
+
+    :raises ConfigError: the file cannot be read or is damaged.
+    """
+    path = os.path.join(base, IDENTITY_FILE)
+    try:
+        with open(path, "rb") as file:
+            found = json.load(file)
+        seen = {address: Seen(int(one[0]), str(one[1])) for address, one in found["host"]["seen"].items()}
+        disks = {name: _build(DiskRecord, disk) for name, disk in found["disks"].items()}
+        return _build(HostRecord, found["host"] | {"seen": seen}), disks
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except OSError as error:
+        raise ConfigError(f"cannot read {path}: {error.strerror}") from error
+    except (ValueError, TypeError, LookupError, AttributeError) as error:
+        raise ConfigError(
+            f"{path} is damaged ({error}). Delete it and name all disks on the command line, also plugged ones"
+        ) from error
+
+
+def host_file_path(config: SheepConfig) -> str | None:
+    """Where the host file is; ``None`` for a sheep without a configuration file."""
+    return None if config.file is None else f"{config.file}.{config.port}.identity"
+
+
+def forget_host_files(config_file: str) -> None:
+    """A host that is set up anew expects nothing of its directories."""
+    for path in glob.glob(f"{glob.escape(config_file)}.*.identity"):
+        with suppress(OSError):
+            os.unlink(path)
+
+
+def read_host_file(config: SheepConfig) -> HostFile | None:
+    """The host file, if there is a valid one and it describes the configured base directory."""
+    path = host_file_path(config)
+    if path is None:
+        return None
+    try:
+        with open(path, "rb") as file:
+            found = _build(HostFile, json.load(file))
+    except (OSError, ValueError, TypeError):
+        return None
+    return found if found.base == config.base else None
+
+
+def _build(kind: type[T], found: Any) -> T:  # Any: whatever JSON carries
+    """Unknown keys are skipped, and missing ones have their defaults.
+
+    :raises TypeError: a value has the wrong type.
+    """
+    defaults = kind()
+    values = {row.name: found[row.name] for row in fields(kind) if row.name in found}
+    for name, value in values.items():
+        if not isinstance(value, type(getattr(defaults, name))):
+            raise TypeError(f"{name} is {value!r}")
+    return kind(**values)

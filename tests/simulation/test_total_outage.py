@@ -1,0 +1,259 @@
+"""After a total outage the cluster continues without absent hosts exactly when that cannot lose a write."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+import trio
+
+from sheepdog.model.health import Facts, Member, judge
+from sheepdog.testing.memory_cluster import MemorySession
+from sheepdog.testing.simulation import SimulatedSheep, simulate
+from sheepdog.testing.simulation_workload import Workload
+from sheepdog_redundancy_ec import sheepdog_redundancy
+
+from .outages import POLICY_2_1, Scene, survive_ends
+from .test_faults import judge as judge_workload
+from .test_strips import StripedWorkload
+
+GRACE_S = 30
+
+
+@pytest.fixture(autouse=True)
+def voters(monkeypatch):
+    """Every sheep has the grace period, and the driver says that the sheep are its voters until this is cleared."""
+    survive_ends(monkeypatch)
+    words = {"voters": "the sheep"}
+    make = SimulatedSheep.__init__
+
+    def make_with_grace(node, *arguments, **options):
+        make(node, *arguments, **options)
+        node.resume_after_s = GRACE_S
+
+    async def status(session):
+        return words
+
+    monkeypatch.setattr(SimulatedSheep, "__init__", make_with_grace)
+    monkeypatch.setattr(MemorySession, "status", status)
+    return words
+
+
+async def advice(scene, number=0):
+    """What ``dog cluster health`` recommends."""
+    return judge(Facts([Member("host", await scene.sheep(number).control.health.facts())]))[0].advice
+
+
+async def obstacle(scene, number=0):
+    """The cluster still waits long after the grace period; returns what health says about that."""
+    await trio.sleep(5 * GRACE_S)
+    assert scene.waits(number)
+    return await advice(scene, number)
+
+
+def run(scenario, seed=1, **options):
+    simulate(seed, scenario, redundancies=[sheepdog_redundancy()], **options)
+
+
+@pytest.mark.parametrize(("hosts", "policy", "back"), [(3, 0, 2), (3, POLICY_2_1, 2), (5, 0, 3)])
+def test_continues_after_the_grace_period(hosts, policy, back):
+    """Hosts that have everything wait for the grace period and say so, then serve; the others catch up later."""
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(hosts, 3, policy)
+        await scene.write(b"2")
+        await scene.crash()
+        await scene.start(*range(back))
+        await trio.sleep(GRACE_S / 2)
+        assert scene.waits(0)
+        assert "continues by itself in 1" in await advice(scene, 1) and "force" not in await advice(scene)
+        await simulation.settled()
+        assert await scene.read() == {b"2"}
+        await scene.write(b"3")
+        await scene.start(*range(back, hosts))
+        await simulation.settled()
+
+        assert await scene.read() == scene.stored(hosts - 1) == {b"3"}
+
+    run(scenario, nosync=False)
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("policy", [0, POLICY_2_1], ids=["copies", "2:1"])
+def test_outage_in_the_middle_of_writes(policy, seed):
+    """Writes that were under way leave no difference, although one host and its crash notes come back only later."""
+
+    async def scenario(simulation):
+        await simulation.start(3)
+        await simulation.format(copies=3, shift=20, policy=policy)
+        workload = (StripedWorkload if policy else Workload)(simulation, guests=3, rate=200, objects=2)
+        await workload.prepare(3)
+        scene = Scene(simulation)
+        absent, *others = simulation.random.sample(range(3), 3)
+        async with trio.open_nursery() as nursery:
+            await workload.run(nursery)
+            await trio.sleep(simulation.random.uniform(0.2, 0.5))
+            await scene.crash()
+            workload.finish()
+            await scene.start(*others)
+        await simulation.settled()
+        await workload.check_reads()
+        await scene.start(absent)
+
+        await judge_workload(simulation, workload)
+
+    run(scenario, seed, nosync=False)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "policy", "volume_copies", "back", "words"),
+    [
+        (3, 0, 1, 2, "volumes with 1 copy"),
+        (5, 0, 2, 3, "volumes with 2 copies"),
+        (5, POLICY_2_1, 0, 3, "the erasure code 2:1"),
+    ],
+)
+def test_waits_for_data(hosts, policy, volume_copies, back, words):
+    """The volume with the least redundancy decides."""
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(hosts, 3, policy, volume_copies)
+        await scene.crash()
+        await scene.start(*range(back))
+
+        assert words in await obstacle(scene)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("zones", "continues"), [((0, 1, 2, 3, 3), True), ((0, 1, 2, 2, 3), False)])
+def test_zones_count(monkeypatch, zones, continues):
+    """Two absent hosts take one of two copies at most if they are in the same zone."""
+    make = SimulatedSheep.__init__
+
+    def make_in_zone(node, *arguments, **options):
+        make(node, *arguments, **options)
+        node.node = replace(node.node, zone=zones[node.number])
+
+    monkeypatch.setattr(SimulatedSheep, "__init__", make_in_zone)
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(5, 2)
+        await scene.crash()
+        await scene.start(0, 1, 2)
+        await trio.sleep(2 * GRACE_S)
+
+        assert scene.waits(0) is not continues
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("finished", [True, False])
+def test_recovery_that_had_not_finished(finished):
+    """A host that was lost earlier still counts as absent until its objects have been copied."""
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(5, 2)
+        for number in range(5):
+            scene.sheep(number).state.recovery_disabled = not finished
+        await simulation.kill(4)
+        await trio.sleep(20)
+        await scene.crash()
+        await scene.start(0, 1, 2)
+
+        if finished:
+            await simulation.settled()
+            assert await scene.read() == {b"1"}
+        else:
+            assert "stored in epoch 1" in await obstacle(scene)
+
+    run(scenario)
+
+
+def test_host_that_was_being_rebuilt():
+    """A host that had not got its objects back after the loss of its disk does not count as having them."""
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(3, 2)
+        scene.sheep(1).state.recovery_disabled = True
+        scene.nodes[1].open_store().wipe()
+        scene.sheep(1).recovery.lost_disk()
+        await trio.sleep(3)
+        await scene.crash()
+        await scene.start(0, 1)
+
+        assert scene.nodes[1].address in await obstacle(scene)
+
+    run(scenario)
+
+
+def test_later_epoch_of_the_absent_host():
+    """Hosts that stopped one after the other wait for the last one, which may have acknowledged writes alone."""
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(3, 3)
+        for number in (0, 1):
+            scene.sheep(number).control.killed()
+            scene.sheep(number).stop(0, "stopped")
+            await trio.sleep(10)
+            await simulation.kill(number)
+        await scene.write(b"2")
+        await scene.crash()
+        await scene.start(0, 1)
+        assert f"after {scene.nodes[1].address} left" in await obstacle(scene)
+        await scene.start(2)
+        await simulation.settled()
+
+        assert await scene.read() == {b"2"}
+
+    run(scenario)
+
+
+def test_old_copy_is_no_witness():
+    """A host that has come back from an old copy may have forgotten a later epoch."""
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(3, 3)
+        old = scene.copy_directory(1)
+        await scene.write(b"2")
+        await trio.sleep(2)
+        await scene.crash()
+        scene.put_back(1, old)
+        await scene.start(0, 1)
+
+        assert "has lost the newest content" in await obstacle(scene)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("end", ["shutdown", "crash"])
+def test_external_coordination_service(voters, end):
+    """If a host can continue alone, only a shutdown proves that it has not."""
+    voters.clear()
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(3, 3)
+        await (scene.shut_down() if end == "shutdown" else scene.crash())
+        await scene.start(0, 1)
+
+        if end == "shutdown":
+            await simulation.settled()
+        else:
+            assert "may have continued alone" in await obstacle(scene)
+
+    run(scenario)
+
+
+def test_classic_sheep_waits():
+    """One sheep without the option keeps the cluster waiting, and gives the advice that it always gave."""
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(3, 3)
+        await scene.crash()
+        scene.nodes[1].resume_after_s = 0
+        await scene.start(0, 1)
+
+        assert "runs without --resume-after" in await obstacle(scene)
+        assert "recover force" in await advice(scene, 1)
+
+    run(scenario)
