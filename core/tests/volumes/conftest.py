@@ -346,6 +346,9 @@ class Control:
     def __getattr__(self, name):
         return getattr(self.cluster, name)
 
+    def now(self):
+        return anyio.current_time()
+
     def serving(self):
         return self.member
 

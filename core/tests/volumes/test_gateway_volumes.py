@@ -8,7 +8,7 @@ import anyio
 import pytest
 
 from sheepdog.contracts.services import completed
-from sheepdog.daemon.volumes.parts import DOUBTS_MAX
+from sheepdog.daemon.requests.retries import MISSING_MAX
 from sheepdog.errors import ObjectNotFound, SheepdogError, StoreError, StoreFull, VdiLocked, VdiNotFound
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.wire.results import Result
@@ -300,7 +300,7 @@ async def test_missing_object_is_an_error_after_some_looks(make_cluster):
     with pytest.raises(ObjectNotFound):
         await write(volume, 0, b"y")
 
-    assert kinds(cluster).count("present") == 2 * DOUBTS_MAX
+    assert kinds(cluster).count("present") == 2 * MISSING_MAX
 
 
 async def test_discard_by_somebody_else_is_noticed(make_cluster):

@@ -81,6 +81,7 @@ class Control:
         """:param auto_vnodes: the sheep was started without ``-V``."""
         clock = services.clock
         self.state = state
+        self._clock = clock
         self.sections = Sections(state.me.id)
         self.membership = Membership(
             state, driver, backend, peers, self.sections, lifecycle, clock,
@@ -305,6 +306,10 @@ class Control:
     def serving(self) -> bool:
         """Whether this sheep is certainly a member of a running cluster."""
         return self.state.status is ClusterStatus.OK and self.state.alive()
+
+    def now(self) -> float:
+        """The monotonic clock, in seconds."""
+        return self._clock.monotonic()
 
     def map_right(self, vid: int) -> int:
         """See ``MapRights.right``, as the other two."""

@@ -155,7 +155,7 @@ class Sheep:
         self.stats = Stats()
         self.unsettled = Unsettled(parts.notes)
         self.state.recovery_disabled = parts.notes.progress.disabled
-        self.dispatcher = Dispatcher(self.state, self.outbox, self.spawn)
+        self.dispatcher = Dispatcher(self.state, self.outbox, self.spawn, clock.monotonic)
         self.server = Server(self.dispatcher, self.outbox, self.unsettled.abandon)
         self.peers = PeerPool(services.transport, self.outbox, clock, self.spawn, self.state.object_bytes_max)
         schemes = Schemes(parts.redundancies, self.state.codings, config.redundancy)

@@ -1,7 +1,7 @@
 """Requests of a gateway that may take several attempts.
 
-What ends in a retryable way (an epoch moved on, a peer broke) is *parked* and tried again under the next epoch, or
-after a short and growing delay; the client sees only final answers.
+An attempt that is to be repeated (``requests.retries``) is *parked* until the next epoch, or for a short and growing
+delay; the client sees only final answers.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from sheepdog.contracts.services import Clock
-from sheepdog.daemon.objects.primary import RETRYABLE
+from sheepdog.daemon.requests.retries import RETRYABLE, Retries
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState, always
 from sheepdog.model.clusterinfo import ClusterStatus
@@ -21,10 +21,6 @@ from sheepdog.wire.results import Result
 logger = logging.getLogger(__name__)
 
 Done: TypeAlias = Callable[[int, Any], None]  # result code; the bytes of a read
-
-RETRY_FIRST_S = 0.01
-RETRY_MAX_S = 1.0
-GIVE_UP_S = 300.0  # then the client gets EIO rather than silence
 
 
 class Parked:
@@ -40,6 +36,14 @@ class Parked:
     def add(self, operation: Operation) -> None:
         """The operation is started again under the next epoch, or when its delay is over."""
         self._operations.append(operation)
+        if operation.retries is None:
+            operation.retries = Retries(self.now)
+
+    @property
+    def longest_wait_s(self) -> float:
+        """How long the oldest parked operation has been failing in this epoch."""
+        now = self.now
+        return max((now - one.retries.since for one in self._operations if one.retries is not None), default=0.0)
 
     def __len__(self) -> int:
         return len(self._operations)
@@ -66,8 +70,8 @@ class Parked:
                 # Its client has gone, and may have sent it again through another sheep with newer writes after it.
                 operation.finish(Result.NETWORK_ERROR, None)
             elif (now is None or operation.due <= now) and operation.is_there():
-                if now is None:
-                    operation.attempts = 0  # a new epoch: what failed under the old one says nothing
+                if now is None and operation.retries is not None:
+                    operation.retries.restart(self.now)
                 operation.start()
             else:
                 self._operations.append(operation)
@@ -82,7 +86,7 @@ class Parked:
 class Operation:
     """One request, from its start to its final result, over as many attempts as it takes."""
 
-    __slots__ = ("attempts", "begun", "copies", "done", "due", "oid", "parked", "policy", "wanted")
+    __slots__ = ("copies", "done", "due", "oid", "parked", "policy", "retries", "wanted")
 
     def __init__(self, parked: Parked, oid: int, done: Done, copies: int, policy: int) -> None:
         self.parked = parked
@@ -90,8 +94,7 @@ class Operation:
         self.done = done
         self.copies = copies
         self.policy = policy
-        self.attempts = 0
-        self.begun = 0.0  # when it was first to be retried
+        self.retries: Retries | None = None  # made at the first failure
         self.due = 0.0
         self.wanted: Callable[[], bool] = always
 
@@ -108,24 +111,21 @@ class Operation:
 
     def ended(self, epoch: int, result: int, data: Any) -> None:  # Any: as in finish
         """An attempt that began under ``epoch`` is over."""
+        if not result:
+            self.finish(0, data)
+            return
         parked = self.parked
-        if result == Result.NO_OBJ and parked.state.epoch != epoch:
-            result = Result.OLD_NODE_VER  # it was not where it belonged before: that says nothing about now
-        if result not in RETRYABLE:
+        now, outdated = parked.now, parked.state.epoch != epoch
+        retries = self.retries = self.retries or Retries(now)
+        if not retries.allow(result, now, outdated=outdated):
+            if result in RETRYABLE:
+                logger.error("gave up on oid=%016x after %.0f s: result=0x%02x", self.oid, now - retries.since, result)
+                result = Result.EIO
             self.finish(result, data)
-            return
-        if not self.wanted():
-            self.finish(result, None)
-            return
-        now = parked.now
-        self.begun = self.begun or now
-        self.attempts += 1
-        if now - self.begun > GIVE_UP_S:
-            logger.error("gave up on oid=%016x after %.0f s: result=0x%02x", self.oid, now - self.begun, result)
-            self.finish(Result.EIO, None)
-            return
-        if parked.state.epoch != epoch and self.attempts < 8 and self.is_there():
+        elif not self.wanted():
+            self.finish(result if result in RETRYABLE else Result.OLD_NODE_VER, None)
+        elif outdated and self.is_there():
             self.start()
-            return
-        self.due = now + min(RETRY_FIRST_S * (1 << min(self.attempts, 10)) / 2, RETRY_MAX_S)
-        parked.add(self)
+        else:
+            self.due = now + retries.pause_s
+            parked.add(self)

@@ -75,7 +75,8 @@ class ClientReads:
                 if placement.local or timed is not None:
                     break
                 connection.began(length)
-                self._gateway.read_far(oid, offset, length, _Passed(self, connection, id_, length).done, 0, placement)
+                done = _Passed(self, connection, id_, oid, length).done
+                self._gateway.read_far(oid, offset, length, done, 0, placement)
                 passed += 1
                 total += length
                 start += HEADER_BYTES
@@ -110,6 +111,8 @@ class ClientReads:
     def told(self, read: _Passed, result: int, body: Buffer) -> None:
         """The answer to a read that was passed on."""
         self._stats.gateway.active -= 1
+        if result:
+            read.connection.log_failure(READ_OBJ, read.oid, result)
         header = RESPONSE.pack(0, READ_OBJ, 0, self._state.epoch, read.id, len(body), result, b"")
         read.connection.ended(read.length, [header, body] if body else [header])
 
@@ -117,12 +120,13 @@ class ClientReads:
 class _Passed:
     """A read that others answer."""
 
-    __slots__ = ("connection", "id", "length", "reads")
+    __slots__ = ("connection", "id", "length", "oid", "reads")
 
-    def __init__(self, reads: ClientReads, connection: ClientConnection, id_: int, length: int) -> None:
+    def __init__(self, reads: ClientReads, connection: ClientConnection, id_: int, oid: int, length: int) -> None:
         self.reads = reads
         self.connection = connection
         self.id = id_
+        self.oid = oid
         self.length = length
 
     def done(self, result: int, data: Any) -> None:  # Any: the bytes on success

@@ -97,5 +97,7 @@ class ClientWrites:
         for _, _, data, _, _, id_ in writes:
             length += len(data)
             answers.append(pack_answer(WRITE_OBJ, epoch, id_, 0, result))
+        if result:
+            connection.log_failure(WRITE_OBJ, writes[0][0], result)
         self._stats.gateway.active -= len(writes)
         connection.ended(length, [b"".join(answers)], len(writes))

@@ -8,8 +8,11 @@ them: what is stored tells.
 Nothing may be written to the object between the look at it and its removal, or the write would be lost. So all of this
 happens alone in the object's lane, and a write that waited there finds no object: its gateway reads the map again and
 makes a new one. Clearing the map entry makes the primary of the inode ask for the removal of the object, here, and wait
-for it. It must not wait for the lane that waits for it: while a discard has the lane or is waiting, a removal is noted
-and answered at once, and made by the discard.
+for it. It must not wait for the lane that waits for it: while a discard is clearing the entry, a removal is noted and
+answered at once, and made by the discard. The object holds only zeros then, so no read can tell the difference.
+
+The entry is cleared only in the epoch in which the object was found empty. In a later one the object may have another
+primary, and new data.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.objects.primary import Done, Primary
 from sheepdog.daemon.objects.striped import Striped
+from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.model.ids import index_of, inode_oid, is_data, vid_of
 from sheepdog.model.inode import MAP_ENTRIES, MAP_ENTRY_BYTES, STORE_POLICY_OFFSET, map_offset
 from sheepdog.wire.results import Result
@@ -35,18 +39,10 @@ class Inodes(Protocol):
     def submit_read(self, oid: int, offset: int, length: int, done: Callable[[int, Any], None]) -> None:
         """``done(SUCCESS, bytes)``."""
 
-    def submit_write(self, oid: int, offset: int, data: Buffer, done: Callable[[int, Any], None]) -> None:
-        """Bytes are replaced at every holder, references dropped."""
-
-
-class _Lane:
-    """Discards of one object that have its lane or wait for it."""
-
-    __slots__ = ("count", "removal")
-
-    def __init__(self) -> None:
-        self.count = 0
-        self.removal = False  # somebody was told that the object is gone
+    def submit_write_while(
+        self, oid: int, offset: int, data: Buffer, done: Callable[[int, Any], None], wanted: Callable[[], bool]
+    ) -> None:
+        """Bytes are replaced at every holder, references dropped. An attempt is repeated only while ``wanted()``."""
 
 
 class Discards:
@@ -56,46 +52,36 @@ class Discards:
         self.primary = primary
         self.inodes = inodes
         self.striped = striped
-        self._lanes: dict[int, _Lane] = {}
+        self.clearing: dict[int, bool] = {}
+        """Empty objects whose map entries are being cleared -> whether their removal was asked for meanwhile."""
 
     def discard(self, oid: int, offset: int, length: int, placement: Placement, done: Done) -> None:
         """The range reads as zeros. NO_OBJ: there is no such object, perhaps because nothing was left in it."""
         if length <= 0 or offset + length > placement.object_bytes:
             done(Result.INVALID_PARMS)
             return
-        lane = self._lanes.setdefault(oid, _Lane())
-        lane.count += 1
 
         def start(finish: Done) -> None:
-            _Discard(self, lane, oid, placement, finish).start(offset, length)
+            _Discard(self, oid, placement, finish).start(offset, length)
 
         self.primary.enter(oid, True, start, done)
 
-    def left(self, oid: int) -> None:
-        """A discard of the object is about to leave its lane."""
-        lane = self._lanes[oid]
-        lane.count -= 1
-        if not lane.count:
-            del self._lanes[oid]
-
     def remove(self, oid: int, placement: Placement, done: Done) -> None:
         """The object is gone at every holder, or will be before anything that comes later is done to it."""
-        lane = self._lanes.get(oid)
-        if lane is None:
-            self.primary.remove(oid, placement, done)
-        else:
-            lane.removal = True
+        if oid in self.clearing:
+            self.clearing[oid] = True
             done(0)
+        else:
+            self.primary.remove(oid, placement, done)
 
 
 class _Discard:
     """One discard, alone in the object's lane."""
 
-    __slots__ = ("_discards", "_finish", "_inode", "_lane", "_oid", "_placement", "_settled")
+    __slots__ = ("_discards", "_finish", "_inode", "_oid", "_placement", "_settled")
 
-    def __init__(self, discards: Discards, lane: _Lane, oid: int, placement: Placement, finish: Done) -> None:
+    def __init__(self, discards: Discards, oid: int, placement: Placement, finish: Done) -> None:
         self._discards = discards
-        self._lane = lane
         self._oid = oid
         self._inode = inode_oid(vid_of(oid))
         self._placement = placement
@@ -159,6 +145,10 @@ class _Discard:
         """Nothing is left in the object. Only flat maps say so: a hypervolume's tree is its gateway's to change."""
         inodes = self._discards.inodes
         at = map_offset(index_of(self._oid))
+        self._discards.clearing[self._oid] = False
+
+        def current() -> bool:
+            return self._discards.primary.is_current(self._placement)
 
         def policy_read(result: int, data: Any) -> None:  # Any: the bytes on success
             if result or data[0]:
@@ -170,23 +160,23 @@ class _Discard:
             owner = 0 if result else int.from_bytes(data, "little")
             if result:
                 self._end(0)
+            elif not current():
+                self._end(Result.OLD_NODE_VER)
             elif owner == vid_of(self._oid):
-                inodes.submit_write(self._inode, at, bytes(MAP_ENTRY_BYTES), cleared)
+                inodes.submit_write_while(self._inode, at, bytes(MAP_ENTRY_BYTES), cleared, current)
             else:
                 self._end(Result.NO_OBJ)  # whoever asked goes by a map that is out of date
 
         def cleared(result: int, _: object) -> None:
-            self._end(0 if result else Result.NO_OBJ)
+            if result in RETRYABLE:
+                self._end(result)  # the entry may have been cleared: the gateway's next attempt finds out
+            else:
+                self._end(0 if result else Result.NO_OBJ)
 
         inodes.submit_read(self._inode, STORE_POLICY_OFFSET, 1, policy_read)
 
     def _end(self, result: int) -> None:
-        if self._lane.removal:
-            self._lane.removal = False
-            self._discards.primary.remove_now(self._oid, self._placement, lambda _: self._leave(Result.NO_OBJ))
+        if self._discards.clearing.pop(self._oid, False):
+            self._discards.primary.remove_now(self._oid, self._placement, lambda _: self._finish(Result.NO_OBJ))
         else:
-            self._leave(result)
-
-    def _leave(self, result: int) -> None:
-        self._discards.left(self._oid)
-        self._finish(result)
+            self._finish(result)

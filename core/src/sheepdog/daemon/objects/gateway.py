@@ -149,6 +149,10 @@ class Gateway:
         if len(placement.links) > 1:  # with one it would be as far
             self.loans.wrote(oid, placement)
 
+    def submit_write_while(self, oid: int, offset: int, data: Buffer, done: Done, wanted: Callable[[], bool]) -> None:
+        """As ``submit_write`` for this sheep itself, of a change that is right only while ``wanted()``."""
+        self._change(FORWARD_WRITE, oid, offset, data, done, 0, 0, 0, 0, True, None, wanted)
+
     def submit_create(
         self,
         oid: int,
@@ -445,22 +449,23 @@ class _Decref(Operation):
         if placement.primary is None:
             self.finish(Result.HALT, None)
             return
-        epoch = gateway.state.epoch
         if placement.primary == gateway.state.me.id:
-            gateway.changes.references.decref(
-                self.oid, self.generation, self.count, placement, lambda result: self.ended(epoch, result, None)
-            )
+            gateway.changes.references.decref(self.oid, self.generation, self.count, placement, self._applied)
             return
         request = Request(
             FORWARD_DECREF,
-            epoch=epoch,
+            epoch=gateway.state.epoch,
             variant=RefRequest(self.oid, self.generation, self.count).pack(),
         )
-        gateway.peers.link(placement.primary).send(request, partial(self._answered, epoch))
+        gateway.peers.link(placement.primary).send(request, self._answered)
 
-    def _answered(self, epoch: int, response: Response) -> None:
+    def _applied(self, result: int) -> None:
+        # A new epoch does not excuse an error here: the reference may have been dropped before the error occurred.
+        self.ended(self.gateway.state.epoch, result, None)
+
+    def _answered(self, response: Response) -> None:
         if response is LOST:
             # A reference must not be dropped twice. At worst it stays, and the object with it.
             self.finish(Result.EIO, None)
         else:
-            self.ended(epoch, response.result, None)
+            self._applied(response.result)

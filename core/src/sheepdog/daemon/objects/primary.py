@@ -25,6 +25,7 @@ from sheepdog.daemon.objects.missing import Recovery
 from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.requests.peers import PeerLink, PeerPool
+from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.shards import INLINE_BYTES_MAX, Shards
@@ -47,19 +48,6 @@ UNKNOWN = Ring(())  # stands for rings of which nothing is known here
 
 Done: TypeAlias = Callable[[int], None]
 Start: TypeAlias = Callable[[Done], None]
-
-# What a gateway answers by trying again (wire protocol, section 7).
-RETRYABLE = frozenset(
-    {
-        Result.OLD_NODE_VER,
-        Result.NEW_NODE_VER,
-        Result.NETWORK_ERROR,
-        Result.WAIT_FOR_JOIN,
-        Result.WAIT_FOR_FORMAT,
-        Result.KILLED,
-        Result.SHUTDOWN,
-    }
-)
 
 
 def worse(so_far: int, result: int) -> int:
@@ -293,10 +281,13 @@ class Primary:
         """A change that ended under a newer epoch may have missed a new holder: the gateway repeats it there."""
         return result if result or self._state.epoch == epoch else Result.OLD_NODE_VER
 
+    def is_current(self, placement: Placement) -> bool:
+        """The placement is that of the present epoch, and this sheep is a member of it."""
+        return placement.ring is self._state.ring and self._state.status is OK
+
     def refusal(self, oid: int, placement: Placement) -> int:
         """Why a change cannot be made now at the holders of ``placement``; 0 if it can."""
-        state = self._state
-        if placement.ring is not state.ring or state.status is not OK:
+        if not self.is_current(placement):
             return Result.OLD_NODE_VER  # while the change waited for its turn an epoch began, or our session ended
         if self._behind and self._served_elsewhere(oid, placement):
             return Result.NETWORK_ERROR

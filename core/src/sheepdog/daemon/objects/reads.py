@@ -8,9 +8,9 @@ from sheepdog.contracts.store import REPLICA, Buffer
 from sheepdog.daemon.objects.attempts import Done, Operation, Parked
 from sheepdog.daemon.objects.missing import Recovery, part_of
 from sheepdog.daemon.objects.placement import Placement, Placer
-from sheepdog.daemon.objects.primary import RETRYABLE
 from sheepdog.daemon.objects.striped import Striped
 from sheepdog.daemon.requests.peers import Found
+from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.model.clusterinfo import ClusterStatus

@@ -22,7 +22,8 @@ from typing import Any, Protocol
 
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
-from sheepdog.daemon.objects.primary import RETRYABLE, Done, Primary
+from sheepdog.daemon.objects.primary import Done, Primary
+from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import InvalidParameters, ObjectNotFound, StoreError
 from sheepdog.model.ids import data_oid, is_inode, ledger_oid, ledger_subject, vid_of

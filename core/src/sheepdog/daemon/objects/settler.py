@@ -6,10 +6,11 @@ import logging
 from collections.abc import Callable, Iterable
 
 from sheepdog.daemon.objects.placement import Placer
-from sheepdog.daemon.objects.primary import RETRYABLE, Primary
+from sheepdog.daemon.objects.primary import Primary
 from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.requests.connection import AppliedLog
 from sheepdog.daemon.requests.peers import PeerPool
+from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.clusterinfo import ClusterStatus

@@ -24,9 +24,10 @@ from typing import Any, NamedTuple, TypeAlias
 from sheepdog.contracts.redundancy import RedundancyScheme, ShardRange
 from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
-from sheepdog.daemon.objects.primary import MOVED, RETRYABLE, Done, FanOut, Primary
+from sheepdog.daemon.objects.primary import MOVED, Done, FanOut, Primary
 from sheepdog.daemon.objects.striped_undo import BORROWED, StripUndo
 from sheepdog.daemon.requests.peers import PeerPool
+from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.strip_memory import Pieces

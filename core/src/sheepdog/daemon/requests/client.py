@@ -38,6 +38,10 @@ class Client:
         """Whether a change of it that had to wait is to be made now."""
         return self.may_wait() and self.is_there()
 
+    def may_resume(self) -> bool:
+        """As ``may_go_on``, judged by the client alone and not by the state of its volume."""
+        return self.open and self.patient and self.is_there()
+
 
 class Clients(Client):
     """Several at once: there as long as one of them is."""

@@ -17,6 +17,7 @@ from typing import Protocol, TypeAlias
 from sheepdog.contracts.transport import Buffer, Channel
 from sheepdog.daemon.requests.access import Gate
 from sheepdog.daemon.requests.client import Client
+from sheepdog.daemon.requests.failures import FailureLog
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ProtocolError
@@ -28,7 +29,8 @@ from sheepdog.toolkit.tcp import TcpChannel
 from sheepdog.wire.codec import First, request_decoder
 from sheepdog.wire.extensions import FORWARD_CREATE, FORWARD_WRITE
 from sheepdog.wire.header import RESPONSE, Request, pack_answer
-from sheepdog.wire.opcodes import Op
+from sheepdog.wire.opcodes import Op, op_name
+from sheepdog.wire.results import Result, describe
 
 logger = logging.getLogger(__name__)
 
@@ -39,6 +41,9 @@ INFLIGHT_BYTES_MAX = 256 * MiB
 _WRITES = frozenset(
     {Op.WRITE_OBJ, Op.CREATE_AND_WRITE_OBJ, Op.WRITE_PEER, Op.CREATE_AND_WRITE_PEER, FORWARD_WRITE, FORWARD_CREATE}
 )
+_CLIENT_IO = frozenset({Op.READ_OBJ, Op.WRITE_OBJ, Op.CREATE_AND_WRITE_OBJ})
+# Classic clients expect these in normal operation: they look for objects, and reload the inode after a snapshot.
+_EXPECTED = frozenset({Result.NO_OBJ, Result.READONLY, Result.INODE_INVALIDATED})
 
 AppliedLog: TypeAlias = deque[tuple[int, int]]
 """What another sheep had us apply and has not called complete: (its number of the change, oid), oldest first."""
@@ -61,6 +66,9 @@ class Handling(Protocol):
     @property
     def short_cut(self) -> Callable[[ClientConnection, memoryview, int, int], int] | None:
         """Serves what it can before it becomes a request. As ``wire.codec.First``, for each connection."""
+
+    @property
+    def failures(self) -> FailureLog: ...
 
     def handle(self, connection: ClientConnection, request: Request) -> None:
         """The request is answered, now or later. Never raises."""
@@ -153,6 +161,8 @@ class ClientConnection(Client):
             tracer.replied(request, result)
         if not self.open:
             return
+        if result and request.opcode in _CLIENT_IO:
+            self.log_failure(request.opcode, request.oid, result)
         output = self._output
         first = not output
         length = len(body)
@@ -168,6 +178,12 @@ class ClientConnection(Client):
             output.append(body)
         if first:
             self._outbox.defer(self.flush)
+
+    def log_failure(self, opcode: int, oid: int, result: int) -> None:
+        """The log says why a read or write of this client has failed."""
+        level = logging.INFO if result in _EXPECTED else logging.WARNING
+        request = f"op={op_name(opcode)} oid={oid:016x}"
+        self._server.dispatcher.failures.log(f"client={self.channel.remote}", request, result, describe(result), level)
 
     def _splice(self, body: Buffer) -> bool:
         """The answers so far have left, and the body without a copy; unless it is in other memory than is for that."""

@@ -15,6 +15,7 @@ from typing import Protocol, TypeAlias
 
 from sheepdog.daemon.requests.client import ASKED_OVER
 from sheepdog.daemon.requests.connection import ClientConnection
+from sheepdog.daemon.requests.failures import FailureLog
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
@@ -51,8 +52,12 @@ class Tracer(Protocol):
 class Dispatcher:
     """The opcode table of one sheep."""
 
-    def __init__(self, state: SheepState, outbox: Outbox, spawn: Spawn) -> None:
-        """:param spawn: ``spawn(async_function, *args)`` starts a task in a group that outlives the connections."""
+    def __init__(self, state: SheepState, outbox: Outbox, spawn: Spawn, now: Callable[[], float] = float) -> None:
+        """
+        :param spawn: ``spawn(async_function, *args)`` starts a task in a group that outlives the connections.
+        :param now: the monotonic clock.
+        """
+        self.failures = FailureLog(now)
         self.state = state
         self._outbox = outbox
         self._spawn = spawn

@@ -1,11 +1,13 @@
 """Parts of requests that make bytes unneeded: their space comes back, and an object with nothing left in it goes.
 
-In an object of the volume's own the primary of that object does all of it (``objects/discards.py``); the index is busy
-meanwhile, so that nobody here creates the object again before the map in memory says that it went. An object that the
-volume shares with a snapshot is not its own to change, and a copy of it to hold the zeros would take space in order to
-free some, on disks that may be full. So a discard there is only noted, and once nothing else is left in the object, the
-volume gives up its reference. When it is copied because something is written there, what was noted is given back in the
-copy. The notes are in memory: with them only space is forgotten.
+In an object of the volume's own the primary of that object does all of it (``objects/discards.py``). It may clear the
+map entry, so the gateway must have the right to change the map. The index is busy meanwhile, so that the gateway
+neither hands that right on nor creates the object again before the map in memory says that it went.
+
+An object that the volume shares with a snapshot is not its own to change, and a copy of it to hold the zeros would take
+space in order to free some, on disks that may be full. So a discard there is only noted, and once nothing else is left
+in the object, the volume gives up its reference. When it is copied because something is written there, what was noted
+is given back in the copy. The notes are in memory: with them only space is forgotten.
 """
 
 from __future__ import annotations
@@ -33,12 +35,15 @@ class GiveUp(Zero):
         head, index = self.head, self.index
         if index in head.busy or head.owners[index] != head.vid:
             super().start()
-            return
-        head.busy[index] = []
-        self._submit()
+        elif head.exact:
+            head.busy[index] = []
+            self._submit()
+        else:
+            head.claim(self)
 
     def _submit(self) -> None:
         head = self.head
+        self.look = head.look
         self.vid = self.owner = head.vid
         head.io.submit_discard(
             self.vid << 32 | self.index, self.begin, len(self.data), self._discarded, copies=head.copies,
@@ -48,7 +53,6 @@ class GiveUp(Zero):
     def _discarded(self, result: int, _: object) -> None:
         head = self.head
         if result == Result.NO_OBJ and head.map.frees:
-            self.exact = head.exact
             head.io.submit_read(inode_oid(self.vid), map_offset(self.index), MAP_ENTRY_BYTES, self._entry_read)
         elif result == Result.INVALID_PARMS:  # the object's primary is of a release that knows no discards
             head.io.submit_write(
@@ -65,16 +69,15 @@ class GiveUp(Zero):
         if result or any(data):
             self._stored(result or Result.NO_OBJ)
         else:
-            if self.exact and self.exact == self.head.exact:
-                # Else another gateway may have made the object again since the entry was read.
-                self.head.map.owners[self.index] = 0
+            if (self.look, self.vid) == (self.head.look, self.head.vid):  # else the map is being read anew
+                self.head.freed(self.index)
             self._stored(0)
 
 
 class Discard(GiveUp):
     """Bytes of one object are not needed any more, whatever they read as afterwards."""
 
-    __slots__ = ()
+    __slots__ = ("_reads",)
 
     def start(self) -> None:
         head, index = self.head, self.index
@@ -82,7 +85,7 @@ class Discard(GiveUp):
         if index in head.busy or owner in (0, head.vid) or not head.exact:
             super().start()
             return
-        self.vid, self.owner = head.vid, owner
+        self.vid, self.owner, self._reads = head.vid, owner, 0
         head.shared_discards.add(index, (self.vid, owner), self.begin, self.begin + len(self.data))
         self._look()
 
@@ -99,8 +102,8 @@ class Discard(GiveUp):
         elif rest[0] == rest[1]:
             Free(head, index, 0, b"", self.done, self.client).start()
         else:
-            start = max(rest[0], rest[1] - min(LOOK_BYTES << 2 * self.attempts, LOOK_BYTES_MAX))
-            self.attempts += 1
+            start = max(rest[0], rest[1] - min(LOOK_BYTES << 2 * self._reads, LOOK_BYTES_MAX))
+            self._reads += 1
             head.io.submit_read(self.owner << 32 | index, start, rest[1] - start, partial(self._looked, start))
 
     def _looked(self, start: int, result: int, data: Any) -> None:  # Any: the bytes on success

@@ -6,9 +6,8 @@ for each request:
 
 * One of them at a time has the *right to change the map* (``map_right``). Its map in memory is **exact**: nobody else
   allocates, copies or frees an object. A gateway that is alone has the right from the opening on.
-* The others go on as ever with objects that are the volume's own. Where their map shows a hole or somebody else's
-  object they ask the inode, and before they change the map they ask for the right. Whoever has it ends what it has
-  begun and hands it on.
+* The others check each read and write against the inode. Before they allocate, copy, discard or free anything they
+  ask for the right. The gateway that has it ends what it has begun and hands it on.
 
 The volume is followed by its number, not by its name. When it is about to become a snapshot, and after this sheep was
 no member for a while, requests wait (*frozen*) until the head has found out with which number the volume goes on: its
@@ -20,7 +19,7 @@ from __future__ import annotations
 
 import logging
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -28,6 +27,8 @@ import anyio
 
 from sheepdog.contracts.services import Buffer, Done
 from sheepdog.daemon.requests.client import Client, Clients
+from sheepdog.daemon.requests.failures import FailureLog
+from sheepdog.daemon.requests.retries import Retries
 from sheepdog.daemon.state import always
 from sheepdog.daemon.volumes.give_up import Discard, GiveUp, give_back
 from sheepdog.daemon.volumes.needs import ObjectIO, VdiControl, error_of, read_object
@@ -45,7 +46,7 @@ from sheepdog.daemon.volumes.parts import (
 )
 from sheepdog.daemon.volumes.shared_discards import SharedDiscards
 from sheepdog.daemon.volumes.volume_map import FlatMap, Owners, TreeMap, load_map
-from sheepdog.errors import InvalidParameters, SheepdogError, VdiLocked, VdiNotFound
+from sheepdog.errors import InvalidParameters, ReadOnlyObject, SheepdogError, VdiLocked, VdiNotFound
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import FIELDS_BYTES, MAP_ENTRIES, MAP_ENTRY_BYTES, InodeHeader, map_offset
 from sheepdog.wire.results import Result
@@ -57,8 +58,7 @@ FREE_PARTS_MAX = 256
 ZERO_PARTS_MAX = 8
 SETTLE_S = 1.0  # between attempts to get the right to change the map without need, while others may have it
 HOLD_S = 0.05  # the right to change the map is kept for so long, so that two who write by turns get on
-RETRY_S = 0.1
-PATIENCE_S = 300.0  # as long as the gateway tries: then a request gets an error rather than silence
+RETRY_S = 0.05
 
 Spawn: TypeAlias = Callable[..., None]
 """``spawn(async_function, *args)``: a task that outlives the request that caused it."""
@@ -106,21 +106,24 @@ class Head:
         self.coming = vid  # what is being read, when the volume goes on with another number
         self.snapshot = snapshot  # opened as a snapshot; stays one
         self.serving: Callable[[], bool] = always if snapshot else control.serving
+        self.now = control.now
+        self._failures = FailureLog(control.now)
         self.locked = False  # by this sheep, where the cluster has locks
         self.ended: Exception | None = None
         self.exact = 0
         self.frozen = True
         self.owners: Owners = UNKNOWN
         self.size = 0
-        self.busy: dict[int, list[Part]] = {}  # index -> what waits
+        self.busy: dict[int, list[Waiting]] = {}  # index -> what waits
         self.changing: set[int] = set()  # busy indexes whose entries are on their way into the inode
         self.shared_discards = SharedDiscards()
         self._queued: dict[int, _Queued] = {}
         self._storing = False
-        self._look = 0  # raised by whatever makes wrong what is being read
+        self.look = 0  # raised by whatever makes wrong what is being read
         self._waiting: list[Waiting] = []  # until the volume was looked at again
         self._looking = False
         self._claims: list[Waiting] = []  # until the map is exact
+        self._awaited_since = 0.0
         self._claiming = False
         self._settling = False
         self._asked = False  # another gateway waits for the right that we have
@@ -234,16 +237,32 @@ class Head:
 
     def flush(self, done: Done) -> None:
         if self.ended is not None:
-            done(self.ended, None)
+            self.refuse("flush", self.ended, done)
         else:
             self.io.submit_sync(lambda result, _: done(error_of(result), None))
 
     def _inside(self, offset: int, length: int, done: Done) -> bool:
         """Whether there is something to do; else ``done`` was called."""
         if offset < 0 or length < 0 or offset + length > self.size:
-            done(InvalidParameters(f"bytes {offset}+{length} of a volume of {self.size} bytes"), None)
+            error = InvalidParameters(f"bytes {offset}+{length} of a volume of {self.size} bytes")
+            self.refuse("a request", error, done)
             return False
         return True
+
+    def refuse(self, request: str, error: Exception, done: Done) -> None:
+        """The request ends with the error before it has begun."""
+        self.log_failure(request, error)
+        done(error, None)
+
+    def log_failure(self, request: str, error: Exception) -> None:
+        """The log says why the client gets an error."""
+        result = error.result if isinstance(error, SheepdogError) else Result.SYSTEM_ERROR
+        self._failures.log(f"volume {self.label}", request, result, str(error))
+
+    @property
+    def longest_wait_s(self) -> float:
+        """How long the map has been awaited by the requests that wait for it now."""
+        return self.now() - self._awaited_since if self._waiting or self._claims else 0.0
 
     def cut(self, offset: int, length: int) -> Iterator[tuple[int, int, int, int]]:
         """(index, start in the object, start in the request, bytes) of each part."""
@@ -325,18 +344,25 @@ class Head:
         if not late:
             for index, result in results.items():
                 if not result:
-                    self.map.owners[index] = queued[index][0]
-                    if self._touched is not None:
-                        self._touched[index] = queued[index][0]
+                    self._set_owner(index, queued[index][0])
         self.changing.difference_update(results)
         for index, result in results.items():
             queued[index][2](Result.READONLY if late and not result else result)
         self._store()
 
+    def _set_owner(self, index: int, owner: int) -> None:
+        self.map.owners[index] = owner
+        if self._touched is not None:
+            self._touched[index] = owner
+
+    def freed(self, index: int) -> None:
+        """The primary of the object has cleared its entry in the inode."""
+        self._set_owner(index, 0)
+
     def release(self, index: int) -> None:
         """The index is not busy any more; what waited for it starts."""
         for part in self.busy.pop(index):
-            part.start()
+            part.resume()
         self._rested()
 
     @property
@@ -371,10 +397,11 @@ class Head:
             else:
                 owner = int.from_bytes(data, "little")
                 if owner == vid:
-                    self.map.owners[index] = owner  # an own object can be used without asking
+                    self.map.owners[index] = owner  # a write to an own object needs no right to change the map
                 part.found(owner)
 
         self.io.submit_read(inode_oid(vid), map_offset(index), MAP_ENTRY_BYTES, told)
+        self._settle_soon()
 
     def confirm(self, part: Write) -> None:
         """The part has ended if the inode names the object that it wrote to; else it starts again."""
@@ -389,6 +416,9 @@ class Head:
                 part.failed(result or Result.NO_OBJ)
 
         self.io.submit_read(inode_oid(part.vid), map_offset(part.index), MAP_ENTRY_BYTES, told)
+        self._settle_soon()
+
+    def _settle_soon(self) -> None:
         if not self._settling:
             self._settling = True
             self._spawn(self._settle)
@@ -410,8 +440,13 @@ class Head:
         """The part starts again when the map is exact here."""
         if self._put_off(part):
             return
-        self._claims.append(part)
+        self._queue(part, self._claims)
         self._claim_soon()
+
+    def _queue(self, part: Waiting, queue: list[Waiting]) -> None:
+        if not self._waiting and not self._claims:
+            self._awaited_since = self.now()
+        part.wait_in(queue)
 
     def _claim_soon(self) -> None:
         if self._claims and not self._claiming and not self._passing:
@@ -420,21 +455,39 @@ class Head:
 
     async def _claim(self) -> None:
         """Gets the right to change the map, reads it, and starts what waited for that."""
-        error: Exception = SheepdogError("the sheep is stopping")  # unless this comes to an end
+        error: Exception | None = SheepdogError("the sheep is stopping")  # unless this comes to an end
         try:
-            with anyio.move_on_after(PATIENCE_S):
-                while not self.exact and self.ended is None:
-                    try:
-                        await self._control.take_map(self.vid)
-                        await self.refresh()
-                    except SheepdogError as caught:
-                        error = caught
-                        logger.debug("volume %s: the right to change the map: %s", self.label, caught)
-                        await anyio.sleep(RETRY_S)
+            error = await self._insist(self._take_map)
         finally:
             self._claiming = False
             claims, self._claims = self._claims, []
-            _start(claims, None if self.exact else self.ended or error)
+            _start(claims, error)
+
+    async def _take_map(self) -> None:
+        while not self.exact:
+            try:
+                await self._control.take_map(self.vid)
+            except VdiNotFound as error:
+                await self.refresh()  # follows a snapshot, or finds that the volume was deleted
+                raise ReadOnlyObject(str(error)) from error
+            await self.refresh()
+
+    async def _insist(self, step: Callable[[], Awaitable[None]]) -> Exception | None:
+        """Repeats the step as ``Retries`` says. Returns its final error, if any."""
+        retries = Retries(self.now())
+        while self.ended is None:
+            look = self.look
+            try:
+                await step()
+                return None
+            except SheepdogError as error:
+                outdated = look != self.look or not self.serving()
+                if not retries.allow(error.result, self.now(), outdated=outdated, mapped=True):
+                    logger.warning("cannot read volume %s again: %s", self.label, error)
+                    return error
+                logger.debug("volume %s: trying again: %s", self.label, error)
+            await anyio.sleep(max(RETRY_S, retries.pause_s))
+        return self.ended
 
     def wanted(self) -> None:
         """Another gateway asks for the right to change the map."""
@@ -465,39 +518,29 @@ class Head:
     def _put_off(self, part: Waiting) -> bool:
         """Whether the part got its error, or waits until the volume was looked at."""
         if self.ended is not None:
-            part.done(self.ended, None)
+            part.fail(self.ended)
         elif self.frozen:
-            self._wait(part)
+            self.doubt(part)
         else:
             return False
         return True
 
-    def _wait(self, part: Waiting, pause_s: float = 0.0) -> None:
-        self._waiting.append(part)
-        if not self._looking:
-            self._looking = True
-            self._spawn(self._look_again, pause_s)
-
-    def doubt(self, part: Part, pause_s: float = 0.0) -> None:
-        """The part starts again after the volume was looked at again, or at once if it went by an older look.
+    def doubt(self, part: Waiting, pause_s: float = 0.0) -> None:
+        """The part starts again after the volume was looked at again.
 
         :param pause_s: before that look, unless one has begun.
         """
-        if part.vid != self.vid and not self.frozen:
-            part.start()
-        else:
-            self._wait(part, pause_s)
+        self._queue(part, self._waiting)
+        if not self._looking:
+            self._looking = True
+            self._spawn(self._look_again, pause_s)
 
     async def _look_again(self, pause_s: float = 0.0) -> None:
         error: Exception | None = SheepdogError("the sheep is stopping")  # unless this comes to an end
         try:
             if pause_s:
                 await anyio.sleep(pause_s)
-            await self.refresh()
-            error = None
-        except SheepdogError as caught:
-            error = caught
-            logger.warning("cannot read volume %s again: %s", self.label, caught)
+            error = await self._insist(self.refresh)
         finally:
             self._looking = False
             waiting, self._waiting = self._waiting, []
@@ -507,7 +550,7 @@ class Head:
         """Nothing that is known of the volume holds: it becomes a snapshot, or we were no member for a while."""
         if self.ended is not None or self.snapshot:
             return
-        self._look += 1
+        self.look += 1
         self.frozen = True
         self.exact = 0
         self.owners = UNKNOWN
@@ -520,7 +563,7 @@ class Head:
         if self.ended is not None:
             return
         self.ended = error
-        self._look += 1
+        self.look += 1
         self.exact = 0
         self.owners = UNKNOWN
         waiting, self._waiting = self._waiting, []
@@ -535,14 +578,14 @@ class Head:
             while True:
                 if self.ended is not None:
                     raise self.ended
-                look = self._look
+                look = self.look
                 try:
                     await self._read(look)
                 except (VdiNotFound, VdiLocked) as error:
-                    if look == self._look:
+                    if look == self.look:
                         self.end(error)  # deleted; or somebody else got its lock while we were no member
                     continue
-                if look == self._look:
+                if look == self.look:
                     return
 
     async def _read(self, look: int) -> None:
@@ -558,7 +601,7 @@ class Head:
             header = await read_header(self.io, vid)
             map_ = await load_map(self.io, header)
             # no await from here on
-            if look != self._look:
+            if look != self.look:
                 return  # something has happened that makes this wrong
             if vid == self.vid and not self.frozen:
                 map_ = self._merged(map_, self._touched)
@@ -595,6 +638,6 @@ class Head:
 def _start(parts: list[Waiting], error: Exception | None) -> None:
     for part in parts:
         if error is None:
-            part.start()
+            part.resume()
         else:
-            part.done(error, None)
+            part.fail(error)

@@ -16,6 +16,7 @@ from sheepdog.contracts.hypervolumes import BLOCKS_MAX
 from sheepdog.contracts.services import Buffer, Done, completed
 from sheepdog.daemon.volumes.head import Head
 from sheepdog.daemon.volumes.needs import ObjectIO, error_of
+from sheepdog.daemon.volumes.parts import Waiting
 from sheepdog.daemon.volumes.volumes import GatewayVolumes, Opener, OpenVolume, encode_name
 from sheepdog.errors import ClusterUnavailable, InvalidParameters, SheepdogError
 from sheepdog.wire.results import Result
@@ -156,14 +157,14 @@ class OpenHypervolume:
         return self.vid << 32 | block
 
 
-class _Turn:
+class _Turn(Waiting):
     """Somebody who waits to hold the volume, and what keeps the head busy afterwards: a mark that is no index."""
 
     _marks: Iterator[int] = count(-1, -1)
 
     def __init__(self, head: Head) -> None:
+        super().__init__(head, _nobody)
         self.exact = 0  # that of the head when the turn came
-        self.done: Done = _nobody
         self._mark = next(self._marks)
         self._head = head
         self._ended = False

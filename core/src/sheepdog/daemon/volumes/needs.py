@@ -140,6 +140,9 @@ class VdiControl(Protocol):
     def serving(self) -> bool:
         """Whether this sheep is certainly a member: what it knows of volumes holds."""
 
+    def now(self) -> float:
+        """The monotonic clock, in seconds."""
+
     def map_right(self, vid: int) -> int:
         """0 while this gateway must not change the VDI's map; else a number that is another one each time that it got
         the right."""

@@ -7,9 +7,9 @@ A part looks at the owner of its object in the map (wire protocol, sections 11.3
 * 0, a hole: reads are zeros; a write creates the object;
 * another vid: reads go there; a write creates our own object from that one (copy on write).
 
-The last two count only while the map in memory is *exact* (``head``). While it is not, a read asks the inode, and a
-change waits until this gateway may change the map. A write to an own object then counts only if the inode names the
-object: another gateway may have freed it, and made it again without having stored that, which may never happen.
+The map in memory counts only while it is *exact* (``head``). Otherwise the inode decides: a read asks the inode first,
+a write to an own object counts only if the inode names the object afterwards, and every other change waits until this
+gateway may change the map. That an object exists proves nothing, because a fault can delay or prevent its removal.
 
 After a create the map entry is stored in the inode, and only then the write is complete. While an index is *busy* in
 this way (or being freed) other changes of it wait. Reads go by the old owner until the entry is being stored; then they
@@ -19,36 +19,29 @@ wait as well, for another gateway may have seen the entry before we know of it, 
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Protocol, TypeAlias
 
 from sheepdog.contracts.services import Buffer, Done
 from sheepdog.daemon.requests.client import Client
-from sheepdog.daemon.volumes.needs import ObjectIO, error_of
+from sheepdog.daemon.requests.retries import RETRYABLE, Retries
+from sheepdog.daemon.volumes.needs import ObjectIO
 from sheepdog.daemon.volumes.shared_discards import SharedDiscards
 from sheepdog.daemon.volumes.volume_map import FlatMap, Owners, TreeMap
-from sheepdog.wire.results import Result
+from sheepdog.errors import TransportError
+from sheepdog.wire.results import Result, error_for
 
 logger = logging.getLogger(__name__)
 
 MiB = 1024 * 1024
 ZEROS = memoryview(bytes(4 * MiB))
-ATTEMPTS_MAX = 10  # of one part; each failed one waits until the volume was looked at again
-DOUBTS_MAX = 4  # of them because an object was missing that the map names
-PAUSE_S_FIRST, PAUSE_S_MAX = 0.001, 0.1  # after the second refusal of a change, and after later ones
-REFUSALS_MAX = 3000  # of one part: with these pauses as long as the gateway tries
+LATE_S = 2.0  # a client may have given up on a change that has waited this long, and repeated it through another sheep
+ANY_CLIENT = Client()  # stands in for the client of a request that changes nothing
 
 ChangeStored: TypeAlias = Callable[[int], None]
 """Told the result code of one map change; READONLY: it does not count, begin again."""
-
-
-class Waiting(Protocol):
-    """What can be started later, or told that it never will."""
-
-    done: Done
-
-    def start(self) -> None: ...
 
 
 class Disk(Protocol):
@@ -57,20 +50,22 @@ class Disk(Protocol):
     io: ObjectIO
     vid: int
     snapshot: bool
+    look: int  # another number each time that everything known of the volume became void
     exact: int  # 0, or a number that is another one each time that the map became exact
     owners: Owners
     map: FlatMap | TreeMap
-    busy: dict[int, list[Part]]
+    busy: dict[int, list[Waiting]]
     changing: set[int]  # busy indexes whose entries are on their way into the inode
     copies: int
     policy: int
     object_bytes: int
     serving: Callable[[], bool]
+    now: Callable[[], float]
     ended: Exception | None
     shared_discards: SharedDiscards
 
-    @property
-    def label(self) -> str: ...
+    def log_failure(self, request: str, error: Exception) -> None:
+        """The log says why the client gets an error."""
 
     def ask(self, part: Read) -> None:
         """``part.found(owner)`` with what the inode says now."""
@@ -81,11 +76,14 @@ class Disk(Protocol):
     def claim(self, part: Waiting) -> None:
         """The part starts again when the map is exact here."""
 
-    def doubt(self, part: Part, pause_s: float = 0.0) -> None:
-        """The part starts again after the volume was looked at again, or at once if it went by an older look."""
+    def doubt(self, part: Waiting, pause_s: float = 0.0) -> None:
+        """The part starts again after the pause, and after the volume was looked at again."""
 
     def change(self, index: int, owner: int, vid: int, stored: ChangeStored, client: Client) -> None:
         """The entry of a busy index becomes ``owner``; ``stored(result)`` once that is in the inode of ``vid``."""
+
+    def freed(self, index: int) -> None:
+        """The primary of the object has cleared its entry in the inode."""
 
     def bytes_of(self, index: int) -> int:
         """How much of the object lies in the volume."""
@@ -101,10 +99,49 @@ class Disk(Protocol):
         """(index, start in the object, start in the request, bytes) of each part."""
 
 
-class Part:
+class Waiting:
+    """A request, or a part of one, that may have to wait before it can start."""
+
+    __slots__ = ("client", "done", "head", "waits_since")
+
+    def __init__(self, head: Disk, done: Done, client: Client = ANY_CLIENT) -> None:
+        self.head = head
+        self.done = done
+        self.client = client
+        self.waits_since = math.inf
+
+    def start(self) -> None:
+        """One attempt."""
+        raise AssertionError("a request says how it starts")
+
+    def wait_in(self, queue: list[Waiting]) -> None:
+        """The owner of the queue will call ``resume`` or ``fail``."""
+        self.waits_since = min(self.waits_since, self.head.now())
+        queue.append(self)
+
+    def resume(self) -> None:
+        """Starts after a wait. A late change starts only if its client is known to be waiting for it: otherwise it
+        could overwrite what that client has written through another sheep since."""
+        if self.head.now() - self.waits_since < LATE_S or self.client.may_resume():
+            self.start()
+        elif self.client.open and self.client.patient:
+            self.head.doubt(self, LATE_S / 10)
+        else:
+            self.fail(TransportError("the client closed its connection while the request had to wait"))
+
+    def fail(self, error: Exception) -> None:
+        """The client gets the error."""
+        self.head.log_failure(str(self), error)
+        self.done(error, None)
+
+    def __str__(self) -> str:
+        return "a request"
+
+
+class Part(Waiting):
     """What a request does to one data object."""
 
-    __slots__ = ("attempts", "begin", "client", "data", "done", "doubts", "head", "index", "owner", "refusals", "vid")
+    __slots__ = ("begin", "data", "index", "look", "owner", "retries", "vid")
 
     def __init__(self, head: Disk, index: int, begin: int, data: Buffer, done: Done, client: Client) -> None:
         self.head = head
@@ -113,54 +150,32 @@ class Part:
         self.data = data
         self.done = done
         self.client = client
-        self.attempts = 0
-        self.doubts = self.refusals = 0
-        self.vid = self.owner = 0  # what the last attempt went by
-
-    def start(self) -> None:
-        """One attempt."""
-        raise AssertionError("a part says how it starts")
+        self.waits_since = math.inf
+        self.retries: Retries | None = None
+        self.look = self.vid = self.owner = 0  # what the last attempt went by
 
     def failed(self, result: int) -> None:
         """An attempt ended with an error: either another follows, or the request fails."""
-        head = self.head
+        head, index, now = self.head, self.index, self.head.now()
         if head.ended is not None:
-            self.done(head.ended, None)
+            self.fail(head.ended)
             return
-        if result == Result.READONLY and not head.snapshot:
-            self._refused()
-            return
-        self.attempts += 1
-        if result == Result.NETWORK_ERROR and self._wanted() and self.attempts <= ATTEMPTS_MAX and not head.snapshot:
-            # The change waited while this sheep was no member, and was given up below.
-            head.doubt(self)
-            return
-        if self.attempts <= ATTEMPTS_MAX and result == Result.NO_OBJ:
-            if self.index in head.busy:  # it is being freed
-                head.busy[self.index].append(self)
-                return
-            if self.vid != head.vid or self.owner != head.owners[self.index]:
-                self.start()
-                return
-            if self.doubts < DOUBTS_MAX:  # others may free it and make it again, time after time
-                self.doubts += 1
-                head.doubt(self)
-                return
-            logger.error("volume %s: oid=%06x%08x is missing", head.label, self.owner, self.index)
-        self.done(error_of(result), None)
-
-    def _refused(self) -> None:
-        """A snapshot is being made. This sheep may be the last to hear of it, and finds nothing new until then."""
-        before = self.refusals
-        self.refusals += 1
-        if before >= (REFUSALS_MAX if self._wanted() else ATTEMPTS_MAX):
-            self.done(error_of(Result.READONLY), None)
+        changing = index in head.changing
+        outdated = changing or (self.look, self.vid, self.owner) != (head.look, head.vid, head.owners[index])
+        retries = self.retries = self.retries or Retries(now)
+        # The gateway hands back a retryable result only after it has stopped trying, which can take any time.
+        self.waits_since = -math.inf if result in RETRYABLE else min(self.waits_since, now)
+        if not retries.allow(result, now, outdated=outdated, mapped=True):
+            self.fail(error_for(result))
+        elif changing:
+            self.wait_in(head.busy[index])
+        elif outdated or not (self.client.open and (self.client.patient or result not in RETRYABLE)):
+            self.resume()
         else:
-            self.head.doubt(self, min(PAUSE_S_FIRST * before * before, PAUSE_S_MAX))
+            head.doubt(self, retries.pause_s)
 
-    def _wanted(self) -> bool:
-        """Whoever asked for a change still waits for it."""
-        return self.client.open and self.client.patient
+    def __str__(self) -> str:
+        return f"{type(self).__name__.lower()} at byte {self.index * self.head.object_bytes + self.begin}"
 
 
 class Read(Part):
@@ -174,16 +189,18 @@ class Read(Part):
         self.begin = begin
         self.length = length
         self.done = done
-        self.attempts = 0
-        self.doubts = self.refusals = 0
+        self.client = ANY_CLIENT
+        self.waits_since = math.inf
+        self.retries = None
 
     def start(self) -> None:
         head = self.head
+        self.look = head.look
         vid = self.vid = head.vid
         owner = self.owner = head.owners[self.index]
         if owner != vid and self.index in head.changing:
-            head.busy[self.index].append(self)
-        elif owner and (owner == vid or head.exact):
+            self.wait_in(head.busy[self.index])
+        elif owner and (head.exact or (owner == vid and not head.map.frees)):
             head.io.submit_read(owner << 32 | self.index, self.begin, self.length, self._got)
         elif head.exact and head.serving():
             self._hole()
@@ -192,7 +209,6 @@ class Read(Part):
 
     def found(self, owner: int) -> None:
         """The inode names ``owner``."""
-        self.owner = owner
         if owner:
             self.head.io.submit_read(owner << 32 | self.index, self.begin, self.length, self._got)
         else:
@@ -205,11 +221,10 @@ class Read(Part):
     def _got(self, result: int, data: Any) -> None:  # Any: the bytes on success
         if result:
             self.failed(result)
+        elif self.look != self.head.look and self.head.ended is None:
+            self.start()  # it may have waited while this sheep was no member, and gone by the map from before
         else:
             self.done(None, data)
-
-    def _wanted(self) -> bool:
-        return True
 
 
 class Write(Part):
@@ -221,8 +236,9 @@ class Write(Part):
         head = self.head
         index = self.index
         if index in head.busy:
-            head.busy[index].append(self)
+            self.wait_in(head.busy[index])
             return
+        self.look = head.look
         vid = self.vid = head.vid
         owner = self.owner = head.owners[index]
         if owner == vid:
@@ -237,12 +253,13 @@ class Write(Part):
             head.claim(self)
 
     def _written(self, result: int, _: object) -> None:
+        head, index = self.head, self.index
         if result:
             self.failed(result)
-        elif self.exact and self.exact == self.head.exact:
+        elif self.exact and self.exact == head.exact and index not in head.busy and head.owners[index] == self.vid:
             self.done(None, None)
         else:
-            self.head.confirm(self)
+            head.confirm(self)
 
     def _create(self) -> None:
         whole = len(self.data) == self.head.object_bytes
@@ -315,12 +332,12 @@ class Free(Part):
         head = self.head
         index = self.index
         if index in head.busy:
-            head.busy[index].append(self)
+            self.wait_in(head.busy[index])
             return
         if not head.exact:
             head.claim(self)
             return
-        self.vid = head.vid
+        self.look, self.vid = head.look, head.vid
         self.owner = head.owners[index]
         if not self.owner:
             self.done(None, None)
@@ -374,10 +391,10 @@ class ReadAll:
             self._done(self._error, None if self._error else self._buffer)
 
 
-class Window:
+class Window(Waiting):
     """A request of many parts, a bounded number of them in flight. After an error no more are started."""
 
-    __slots__ = ("_client", "_error", "_head", "_inflight", "_make", "_max", "_parts", "_pumping", "done")
+    __slots__ = ("_error", "_inflight", "_make", "_max", "_parts", "_pumping")
 
     def __init__(
         self,
@@ -388,12 +405,10 @@ class Window:
         client: Client,
     ) -> None:
         """:param parts: says, once it starts, what to do to which object."""
-        self._client = client
-        self._head = head
+        super().__init__(head, done, client)
         self._make = parts
         self._parts: Iterator[tuple[type[Part], int, int, Buffer]] | None = None
         self._max = inflight_max
-        self.done = done
         self._error: Exception | None = None
         self._inflight = 0
         self._pumping = False
@@ -405,10 +420,10 @@ class Window:
 
     def start_exact(self) -> None:
         """As ``start``, for what must know the whole map before it begins."""
-        if self._head.exact:
+        if self.head.exact:
             self.start()
         else:
-            self._head.claim(self)
+            self.head.claim(self)
 
     def _pump(self) -> None:
         self._pumping = True  # a part that ends at once must not recurse
@@ -419,7 +434,7 @@ class Window:
                 break
             kind, index, begin, data = part
             self._inflight += 1
-            kind(self._head, index, begin, data, self._one, self._client).start()
+            kind(self.head, index, begin, data, self._one, self.client).start()
         self._pumping = False
         if self._parts is None and not self._inflight:
             self.done(self._error, None)

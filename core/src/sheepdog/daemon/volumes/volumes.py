@@ -293,11 +293,12 @@ class GatewayVolumes(OpenVolumes):
             self.spawn(self._give_map, vid)
 
     def epoch_changed(self) -> None:
-        """A sheep may have died after it cleared a map entry, and before the object went. Who remembers the entry could
-        write to an object that nobody names; who has the right to change the map knows better."""
+        """A sheep may have died after it cleared an entry of a hypervolume's map, and before the object went. Reads of
+        hypervolumes are not checked against the inode, so a gateway without the right to change the map reloads it."""
         for opened in list(self._opened.values()):
-            if not opened.head.exact:
-                opened.head.freeze()
+            head = opened.head
+            if not head.exact and (head.frozen or not head.map.frees):
+                head.freeze()
 
     def rejoined(self) -> None:
         for opened in list(self._opened.values()):
@@ -308,6 +309,11 @@ class GatewayVolumes(OpenVolumes):
             await head.refresh()
         except SheepdogError as error:
             logger.warning("cannot read volume %s again: %s", head.label, error)
+
+    @property
+    def longest_wait_s(self) -> float:
+        """How long requests have been waiting for the map of an open volume."""
+        return max((opened.head.longest_wait_s for opened in self._opened.values()), default=0.0)
 
     def users(self, vid: int) -> tuple[str, ...]:
         """Who has that volume or snapshot open through this sheep, in the order in which they came."""
@@ -450,7 +456,7 @@ class OpenVolume:
         if self._closed:
             done(_closed(), None)
         elif self.read_only:
-            done(ReadOnlyObject(f"volume {self.info.name} is open read-only"), None)
+            self._head.refuse("a change", ReadOnlyObject(f"volume {self.info.name} is open read-only"), done)
         elif self._head.locked:
             self._barred = False
             if self.shared.throttle is None:
@@ -465,7 +471,7 @@ class OpenVolume:
                 if error is None:
                     self._later(done, length, change)
                 else:
-                    done(error, None)
+                    self._head.refuse("a change", error, done)
 
             self._volumes.spawn(self._volumes.lock_later, self.shared, locked)
 
