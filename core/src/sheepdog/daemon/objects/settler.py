@@ -80,11 +80,15 @@ class Settler:
 
     def tick(self, now: float) -> None:
         """Some of the objects that are due are asked about."""
+        if self._state.status is not ClusterStatus.OK:
+            # No notes are rotated either: recovery reads those of the previous process when the cluster runs again,
+            # which can be any time after the start.
+            return
         self._passes += 1
         if now - self._turned >= PERIOD_S:
             self._turned = now
             self._unsettled.turn(self._logs())
-        if self._unsettled.oids and self._state.status is ClusterStatus.OK:
+        if self._unsettled.oids:
             with self._outbox:
                 for oid in list(self._unsettled.oids):
                     if len(self._asked) >= PARALLEL:
