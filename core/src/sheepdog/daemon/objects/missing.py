@@ -49,5 +49,5 @@ class Recovery(Protocol):
     def serve(self, key: ShardKey, request: Request, answer: Callable[[int, Any, bytes], None]) -> None:
         """Another sheep recovers: ``answer(result, content, variant)`` tells what we have of the shard."""
 
-    def point(self, request: Request) -> tuple[int, bytes]:
+    def point(self, request: Request) -> tuple[int, bytes, bytes]:
         """Result and variant of the answer to another sheep that asks how far recovery came here."""

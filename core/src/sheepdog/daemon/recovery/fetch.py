@@ -7,8 +7,9 @@ was changed in this one, and that is proved by a holder that is present and has 
 epoch are absent they may have newer data than anything that can be found, so the search ends in doubt: what is older
 must not be served, and must not be cleaned up, until one of them is back.
 
-Members of the last epoch to which everybody had recovered had brought together whatever they had. An older version at
-one of its members' former fellow holders is therefore of an object that has been removed since, and is not looked at.
+When all members of an epoch have recovered, each has handed over whatever it held before. So the search skips an older
+epoch if one of the object's holders in it was a member of such an epoch later, even if that node is absent now: a
+version from then has been passed on, or belongs to an object that was removed since.
 
 For erasure-coded objects the same walk collects strips until they suffice (``need``): strips of epochs in which
 nothing was changed fit together. But a holder that died during a change may lack it, while the others have decided
@@ -172,7 +173,8 @@ class Finder(Asker):
                 if fellows is None:
                     last = await self.ring(gathered)
                     fellows = {node.id for node in last.nodes} if last is not None else set()
-                if not fellows.isdisjoint(holders):
+                gathered_with = self._standing.progress.gathered_with
+                if any(node in fellows or gathered_with.get(node.text, 0) > older for node in holders):
                     continue
             proved = len(holders) < need  # too few for any change of an erasure-coded object
             for position, node in sorted(enumerate(holders), key=lambda holder: -away.get(holder[1], epoch)):

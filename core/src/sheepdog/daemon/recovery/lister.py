@@ -7,12 +7,14 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
 import anyio
+import cbor2
 from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.fetch import Finder
+from sheepdog.daemon.recovery.notes import Progress
 from sheepdog.daemon.recovery.versions import VERSION
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.state import SheepState
@@ -144,29 +146,32 @@ class Lister:
         """The cluster was formatted while we were a member: there is nothing to ask for."""
         self._asked_after = self._absences
 
-    async def gathered(self) -> int:
-        """The newest epoch of which another member knows that everybody had everything; 0 if there is no need to ask.
+    async def gathered(self) -> tuple[int, dict[str, int]]:
+        """``gathered`` and ``gathered_with`` of ``Progress`` as the other members know them; empty without need to ask.
 
         Members learn of it together, from what everybody announces. So only what was before our time is asked for,
         until all have answered.
         """
         if self._asked_after == self._absences:
-            return 0
+            return 0, {}
         absences, epoch = self._absences, self._state.epoch
         others = [node.id for node in self._state.ring.with_disks if node.id != self._state.me.id]
         found: list[int] = []
+        known = Progress()
 
         async def ask(node: NodeId) -> None:
-            response = await self._finder.send(node, Request(RECOVERY_POINT, proto=SHEEP_PROTO_VER, epoch=epoch))
+            request = Request(RECOVERY_POINT, proto=SHEEP_PROTO_VER, epoch=epoch, data_length=LIST_BYTES_FIRST)
+            response = await self._finder.send(node, request)
             if not response.result:
                 found.append(VERSION.unpack_from(response.variant)[0])
+                known.learn(cbor2.loads(bytes(response.body)) if len(response.body) else {})
 
         async with anyio.create_task_group() as tasks:
             for node in others:
                 tasks.start_soon(ask, node)
         if len(found) == len(others):
             self._asked_after = absences
-        return max(found, default=0)
+        return max(found, default=0), known.gathered_with
 
     async def lacking(
         self, oids: list[int], here: set[ShardKey], unwanted: Callable[[int], bool]

@@ -22,7 +22,7 @@ import json
 import logging
 import os
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, fields
 from itertools import islice
@@ -54,6 +54,8 @@ class Progress:
     :param retired: every object that does not belong here in an epoch up to this one was set aside.
     :param lossy: up to this epoch something may be missing here that was stored here: a disk went.
     :param disabled: recovery is switched off for the cluster.
+    :param gathered_with: node -> the newest gathered epoch of which it was a member. It had handed over everything that
+        it held before that epoch.
     :param disks: the directories that objects were stored in: without one of them, something may be missing.
     """
 
@@ -63,6 +65,12 @@ class Progress:
     lossy: int = 0
     disabled: bool = False
     disks: list[str] = field(default_factory=list)
+    gathered_with: dict[str, int] = field(default_factory=dict)
+
+    def learn(self, gathered_with: Mapping[str, int]) -> None:
+        """Adds to ``gathered_with``, in a new dictionary: a worker thread may be saving the old one."""
+        known = self.gathered_with
+        self.gathered_with = known | {node: max(epoch, known.get(node, 0)) for node, epoch in gathered_with.items()}
 
 
 class Notes(Marks):
@@ -140,11 +148,12 @@ class FileNotes(Notes):
                 found = json.load(file)
                 known = {row.name: found[row.name] for row in fields(Progress) if row.name in found}
                 disks = known.pop("disks", [])
-                if not all(isinstance(value, int) for value in known.values()):
+                gathered_with = dict(known.pop("gathered_with", {}))
+                if not all(isinstance(value, int) for value in (*known.values(), *gathered_with.values())):
                     raise ValueError("not a number")
                 if not (isinstance(disks, list) and all(isinstance(path, str) for path in disks)):
                     raise ValueError("not a list of disks")
-                self.progress = Progress(**known, disks=disks)
+                self.progress = Progress(**known, disks=disks, gathered_with=gathered_with)
             except (ValueError, TypeError) as error:
                 logger.warning("%s is ignored: %s", self._path, error)
 

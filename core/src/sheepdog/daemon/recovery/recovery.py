@@ -283,6 +283,7 @@ class Recovery:
         logger.info("all nodes are recovered, epoch %d", epoch)
         again = self.standing.progress.gathered == epoch
         self.standing.progress.gathered = epoch
+        self.standing.progress.learn({member.id.text: epoch for member in state.ring.nodes})
         self.standing.unsettled.trust()
         if not self._active:
             self._purge_soon(again)
@@ -462,7 +463,9 @@ class Recovery:
             lambda: (set(store.keys()), set(store.misplaced()), self._index.oids())
         )
         wanted = await self._lister.together(others, mine, (key.oid for key in here))
-        self.standing.progress.gathered = max(self.standing.progress.gathered, await self._lister.gathered())
+        gathered, gathered_with = await self._lister.gathered()
+        self.standing.progress.gathered = max(self.standing.progress.gathered, gathered)
+        self.standing.progress.learn(gathered_with)
         # What comes or goes while the list is made is sorted out when its turn comes.
         todo = await self._lister.lacking(
             wanted, here, lambda oid: self.standing.removed_here(oid) or self._wanted.heirless(oid)

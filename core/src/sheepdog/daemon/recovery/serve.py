@@ -6,6 +6,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TypeAlias
 
+import cbor2
+
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.recovery.standing import Standing
 from sheepdog.daemon.recovery.versions import LIVE, VERSION, VersionReader
@@ -139,9 +141,10 @@ class VersionServer:
         lossy, removed = self._standing.progress.lossy, self._standing.removed_in(key.oid)
         return VERSION.pack(version, lossy, removed, not vouched, self._busy(), as_asked)
 
-    def point(self, request: Request) -> tuple[int, bytes]:
-        """RECOVERY_POINT: result and variant of the answer, which tells the last epoch gathered."""
+    def point(self, request: Request) -> tuple[int, bytes, bytes]:
+        """RECOVERY_POINT: result, variant and body of the answer, which tells the last epochs gathered."""
         progress = self._standing.progress
         if progress.ctime != self._state.ctime:
-            return Result.NO_OBJ, b""
-        return 0, VERSION.pack(progress.gathered, 0, 0, 0, 0, 0)
+            return Result.NO_OBJ, b"", b""
+        body = cbor2.dumps(progress.gathered_with)  # an older release leaves no room for it
+        return 0, VERSION.pack(progress.gathered, 0, 0, 0, 0, 0), body if len(body) <= request.data_length else b""
