@@ -248,6 +248,58 @@ async def test_partition(voters):
     assert_one_order([*majority, again], b"mark")
 
 
+@pytest.mark.anyio
+async def test_deaf_voter_starts_no_election(voters):
+    """A voter that hears no leader, while the others do, starts no election."""
+    async with anyio.create_task_group() as tasks:
+        member = SessionMember(kit_node(0))
+        await member.start(tasks, follower(voters, 30), b"")
+        await settle([member], b"before")
+        deaf = next(server._log for server in voters.servers.values() if not server._log._isLeader())
+        answers = []
+
+        def receive(node, message):
+            if message["type"] != "append_entries":
+                answers.append(message)
+                deaf._SyncObj__onMessageReceived(node, message)
+
+        deaf._SyncObj__transport.setOnMessageReceivedCallback(receive)
+        term = deaf.raftCurrentTerm
+        with anyio.fail_after(PATIENCE_S):  # at least twice the longest election timeout
+            while sum(message["type"] == transport.THESE_VOTERS for message in answers) < 30:
+                await anyio.sleep(0.05)
+        tasks.cancel_scope.cancel()
+
+    # If a busy machine made the others elect a new leader, the deaf voter has their term and none of its own.
+    assert deaf.raftCurrentTerm == term or deaf._SyncObj__votedForNodeId != deaf.address
+
+
+@pytest.mark.anyio
+async def test_former_session_outlasts_the_join_timeout(voters):
+    """A killed sheep joins again, even if its session time is many times what a join waits for a leader."""
+    dead = GroupState.join_record(GroupMember(b"dead", kit_node(0)), b"")
+    async with anyio.create_task_group() as tasks:
+        witness = SessionMember(kit_node(1))
+        await witness.start(tasks, follower(voters, 3600), b"")
+        await witness.session._put(record_entry(dead))
+        session = follower(voters, 3600).session(kit_node(0))
+        session._options = replace(session._options, connect_timeout_s=3.0)
+        tasks.start_soon(session.mailbox.run)
+
+        async def expire():
+            await anyio.sleep(5)
+            await witness.session._put(death_entry(b"dead", 0))
+
+        tasks.start_soon(expire)
+        try:
+            await session.begin(tasks, b"")
+            assert session.joined
+        finally:
+            await session.aclose()
+            session.mailbox.close()
+            tasks.cancel_scope.cancel()
+
+
 # -- strangers --
 
 

@@ -114,6 +114,9 @@ class Server:
             if self._log.failure is not None:
                 logger.error("raft server %s stops: %s", self._log.address, self._log.failure)
             with contextlib.suppress(Exception):
+                if self._log.failure is None and self._log.stored():
+                    self._log.tell_followers()
+            with contextlib.suppress(Exception):
                 self._log.destroy()
 
     def _step(self, log: ReplicatedLog) -> None:

@@ -21,6 +21,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from pysyncobj.tcp_connection import CONNECTION_STATE
 from pysyncobj.tcp_server import SERVER_STATE, TcpServer
 from pysyncobj.transport import TCPTransport
 
@@ -34,8 +35,11 @@ STRANGERS_MAX = 64  # connections that have not said who they are
 STRANGER_S = 5.0  # that long
 
 WHICH_VOTERS, THESE_VOTERS = "which_voters", "these_voters"  # between servers (``voting``); others ignore them
+KEEPALIVE = "keepalive"  # ignored by all servers
+KEEPALIVE_S = 1.0
+CONNECTING_S = 2.0
 # A wish, at which place of the log it may come true, and whom to listen to.
-NO_PROMISES = ("apply_command", "apply_command_response", WHICH_VOTERS, THESE_VOTERS)
+NO_PROMISES = ("apply_command", "apply_command_response", WHICH_VOTERS, THESE_VOTERS, KEEPALIVE)
 
 LENGTH = struct.Struct("=i")
 
@@ -74,6 +78,7 @@ class GuardedTransport(TCPTransport):  # type: ignore[misc]  # the library is no
         self._since_s: dict[Any, float] = {}  # strangers, oldest first; Any: not typed
         self._answers_at = ""  # for messages
         self._tried_s = float("-inf")  # to listen, in vain
+        self._tended_s = 0.0
         super().__init__(syncObj, selfNode, otherNodes)
         if selfNode is not None:
             self._answers_at = selfNode.address
@@ -156,3 +161,19 @@ class GuardedTransport(TCPTransport):  # type: ignore[misc]  # the library is no
         self._keep_listening()
         if self._since_s:
             self._dismiss()
+        if time.monotonic() - self._tended_s >= KEEPALIVE_S:
+            self._tend()
+
+    def _tend(self) -> None:
+        """Keeps the connections to the voters ready for an election.
+
+        The library closes a connection that was idle for some seconds when it next sends over it, which loses the first
+        request for a vote. And it leaves an attempt to connect to the kernel, whose pauses grow to half a minute.
+        """
+        now_s = self._tended_s = time.monotonic()
+        for node in list(self._nodes):
+            connection = self._connections.get(node)
+            if connection is None or connection.state != CONNECTION_STATE.CONNECTING:
+                self.send(node, {"type": KEEPALIVE})
+            elif now_s - self._lastConnectAttempt.get(node, now_s) > CONNECTING_S:
+                connection.disconnect()

@@ -6,12 +6,18 @@ list between a restart and the next agreement, and leaves a removed server in th
 Only the leader hands out the log, and the library talks only to voters that it knows. So a server that has missed the
 entry with a new voter would never hear of it once that one leads. Who hears no leader therefore asks the others for
 their lists, and lets the strangers in them connect as *guests*: they may lead, and count for no majority.
+
+The answers also serve as a pre-vote (section 9.6 of Ongaro's thesis on Raft): a voter stands for election only when a
+majority has no leader either. So a voter that is cut off, or returns, does not depose a leader that works. That makes
+it safe to stand within a fraction of a second when the connection to the leader is closed, as by a killed process.
 """
 
 from __future__ import annotations
 
 import math
 import time
+from collections.abc import Mapping
+from types import MappingProxyType
 from typing import Any
 
 from pysyncobj import SyncObj
@@ -19,6 +25,9 @@ from pysyncobj.node import TCPNode
 
 from sheepdog_cluster_raft.transport import THESE_VOTERS, WHICH_VOTERS
 from sheepdog_cluster_raft.voters import VoterLists, Voters, voters_in
+
+STAGGER_S = 0.1  # between the candidacies of voters whose leader is gone, so that they do not split the vote
+PRE_VOTE_S = 0.05  # between rounds of questions; an answer counts for ``raftMinTimeout``
 
 
 class VotingLog(SyncObj):  # type: ignore[misc]  # the library is not typed
@@ -29,7 +38,9 @@ class VotingLog(SyncObj):  # type: ignore[misc]  # the library is not typed
     """Where others reach us, be it as a voter or not."""
     votes = False
     _guests: frozenset[str] = frozenset()
-    _led_s = -math.inf  # when we heard a leader last, or asked for want of one
+    _led_s = -math.inf  # when we last heard a leader whose connection still stands
+    _asked_s = -math.inf  # when we last asked for want of one
+    _leaderless: Mapping[str, float] = MappingProxyType({})  # voters without a leader -> when they said so
 
     @property
     def voters(self) -> Voters:
@@ -55,23 +66,65 @@ class VotingLog(SyncObj):  # type: ignore[misc]  # the library is not typed
             self._SyncObj__raftElectionDeadline = math.inf  # until somebody leads us again
         if self._isLeader():
             self._admit(frozenset())
-        elif time.monotonic() - self._led_s > self.conf.raftMinTimeout:
-            self._led_s = time.monotonic()
+        elif not self._is_led:
+            self._look_for_leader()
+        super()._onTick(timeToWait)
+
+    # -- elections ----------------------------------------------------------------------------------------------
+
+    @property
+    def _is_led(self) -> bool:
+        return bool(self._isLeader() or time.monotonic() - self._led_s < self.conf.raftMinTimeout)
+
+    def _look_for_leader(self) -> None:
+        """Asks the other voters, and puts off our candidacy until a majority has no leader."""
+        now_s = time.monotonic()
+        due = self.votes and self._SyncObj__raftElectionDeadline < now_s + PRE_VOTE_S
+        if now_s - self._asked_s > (PRE_VOTE_S if due else self.conf.raftMinTimeout):
+            self._asked_s = now_s
             for node in self.otherNodes:
                 self._SyncObj__transport.send(node, {"type": WHICH_VOTERS})
-        super()._onTick(timeToWait)
+        if due and not self._SyncObj__transferInProgress:
+            since_s = now_s - self.conf.raftMinTimeout
+            agreed = 1 + sum(self._leaderless.get(node.id, -math.inf) > since_s for node in self.otherNodes)
+            if 2 * agreed <= len(self.otherNodes) + 1:
+                self._SyncObj__raftElectionDeadline = now_s + self._stagger_s
+
+    @property
+    def _stagger_s(self) -> float:
+        """Another time for each voter."""
+        rank: int = sum(node.id < (self.address or "") for node in self.otherNodes if self.isNodeConnected(node))
+        return STAGGER_S * (rank + 1)
+
+    def _SyncObj__onNodeDisconnected(self, node: Any) -> None:  # Any: the library is not typed
+        """The name is what the library calls its own method."""
+        super()._SyncObj__onNodeDisconnected(node)
+        if node == self._getLeader():
+            self._led_s = -math.inf
+            soon_s = time.monotonic() + self._stagger_s
+            self._SyncObj__raftElectionDeadline = min(self._SyncObj__raftElectionDeadline, soon_s)
+
+    def tell_followers(self) -> None:
+        """A leader that stops tells what is committed. Else the others would learn of its leave from the next one."""
+        if self._isLeader():
+            self._SyncObj__sendAppendEntries()
 
     # -- a leader that we do not know ---------------------------------------------------------------------------
 
     def _SyncObj__onMessageReceived(self, node: Any, message: dict[str, Any]) -> None:  # Any: the library is not typed
         """The name is what the library calls its own method."""
         if message["type"] == WHICH_VOTERS:
-            self._SyncObj__transport.send(node, {"type": THESE_VOTERS, "voters": list(self.voters.addresses)})
+            led_in = self.raftCurrentTerm if self._is_led else -1
+            answer = {"type": THESE_VOTERS, "voters": list(self.voters.addresses), "led_in": led_in}
+            self._SyncObj__transport.send(node, answer)
         elif message["type"] == THESE_VOTERS:
+            # We could never follow the leader of an older term. Release 1.1 does not say whether it has one.
+            leaderless = message.get("led_in", -1) < self.raftCurrentTerm
+            self._leaderless = {**self._leaderless, node.id: time.monotonic() if leaderless else -math.inf}
             self._admit(self._guests.union(message["voters"]))
         else:
             if message["type"] == "append_entries" and message["term"] >= self.raftCurrentTerm:
-                self._led_s = time.monotonic()
+                self._led_s, self._leaderless = time.monotonic(), {}
                 self._admit(self._guests & {node.id})
             super()._SyncObj__onMessageReceived(node, message)
 
