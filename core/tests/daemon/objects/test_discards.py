@@ -137,6 +137,23 @@ async def test_removed_meanwhile(make_store):
             assert not holders(sheep)
 
 
+async def test_removal_waits_for_a_discard(make_store):
+    """A removal is not answered while a discard of a part has the object, and its other data can still be read."""
+    async with planes(1, make_store, sheepdog_transport) as (plane,):
+        await make_object([plane], b"x" * 8192)
+        held, answers = [], []
+        with plane.outbox:
+            plane.primary.enter(OID, True, held.append, lambda _: None)
+            plane.gateway.submit_discard(OID, 4096, 4096, lambda *_: None)
+            plane.gateway.submit_remove(OID, lambda result: answers.append((result, holders([plane]))))
+            held[0](0)
+        with anyio.fail_after(20):
+            while not answers:
+                await anyio.sleep(0.01)
+
+        assert answers == [(0, [])]
+
+
 @pytest.mark.parametrize("seed", range(3))
 async def test_writes_meanwhile(make_store, seed):
     """Whatever was written and answered is there in the end, though discards free the object again and again."""

@@ -48,6 +48,11 @@ _LENGTH_MAX = (1 << 32) - 1
 _OFFSET_DATA = int(ChunkType.OFFSET_DATA)
 _RESULT_NO_MEM = 0x12
 _RESULTS_SHUTDOWN = (0x11, 0x8D)
+_REFUSALS = {  # not ENOTSUP, which a client that asks for fast zeroes expects
+    Errno.EINVAL: "unknown command or flags, too much data, or not inside the export",
+    Errno.EPERM: "the export is read-only",
+    Errno.ENOSPC: "a change beyond the end of the export",
+}
 
 
 def errno_of(error: Exception) -> Errno:
@@ -113,6 +118,7 @@ class Connection:
         self._closed = False
         self._gone = False  # the channel has ended
         self._told = False
+        self._refusals: set[str] = set()
 
     # ---- the receiver
 
@@ -330,9 +336,9 @@ class Connection:
                     self.decoder.blocked = True
                 volume.write(offset, payload, partial(self._changed, cookie, length, flags & FLAG_FUA))
             elif flags & ~FLAG_FUA or payload is None:
-                self._error(cookie, Errno.EINVAL)
+                self._refuse(cookie, Errno.EINVAL)
             else:
-                self._error(cookie, Errno.EPERM if self._read_only else Errno.ENOSPC)
+                self._refuse(cookie, Errno.EPERM if self._read_only else Errno.ENOSPC)
         else:
             self._other(flags, command, cookie, offset, length)
 
@@ -390,13 +396,13 @@ class Connection:
 
     def _odd_read(self, flags: int, cookie: int, offset: int, length: int) -> None:
         if flags & ~self._read_flags:
-            self._read_error(cookie, Errno.EINVAL, "unknown flags")
+            self._refuse_read(cookie, Errno.EINVAL, "unknown flags")
         elif offset + length > self._size_bytes:
-            self._read_error(cookie, Errno.EINVAL, "beyond the end of the export")
+            self._refuse_read(cookie, Errno.EINVAL, "beyond the end of the export")
         elif length > protocol.REQUEST_BYTES_MAX:
             # EOVERFLOW means "not in one piece", which only a client says that forbade pieces.
             errno = Errno.EOVERFLOW if flags & protocol.FLAG_DF else Errno.EINVAL
-            self._read_error(cookie, errno, f"at most {protocol.REQUEST_BYTES_MAX} bytes at once")
+            self._refuse_read(cookie, errno, f"at most {protocol.REQUEST_BYTES_MAX} bytes at once")
         else:
             self._out.append(protocol.none_chunk(cookie) if self.structured else protocol.simple_reply(cookie))
 
@@ -407,8 +413,20 @@ class Connection:
         else:
             self._out.append(protocol.simple_reply(cookie, errno))
 
-    def _error(self, cookie: int, errno: int) -> None:
+    def _refuse_read(self, cookie: int, errno: Errno, why: str) -> None:
+        self._log_refusal(why)
+        self._read_error(cookie, errno, why)
+
+    def _refuse(self, cookie: int, errno: Errno) -> None:
+        if errno in _REFUSALS:
+            self._log_refusal(_REFUSALS[errno])
         self._out.append(protocol.simple_reply(cookie, errno))
+
+    def _log_refusal(self, why: str) -> None:
+        """Once for each reason. Errors of requests that have reached the volume are logged there."""
+        if why not in self._refusals:
+            self._refusals.add(why)
+            logger.warning("nbd client %s: a request is refused: %s", self.channel.remote, why)
 
     def _other(self, flags: int, command: int, cookie: int, offset: int, length: int) -> None:
         volume = self.volume
@@ -420,21 +438,21 @@ class Connection:
             self._farewell = True
             self.finish()
         elif allowed is None or flags & ~allowed:
-            self._error(cookie, Errno.EINVAL)
+            self._refuse(cookie, Errno.EINVAL)
         elif command == Command.FLUSH:
             self._begin()
             volume.flush(partial(self._changed, cookie, 0, 0))
         elif command == Command.CACHE:
             self._cache(volume, cookie, offset, length)
         elif self._read_only:
-            self._error(cookie, Errno.EPERM)
+            self._refuse(cookie, Errno.EPERM)
         elif offset + length > self._size_bytes:
-            self._error(cookie, Errno.ENOSPC if command == Command.WRITE_ZEROES else Errno.EINVAL)
+            self._refuse(cookie, Errno.ENOSPC if command == Command.WRITE_ZEROES else Errno.EINVAL)
         elif command == Command.TRIM:
             self._begin()
             volume.discard(offset, length, partial(self._changed, cookie, 0, flags & FLAG_FUA))
         elif flags & FLAG_FAST_ZERO and not self._is_fast(volume, flags, offset, length):
-            self._error(cookie, Errno.ENOTSUP)
+            self._refuse(cookie, Errno.ENOTSUP)
         else:
             self._begin()
             done = partial(self._changed, cookie, 0, flags & FLAG_FUA)
@@ -459,7 +477,7 @@ class Connection:
     def _cache(self, volume: Volume, cookie: int, offset: int, length: int) -> None:
         """The range, of a long one a part, is read and thrown away: it stays in the page caches of the holders."""
         if offset + length > self._size_bytes:
-            self._error(cookie, Errno.EINVAL)
+            self._refuse(cookie, Errno.EINVAL)
         else:
             length = min(length, protocol.REQUEST_BYTES_MAX)
             self._begin(length)
@@ -468,7 +486,7 @@ class Connection:
     def _block_status(self, volume: Volume, flags: int, cookie: int, offset: int, length: int) -> None:
         allowed = protocol.FLAGS_OF[Command.BLOCK_STATUS]
         if not self.block_status or flags & ~allowed or not length or offset + length > self._size_bytes:
-            self._read_error(cookie, Errno.EINVAL, "base:allocation is not agreed on, or not inside the export")
+            self._refuse_read(cookie, Errno.EINVAL, "base:allocation is not agreed on, or not inside the export")
             return
         extents = volume.extents(offset, length)[: 1 if flags & FLAG_REQ_ONE else EXTENTS_MAX]
         states = [

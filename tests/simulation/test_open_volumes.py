@@ -1,0 +1,174 @@
+"""Guests of open volumes get no error and no stale data from a fault of the cluster."""
+
+import logging
+
+import pytest
+import trio
+
+from sheepdog.errors import SheepdogError
+from sheepdog.model.ids import data_oid
+from sheepdog.testing.simulation import simulate
+from sheepdog_redundancy_ec import sheepdog_redundancy
+
+from .guests import BLOCK, ZEROS, Guest, MiB, SharedDisk, make_disk
+from .test_faults import broken_connections, seeds
+
+OBJECTS = 3
+CLUSTERS = {"3 copies": (3, 0), "2:1": (3, 0x11), "5 hosts": (5, 0)}
+
+
+async def restarted(simulation, rng):
+    """The last host has no guest."""
+    node = simulation.nodes[-1]
+    await node.kill(power=not simulation.nosync)
+    await trio.sleep(rng.uniform(0, 8))
+    await simulation.restart(node.number)
+
+
+async def isolated(simulation, rng):
+    simulation.isolate(rng.choice(simulation.nodes).number)
+    await trio.sleep(rng.choice((0.5, 3, 8)))
+    simulation.heal()
+
+
+async def data_path_cut(simulation, rng):
+    one, *others = rng.sample(simulation.nodes, rng.choice((2, len(simulation.nodes))))
+    simulation.trace(f"cut {one.number} from {[other.number for other in others]}")
+    simulation.network.isolate(one.host, [other.host for other in others])
+    await trio.sleep(rng.choice((1, 4, 9)))
+    simulation.heal()
+
+
+@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("cluster", CLUSTERS)
+def test_shared_volume_under_faults(cluster, seed):
+    """Writes, zeroes, trims and snapshots through several sheep: every request succeeds, and every read is current."""
+    hosts, policy = CLUSTERS[cluster]
+
+    async def scenario(simulation):
+        dog, vid = await make_disk(simulation, hosts, OBJECTS, policy=policy)
+        rng = simulation.fork_random()
+        disk = SharedDisk([await Guest.open(node) for node in simulation.nodes[:-1][:3]], OBJECTS, rng)
+
+        async def snapshots(vid):
+            while disk.going:
+                await trio.sleep(rng.uniform(1, 6))
+                vid = await dog.snapshot("disk", vid, OBJECTS * MiB)
+
+        async with trio.open_nursery() as nursery:
+            disk.run(nursery)
+            nursery.start_soon(snapshots, vid)
+            for fault in rng.sample((restarted, isolated, data_path_cut, broken_connections), 4):
+                await trio.sleep(rng.uniform(0.2, 2))
+                await fault(simulation, rng)
+                await simulation.settled()
+            disk.going = False
+        await simulation.idle()
+        assert disk.reads > 50
+
+    simulate(seed, scenario, redundancies=[sheepdog_redundancy()])
+
+
+def test_object_that_outlives_its_entry():
+    """A fault can keep a freed object from being removed. A gateway that knew it as the volume's own reads zeros."""
+
+    async def scenario(simulation):
+        _, vid = await make_disk(simulation, 3, 1)
+        clearer, reader = [await Guest.open(node) for node in simulation.nodes[:2]]
+        await clearer.write(0, b"x" * BLOCK)
+        assert await reader.read(0) == b"x" * BLOCK
+
+        await clearer.zero(0, MiB)
+        await clearer.sheep.objects.create(data_oid(vid, 0), 0, b"x" * BLOCK)
+
+        assert await reader.read(0) == ZEROS
+
+    simulate(1, scenario)
+
+
+def test_read_that_waited_for_its_sheep_to_return():
+    """While its sheep was cut off, a snapshot was taken and the block overwritten. The read sees the new data."""
+
+    async def scenario(simulation):
+        dog, vid = await make_disk(simulation, 3, 1)
+        away = await Guest.open(simulation.nodes[2])
+        await away.write(0, b"o" * BLOCK)
+        simulation.isolate(2)
+        await simulation.until(lambda: len(simulation.nodes[0].sheep.state.members) == 2, "the others to go on")
+        await dog.snapshot("disk", vid, MiB)
+        await (await Guest.open(simulation.nodes[0])).write(0, b"n" * BLOCK)
+
+        async def heal():
+            await trio.sleep(1)
+            simulation.heal()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(heal)
+            assert await away.read(0) == b"n" * BLOCK
+
+    simulate(1, scenario)
+
+
+def test_change_of_a_client_that_gave_up():
+    """It waited for the block map while its sheep was cut off, and its client went on elsewhere. It is not applied."""
+
+    async def scenario(simulation):
+        await make_disk(simulation, 3, 1)
+        second, first = [await Guest.open(simulation.nodes[number]) for number in (0, 2)]
+        simulation.isolate(2)
+        await simulation.until(lambda: len(second.sheep.state.members) == 2, "the others to go on")
+        outcome = []
+        first.volume.write(0, b"o" * BLOCK, lambda error, _: outcome.append(error))
+        first.volume.stop_waiting()
+        await second.write(0, b"n" * BLOCK)
+        await trio.sleep(3)
+        simulation.heal()
+        await simulation.settled()
+
+        assert isinstance(outcome[0], SheepdogError)
+        assert await second.read(0) == b"n" * BLOCK
+
+    simulate(1, scenario)
+
+
+def test_long_outage():
+    """Time without a cluster does not count against a request, whether it waits for an object or for the block map."""
+
+    async def scenario(simulation):
+        await make_disk(simulation, 3, 2)
+        first, guest = [await Guest.open(simulation.nodes[number]) for number in (0, 2)]
+        await first.write(0, b"x" * BLOCK)
+        await guest.read(0)
+        simulation.isolate(2)
+        outcomes = []
+        for offset in (0, MiB):
+            guest.volume.write(offset, b"y" * BLOCK, lambda error, _: outcomes.append(error))
+        await trio.sleep(400)
+        simulation.heal()
+        await simulation.until(lambda: len(outcomes) == 2, "the writes")
+
+        assert outcomes == [None, None]
+
+    simulate(1, scenario)
+
+
+def test_errors_are_logged_with_their_cause(caplog):
+    """For a guest of an open volume and for a classic client. Repeats do not flood the log."""
+    caplog.set_level(logging.INFO, "sheepdog.daemon.requests.failures")
+
+    async def scenario(simulation):
+        dog, vid = await make_disk(simulation, 3, 1)
+        guest = await Guest.open(simulation.nodes[0])
+        await guest.write(0, b"x" * BLOCK)
+        await guest.sheep.objects.remove(data_oid(vid, 0))
+        for _ in range(2):
+            with pytest.raises(SheepdogError):
+                await guest.read(BLOCK)
+        with pytest.raises(AssertionError):
+            await dog.read(data_oid(vid, 0), 0, BLOCK)
+        return vid
+
+    vid = simulate(1, scenario)
+
+    assert caplog.text.count("volume disk: read at byte 4096 failed: No object found") == 1
+    assert f"oid={data_oid(vid, 0):016x} failed: No object found" in caplog.text
