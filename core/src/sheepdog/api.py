@@ -150,7 +150,7 @@ if TYPE_CHECKING:
     from sheepdog.toolkit.tls import NoTls, connect_tls
     from sheepdog.toolkit.tls import TlsChannel as TlsChannel
 
-API_VERSION = (1, 1)
+API_VERSION = (1, 2)
 """(major, minor). A plugin runs when its major number is the same and its minor number is not larger."""
 
 # Halves of plugins. They bring an event loop and other libraries, so they are loaded when first asked for.

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from sheepdog.client.absence import AbsentVdi
-from sheepdog.model.health import BROKEN, DEGRADED, HEALTHY, Facts, Member, judge
+from sheepdog.model.health import BROKEN, DEGRADED, HEALTHY, Facts, Member, judge, worth_asking
 
 GiB = 1 << 30
 WHOLE = {"active": False, "unfinished": False, "disabled": False, "finished": 0, "total": 0, "object_bytes": 4 << 20}
@@ -19,6 +19,7 @@ CERTIFICATE = {"file": "/n.pem", "due": 5.0, "ends": 8.0}
 def member(name: str = "a:7000", skew_s: float = 0.0, **health: Any) -> Member:
     """One that is well but for what is given."""
     well = {"version": "1", "epoch": 3, "status": "OK", "serving": True, "awaited": [], "recovery": WHOLE}
+    well["serving"] = health.get("status", "OK") == "OK"
     return Member(name, {**well, "disks": {"/d": (100 * GiB, 50 * GiB)}, "failed": {}, **health}, skew_s)
 
 
@@ -44,6 +45,18 @@ def test_nothing_is_wrong() -> None:
         (Facts([member(status="WAIT", awaited=["b:7", "c:7"])]), BROKEN, "waiting", "the cluster waits for b:7, c:7"),
         (Facts([member(status="WAIT", epoch=0)]), BROKEN, "unformatted", "not formatted"),
         (Facts([member(serving=False)]), BROKEN, "outside", "a:7000 takes no part"),
+        (
+            Facts([member(status="WAIT", serving=False, awaited=["b:7000"]), member("b:7000")]),
+            DEGRADED, "outside", "a:7000 takes no part",
+        ),
+        (
+            Facts([member(serving=False, excluded=True, unreachable=["b:7000"])]),
+            BROKEN, "outside", "its data path was broken; it cannot reach b:7000",
+        ),
+        (Facts([member(unreachable=["b:7000"])]), DEGRADED, "network", "a:7000 cannot reach b:7000"),
+        (Facts([member(stuck_s=20.0)]), DEGRADED, "stuck", "have been waiting for 20 s"),
+        (Facts([member(divergent=1)]), DEGRADED, "replicas", "the replicas of 1 object may differ"),
+        (Facts([member(damaged=2)]), DEGRADED, "damaged", "cannot repair 2 damaged replicas"),
         (Facts([member(), Member("b:7000", None)]), DEGRADED, "silent", "b:7000 does not answer"),
         (Facts([member(), Member("b:7000", {})]), HEALTHY, "unknown", "b:7000 runs a release"),
         (Facts([member(), Member("b:7000", None, why="it ran out")]), DEGRADED, "silent", "not answer: it ran out"),
@@ -74,6 +87,16 @@ def test_each_problem(facts: Facts, severity: int, about: str, words: str) -> No
     (problem,) = judge(facts)
     assert (problem.severity, problem.about) == (severity, about)
     assert words in problem.text and (problem.advice or about == "unknown")
+
+
+def test_force_is_the_last_resort() -> None:
+    """Only an admitted member of a cluster that waits mentions it. A sheep that is joining cannot know."""
+    joining = member(status="WAIT", admitted=False, awaited=["a:7000", "b:7000"])
+
+    assert worth_asking([joining]) == ["b:7000"]
+    assert worth_asking([joining, member("c:7000")]) == []
+    for members in ([joining], [joining, member("b:7000")]):
+        assert not any("force" in problem.advice for problem in judge(Facts(members)))
 
 
 def test_volumes_that_nobody_can_read() -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 from sheepdog.client.connection import CertificateRefused, Connection
 from sheepdog.errors import ProtocolError, TransportError
-from sheepdog.model.health import Member
+from sheepdog.model.health import Member, serving, worth_asking
 from sheepdog.wire.extensions import HEALTH
 from sheepdog_cli.dog_commands.sheep_health import ANSWER_BYTES_MAX
 from sheepdog_cli.session import RESULT_SUCCESS, RESULT_VER_MISMATCH, Session, decode_map
@@ -23,6 +23,12 @@ def ask_members(session: Session) -> list[Member]:
     """What each says, in the order of the node list; the contacted sheep alone where there is none."""
     names = [node.id.text for node in session.nodes] or [session.address]
     return _ask_all(session, names)
+
+
+def ask_running_cluster(session: Session, members: Sequence[Member]) -> list[Member]:
+    """Sheep that serve although ``members`` do not, as when the contacted sheep is still joining."""
+    names = worth_asking(members)
+    return serving(_ask_all(session, names)) if names else []
 
 
 def _ask_all(session: Session, names: Sequence[str]) -> list[Member]:

@@ -10,8 +10,9 @@ from collections.abc import Sequence
 from sheepdog.client import admin
 from sheepdog.client.volume import ObjectReadError
 from sheepdog.errors import RequestError, TransportError
-from sheepdog.model.health import BROKEN, WORDS, Facts, Member, Problem, judge
-from sheepdog_cli.dog_commands.ask_members import ask_members
+from sheepdog.model.health import BROKEN, WORDS, Facts, Member, Problem, judge, serving
+from sheepdog_cli.dog_commands.ask_members import ask_members, ask_running_cluster
+from sheepdog_cli.dog_commands.sheep_health import health
 from sheepdog_cli.dog_commands.vdi_walk import absent, walk
 from sheepdog_cli.output import print_json
 from sheepdog_cli.session import EXIT_SYSTEM, Quit, Session
@@ -62,8 +63,10 @@ def _learn(session: Session) -> Facts:
     """:raises Quit: the contacted sheep does not answer; said on stderr."""
     members = ask_members(session)
     facts = Facts(members=members)
-    if not any(member.health and member.health["status"] == "OK" for member in members if member.health is not None):
-        return facts  # who waits, or knows of nothing, can tell no more
+    if not serving(members):
+        return Facts(members=[*members, *ask_running_cluster(session, members)])
+    if not all(member.health["serving"] for member in members if member.health) and not _serves(session):
+        return facts  # a sheep that is joining can tell no more, and its reads would wait
     started = time.monotonic()
     facts.zones = len({node.zone for node in session.nodes if node.vnodes})
     unread: dict[int, ObjectReadError] = {}
@@ -84,6 +87,13 @@ def _learn(session: Session) -> Facts:
         facts.members = ask_members(session)
         facts.speed = max(0.0, _copied(facts.members) - before) / (time.monotonic() - started)
     return facts
+
+
+def _serves(session: Session) -> bool:
+    try:
+        return bool(health(session).get("serving", True))
+    except TransportError:
+        raise Quit(EXIT_SYSTEM) from None
 
 
 def _copied(members: Sequence[Member]) -> int:

@@ -12,7 +12,7 @@ follows its ``Left``. A dead member's ``Left`` appears within ``ClusterDriver.de
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Any, TypeAlias
@@ -99,6 +99,14 @@ class ClusterSession(ABC):
         """What an operator wants to know: leader or ensemble, session state. Keys are lower-case words."""
         return {}
 
+    async def expel(self, node: NodeId, is_dead: Callable[[], Awaitable[bool]]) -> None:
+        """Ends the session of a member whose process has died, before that session expires (since API 1.2).
+
+        The driver first notes which session ``node`` has, then awaits ``is_dead()``, and ends that session if the
+        answer is yes. A process that has joined since is not affected. Called only if ``ClusterDriver.expels``; errors
+        as ``broadcast``.
+        """
+
     async def replace_server(self, old: str | None, new: str) -> str:
         """Of the servers that keep the order, ``new`` has taken the place of ``old``, while all members go on.
 
@@ -121,6 +129,9 @@ class ClusterDriver(ABC):
 
     silence_s: float | None = None
     """After so many seconds a member that hangs counts as dead, where that is later than ``detection_s``."""
+
+    expels: bool = False
+    """Its sessions implement ``expel``. Worth it where the driver needs more than a second to notice a killed sheep."""
 
     default_host: str | None = None
     """The address that a sheep announces without ``-y``; ``None`` means the first address that is not loopback."""

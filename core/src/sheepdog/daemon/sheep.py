@@ -24,6 +24,8 @@ from sheepdog.contracts.transport import Listener
 from sheepdog.daemon.admin.directories import Directories
 from sheepdog.daemon.admin.measuring import Measuring
 from sheepdog.daemon.admin.schedules import RunDog, Schedules
+from sheepdog.daemon.cluster.connectivity import Connectivity
+from sheepdog.daemon.cluster.crash_watch import CrashWatch
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.control import Control
 from sheepdog.daemon.exposure import permitted, sentences
@@ -47,6 +49,7 @@ from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.requests.dispatch import CLIENT_IO, Dispatcher
 from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.requests.peers import PeerPool
+from sheepdog.daemon.requests.probes import Probes
 from sheepdog.daemon.requests.server import Server
 from sheepdog.daemon.requests.spans import Spans
 from sheepdog.daemon.requests.stats import Stats
@@ -213,6 +216,11 @@ class Sheep:
             gateway=self.gateway, dispatcher=self.dispatcher, lifecycle=self, services=services, spawn=self.spawn,
             auto_vnodes=config.vnodes is None, schemes=schemes, version=config.version,
         )  # fmt: skip
+        membership = self.control.membership
+        probes = Probes(self.state, self.peers, self.dispatcher)
+        self.connectivity = Connectivity(self.state, membership, self.peers, probes, self.spawn)
+        if parts.driver.expels:
+            CrashWatch(self.state, membership, services.transport, clock, self.spawn)
         repairs = Repairs(
             self.state, self.primary, shards, self.placer, self.peers, services.executor, self.outbox, self.dispatcher,
             self.recovery, striped,
@@ -264,6 +272,7 @@ class Sheep:
         self.dispatcher.task(START_REFUSED, self.directories.refusals.serve, force=True)
         self.control.health.directories = self.directories.facts
         self.control.admin.before_shutdown = self.directories.generations.advance_all
+        self.control.health.data_path = self._data_path
         self._epoch_told = 0
         self._listens = self._ready_told = False
         self._standing_told = ""
@@ -299,6 +308,17 @@ class Sheep:
             "tasks": self.dispatcher.tasks_active,
             "tasks_waiting": self.dispatcher.tasks_waiting,
             "work": self.parts.work_waiting(),
+        }
+
+    def _data_path(self) -> dict[str, object]:
+        """See ``Health.facts``."""
+        scrub = self.scrubber.status()
+        waits = (self.gateway.parked.longest_wait_s, self.peers.longest_wait_s(), self.volumes.longest_wait_s)
+        return {
+            "unreachable": [node.text for node in sorted(self.connectivity.unreachable)],
+            "stuck_s": max(waits),
+            "divergent": len(self.unsettled.oids) + scrub["repairing"],
+            "damaged": len(scrub["unrepairable"]),
         }
 
     def _state_changed(self) -> None:
@@ -432,6 +452,7 @@ class Sheep:
             with self.outbox:
                 now = clock.monotonic()
                 self.peers.tick()
+                self.connectivity.tick(now)
                 self.gateway.parked.tick(now)
                 self.primary.tick()
                 self.gateway.loans.tick()
@@ -445,7 +466,7 @@ class Sheep:
         """Something is to be tried again soon, or to be told."""
         parts = (self.fences, self.settler, self.progress)
         retries = self.gateway.parked or self.gateway.loans.unreached
-        return bool(retries) or self.primary.behind or any(part.busy for part in parts)
+        return bool(retries) or self.primary.behind or self.peers.waiting or any(part.busy for part in parts)
 
     async def _rest(self) -> None:
         """Large buffers are kept for the next requests only as long as there are some.

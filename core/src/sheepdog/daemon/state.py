@@ -42,6 +42,7 @@ class SheepState:
         self.recovery_disabled = False
         self.has_served = False  # was OK at least once: requests then wait for a re-join instead of being refused
         self.joining = True  # not yet heard what the cluster is doing: object requests wait for that
+        self.excluded = False  # has left because its data path is broken, and waits until it works
         self.alive: Callable[[], bool] = always
         """Whether our membership certainly stands: nobody can have seen our ``Left`` yet. Until it does, nothing is
         served. Without a session nothing is anyhow."""

@@ -17,11 +17,12 @@ HEALTHY, DEGRADED, BROKEN = 0, 1, 2  # exit codes
 WORDS = ("healthy", "degraded", "broken")
 FREE_PERCENT_MIN = 10  # of a disk
 SKEW_S_MAX = 2.0  # between two clocks
+STUCK_S = 5.0  # that a request has waited
 NAMED_MAX = 5  # volumes in one line
 
 WRONG = (
     "waiting", "unformatted", "outside", "unavailable", "lost", "silent", "copies", "recovery", "missing", "disk",
-    "space", "voter", "certificate", "schedule", "clock",
+    "space", "voter", "certificate", "schedule", "clock", "network", "stuck", "replicas", "damaged",
 )  # fmt: skip
 """What a problem that is one can be about. Monitoring has an alert for each."""
 
@@ -83,7 +84,10 @@ class Facts:
 
 def judge(facts: Facts) -> list[Problem]:
     """The worst first."""
-    looks = (_status, _members, _volumes, _recovery, _disks, _refused, _voters, _certificates, _schedules, _hosts)
+    looks = (
+        _status, _members, _data_path, _volumes, _recovery, _replicas, _disks, _refused, _voters, _certificates,
+        _schedules, _hosts,
+    )  # fmt: skip
     found = [problem for look in looks for problem in look(facts)]
     assert all(problem.about in WRONG for problem in found if problem.severity), "an unknown kind of problem"
     if any(problem.severity for problem in found):
@@ -117,18 +121,75 @@ def _answers(facts: Facts) -> Iterator[tuple[str, dict[str, Any]]]:  # Any: as i
     return ((member.name, member.health) for member in facts.members if member.health)
 
 
+def worth_asking(members: Sequence[Member]) -> list[str]:
+    """Further sheep to ask when none of these serves: a sheep that is joining cannot tell whether the cluster runs."""
+    answers = [member.health for member in members if member.health]
+    if any(health["serving"] for health in answers):
+        return []
+    asked = {member.name for member in members}
+    awaited = (name for health in answers if not health.get("admitted", True) for name in health["awaited"])
+    return [name for name in dict.fromkeys(awaited) if name not in asked]
+
+
+def serving(members: Sequence[Member]) -> list[Member]:
+    """Those that read and write objects."""
+    return [member for member in members if member.health and member.health["serving"]]
+
+
 def _status(facts: Facts) -> Iterator[Problem]:
-    for name, health in _answers(facts):
-        if health["awaited"]:
+    running = bool(serving(facts.members))
+    outside = DEGRADED if running else BROKEN
+    # An admitted member knows for whom the cluster waits. A sheep that is still joining knows only its own past.
+    for name, health in sorted(_answers(facts), key=lambda answer: not answer[1].get("admitted", True)):
+        if health["serving"]:
+            continue
+        if health.get("excluded"):
+            text = f"{name} has left the cluster, because its data path was broken"
+            if health["unreachable"]:
+                text += f"; it cannot reach {_named(health['unreachable'])}"
+            yield Problem(outside, "outside", text, "check the network and the firewalls; it joins again by itself")
+        elif health["awaited"] and not running:
             advice = waiting_advice(health.get("resume", {}))
+            if not health.get("admitted", True):
+                advice = f"start them; 'dog cluster driver -a {name}' says whether the cluster driver has a quorum"
             yield Problem(BROKEN, "waiting", f"the cluster waits for {', '.join(health['awaited'])}", advice)
             return
-        if health["status"] == "WAIT" and not health["epoch"]:
+        elif health["status"] == "WAIT" and not health["epoch"] and not running:
             yield Problem(BROKEN, "unformatted", "the cluster is not formatted", "dog cluster format")
             return
-        if health["status"] != "OK" or not health["serving"]:
-            advice = f"'dog cluster driver -a {name}' says what it knows of the others"
-            yield Problem(BROKEN, "outside", f"{name} takes no part in the cluster at the moment", advice)
+        else:
+            advice = f"it joins by itself if it can; 'dog cluster driver -a {name}' says what it knows of the others"
+            yield Problem(outside, "outside", f"{name} takes no part in the cluster at the moment", advice)
+
+
+def _named(names: Sequence[str]) -> str:
+    more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
+    return ", ".join(names[:NAMED_MAX]) + more
+
+
+def _data_path(facts: Facts) -> Iterator[Problem]:
+    for name, health in _answers(facts):
+        if not health["serving"]:
+            continue
+        if health.get("unreachable"):
+            text = f"{name} cannot reach {_named(health['unreachable'])} on the data path, and I/O waits"
+            advice = "check the network and the firewalls; the cluster drops the hosts that are cut off by itself"
+            yield Problem(DEGRADED, "network", text, advice)
+        elif health.get("stuck_s", 0) > STUCK_S:
+            text = f"{name}: requests have been waiting for {_duration(health['stuck_s'])}"
+            yield Problem(DEGRADED, "stuck", text, "look for a slow disk or network; the log of that sheep has details")
+
+
+def _replicas(facts: Facts) -> Iterator[Problem]:
+    for name, health in _answers(facts):
+        if count := health.get("divergent"):
+            text = f"{name}: the replicas of {count} {'object' if count == 1 else 'objects'} may differ"
+            advice = "the cluster resyncs them by itself; if this lasts, start the nodes that are gone"
+            yield Problem(DEGRADED, "replicas", text, advice)
+        if count := health.get("damaged"):
+            text = f"{name}: the scrub cannot repair {count} damaged {'replica' if count == 1 else 'replicas'}"
+            advice = f"'dog node scrub status -a {name}' lists the objects, and 'dog cluster check' names the volumes"
+            yield Problem(DEGRADED, "damaged", text, advice)
 
 
 def _members(facts: Facts) -> Iterator[Problem]:
@@ -157,10 +218,8 @@ def _volumes(facts: Facts) -> Iterator[Problem]:
     ):
         vdis = [vdi for vdi in facts.unread if vdi.state == state]
         if vdis:
-            names = [fsdecode(vdi.name) for vdi in vdis]
-            more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
             away = ", ".join(dict.fromkeys(node for vdi in vdis for node in vdi.away))
-            text = f"nobody can read {', '.join(names[:NAMED_MAX])}{more}: {state}"
+            text = f"nobody can read {_named([fsdecode(vdi.name) for vdi in vdis])}: {state}"
             yield Problem(BROKEN, state, text, advice.format(away=away))
     short = {zones: count for zones, count in facts.needs.items() if zones > facts.zones}
     if short and facts.zones:

@@ -254,6 +254,26 @@ class ClusterKit:
                     await anyio.sleep(0.05)
 
     @pytest.mark.anyio
+    async def test_expel(self, cluster_factory: ClusterFactory) -> None:
+        """A driver that ``expels`` ends the session of a member when it is told that the member is dead, and only then.
+        The session that reports it goes on."""
+        async with cluster_factory() as cluster:
+            driver = cluster.driver()
+            if not driver.expels:
+                return
+            victim, witness = await cluster.spawn(kit_node(0)), await cluster.spawn(kit_node(1))
+            async with driver.join(kit_node(2), b"") as session:
+                for dead in (False, True):
+
+                    async def is_dead(dead: bool = dead) -> bool:
+                        return dead
+
+                    await session.expel(victim.node.id, is_dead)
+                    await session.broadcast(b"told %d" % dead)
+                    await until_delivered(witness, b"told %d" % dead)
+                    assert left(witness, victim.node) == dead
+
+    @pytest.mark.anyio
     async def test_body_raises(self, cluster_factory: ClusterFactory) -> None:
         """An exception in the body of ``join`` comes out as itself, and the others see the member leave."""
         async with cluster_factory() as cluster:

@@ -26,7 +26,7 @@ import anyio.lowlevel
 
 from sheepdog.contracts.cluster import PAYLOAD_BYTES_MAX, ClusterDriver, ClusterSession, Event, Joined, Left
 from sheepdog.errors import ClusterError, ClusterUnavailable, ConfigError, PayloadTooLarge, SessionLost
-from sheepdog.model.node import Node
+from sheepdog.model.node import Node, NodeId
 from sheepdog.toolkit.grouplog import GroupMember, GroupState
 
 logger = logging.getLogger(__name__)
@@ -227,6 +227,16 @@ class GroupSession(ClusterSession):
             self._number += 1
             await self.append(GroupState.update_record(self.id, self._number, node))
 
+    async def expel(self, node: NodeId, is_dead: Callable[[], Awaitable[bool]]) -> None:
+        member = next((member for member in self.state.members.values() if member.node.id == node), None)
+        if member is not None and await is_dead() and member.session in self.state.members:
+            logger.info("%s is dead: its process has ended", node.text)
+            await self.report_death(member)
+
+    async def report_death(self, member: GroupMember) -> None:
+        """All members see the ``Left`` of that session. Errors as ``append``."""
+        await self.append(GroupState.leave_record(member.session))
+
     async def next_event(self) -> Event:
         """:raises SessionLost: instead of the next event, also while events wait that were read before."""
         while True:
@@ -287,6 +297,7 @@ class ServiceSession(GroupSession):
         if self._closed:
             return
         self._closed = True
+        self.deadline_s = 0.0  # the others may see our leave before we do
         with anyio.move_on_after(GOODBYE_S, shield=True):
             if self.lost is None and self.joined:
                 with contextlib.suppress(ClusterError, ConfigError):
@@ -301,7 +312,8 @@ class ServiceSession(GroupSession):
     def contact(self, asked_s: float) -> None:
         """What we asked at ``asked_s`` was answered: nobody can count us out before a session time from then."""
         self._contact_s = max(self._contact_s, asked_s)
-        self.deadline_s = self._contact_s + self.session_s * MARGIN
+        if not self._closed:
+            self.deadline_s = self._contact_s + self.session_s * MARGIN
 
     def give_up(self) -> None:
         """To be called now and then: the session is lost if there was no answer for too long."""

@@ -1,6 +1,6 @@
 """Opcodes of our own, spoken only between sheep of this project.
 
-They lie in 0xd0..0xf2, which the original never assigned: it answers INVALID_PARMS; 0xf0 is in ``remote_volumes``. All
+They lie in 0xd0..0xf4, which the original never assigned: it answers INVALID_PARMS; 0xf0 is in ``remote_volumes``. All
 are peer operations with the internal protocol version; those from 0xe0 on use the object variant.
 """
 
@@ -34,6 +34,12 @@ HELLO = 0xD4  # the first request of a connection between sheep: who made it
 FENCE = 0xD5  # a gateway asks a primary: whatever others sent to it before now has arrived, or never will
 FENCE_ASK = 0xD6  # a primary asks for a mark over the connection that our requests to it come by
 FENCE_MARK = 0xD7  # that mark
+
+# see daemon/requests/probes.py
+PROBE = 0xF3  # answered at once, in any status; the body is padding
+# The receiver probes the node that the body begins with. AGAIN: that failed. Otherwise the answer lists the members of
+# the cluster in which the receiver serves; the first byte of the variant is 1 if the receiver is excluded itself.
+PROBE_BACK = 0xF4
 
 SCRUB = 0xD3  # asked by dog; variant: what to do (u32) and a rate (u32, MB/s); answer: a CBOR map (daemon/scrub.py)
 VOLUME_ORDER = 0xD8  # asked by dog: a CBOR map, so is the answer (daemon/volumes/orders.py)
@@ -77,7 +83,9 @@ ASKER_COMPARES = 0x2000
 
 # first byte of the variant of a REPAIR_REPLICA answer: the copy was right by the time it was looked at
 REPAIR_NEEDLESS = 1
-RECOVERY_POINT = 0xEA  # answer: the last epoch of which everybody has everything (recovery_fetch.VERSION)
+# answer: the last epoch of which everybody has everything (daemon/recovery/versions.py); body: a CBOR map, the last
+# such epoch of each former member
+RECOVERY_POINT = 0xEA
 STRIP_STATE = 0xEB  # which change of the strip of oid is on record; cow_oid: a change, is it known to be complete?
 STRIP_DECIDE = 0xEC  # the change cow_oid of oid stays (tgt_epoch 1) or is taken back (0)
 STRIP_WRITE = 0xEE  # as WRITE_PEER, several pieces of one strip at once (daemon/striped.py)

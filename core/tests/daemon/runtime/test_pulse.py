@@ -8,7 +8,12 @@ from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.runtime.pulse import BEAT_S, REST_S, Pulse
 
 
-def beats(until_s, *, busy=False, passes_at=()):
+def a_pass(outbox):
+    with outbox:
+        pass
+
+
+def beats(until_s, *, busy=False, passes_at=(), enter=a_pass):
     """When there was a beat."""
     found = []
     outbox = Outbox()
@@ -26,8 +31,7 @@ def beats(until_s, *, busy=False, passes_at=()):
                 tasks.start_soon(beat)
                 for at in passes_at:
                     await trio.sleep_until(at)
-                    with outbox:
-                        pass
+                    enter(outbox)
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
     return found
@@ -41,6 +45,11 @@ def test_quiet():
 def test_busy():
     """While something waits there are twenty."""
     assert len(beats(10.01, busy=True)) == 10 / BEAT_S
+
+
+def test_request_outside_a_pass():
+    """A front end sends without beginning a pass. Its request is watched as soon as any other."""
+    assert beats(2.6, passes_at=(2.5,), enter=lambda outbox: outbox.defer(lambda: None)) == [2.0, 2.55]
 
 
 def test_something_happens():

@@ -9,7 +9,7 @@ from sheepdog_cluster_etcd.options import EtcdOptions
 
 __all__ = ["SHEEPDOG_API", "EtcdOptions", "sheepdog_cluster_driver"]
 
-SHEEPDOG_API = (1, 1)
+SHEEPDOG_API = (1, 2)
 
 
 @hookimpl

@@ -81,6 +81,7 @@ class EtcdDriver(ServiceDriver):
     """The cluster below one prefix of an etcd."""
 
     name = "etcd"
+    expels = True
 
     def __init__(self, options: EtcdOptions) -> None:
         super().__init__()
@@ -333,6 +334,14 @@ class EtcdSession(ServiceSession):
 
     async def say_goodbye(self) -> None:
         """Nothing to do: the lease, which ``disconnect`` gives back, holds our keys."""
+
+    async def report_death(self, member: GroupMember) -> None:
+        """Its member key goes, as at the end of its lease."""
+        key, do = self._key("member", member.node), self._client.transactions
+        with contextlib.suppress(ConfigError):  # the end of its lease is still noticed
+            found = await self._insist(lambda: self._client.get_response(key).kvs)
+            if found and _session_of(found[0].value) == member.session:
+                await self._transact([do.create(key) == found[0].create_revision], [do.delete(key)], [])
 
     async def disconnect(self) -> None:
         if self._client is not None:

@@ -49,6 +49,7 @@ class RaftDriver(ServiceDriver):
     """The cluster of all sheep that know the same voters."""
 
     name = "raft"
+    expels = True
 
     def __init__(self, options: RaftOptions) -> None:
         super().__init__()
@@ -181,7 +182,8 @@ class RaftSession(ServiceSession):
                 number, silent_since_s = last, now_s
             if now_s - silent_since_s > timeout_s:
                 await self._put(death_entry(holder, number))
-            await anyio.sleep(timeout_s / 6)
+            # Well within the deadline of the join, which each probe moves on, whatever the timeout is.
+            await anyio.sleep(min(timeout_s, self._options.connect_timeout_s) / 6)
 
     def _last_beat(self, session: bytes) -> int:
         return self._latest.beats.get(session, 0) if self._latest is not None else 0
@@ -266,6 +268,9 @@ class RaftSession(ServiceSession):
         if self.joined and not counted and not self._closed:
             self.lose("the others reported us dead")
             self.check_lost()
+
+    async def report_death(self, member: GroupMember) -> None:
+        await self._put(record_entry(GroupState.leave_record(member.session)))
 
     async def _put(self, entry: bytes) -> bool:
         """The entry was applied here. Whether its session was a member then.

@@ -7,7 +7,7 @@ from sheepdog_cluster_zk.options import ZookeeperOptions
 
 __all__ = ["SHEEPDOG_API", "ZookeeperOptions", "sheepdog_cluster_driver"]
 
-SHEEPDOG_API = (1, 1)
+SHEEPDOG_API = (1, 2)
 
 
 @hookimpl

@@ -47,6 +47,7 @@ from kazoo.security import CREATOR_ALL_ACL
 from sheepdog.api import (
     ClusterUnavailable,
     ConfigError,
+    GroupMember,
     GroupState,
     Joined,
     Node,
@@ -76,6 +77,7 @@ class ZookeeperDriver(ServiceDriver):
     """The cluster below one path of an ensemble."""
 
     name = "zookeeper"
+    expels = True
 
     def __init__(self, options: ZookeeperOptions) -> None:
         super().__init__()
@@ -283,6 +285,10 @@ class ZookeeperSession(ServiceSession):
     async def say_goodbye(self) -> None:
         with contextlib.suppress(KazooException):
             await super().say_goodbye()
+
+    async def report_death(self, member: GroupMember) -> None:
+        with contextlib.suppress(KazooException, ConfigError):  # the end of its zookeeper session is still noticed
+            await super().report_death(member)
 
     def _loop_hangs(self) -> None:
         """Runs in a thread of its own."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import ipaddress
 import logging
+import ssl
 from collections.abc import Callable, Sequence
 
 from sheepdog.api import (
@@ -110,7 +111,10 @@ class SecureTransport(Transport):
 
 
 def _refused(error: Exception) -> None:
-    logger.warning("connection refused: %s", error)
+    if isinstance(error, NotTrusted) or isinstance(error.__cause__, ssl.SSLError):
+        logger.warning("connection refused: %s", error)
+    else:  # such as a probe that was given up while the network was down
+        logger.debug("a connection ended during its handshake: %s", error)
 
 
 def same_host(remote: Address, local: Address) -> bool:

@@ -73,6 +73,7 @@ class Health:
         self.failing: Callable[[], Mapping[str, str]] = dict
         self.jobs: Callable[[], list[dict[str, Any]]] = list
         self.directories: Callable[[], Awaitable[dict[str, Any]]] | None = None  # see ``Directories.facts``
+        self.data_path: Callable[[], dict[str, Any]] = dict
 
     async def _disks(self) -> Sequence[DiskInfo]:
         """One look at them is under way at most, however many ask: a disk that hangs holds one worker thread."""
@@ -110,6 +111,9 @@ class Health:
         whose limits were felt -> requests that wait, that waited, and for how many seconds together; ``failing``:
         schedules whose last run failed -> why; ``certificate``,
         where the transport has one: its ``file``, when it should be renewed (``due``) and when it runs out (``ends``).
+        ``admitted``: it is a member, whether or not the cluster runs; ``excluded``: it has left because its data path
+        is broken; ``unreachable``: the sheep that it cannot reach; ``stuck_s``: how long its oldest request has waited;
+        ``divergent``: objects whose replicas may differ; ``damaged``: shards that the scrub cannot repair.
 
         :param more: also ``loads``: kind -> counts, seconds, bytes, failed, as ``Measurements.loads``.
         """
@@ -126,6 +130,9 @@ class Health:
             "epoch": state.epoch,
             "status": state.status.name,
             "serving": state.serving,
+            "admitted": self._membership.admitted,
+            "excluded": state.excluded,
+            **self.data_path(),
             "awaited": [node.text for node in self._membership.awaited()],
             "recovery": {
                 "active": recovery.in_recovery,

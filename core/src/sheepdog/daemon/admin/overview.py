@@ -29,7 +29,7 @@ from sheepdog.daemon.volumes.presence import Absence
 from sheepdog.daemon.volumes.vdi import Vdis
 from sheepdog.errors import SheepdogError
 from sheepdog.model.epochs import EpochRecord
-from sheepdog.model.health import WORDS, AbsentVdi, Facts, Member, jobs_of, judge
+from sheepdog.model.health import WORDS, AbsentVdi, Facts, Member, jobs_of, judge, serving, worth_asking
 from sheepdog.model.node import Node
 from sheepdog.model.policy import redundancy_text
 from sheepdog.wire.extensions import HEALTH
@@ -117,7 +117,9 @@ class ClusterOverview(Overview):
         )
         nodes = nodes or [state.me]
         members = await self._ask_all(nodes)
-        facts = Facts(members=members)
+        more = worth_asking(members)
+        others = await self._ask_all([node for node in self._membership.epoch_nodes if node.id.text in more])
+        facts = Facts(members=[*members, *serving(others)])
         if state.serving:
             facts.zones = len({node.zone for node in nodes if node.vnodes})
             facts.needs = await zones_needed(state.vdis)

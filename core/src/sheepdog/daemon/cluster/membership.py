@@ -81,6 +81,7 @@ class Membership(SessionKeeper):
         self.gateway = state.me.gateway
         self.epoch_nodes: tuple[Node, ...] = ()  # members of state.epoch as logged
         self.frozen = FrozenStates()
+        self.welcomer: NodeId | None = None  # while this sheep fetches the state of the cluster from it
         self.coders: tuple[Coding, ...] = ()  # the redundancy plugins that this sheep has
         self.speaks = messages.PLAIN
         self.distrusted: Distrusted | None = None  # where sheep have to prove who they are
@@ -490,7 +491,11 @@ class Membership(SessionKeeper):
             # Only who was there before us can have what was frozen for us.
             return sorted(self._older, key=lambda node: node != sender)
 
-        data = await fetch(self._peers, self._nonce, candidates)
+        self.welcomer = sender
+        try:
+            data = await fetch(self._peers, self._nonce, candidates)
+        finally:
+            self.welcomer = None
         if data is None:
             # Everybody who had it is gone. Younger members may have a newer state, and take us for the oldest.
             logger.warning("nobody is left who could hand over the state")

@@ -86,9 +86,9 @@ class SessionKeeper(ABC):
         joined = False
         pause = REJOIN_S / 2
         while True:
-            if self._able is not None:
-                await self._able()
-                self._able = None
+            while self._able is not None:
+                able, self._able = self._able, None
+                await able()
             greeting, more = await self._prepare(again=joined)
             since: float | None = None
             try:
@@ -156,8 +156,8 @@ class SessionKeeper(ABC):
                         ping.set()
                 self._queue.append(event)
                 self._arrived.set()
-        except SessionLost:
-            pass
+        except SessionLost as error:
+            logger.info("lost the %s", error)
         self._stop_serving()
         scope.cancel()
 
@@ -221,6 +221,11 @@ class SessionKeeper(ABC):
     async def driver_words(self) -> dict[str, Any]:  # Any: CBOR
         """``status`` of ``driver_status``; empty without a session."""
         return {} if self._session is None else await self._session.status()
+
+    async def expel(self, node: NodeId, is_dead: Callable[[], Awaitable[bool]]) -> None:
+        """As ``ClusterSession.expel``; does nothing without a session."""
+        if self._session is not None:
+            await self._session.expel(node, is_dead)
 
     async def replace_server(self, old: str | None, new: str) -> str:
         """As ``ClusterSession.replace_server``."""

@@ -83,7 +83,7 @@ class PeerLink:
 
     __slots__ = (
         "_channel", "_connecting", "_failed_at", "_forgotten", "_held", "_into", "_next_id", "_output", "_pending",
-        "_pool", "_ready", "decoder", "get_buffer", "node", "told", "told_at_tick",
+        "_pool", "_ready", "decoder", "get_buffer", "node", "silent_since", "told", "told_at_tick",
     )  # fmt: skip
 
     def __init__(self, pool: PeerPool, node: NodeId) -> None:
@@ -104,6 +104,8 @@ class PeerLink:
         self.told = 0
         """The low-water mark that the node heard last; 0 as long as it has had no numbered change from us."""
         self.told_at_tick = 0
+        self.silent_since = FOR_EVER
+        """Since this tick, requests have been waiting or failing and nothing has come from the node."""
 
     # ---- requests
 
@@ -329,6 +331,7 @@ class PeerLink:
         return self._into.get(response.id)
 
     def buffer_updated(self, count: int) -> None:
+        self.silent_since = FOR_EVER
         outbox = self._pool.outbox
         outbox.begin()
         try:
@@ -384,6 +387,8 @@ class PeerLink:
 
     def _lost(self, response: Response) -> None:
         pending, self._pending = self._pending, {}
+        if pending:
+            self.silent_since = min(self.silent_since, self._pool.clock.monotonic())
         self._into = {}
         self._output = []
         self._held = []
@@ -401,15 +406,22 @@ class PeerLink:
         if self._channel is not None:
             self._channel.abort()
 
+    def excuse(self) -> None:
+        """The silence so far does not count against the node."""
+        self.silent_since = FOR_EVER
+
+    def longest_wait_s(self, now: float) -> float:
+        """How long the oldest request has waited, of those that are not patient."""
+        return now - next((since for _, since, _ in self._pending.values() if since is not FOR_EVER), now)
+
     def check(self, now: float) -> None:
-        """Gives the connection up when its oldest request has waited too long."""
-        if self._pending and self._channel is not None:
-            since = next((since for _, since, _ in self._pending.values() if since is not FOR_EVER), now)
-            if now - since > ANSWER_S:
-                logger.warning(
-                    "node=%s has not answered for %.0f s, closing the connection", self.node.text, now - since
-                )
-                self.abort()
+        """Notes silence, and gives the connection up when its oldest request has waited too long."""
+        if not self._pending:
+            return
+        self.silent_since = min(self.silent_since, now)
+        if self._channel is not None and (waited_s := self.longest_wait_s(now)) > ANSWER_S:
+            logger.warning("node=%s has not answered for %.0f s, closing the connection", self.node.text, waited_s)
+            self.abort()
 
     @property
     def idle(self) -> bool:
@@ -519,6 +531,15 @@ class PeerPool:
         self.now = self.clock.monotonic()
         for link in list(self._links.values()):
             link.check(self.now)
+
+    @property
+    def waiting(self) -> bool:
+        """Some node is silent."""
+        return any(link.silent_since != FOR_EVER for link in self._links.values())
+
+    def longest_wait_s(self) -> float:
+        """How long the oldest request to any node has waited."""
+        return max((link.longest_wait_s(self.now) for link in self._links.values()), default=0.0)
 
     def forget(self, members: set[NodeId]) -> None:
         """Connections to nodes that are no members any more are dropped; what waits there is answered."""

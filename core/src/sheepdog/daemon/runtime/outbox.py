@@ -48,5 +48,5 @@ class Outbox:
         """``action()`` runs at the end of this pass, or now when there is none."""
         self._deferred.append(action)
         if not self._depth:
-            self._depth = 1
+            self.begin()
             self.end()

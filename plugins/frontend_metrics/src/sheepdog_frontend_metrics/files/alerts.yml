@@ -50,6 +50,34 @@ groups:
         annotations:
           summary: A member of {{ $labels.job }} does not answer
           description: Look at its host. If the cluster counts it out, the others copy what it had.
+      - alert: SheepdogDataPathBroken
+        expr: max by (job) (sheepdog_problems{about="network"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Members of {{ $labels.job }} cannot reach each other on the data path, and I/O waits
+          description: '"dog cluster health" names them. Check the network and the firewalls.'
+      - alert: SheepdogRequestsStuck
+        expr: max by (job) (sheepdog_problems{about="stuck"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Requests in {{ $labels.job }} wait for more than 5 seconds
+          description: '"dog cluster health" names the sheep. Look for a slow disk or network.'
+      - alert: SheepdogReplicasDiffer
+        expr: max by (job) (sheepdog_problems{about="replicas"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Replicas in {{ $labels.job }} may differ, and the resync does not finish
+          description: Start the nodes that are gone.
+      - alert: SheepdogReplicasDamaged
+        expr: max by (job) (sheepdog_problems{about="damaged"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: The scrub cannot repair damaged replicas in {{ $labels.job }}
+          description: '"dog node scrub status" lists the objects, and "dog cluster check" names the volumes.'
       - alert: SheepdogTooFewZones
         expr: max by (job) (sheepdog_problems{about="copies"}) > 0
         for: 1m
