@@ -27,6 +27,7 @@ from sheepdog_cluster_raft.transport import THESE_VOTERS, WHICH_VOTERS
 from sheepdog_cluster_raft.voters import VoterLists, Voters, voters_in
 
 STAGGER_S = 0.1  # between the candidacies of voters whose leader is gone, so that they do not split the vote
+HEARTBEATS = 5  # of an idle leader within ``raftMinTimeout``
 PRE_VOTE_S = 0.05  # between rounds of questions; an answer counts for ``raftMinTimeout``
 
 
@@ -40,6 +41,7 @@ class VotingLog(SyncObj):  # type: ignore[misc]  # the library is not typed
     _guests: frozenset[str] = frozenset()
     _led_s = -math.inf  # when we last heard a leader whose connection still stands
     _asked_s = -math.inf  # when we last asked for want of one
+    _sent = (-math.inf, -1)  # as the leader: when we last sent entries, and with which commit index
     _leaderless: Mapping[str, float] = MappingProxyType({})  # voters without a leader -> when they said so
 
     @property
@@ -103,6 +105,15 @@ class VotingLog(SyncObj):  # type: ignore[misc]  # the library is not typed
             self._led_s = -math.inf
             soon_s = time.monotonic() + self._stagger_s
             self._SyncObj__raftElectionDeadline = min(self._SyncObj__raftElectionDeadline, soon_s)
+
+    def _SyncObj__sendAppendEntries(self) -> None:
+        """The library calls this with every tick. Without news it is a heartbeat, and most of those can be left out."""
+        now_s, (sent_s, committed) = time.monotonic(), self._sent
+        last = self._SyncObj__raftLog[-1][1]
+        behind = any(self._SyncObj__raftNextIndex.get(node, 0) <= last for node in self._SyncObj__connectedNodes)
+        if behind or committed != self.raftCommitIndex or now_s - sent_s > self.conf.raftMinTimeout / HEARTBEATS:
+            self._sent = (now_s, self.raftCommitIndex)
+            super()._SyncObj__sendAppendEntries()
 
     def tell_followers(self) -> None:
         """A leader that stops tells what is committed. Else the others would learn of its leave from the next one."""
