@@ -210,6 +210,7 @@ def test_front_ends(tmp_path: Path) -> None:
             "3: log.port: is no key of this table; the option stands in the file above [log]",
         ),
         ("port = '7001'", "1: port: wants a whole number without quotes, not the text '7001'"),
+        ("port =\u00a01", "1: Invalid value at column 7; TOML wants plain blanks and quotes, not NO-BREAK SPACE"),
         ("port = 70000", "1: port: Invalid port number '70000'"),
         ("cluster = 5", "1: cluster: wants text in quotes, not the number 5"),
         ("cluster = ['local']", "1: cluster: wants text in quotes, not an array"),

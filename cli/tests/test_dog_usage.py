@@ -309,6 +309,7 @@ LOST = "failed to connect to 127.0.0.1:7000: Connection refused\n" * 2
         (["vdi", "lock", "unlock", "a"], 1, "Failed to find VDI a: I/O error\n"),
         (["node", "log", "level", "get"], 255, "Failed to execute request\n"),
         (["node", "log", "level", "set", "debug"], 255, "Failed to execute request\n"),
+        (["node", "log", "level", "set", "DEBUG"], 255, "Failed to execute request\n"),
         (["node", "vnodes", "set", "3"], 255, "Failed to execute request\n"),
     ],
 )  # fmt: skip

@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import re
 import tomllib
+import unicodedata
 from difflib import get_close_matches
 from typing import Any
 
@@ -124,6 +125,9 @@ def _syntax(path: str, text: str, message: str) -> str:
     hint = _SYNTAX_HINTS.get(reason, "")
     if line is None:
         return f"{path}:{text.rstrip().count(chr(10)) + 1}: {reason} at the end of the file{hint}"
+    character = text.split("\n")[int(line) - 1][int(column) - 1 : int(column)]
+    if not character.isascii():  # text that was copied from a web page has no-break spaces and curly quotes
+        hint = f"; TOML wants plain blanks and quotes, not {unicodedata.name(character, ascii(character))}"
     return f"{path}:{line}: {reason} at column {column}{hint}"
 
 
