@@ -5,6 +5,7 @@ what was installed from which ``pyproject.toml`` files and sources in C; as long
 uv does the work when pip can install it (seconds instead of a minute), pip itself otherwise.
 
 ``.venv-lowest`` is another one, with the lowest versions that those files allow of what they name.
+``SHEEPDOG_VENV`` names a directory to use in place of ``.venv``, for example with another Python.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 CHECKOUT = Path(__file__).resolve().parent.parent
-VENV = CHECKOUT / ".venv"
+VENV_DEFAULT = CHECKOUT / ".venv"
+VENV = CHECKOUT / (os.environ.get("SHEEPDOG_VENV") or VENV_DEFAULT)
 VENV_LOWEST = CHECKOUT / ".venv-lowest"
 PYTHON_MIN = (3, 11)
 STANDARD_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -94,6 +96,8 @@ def _works(python: Path) -> bool:
 
 def _make(venv: Path) -> None:
     python = venv / "bin" / "python"
+    if venv not in (VENV_DEFAULT, VENV_LOWEST) and any(venv.glob("*")) and not (venv / "pyvenv.cfg").exists():
+        sys.exit(f"SHEEPDOG_VENV names {venv}, which is not a virtual environment; name a new directory")
     shutil.rmtree(venv, ignore_errors=True)
     tried = []
     # without PATH in the environment Python does not know its own name
