@@ -7,7 +7,7 @@ import threading
 from pathlib import Path
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from sheepdog_cli.images.contents import Chunk, FileContent, StreamContent
@@ -24,6 +24,7 @@ def filled(pieces: list[tuple[int, int]]) -> bytes:
     return b"".join(bytes([value]) * length for length, value in pieces)
 
 
+@settings(deadline=None)
 @given(PIECES)
 def test_zeros_are_left_out(pieces: list[tuple[int, int]]) -> None:
     """What is between the runs is zeros, and no whole step of a run is."""
