@@ -31,6 +31,19 @@ async def test_results_come_back_on_the_loop():
     assert here == loop_thread
 
 
+async def test_completions_may_use_anyio():
+    """A completion can end a guest's last request, and its front end then starts a task that closes the volume."""
+    ran = anyio.Event()
+
+    async def close(_):
+        ran.set()
+
+    async with ThreadExecutor(1) as executor, anyio.create_task_group() as tasks:
+        executor.submit(int, lambda *_: tasks.start_soon(close, anyio.Event()))
+        with anyio.fail_after(30):
+            await ran.wait()
+
+
 async def test_errors_are_handed_over():
     """An exception of the work is the error of its completion; run() raises it."""
     seen = []

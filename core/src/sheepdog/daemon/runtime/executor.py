@@ -13,6 +13,7 @@ takes them in turn, and each thread that it wakes wakes another one, which compe
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import itertools
 import logging
 import threading
@@ -68,7 +69,10 @@ class ThreadExecutor:
             token = trio.lowlevel.current_trio_token()
             self._wake = lambda: token.run_sync_soon(self._deliver)
         else:
-            self._wake = lambda: loop.call_soon_threadsafe(self._deliver)
+            # Not in the context of the worker thread: there anyio does not know its backend, and a completion that
+            # starts a task or makes an event would fail.
+            context = contextvars.copy_context()
+            self._wake = lambda: loop.call_soon_threadsafe(self._deliver, context=context)
         return self
 
     async def __aexit__(
