@@ -4,6 +4,11 @@
 to hurt them: kill, stop, pause, restart. Nothing is assumed about time: whatever is waited for is polled until a
 deadline, and a process that ends while it is waited for fails at once with the end of its log.
 
+There are two setups. ``classic``, the default, uses the local driver, plain TCP and ``-n``; all sheep start together
+and the cluster is formatted afterwards. ``init`` is what ``sheep init`` and ``sheep join`` make: Raft with its default
+timeouts, TLS, durable writes and NBD; the first sheep is formatted alone, and the others join one by one.
+SHEEPDOG_TEST_SETUP chooses the setup unless the caller does.
+
 Cluster driver, store and redundancy are taken from SHEEPDOG_TEST_CLUSTER (local, raft, zk, etcd, corosync),
 SHEEPDOG_TEST_STORE (plain, tree) and SHEEPDOG_TEST_REDUNDANCY (copies, ec) unless the caller names them; the test
 matrix sets these. With SHEEPDOG_TEST_JOURNAL (a size, such as 64M) each sheep has a write journal, unless its options
@@ -34,6 +39,7 @@ from sheepdog.client.tls import secure
 from sheepdog.errors import SheepdogError
 from sheepdog.model.identity import Identity, Role
 from sheepdog.testing.network import Network
+from sheepdog.testing.raft_hosts import RaftHosts
 from sheepdog.testing.sheep_process import HOST as HOST
 from sheepdog.testing.sheep_process import LOG_TAIL_BYTES as LOG_TAIL_BYTES
 from sheepdog.testing.sheep_process import START_S as START_S
@@ -47,6 +53,8 @@ from sheepdog.toolkit.textfiles import write_text
 logger = logging.getLogger(__name__)
 
 POLL_S = 0.05
+SETUPS = {"classic": ("local", "tcp"), "init": ("raft", "tls")}
+"""The default driver and transport of each setup."""
 
 _SHARD_NAME = re.compile(r"([0-9a-f]{16})(?:_(\d+))?")
 
@@ -74,8 +82,8 @@ class SheepCluster:
     :param redundancy: what ``format`` asks for with ``-c``: ``3``, ``2:1``, or ``copies`` and ``ec`` for what fits;
         ``ec`` means copies where there are fewer than three zones.
     :param copies: how many ``copies`` means, at most one for each zone.
-    :param nbd: each sheep serves NBD too.
-    :param sync: writes are synchronous; tests rarely need that.
+    :param nbd: each sheep serves NBD too; always so with the setup ``init``.
+    :param sync: writes are durable; always so with the setup ``init``.
     :param options: further words of each sheep's command line.
     :param disks: further directories of each sheep's PATH; as many as SHEEPDOG_TEST_DISKS says by default.
     :param ports: of each sheep, where stored data was made with them; free ones by default.
@@ -83,6 +91,7 @@ class SheepCluster:
     :param base: directory for everything; a temporary one that is removed at the end by default.
     :param network: each sheep runs in a network namespace of its own, so that they can be cut off.
     :param start_s: until when all must be members; dozens of them need more time.
+    :param setup: ``classic`` or ``init``. With ``init`` only the first sheep runs until ``format`` or ``grow``.
     """
 
     def __init__(
@@ -104,9 +113,15 @@ class SheepCluster:
         base: Path | None = None,
         network: Network | None = None,
         start_s: float = START_S,
+        setup: str | None = None,
     ) -> None:
         """:raises OSError: somebody else has one of ``ports``."""
-        self.driver = driver or os.environ.get("SHEEPDOG_TEST_CLUSTER", "local")
+        self.setup = setup or os.environ.get("SHEEPDOG_TEST_SETUP", "classic")
+        default_driver, default_transport = SETUPS[self.setup]
+        self.driver = driver or os.environ.get("SHEEPDOG_TEST_CLUSTER", default_driver)
+        transport = transport or os.environ.get("SHEEPDOG_TEST_TRANSPORT")
+        self._clients_use_tls = transport == "tls"  # after ``sheep init``, clients on a sheep's own host do not
+        nbd = nbd or self.setup == "init"
         self.store = store or os.environ.get("SHEEPDOG_TEST_STORE", "plain")
         storing = len(set((zones or range(count))[: count - gateways]))
         self.redundancy = redundancy or os.environ.get("SHEEPDOG_TEST_REDUNDANCY", "copies")
@@ -120,16 +135,17 @@ class SheepCluster:
             self.options += ("-j", f"size={journal}")
         self.network = network
         self.start_s = start_s
-        self.sync = sync or os.environ.get("SHEEPDOG_TEST_SYNC") == "1"
+        self.sync = sync or self.setup == "init" or os.environ.get("SHEEPDOG_TEST_SYNC") == "1"
         self._owns_base = base is None
         self.base = Path(tempfile.mkdtemp(prefix="sheep-")) if base is None else base
         self.base.mkdir(parents=True, exist_ok=True)
         self.credentials: Credentials | None = None
         """What clients show to sheep with TLS."""
-        if (transport or os.environ.get("SHEEPDOG_TEST_TRANSPORT", "tcp")) == "tls" and "--transport" not in options:
+        if (transport or default_transport) == "tls" and "--transport" not in options:
             self._make_certificates()
         self._services = ExitStack()
         self._specs: list[str] = []
+        self._raft: RaftHosts | None = None
         self._remembered: Callable[[int], bool] | None = None
         self.sheep: list[Sheep] = []
         try:
@@ -162,7 +178,6 @@ class SheepCluster:
             write_text(self.certificate(role), authority.issue(Identity(role, "test")), mode=0o600)
         authority.write(str(self.base / "authority.pem"))
         self.credentials = Credentials(self.certificate(Role.ADMINISTRATOR))
-        self.options += ("--transport", f"tls:cert={self.certificate(Role.NODE)}")
 
     def certificate(self, role: Role) -> str:
         """The path of one that all of that role have here, where there are some."""
@@ -174,6 +189,11 @@ class SheepCluster:
             return [self.driver] * count
         if self.driver == "local":
             return [f"local:{self.base / 'cluster'}"] * count
+        if self.driver == "raft" and self.setup == "init":
+            ports = [self._services.enter_context(reserve_port()).getsockname()[1] for _ in self.sheep]
+            addresses = [f"{sheep.host}:{port}" for sheep, port in zip(self.sheep, ports, strict=True)]
+            self._raft = RaftHosts(addresses, self.base / "secret")
+            return [self._raft.founding_spec(), *map(self._raft.spec, range(1, count))]
         try:
             from sheepdog.testing import services  # needs pytest, which a script that uses this class need not have
         except ModuleNotFoundError as error:
@@ -207,13 +227,35 @@ class SheepCluster:
         self.close()
 
     def start(self) -> None:
-        """All sheep are members of one cluster and answer.
+        """All sheep are members of one cluster and answer; with the setup ``init`` only the first one does.
 
         :raises ClusterFailure: one ended or did not answer in time.
         """
-        for sheep in self.sheep:
+        for sheep in self.sheep[:1] if self.setup == "init" else self.sheep:
             self._start(sheep)
         self.wait_members(timeout_s=self.start_s)
+        self._balance(1)
+
+    def grow(self) -> None:
+        """The sheep that have never run have joined, one after the other, and got their votes as by ``sheep join``.
+
+        :raises ClusterFailure: one ended or did not answer in time.
+        """
+        for sheep in self._newcomers:
+            self._start(sheep)
+            self.wait_members(timeout_s=self.start_s)
+            self._balance(sheep.index + 1)
+
+    @property
+    def _newcomers(self) -> list[Sheep]:
+        return [sheep for sheep in self.sheep if sheep.process is None] if self.setup == "init" else []
+
+    def _balance(self, hosts: int) -> None:
+        """The first ``hosts`` sheep have the Raft votes that are due, and every later start names the voters."""
+        if self._raft is not None:
+            with self.connect(hosts - 1, timeout_s=self.start_s) as connection:
+                self._raft.balance(connection, hosts)
+            self._specs = [self._raft.spec(sheep.index) for sheep in self.sheep]
 
     def _start(self, sheep: Sheep) -> None:
         if self._remembered is not None and sheep.killed:
@@ -222,6 +264,8 @@ class SheepCluster:
             wait_until(lambda: not remembered(sheep.port), f"the old session of sheep {sheep.index} to end")
         sheep.killed = False
         options = self.options
+        if self.credentials is not None and "--transport" not in options:
+            options += ("--transport", f"tls:cert={self.certificate(Role.NODE)}")
         if self.network is not None and self.network.second:
             options += ("-i", f"host={self.network.second_host(sheep.index)},port={sheep.port}")
         sheep.start(self._specs[sheep.index], options, sync=self.sync)
@@ -260,8 +304,16 @@ class SheepCluster:
     # ---- doing
 
     def format(self, *arguments: str) -> None:
-        """``dog cluster format`` with the store and the redundancy of this cluster, and what else is given."""
-        self.dog("cluster", "format", "-b", self.store, "-c", self.redundancy, *arguments)
+        """``dog cluster format`` with the store and the redundancy of this cluster, and what else is given.
+
+        With the setup ``init`` the first call formats the first sheep alone, and then lets the others join.
+        """
+        alone = bool(self._newcomers)
+        consent = b"yes\n" if alone else None  # dog asks before it formats with more copies than zones
+        self.dog("cluster", "format", "-b", self.store, "-c", self.redundancy, *arguments, input=consent)
+        if alone:
+            self.grow()
+            self.wait_recovered()
 
     def dog(
         self,
@@ -307,7 +359,8 @@ class SheepCluster:
 
         def open_with_timeout(address: str) -> socket.socket:
             with nullcontext() if self.network is None else self.network.beside(index):
-                stream = (open_socket if self.credentials is None else secure(self.credentials))(address)
+                credentials = self.credentials if self._clients_use_tls else None
+                stream = (open_socket if credentials is None else secure(credentials))(address)
             stream.settimeout(timeout_s)
             return stream
 
