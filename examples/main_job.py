@@ -1,9 +1,10 @@
 """The main job of Sheepdog, from an empty directory to a disk that survives a dead machine.
 
-Three sheep (storage daemons) start on this host, each in a zone of its own. A disk image is imported through NBD, a
-snapshot is taken, a clone is made from it and changed. Then one sheep is killed with ``kill -9`` and everything is read
-back through another one and compared by SHA-256. All of it happens in a temporary directory on free ports; nothing is
-left when the program ends, also after Ctrl-C.
+Three loopback addresses stand for three hosts. ``sheep init`` and ``sheep join`` make a cluster of them, as they do on
+real hosts: with Raft, TLS, durable writes and NBD. A disk image is imported through NBD, a snapshot is taken, a clone
+is made from it and changed. Then one sheep (storage daemon) is killed with ``kill -9`` and everything is read back
+through another one and compared by SHA-256. All of it happens in a temporary directory on free ports; nothing is left
+when the program ends, also after Ctrl-C.
 
 Run it with ``./demo``, or in an environment where the packages are installed: ``python examples/main_job.py``.
 """
@@ -12,23 +13,30 @@ from __future__ import annotations
 
 import argparse
 import hashlib
+import os
 import random
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
 import time
+import tomllib
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from sheepdog.client.nbd import NbdClient
 from sheepdog.testing.boot_image import NoBootImage, fetch_packages
-from sheepdog.testing.cluster import HOST, ClusterFailure, Sheep, SheepCluster
+from sheepdog.testing.cluster import ClusterFailure, run_python, wait_until
 
 MiB = 1 << 20
 CHANGE_OFFSET = 1 * MiB
 CHANGE_BYTES = 256 * 1024
 SECTOR_BYTES = 512
+ADDRESSES = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
+WAIT_S = 60.0
 
 
 class Story:
@@ -50,6 +58,98 @@ class Story:
 
 def sha256(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()
+
+
+# ---- the hosts
+
+
+class Host:
+    """One host: an address, a configuration file and a directory for its data, below ``place``."""
+
+    def __init__(self, address: str, port: int, place: Path) -> None:
+        self.address = address
+        self.port = port
+        self.config = place / "sheep.toml"
+        self.directory = place / "data"
+
+    def run(self, program: str, *words: str, stdin: bytes = b"") -> bytes:
+        """Runs ``sheep`` or ``dog`` as the operator of this host would, and returns its output.
+
+        :raises ClusterFailure: the program failed.
+        """
+        # Variables such as SHEEPDOG_DOG_ADDR could send dog to a real cluster.
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("SHEEPDOG_")}
+        environment["SHEEPDOG_CONFIG"] = str(self.config)
+        command = run_python(f"sheepdog_cli.{program}", *words)
+        done = subprocess.run(command, input=stdin, env=environment, capture_output=True, check=False)
+        if done.returncode != 0:
+            said = (done.stdout[-2000:] + done.stderr).decode(errors="replace")
+            raise ClusterFailure(f"{program} {words[0]} on {self.address} ended with {done.returncode}:\n{said}")
+        return done.stdout
+
+    def set_up(self, *words: str) -> str:
+        """Runs ``sheep init`` or ``sheep join``, and returns its output."""
+        where = ("--address", self.address, "--port", str(self.port), "--directory", str(self.directory))
+        return self.run("sheep", *words, *where, "--config", str(self.config), "--no-service", "--yes").decode()
+
+    def dog(self, *words: str, stdin: bytes = b"") -> bytes:
+        """Runs ``dog``, which finds the sheep of this host in the configuration file."""
+        return self.run("dog", *words, stdin=stdin)
+
+    @property
+    def nbd(self) -> str:
+        """``host:port`` of its NBD server."""
+        return str(tomllib.loads(self.config.read_text())["nbd"])
+
+    def members(self) -> int:
+        """How many members its sheep sees."""
+        return len(self.dog("node", "list", "-r").splitlines())
+
+    def sees_health(self) -> bool:
+        """Whether ``dog cluster health`` finds nothing wrong."""
+        try:
+            self.dog("cluster", "health")
+        except ClusterFailure:
+            return False
+        return True
+
+    def kill(self) -> None:
+        """``kill -9`` for its sheep, also for one that is still starting and has not written its pid anywhere."""
+        while pids := self._processes():
+            for pid in pids:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+            time.sleep(0.05)
+
+    def _processes(self) -> list[int]:
+        """The processes that were started with ``--config`` and this host's configuration file."""
+        found = []
+        for path in Path("/proc").glob("[0-9]*/cmdline"):
+            with suppress(OSError):  # it has ended meanwhile
+                if b"\0--config\0%s\0" % bytes(self.config) in path.read_bytes():
+                    found.append(int(path.parent.name))
+        return found
+
+
+def hold_port(stack: ExitStack) -> int:
+    """A port that is free on all addresses. Sheep can listen on it, and the system gives it to nobody else."""
+    holder = stack.enter_context(socket.socket())
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    holder.bind(("", 0))  # it never listens
+    return int(holder.getsockname()[1])
+
+
+def driver_spec(name: str, base: Path, stack: ExitStack) -> str:
+    """The argument of ``sheep init --driver``. A server that the driver needs runs until ``stack`` is closed."""
+    if name == "raft":
+        return f"raft:{hold_port(stack)}"
+    if name == "local":
+        return f"local:{base / 'cluster'}"
+    try:
+        from sheepdog.testing.services import driver_specs
+    except ModuleNotFoundError as error:
+        raise ClusterFailure(f"driver {name!r} needs the test tools here ({error}); ./check installs them") from None
+    return driver_specs(name, 1, base, stack)[0]
 
 
 # ---- the image
@@ -88,18 +188,18 @@ def make_file_system(directory: Path, target: Path) -> bool:
 # ---- NBD
 
 
-def import_image(image: Path, sheep: Sheep, volume: str, story: Story) -> None:
-    """The volume has the content of the image; written through the NBD front end of one sheep."""
+def import_image(image: Path, host: Host, volume: str, story: Story) -> None:
+    """The volume has the content of the image; written through the NBD front end of one host."""
     qemu_img = shutil.which("qemu-img")
     if qemu_img is not None:
-        command = [qemu_img, "convert", "-n", "-f", "raw", "-O", "raw", str(image), sheep.nbd_uri(volume)]
+        command = [qemu_img, "convert", "-n", "-f", "raw", "-O", "raw", str(image), f"nbd://{host.nbd}/{volume}"]
         story.note(" ".join(["qemu-img", *command[1:]]))
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode != 0:
-            raise ClusterFailure(f"qemu-img ended with {done.returncode}: {done.stderr}\n{sheep.log_tail()}")
+            raise ClusterFailure(f"qemu-img ended with {done.returncode}: {done.stderr}")
         return
     story.note("qemu-img is not installed (Debian: qemu-utils), so our own NBD client does the work")
-    with NbdClient.connect(f"{HOST}:{sheep.nbd_port}") as disk, image.open("rb") as source:
+    with NbdClient.connect(host.nbd) as disk, image.open("rb") as source:
         disk.go(volume)
         offset = 0
         while data := source.read(MiB):
@@ -108,9 +208,9 @@ def import_image(image: Path, sheep: Sheep, volume: str, story: Story) -> None:
         disk.flush()
 
 
-def read_by_nbd(sheep: Sheep, volume: str, length: int) -> bytes:
-    """The first ``length`` bytes of a volume, through the NBD front end of one sheep."""
-    with NbdClient.connect(f"{HOST}:{sheep.nbd_port}") as disk:
+def read_by_nbd(host: Host, volume: str, length: int) -> bytes:
+    """The first ``length`` bytes of a volume, through the NBD front end of one host."""
+    with NbdClient.connect(host.nbd) as disk:
         disk.go(volume)
         return disk.read(0, length)
 
@@ -118,58 +218,65 @@ def read_by_nbd(sheep: Sheep, volume: str, length: int) -> bytes:
 # ---- the job
 
 
-def main_job(cluster: SheepCluster, image: Path, story: Story) -> list[tuple[str, bool]]:
+def make_cluster(hosts: Sequence[Host], driver: str, store: str, redundancy: str, story: Story) -> None:
+    """The hosts are one cluster: the first one creates it, and the others join with the token that it printed."""
+    first, *others = hosts
+    story.tell(f"sheep init --copies {redundancy}, on host {first.address}")
+    token = first.set_up("init", "--driver", driver, "--copies", redundancy).split("sheep join ")[1].split()[0]
+    if store != "plain":
+        story.note(f"dog cluster format --store {store} --copies {redundancy}")
+        first.dog("cluster", "format", "--store", store, "--copies", redundancy, stdin=b"yes\n")
+    for host in others:
+        story.tell(f"sheep join {token[:16]}..., on host {host.address}")
+        said = host.set_up("join", token)
+        story.note(next(line for line in said.splitlines() if line.startswith("The cluster has")))
+    wait_until(first.sees_health, "a healthy cluster", timeout_s=WAIT_S)
+
+
+def main_job(hosts: Sequence[Host], image: Path, story: Story) -> list[tuple[str, bool]]:
     """Runs the whole story; returns (what was compared, whether it was right)."""
-    first, second, third = cluster.sheep
+    first, second, third = hosts
     content = image.read_bytes()
     size = len(content)
 
-    words = ["cluster", "format", f"--store={cluster.store}", f"--copies={cluster.redundancy}"]
-    story.tell(f"dog {' '.join(words)}")
-    cluster.dog(*words)
-
-    story.tell(f"dog vdi create disk {size}, and the image goes in through NBD of sheep 0")
-    cluster.dog("vdi", "create", "disk", str(size))
+    story.tell(f"dog vdi create disk {size}, and the image goes in through NBD of host {first.address}")
+    first.dog("vdi", "create", "disk", str(size))
     import_image(image, first, "disk", story)
     story.note(f"{size / MiB:.1f} MiB, SHA-256 {sha256(content)[:16]}...")
 
     story.tell("a snapshot of the disk, and a clone from the snapshot")
-    cluster.dog("vdi", "snapshot", "-s", "installed", "disk")
-    cluster.dog("vdi", "clone", "-s", "installed", "disk", "clone")
+    first.dog("vdi", "snapshot", "-s", "installed", "disk")
+    first.dog("vdi", "clone", "-s", "installed", "disk", "clone")
 
     story.tell(f"{CHANGE_BYTES // 1024} KiB are changed in the clone; the disk and its snapshot must not notice")
     change = random.Random(7).randbytes(CHANGE_BYTES)
-    cluster.dog("vdi", "write", "clone", str(CHANGE_OFFSET), str(CHANGE_BYTES), input=change)
+    first.dog("vdi", "write", "clone", str(CHANGE_OFFSET), str(CHANGE_BYTES), stdin=change)
     changed = content[:CHANGE_OFFSET] + change + content[CHANGE_OFFSET + CHANGE_BYTES :]
-    for line in cluster.dog("vdi", "list").stdout.decode().splitlines():
+    for line in first.dog("vdi", "list").decode().splitlines():
         story.note(line)
 
-    story.tell("kill -9 for sheep 1")
-    assert second.process is not None
-    pid = second.process.pid
-    cluster.kill(1)
-    story.note(f"process {pid} is gone; no warning was given to the others")
+    story.tell(f"kill -9 for the sheep of host {first.address}, where the cluster was created")
+    first.kill()
 
-    story.tell("everything is read back through sheep 2, while the cluster repairs itself")
+    story.tell(f"everything is read back through host {third.address}, while the cluster repairs itself")
 
-    def dog_read(*words: str) -> bytes:
-        return cluster.dog("vdi", "read", *words, "0", str(size), node=2).stdout
+    def dog_read(host: Host, *words: str) -> str:
+        return sha256(host.dog("vdi", "read", *words, "0", str(size)))
 
     results = [
-        ("disk, by dog", sha256(dog_read("disk")) == sha256(content)),
+        ("disk, by dog", dog_read(third, "disk") == sha256(content)),
         ("disk, by NBD", sha256(read_by_nbd(third, "disk", size)) == sha256(content)),
-        ("snapshot, by dog", sha256(dog_read("-s", "installed", "disk")) == sha256(content)),
-        ("clone, by dog", sha256(dog_read("clone")) == sha256(changed)),
+        ("snapshot, by dog", dog_read(third, "-s", "installed", "disk") == sha256(content)),
+        ("clone, by dog", dog_read(third, "clone") == sha256(changed)),
         ("clone, by NBD", sha256(read_by_nbd(third, "clone", size)) == sha256(changed)),
     ]
 
-    story.tell("recovery ends; sheep 1 comes back and gets what it missed")
-    cluster.wait_recovered()
-    cluster.restart(1)
-    cluster.wait_recovered()
-    story.note(f"epoch {cluster.epoch(0)}, {len(cluster.live)} sheep")
-    returned = cluster.dog("vdi", "read", "clone", "0", str(size), node=1).stdout
-    results.append(("clone, by dog from sheep 1", sha256(returned) == sha256(changed)))
+    story.tell("the two other hosts go on alone; then the killed sheep starts again and catches up")
+    wait_until(lambda: second.members() == 2, "the killed sheep to be dropped", timeout_s=WAIT_S)
+    first.run("sheep", "--config", str(first.config))
+    wait_until(first.sees_health, "a healthy cluster", timeout_s=WAIT_S)
+    story.note(f"{first.members()} hosts, and 'dog cluster health' has no complaint")
+    results.append(("clone, by dog from the restarted sheep", dog_read(first, "clone") == sha256(changed)))
     return results
 
 
@@ -193,7 +300,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n\n")[0])
     parser.add_argument("--image", type=Path, help="a raw disk image to use instead of a downloaded one")
     parser.add_argument(
-        "--driver", default="local", choices=("local", "raft", "zk", "etcd", "corosync"), help="cluster driver"
+        "--driver", default="raft", choices=("raft", "local", "zk", "etcd", "corosync"), help="cluster driver"
     )
     parser.add_argument("--store", default="plain", help="store layout: plain (default) or tree")
     parser.add_argument("--redundancy", default="3", help="copies or strips: 3 (default), 2, 2:1")
@@ -205,17 +312,15 @@ def main() -> int:
     try:
         story.tell("a disk image to work with")
         image = make_image(base, story) if options.image is None else options.image
-        story.tell("three sheep start, in zones 0, 1 and 2")
-        with SheepCluster(
-            3,
-            driver=options.driver,
-            store=options.store,
-            redundancy=options.redundancy,
-            nbd=True,
-            base=base / "cluster",
-        ) as cluster:
-            story.note(", ".join(f"{sheep.address} (NBD {sheep.nbd_port})" for sheep in cluster.sheep))
-            results = main_job(cluster, image, story)
+        with ExitStack() as stack:
+            driver = driver_spec(options.driver, base, stack)
+            port = hold_port(stack)
+            hosts = [Host(address, port, base / address) for address in ADDRESSES]
+            for host in hosts:
+                stack.callback(host.kill)
+            redundancy = {"copies": "3", "ec": "2:1"}.get(options.redundancy, options.redundancy)
+            make_cluster(hosts, driver, options.store, redundancy, story)
+            results = main_job(hosts, image, story)
         return 0 if summary(results, image.stat().st_size, story) else 1
     except KeyboardInterrupt:
         print("\ninterrupted; cleaning up", flush=True)

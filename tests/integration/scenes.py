@@ -16,19 +16,22 @@ from sheepdog.client.volume import Inode, ObjectWriteError, Piece, Volume, find_
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid, is_attribute, is_data, is_inode, is_ledger
 from sheepdog.model.inode import HEADER_BYTES, InodeHeader
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.cluster import SETUPS, SheepCluster, wait_until
 from sheepdog.wire.results import Result
 
 KiB = 1024
 MiB = 1024 * KiB
 
+SETUP = os.environ.get("SHEEPDOG_TEST_SETUP", "init")
+DRIVER = os.environ.get("SHEEPDOG_TEST_CLUSTER", SETUPS[SETUP][0])
+
 
 def most_may_die(start: Callable[..., SheepCluster]) -> Callable[..., SheepCluster]:
-    """``start`` for scenes in which most of the sheep die: in cells of the matrix with Raft these run on the local
-    driver, because the few that are left serve nobody under Raft."""
+    """``start`` for scenarios in which a minority of the sheep must go on serving. Raft forbids that, so these run on
+    the local driver instead of Raft."""
 
     def started(*arguments: Any, **options: Any) -> SheepCluster:  # Any: handed on to SheepCluster
-        if os.environ.get("SHEEPDOG_TEST_CLUSTER") == "raft":
+        if DRIVER == "raft":
             options.setdefault("driver", "local")
         return start(*arguments, **options)
 

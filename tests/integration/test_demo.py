@@ -7,16 +7,18 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 import pytest
+from scenes import DRIVER
+
+from sheepdog.testing.cluster import wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.timeout(180)]
 
 PROGRAM = Path(__file__).resolve().parents[2] / "examples" / "main_job.py"
 CELL = [
-    *("--driver", os.environ.get("SHEEPDOG_TEST_CLUSTER", "local")),
+    *("--driver", DRIVER),
     *("--store", os.environ.get("SHEEPDOG_TEST_STORE", "plain")),
     *("--redundancy", os.environ.get("SHEEPDOG_TEST_REDUNDANCY", "copies")),
 ]
@@ -87,11 +89,9 @@ def test_interrupted(place, image, number):
         preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
     )
     for line in program.stdout:
-        if "cluster format" in line:
+        if "sheep join" in line:
             break
-    deadline = time.monotonic() + 10
-    while len(processes_below(place)) < 3:
-        assert time.monotonic() < deadline, "no sheep to be seen"
+    wait_until(lambda: len(processes_below(place)) >= 3, "a second sheep to start")
 
     program.send_signal(number)
     rest = program.stdout.read()
