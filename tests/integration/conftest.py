@@ -2,11 +2,14 @@
 
 A cluster is shared by the tests of a module, which keep out of each other's way by the names of their volumes. Whatever
 a test does, no sheep may answer it with a traceback in its log: that is checked after every test.
+
+Clusters are set up as ``sheep init`` and ``sheep join`` do it, unless a test or SHEEPDOG_TEST_SETUP says ``classic``.
 """
 
 from __future__ import annotations
 
 import shutil
+import signal
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -21,6 +24,7 @@ HERE = Path(__file__).parent
 sys.path[:0] = [str(HERE), str(HERE.parent)]  # scenes, builders
 
 import loop_disk  # noqa: E402  from there
+from scenes import SETUP  # noqa: E402
 
 _running: list[SheepCluster] = []
 _read: dict[Path, int] = {}
@@ -43,6 +47,22 @@ def _tracebacks() -> list[str]:
     return found
 
 
+def _stop_all(cluster: SheepCluster) -> dict[int, int]:
+    """Shuts down the sheep that run, all at once because that is faster, and returns their exit codes."""
+    running = [sheep for sheep in cluster.sheep if sheep.running]
+    for sheep in running:
+        sheep.signal(signal.SIGTERM)
+    return {sheep.index: sheep.end(signal.SIGCONT) for sheep in running}  # one may be paused
+
+
+@pytest.fixture(scope="module", autouse=True)
+def default_setup() -> Iterator[None]:
+    """The tests of this directory run what users run. ``SheepCluster`` itself defaults to the classic setup."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("SHEEPDOG_TEST_SETUP", SETUP)
+        yield
+
+
 @pytest.fixture(autouse=True)
 def no_traceback() -> Iterator[None]:
     """No sheep logged a traceback during the test."""
@@ -53,11 +73,7 @@ def no_traceback() -> Iterator[None]:
 
 @pytest.fixture(scope="module")
 def start_cluster() -> Iterator[Callable[..., SheepCluster]]:
-    """A function with the arguments of ``SheepCluster`` that starts one; it ends with the module.
-
-    Tests of what depends on members that come and go leave the driver to SHEEPDOG_TEST_CLUSTER; those of dog's output
-    and the like name the local one.
-    """
+    """A function with the arguments of ``SheepCluster`` that starts one; it ends with the module."""
     mine: list[SheepCluster] = []
 
     def start(
@@ -74,7 +90,7 @@ def start_cluster() -> Iterator[Callable[..., SheepCluster]]:
 
     yield start
     for cluster in mine:
-        codes = {index: cluster.stop(index) for index, sheep in enumerate(cluster.sheep) if sheep.running}
+        codes = _stop_all(cluster)
         found = _tracebacks()
         _running.remove(cluster)
         cluster.close()
@@ -94,9 +110,7 @@ def fresh_cluster(start_cluster: Callable[..., SheepCluster]) -> Iterator[Callab
 
     yield start
     for cluster in mine:
-        for index, sheep in enumerate(cluster.sheep):
-            if sheep.running:
-                cluster.stop(index)
+        _stop_all(cluster)
 
 
 @pytest.fixture

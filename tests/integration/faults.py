@@ -28,7 +28,8 @@ from sheepdog.model.ids import data_oid, is_data
 from sheepdog.testing.cluster import SheepCluster, wait_until
 from sheepdog.wire.results import Result
 
-SESSION_S = 2.0  # of the clusters that these stories are told of
+SESSION_S = 2.0  # of the clusters that these stories are told of, except with Raft
+RAFT_SESSION_S = 5.0  # its default
 
 
 @dataclass
@@ -286,7 +287,9 @@ def everybody_alone(scene: Scene) -> None:
     cluster = scene.cluster
     assert cluster.network is not None and not cluster.driver.startswith("local")
     cluster.network.split()
-    time.sleep(SESSION_S)  # from then on nobody may believe in its session any more
+    time.sleep(
+        RAFT_SESSION_S if cluster.driver == "raft" else SESSION_S
+    )  # from then on nobody may believe in its session any more
     for sheep in cluster.sheep:
         _serves_nothing(cluster, sheep.index)
     cluster.network.heal()

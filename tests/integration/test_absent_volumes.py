@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 from recovery_scenes import MiB, fill, same_everywhere, wait_status
-from scenes import most_may_die, read_all, rows, vid_of_name, write
+from scenes import read_all, rows, vid_of_name, write
 
 from sheepdog.model.ids import inode_oid
 from sheepdog.testing.cluster import SheepCluster, wait_until
@@ -56,7 +56,7 @@ def start(cluster: SheepCluster, *indexes: int) -> None:
 def test_a_dead_node(fresh_cluster: Start) -> None:
     """Volumes whose only copy was on a node that died are listed as unavailable, with the name of the node; their names
     are not given away; one of them can be deleted and made again; the others are whole when the node is back."""
-    cluster = most_may_die(fresh_cluster)(2, redundancy="1")
+    cluster = fresh_cluster(2, redundancy="1")
     cluster.format()
     contents = spread(cluster)
     away = sorted(name for name in contents if owner(cluster, name) == [1])
@@ -92,7 +92,7 @@ def test_a_dead_node(fresh_cluster: Start) -> None:
 def test_new_addresses(fresh_cluster: Start, redundancy: str) -> None:
     """All nodes get new addresses: ``cluster recover force`` leads to a running cluster with all volumes, also if it
     is shut down before they have been brought back."""
-    cluster = most_may_die(fresh_cluster)(2, redundancy=redundancy)
+    cluster = fresh_cluster(2, redundancy=redundancy)
     cluster.format()
     contents = spread(cluster) if redundancy == "1" else {"vm": fill(cluster, "vm", 1)}
     cluster.dog("vdi", "snapshot", "-s", "s", next(iter(contents)))
@@ -117,7 +117,7 @@ def test_new_addresses(fresh_cluster: Start, redundancy: str) -> None:
 
 def test_one_new_address(fresh_cluster: Start) -> None:
     """A node that comes back under another address, while the others run, brings back what only it has."""
-    cluster = most_may_die(fresh_cluster)(2, redundancy="1")
+    cluster = fresh_cluster(2, redundancy="1")
     cluster.format()
     contents = spread(cluster)
     cluster.stop(1)

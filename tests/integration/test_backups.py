@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 
 @pytest.fixture(scope="module")
 def cluster(start_cluster):
-    cluster = start_cluster(3, driver="local", redundancy="2")
+    cluster = start_cluster(3, redundancy="2")
     cluster.format()
     return cluster
 
@@ -138,7 +138,7 @@ def test_lost_cluster(cluster, start_cluster, tmp_path):
     assert "There is no terminal to ask for the passphrase" in refused(cluster, 64, "backup", "list", place)
     assert [vdi["name"] for vdi in json.loads(out(cluster, "backup", "list", place, "--json", *options))] == names
 
-    new = start_cluster(2, driver="local", redundancy="2")
+    new = start_cluster(2, redundancy="2")
     new.format()
     out(new, "vdi", "create", "guest4", "4M")
     why = refused(new, 3, "backup", "restore", place, "--all", "--at", first, *options)
@@ -182,7 +182,7 @@ def test_damage_and_retention(cluster, tmp_path):
 
 def test_s3_and_a_killed_sheep(start_cluster, monkeypatch):
     """On an S3 server, too: that of another cluster. The sheep that the run talks to dies in the middle."""
-    server = start_cluster(1, driver="local", redundancy="1", options=("-r", "host=127.0.0.1,port=0,s3"))
+    server = start_cluster(1, redundancy="1", options=("-r", "host=127.0.0.1,port=0,s3"))
     server.format()
     user = json.loads(out(server, "http", "user", "add", "alice", "--json"))
     (address,) = re.findall(r"http service listen at ([0-9.:]+)", server.sheep[0].log_tail(1_000_000))
@@ -192,7 +192,7 @@ def test_s3_and_a_killed_sheep(start_cluster, monkeypatch):
     s3.create_bucket(Bucket="box")
     place = ("s3://box/some/where", "--endpoint", f"http://{address}")
 
-    cluster = start_cluster(3, driver="local", redundancy="2")
+    cluster = start_cluster(3, redundancy="2")
     cluster.format()
     make(cluster, "v", "128M", (1, 0, 96 * MiB))
     run = running_dog(cluster, "backup", "run", *place, "--json")

@@ -255,7 +255,7 @@ def test_lines_of_operations_and_locks(tmp_path: Path) -> None:
 
 def test_asked_to_end_again_and_again(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """SIGTERM that comes while a sheep ends changes nothing: it still ends in order, says so and takes its pid file."""
-    cluster = fresh_cluster(1, driver="local", store="plain", redundancy="1")
+    cluster = fresh_cluster(1, store="plain", redundancy="1")
     cluster.format("-z", "20")
     sheep = cluster.sheep[0]
     assert sheep.process is not None and sheep.pid_path.exists()

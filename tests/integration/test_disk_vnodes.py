@@ -12,14 +12,14 @@ from typing import TypeVar
 import pytest
 from builders import stores
 from recovery_scenes import MiB, all_agree, exited, fill, in_place, nodes, same_everywhere, shards
-from scenes import pattern, wait_serving
+from scenes import SETUP, pattern, wait_serving
 
 from sheepdog.model.ids import data_oid, inode_oid, is_data
 from sheepdog.model.ring import Ring
 from sheepdog.testing.cluster import SheepCluster, wait_until
 from sheepdog.wire.opcodes import Op
 
-pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.timeout(240)]
 
 Start = Callable[..., SheepCluster]
 T = TypeVar("T")
@@ -27,6 +27,8 @@ T = TypeVar("T")
 GiB = 1 << 30
 SIZES = ((512, 256), (256, 384), (1000, 2))  # GiB; of the disks of each sheep
 VNODES = (128 + 64, 64 + 96, 250 + 1)  # one for 4 GiB of each disk, or a part of them
+GROWING = [1, 2] if SETUP == "init" else []  # members in the epochs before all three sheep have joined
+FULL = len(GROWING) + 1  # the first epoch of all three
 
 
 def weighed(directory: Path, size: int) -> Path:
@@ -106,12 +108,13 @@ def test_disks_come_and_go(fresh_cluster: Start, tmp_path: Path) -> None:
     a reweight, after which everything is where it belongs and nothing is lost; dog tells the disks of each node."""
     cluster = three(fresh_cluster, tmp_path)
     contents = {"a": fill(cluster, "a", 1, size=64 * MiB), "b": fill(cluster, "b", 2, size=64 * MiB, node=1)}
-    changed(cluster, 1, VNODES)
+    changed(cluster, FULL, VNODES)
     on_own_disks(cluster)
     ports = sorted((sheep.port, number) for sheep, number in zip(cluster.sheep, VNODES, strict=True))
     info = cluster.dog("cluster", "info", "-v").stdout.decode()
     assert "Cluster vnodes strategy: auto\nCluster vnode mode: disk\n" in info
-    assert info.endswith(f"[{', '.join(f'127.0.0.1:{port}:{number}(2)' for port, number in ports)}]\n")
+    members = ", ".join(f"127.0.0.1:{port}:{number}(2)" for port, number in ports)
+    assert info.splitlines()[-FULL].endswith(f"[{members}]")
     listed = json.loads(cluster.dog("node", "list", "--json").stdout)
     assert [(row["vnodes"], row["disks"], row["space"]) for row in listed] == [
         (number, 2, sum(SIZES[VNODES.index(number)]) * GiB) for _, number in ports
@@ -122,7 +125,7 @@ def test_disks_come_and_go(fresh_cluster: Start, tmp_path: Path) -> None:
     more = weighed(tmp_path / "disk0more", 800 * GiB)
     cluster.dog("node", "md", "plug", str(more), input=b"yes\n", node=0)
     cluster.sheep[0].disks += (more,)
-    changed(cluster, 2, (VNODES[0] + 200, *VNODES[1:]))
+    changed(cluster, FULL + 1, (VNODES[0] + 200, *VNODES[1:]))
     assert [path for (oid, _), path in shards(cluster, 0).items() if is_data(oid) and path.startswith(str(more))]
     same_everywhere(cluster, contents)
     on_own_disks(cluster)
@@ -131,7 +134,7 @@ def test_disks_come_and_go(fresh_cluster: Start, tmp_path: Path) -> None:
     cluster.dog("node", "md", "unplug", str(gone), input=b"yes\n", node=0)
     shutil.rmtree(gone)
     cluster.sheep[0].disks = tuple(kept)
-    changed(cluster, 3, (264, *VNODES[1:]))
+    changed(cluster, FULL + 2, (264, *VNODES[1:]))
     contents["c"] = fill(cluster, "c", 3, size=32 * MiB, node=2)
     same_everywhere(cluster, contents)
 
@@ -139,11 +142,11 @@ def test_disks_come_and_go(fresh_cluster: Start, tmp_path: Path) -> None:
     shutil.rmtree(lost)
     cluster.sheep[1].disks = (kept_one,)
     same_everywhere(cluster, contents)
-    changed(cluster, 4, (264, 96, VNODES[2]))
+    changed(cluster, FULL + 3, (264, 96, VNODES[2]))
     same_everywhere(cluster, contents)
     on_own_disks(cluster)
     rows = cluster.dog("cluster", "info", "-r", node=2).stdout.decode().splitlines()[2:]
-    assert [row.count("(2)") for row in rows] == [2, 3, 2, 3]
+    assert [row.count("(2)") for row in rows] == [2, 3, 2, 3, *reversed(GROWING)]
     assert "(3)" in rows[2] and "(1)" in rows[0]
 
 
@@ -153,7 +156,7 @@ def test_nodes_come_and_go(fresh_cluster: Start, tmp_path: Path) -> None:
     cluster = three(fresh_cluster, tmp_path)
     contents = {"a": fill(cluster, "a", 4, size=64 * MiB)}
     cluster.kill(2)
-    changed(cluster, 2, (*VNODES[:2], 0))
+    changed(cluster, FULL + 1, (*VNODES[:2], 0))
     same_everywhere(cluster, contents)
 
     cluster.options = ()
@@ -175,13 +178,13 @@ def test_nodes_come_and_go(fresh_cluster: Start, tmp_path: Path) -> None:
     assert exited(cluster, 2) == 1
     assert "33 disks; with --disk-vnodes a sheep has at most 32" in cluster.sheep[2].log_tail()
     cluster.sheep[2].disks = disks
-    assert cluster.epoch(0) == 2
+    assert cluster.epoch(0) == FULL + 1
 
     cluster.restart(2)
-    changed(cluster, 3, VNODES)
+    changed(cluster, FULL + 2, VNODES)
     files = {path.name: path.stat().st_size for path in (cluster.sheep[0].directory / "epoch").iterdir()}
-    assert files == {"00000001": 3 * 592 + 8, "00000002": 2 * 592 + 8, "00000003": 3 * 592 + 8}
-    newest = str(cluster.sheep[0].directory / "epoch" / "00000003")
+    assert files == {f"{epoch:08d}": count * 592 + 8 for epoch, count in enumerate([*GROWING, 3, 2, 3], start=1)}
+    newest = str(cluster.sheep[0].directory / "epoch" / f"{FULL + 2:08d}")
     for oid in (1, 2, 3, 4):
         (first,) = Ring(nodes(cluster, 0)).holders(oid, 1)
         said = cluster.dog("upgrade", "object-location", newest, f"{oid:x}").stderr.decode()
@@ -190,7 +193,7 @@ def test_nodes_come_and_go(fresh_cluster: Start, tmp_path: Path) -> None:
 
     shut_down(cluster)
     start_again(cluster)
-    changed(cluster, 3, VNODES)
+    changed(cluster, FULL + 2, VNODES)
     same_everywhere(cluster, contents)
 
     shut_down(cluster)
@@ -198,7 +201,7 @@ def test_nodes_come_and_go(fresh_cluster: Start, tmp_path: Path) -> None:
     shutil.rmtree(lost)
     cluster.sheep[0].disks = (kept,)
     start_again(cluster)
-    changed(cluster, 4, (64, *VNODES[1:]))
+    changed(cluster, FULL + 3, (64, *VNODES[1:]))
     same_everywhere(cluster, contents)
     on_own_disks(cluster)
 
@@ -209,7 +212,7 @@ def test_built_store(tmp_path: Path) -> None:
     sizes = ((40, 12), (4, 61))
     disks = [[tmp_path / f"disk{index}{letter}" for letter in "ab"] for index in range(2)]
     cluster = SheepCluster(
-        2, driver="local", base=tmp_path, store="plain", redundancy="1", disks=disks, options=("--disk-vnodes",)
+        2, setup="classic", base=tmp_path, store="plain", redundancy="1", disks=disks, options=("--disk-vnodes",)
     )
     try:
         builders, records, owners = [], [], {}

@@ -271,15 +271,13 @@ def weigh(directory: Path, size: int) -> None:
 def test_no_recovery_that_would_overfill(fresh_cluster: Start) -> None:
     """Formatted with -F, the cluster does not rebuild what the nodes that are left have no space for; everything can be
     read and written, and when a node joins again all copies are made (MD-14)."""
-    cluster = fresh_cluster(3, disks=())
-    for index in range(3):
-        cluster.kill(index)
-        shutil.rmtree(cluster.sheep[index].directory)
-        weigh(cluster.sheep[index].directory / "obj", 29 * MiB)
-    for index in range(3):
-        cluster.restart(index, wait=False)
-    cluster.wait_members()
-    cluster.dog("cluster", "format", "-c", "2", "-z", "20", "-F")
+
+    def prepare(cluster: SheepCluster) -> None:
+        for sheep in cluster.sheep:
+            weigh(sheep.directory / "obj", 29 * MiB)
+
+    cluster = fresh_cluster(3, redundancy="2", disks=(), prepare=prepare)
+    cluster.format("-z", "20", "-F")
     content = bytearray(fill(cluster, "f", 14, size=30 * MiB))
     before = copies_by_object(cluster, (0, 1))
     assert any(len(holders) == 1 for holders in before.values())
@@ -311,7 +309,7 @@ def test_bigger_disk_lost_with_strips(fresh_cluster: Start) -> None:
     """A node of an erasure-coded cluster that loses the bigger of its two disks costs nobody a read, before and after
     its strips are rebuilt on the smaller one (MD-8)."""
     cluster = fresh_cluster(4, redundancy="2:1", disks=())
-    cluster.dog("cluster", "format", "-c", "2:1")
+    cluster.format()
     big = cluster.base / "disk1big"
     weigh(big, 1 << 40)
     cluster.dog("node", "md", "plug", str(big), input=b"yes\n", node=1)
@@ -333,7 +331,7 @@ def test_more_disks_than_the_protocol_can_list(fresh_cluster: Start) -> None:
     def prepare(cluster: SheepCluster) -> None:
         cluster.sheep[0].disks = tuple(cluster.base / f"disk{number:02}" for number in range(70))
 
-    cluster = fresh_cluster(1, driver="local", store="plain", redundancy="1", prepare=prepare)
+    cluster = fresh_cluster(1, store="plain", redundancy="1", prepare=prepare)
     cluster.format("-z", "20")
     assert paths(cluster, 0) == [str(path) for path in cluster.sheep[0].disks]
 

@@ -21,7 +21,7 @@ NODES = 7
 @pytest.fixture(scope="module")
 def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
     """Seven nodes, 3 copies, objects of 1 MiB."""
-    cluster = start_cluster(NODES, driver="local", store="plain", redundancy="3")
+    cluster = start_cluster(NODES, store="plain", redundancy="3")
     cluster.format("-z", "20")
     return cluster
 

@@ -29,7 +29,7 @@ from scenes import (
 from sheepdog.model.ids import is_ledger
 from sheepdog.testing.cluster import SheepCluster, run_python, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 COLUMNS = (0, 1, 2, 3, 7, 8, 9, 10)  # all but the space and the time
 
@@ -37,13 +37,15 @@ COLUMNS = (0, 1, 2, 3, 7, 8, 9, 10)  # all but the space and the time
 @pytest.fixture(scope="module")
 def source(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
     """Where states are saved: three nodes, 2 copies, objects of 1 MiB."""
-    return start_cluster(3, driver="local", store="plain", redundancy="2")
+    return start_cluster(3, store="plain", redundancy="2")
 
 
 @pytest.fixture(scope="module")
 def target(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
     """Where states are loaded: four nodes, not formatted at first."""
-    return start_cluster(4, driver="local", store="plain", redundancy="1")
+    cluster = start_cluster(4, store="plain", redundancy="1")
+    cluster.grow()
+    return cluster
 
 
 def clean(cluster: SheepCluster) -> None:
@@ -413,7 +415,7 @@ def test_fixed_vnodes(source: SheepCluster, fresh_cluster: Callable[..., SheepCl
     write(source, "v", 0, pattern(5, 2 * MiB))
     source.dog("vdi", "snapshot", "-s", "s", "v")
     source.dog("cluster", "snapshot", "save", "x", str(tmp_path))
-    fixed = fresh_cluster(1, driver="local", store="plain", redundancy="1", options=("-V", "50"))
+    fixed = fresh_cluster(1, store="plain", redundancy="1", options=("-V", "50"))
     question = "Number of copies (2) is larger than number of zones (1).\nAre you sure you want to continue? [yes/no]: "
     declined = fixed.dog("cluster", "snapshot", "load", "x", str(tmp_path), input=b"no\n")
     assert (declined.stdout.decode(), declined.stderr) == (question, b"")

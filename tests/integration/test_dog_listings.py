@@ -28,7 +28,7 @@ SIZE = r"\d+(?:\.\d)? [MGTP]B"
 @pytest.fixture(scope="module")
 def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
     """Three nodes, the last one a gateway, 2 copies, one volume of 3 MiB with a snapshot and a clone."""
-    cluster = start_cluster(3, gateways=1, driver="local", store="plain", redundancy="2")
+    cluster = start_cluster(3, setup="classic", gateways=1, store="plain", redundancy="2")
     cluster.format("-z", "20")
     cluster.dog("vdi", "create", "vol", "3M")
     write(cluster, "vol", 0, pattern(1, 2 * MiB))
@@ -186,7 +186,7 @@ def test_node_vnodes(cluster: SheepCluster, start_cluster: Callable[..., SheepCl
     """VN-8: refused in an automatic cluster; in a fixed one the number changes with a new epoch."""
     refused = cluster.dog("node", "vnodes", "set", "10", check=False)
     assert (refused.returncode, refused.stderr.splitlines()[-1]) == (255, b"Failed to execute request")
-    fixed = start_cluster(2, driver="local", store="plain", redundancy="1", options=("-V", "60"))
+    fixed = start_cluster(2, setup="classic", store="plain", redundancy="1", options=("-V", "60"))
     without = fixed.dog("cluster", "format", "-c", "1", check=False)
     assert (without.returncode, without.stderr) == (
         1, b"Need to specify the option of '-V', because there are vnode strategy of sheep is fixed in the cluster\n",
@@ -315,7 +315,7 @@ def test_unknown_store(cluster: SheepCluster) -> None:
 def test_a_waiting_cluster(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """CLI-5: while nodes are missing after a shutdown every command says so, with its own words and code, and force
     recovery makes the cluster run."""
-    cluster = fresh_cluster(2, driver="local", store="plain", redundancy="2")
+    cluster = fresh_cluster(2, setup="classic", store="plain", redundancy="2")
     cluster.format("-z", "20")
     cluster.dog("vdi", "create", "v", "1M")
     vid = vid_of_name(cluster, "v")
@@ -362,7 +362,7 @@ def test_a_waiting_cluster(fresh_cluster: Callable[..., SheepCluster]) -> None:
 def test_a_halted_cluster(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """CLI-5: in strict mode with a zone too few, what writes is refused, each command in its own words, and changes
     nothing; what reads works. When the node is back all of it works again."""
-    cluster = fresh_cluster(2, driver="local", store="plain", redundancy="2")
+    cluster = fresh_cluster(2, setup="classic", store="plain", redundancy="2")
     cluster.format("-t", "-z", "20")
     cluster.dog("vdi", "create", "v", "3M")
     write(cluster, "v", 0, pattern(1, MiB))
@@ -451,7 +451,7 @@ def test_progress_on_a_terminal(cluster: SheepCluster) -> None:
 
 def test_node_kill_and_death(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """CLI-7, MEM-25: kill by id and -l end the right node; dog says that its sheep is dead."""
-    cluster = fresh_cluster(3, driver="local", store="plain", redundancy="1")
+    cluster = fresh_cluster(3, setup="classic", store="plain", redundancy="1")
     cluster.format("-z", "20")
     order = in_order(cluster)
     for words in ((), ("x",), ("3",), ("-l", "1")):
@@ -476,7 +476,7 @@ def test_node_kill_and_death(fresh_cluster: Callable[..., SheepCluster]) -> None
 
 def test_many_volumes(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """More than are read side by side: every one is listed, with what it holds; one of them by its name alone."""
-    cluster = fresh_cluster(1, driver="local", store="plain", redundancy="1")
+    cluster = fresh_cluster(1, store="plain", redundancy="1")
     cluster.format("-z", "20")
     count = 300
     with cluster.connect() as connection:

@@ -20,7 +20,7 @@ from sheepdog.testing.cluster import SheepCluster, wait_until
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 NORMAL, SHARED = 0, 1
 TGT = 0x0020
@@ -29,7 +29,9 @@ HEADING = "  Name         Id  VDI id  Tag            Owner node(s)\n"
 
 @pytest.fixture(scope="module")
 def formatted(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
-    return start_cluster(3, driver="local", store="plain", redundancy="2", nbd=True)
+    cluster = start_cluster(3, store="plain", redundancy="2", nbd=True)
+    cluster.format()
+    return cluster
 
 
 @pytest.fixture

@@ -27,7 +27,7 @@ USED = "it is in use by nbd "
 @pytest.fixture(scope="module")
 def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
     """Two nodes that serve NBD, objects of 1 MiB; each test has names of its own."""
-    cluster = start_cluster(2, driver="local", store="plain", redundancy="2", nbd=True)
+    cluster = start_cluster(2, store="plain", redundancy="2", nbd=True)
     cluster.format("-z", "20")
     return cluster
 
@@ -155,7 +155,7 @@ def test_alter_copy_during_a_snapshot(cluster: SheepCluster) -> None:
 
 def test_an_interrupted_deletion(start_cluster: Callable[..., SheepCluster]) -> None:
     """Ctrl-C, and the death of the sheep that was asked, end no deletion: the volume is gone, and so is its data."""
-    cluster = start_cluster(3, driver="local", store="plain", redundancy="2")
+    cluster = start_cluster(3, store="plain", redundancy="2")
     cluster.format("-z", "20")
     cluster.dog("vdi", "create", "-P", "big", "100M")
     cluster.dog("vdi", "create", "small", "1M")

@@ -20,7 +20,7 @@ def cluster(
     start_cluster: Callable[..., SheepCluster], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> SheepCluster:
     """One node and one volume; dog puts what it fetches into a directory of the test."""
-    cluster = start_cluster(1, driver="local", store="plain", redundancy="1")
+    cluster = start_cluster(1, store="plain", redundancy="1")
     cluster.format("-z", "20")
     cluster.dog("vdi", "create", "v", "2M")
     monkeypatch.setenv("TMPDIR", str(tmp_path))

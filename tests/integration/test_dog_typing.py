@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 @pytest.fixture(scope="module")
 def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
     """One node; each test has names of its own."""
-    cluster = start_cluster(1, driver="local", store="plain", redundancy="1")
+    cluster = start_cluster(1, store="plain", redundancy="1")
     cluster.format("-z", "20")
     return cluster
 

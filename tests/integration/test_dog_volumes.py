@@ -36,7 +36,7 @@ PiB = 1 << 50
 @pytest.fixture(scope="module")
 def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
     """Five nodes, 2 copies, objects of 1 MiB; each test has names of its own."""
-    cluster = start_cluster(5, driver="local", store="plain", redundancy="2")
+    cluster = start_cluster(5, store="plain", redundancy="2")
     cluster.format("-z", "20")
     return cluster
 
@@ -57,7 +57,7 @@ def refused(cluster: SheepCluster, code: int, stderr: str, *words: str, stdout: 
 def test_recycling_after_a_restart(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """VDI-15: what was deleted before a restart of everybody still counts as deleted: the rest of the family takes its
     inodes along, the numbers come back, and all sheep agree on what is used and deleted."""
-    cluster = fresh_cluster(2, driver="local", store="plain", redundancy="1")
+    cluster = fresh_cluster(2, store="plain", redundancy="1")
     cluster.format("-R", "-z", "20")
     cluster.dog("vdi", "create", "v", "2M")
     for tag in ("a", "b"):
@@ -94,7 +94,7 @@ def restart_all(cluster: SheepCluster) -> None:
 def test_recycling(start_cluster: Callable[..., SheepCluster]) -> None:
     """VDI-14, VDI-15: without -R deleted vids stay used and their inodes stay; with it ids start from the lowest free
     one, a name with snapshots cannot be made again, and a family that is deleted as a whole leaves no inode."""
-    cluster = start_cluster(1, driver="local", store="plain", redundancy="1")
+    cluster = start_cluster(1, store="plain", redundancy="1")
     cluster.format("-z", "20")
     cluster.dog("vdi", "create", "v", "1M")
     cluster.dog("vdi", "delete", "v")
@@ -175,7 +175,7 @@ def test_alter_copies_refused(cluster: SheepCluster) -> None:
 def test_alter_copies_of_the_cluster(start_cluster: Callable[..., SheepCluster]) -> None:
     """VDI-16: the default changes for later vdis only; the same value, an erasure code and a declined question change
     nothing."""
-    cluster = start_cluster(2, driver="local", store="plain", redundancy="1")
+    cluster = start_cluster(2, store="plain", redundancy="1")
     cluster.format("-z", "20")
     cluster.dog("vdi", "create", "before", "1M")
     refused(cluster, 1, "The cluster's redundancy level is already set to 1, nothing changed.\n",
@@ -220,7 +220,7 @@ def test_object_sizes(cluster: SheepCluster) -> None:
 
 def test_tracking(start_cluster: Callable[..., SheepCluster]) -> None:
     """VDI-21, CLI-4: location, track, listings and the disks agree after the oldest node left and three others came."""
-    cluster = start_cluster(5, driver="local", store="plain", redundancy="2")
+    cluster = start_cluster(5, setup="classic", store="plain", redundancy="2")
     for index in (3, 4):
         cluster.stop(index)
     cluster.wait_members()
@@ -279,7 +279,7 @@ def test_hyper_volume(start_cluster: Callable[..., SheepCluster]) -> None:
     """HV-1, HV-2, HV-5, SNAP-12: 16 PB are listed, ten places up to the end read what was written, holes are zeros; the
     same with a node gone, after its return and after a restart of everybody, and so for snapshots, a clone and strips;
     deleting frees the objects and the nodes of the tree."""
-    cluster = start_cluster(3, driver="local", store="plain", redundancy="2")
+    cluster = start_cluster(3, store="plain", redundancy="2")
     cluster.format()
     snapshots: dict[tuple[str, str], bytes] = {}
     for name, words in (("chain", ("-z", "20")), ("strips", ("-z", "20", "-c", "2:1"))):

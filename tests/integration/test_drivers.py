@@ -65,7 +65,10 @@ def test_from_driver_to_driver(sheep_cluster, tmp_path, servers):
 
     A sheep of another cluster that is sent to the same place ends with a message, and changes nothing (MEM-9).
     """
-    cluster, foreign = sheep_cluster(3, driver="local"), sheep_cluster(1, driver="local")
+    cluster, foreign = (
+        sheep_cluster(3, setup="classic", driver="local"),
+        sheep_cluster(1, setup="classic", driver="local"),
+    )
     fill(cluster)
     foreign.format()
     foreign.stop(0)
@@ -109,7 +112,7 @@ def test_service_stops(sheep_cluster, tmp_path, servers, driver):
     """Without its coordination service no sheep serves; when it is back all are members again and nothing is lost."""
     start, spec = STARTERS[driver]
     service = start(tmp_path, servers)
-    cluster = sheep_cluster(3, driver=spec.format(service.address, "sheepdog"))
+    cluster = sheep_cluster(3, setup="classic", driver=spec.format(service.address, "sheepdog"))
     fill(cluster)
     service.pause()
     wait_until(lambda: not any(serving(cluster, i) for i in range(3)), "all sheep to stop serving", timeout_s=30)
@@ -155,7 +158,7 @@ def test_partition(sheep_cluster, tmp_path, servers, driver):
     start, spec = STARTERS[driver]
     service = start(tmp_path, servers)
     cable = Cable(service.address, servers)
-    cluster = sheep_cluster(3, driver=spec.format(cable.address, "sheepdog"))
+    cluster = sheep_cluster(3, setup="classic", driver=spec.format(cable.address, "sheepdog"))
     cluster._specs[:2] = [spec.format(service.address, "sheepdog")] * 2
     for index in range(2):
         cluster.stop(index)
@@ -204,7 +207,7 @@ def test_session_expires(sheep_cluster, tmp_path, servers, driver):
     """
     start, spec = STARTERS[driver]
     service = start(tmp_path, servers)
-    cluster = sheep_cluster(3, driver=spec.format(service.address, "sheepdog"))
+    cluster = sheep_cluster(3, setup="classic", driver=spec.format(service.address, "sheepdog"))
     fill(cluster)
     for victim, other in ((1, 0), (0, 2)):
         before = cluster.epoch(other)
@@ -230,7 +233,7 @@ def test_early_return(sheep_cluster, tmp_path, servers, driver):
     spec = driver
     if driver == "zk":  # a busy machine needs longer to start a sheep than the 2 s that sessions last in other tests
         spec = f"zk:{services.start_zookeeper(tmp_path, servers).address}/sheepdog,timeout=10000"
-    cluster = sheep_cluster(3, driver=spec)
+    cluster = sheep_cluster(3, setup="classic", driver=spec)
     fill(cluster)
     cluster.kill(1)
     cluster.sheep[1].start(cluster._specs[1], (), sync=False)  # at once; ``restart`` would wait for ZooKeeper
@@ -249,7 +252,9 @@ def test_two_clusters(sheep_cluster, tmp_path, servers, driver):
     """MEM-23: clusters with different paths in one service never see each other, even while both change."""
     start, spec = STARTERS[driver]
     service = start(tmp_path, servers)
-    one, other = (sheep_cluster(2, driver=spec.format(service.address, name)) for name in ("one", "other"))
+    one, other = (
+        sheep_cluster(2, setup="classic", driver=spec.format(service.address, name)) for name in ("one", "other")
+    )
     fill(one)
     one.kill(1)
     one.wait_members(timeout_s=60)
@@ -263,7 +268,7 @@ def test_two_clusters(sheep_cluster, tmp_path, servers, driver):
 def test_raft_majority_dies(sheep_cluster):
     """The last of three voters serves nothing alone, and says so as soon as it does not; with the others back the data
     is there."""
-    cluster = sheep_cluster(3, driver="raft")
+    cluster = sheep_cluster(3, setup="classic", driver="raft")
     fill(cluster)
     cluster.kill(0)
     cluster.kill(1)
@@ -285,7 +290,7 @@ def test_raft_majority_dies(sheep_cluster):
 
 def test_power_cut(sheep_cluster):
     """After a power cut the first sheep waits for the others for as long as it takes, and says for whom."""
-    cluster = sheep_cluster(3, driver="raft")
+    cluster = sheep_cluster(3, setup="classic", driver="raft")
     fill(cluster)
     for index in range(3):
         cluster.kill(index)
@@ -314,7 +319,7 @@ def test_raft_join_by_any_member(tmp_path, servers):
     """
     (voter, follower, dead), options = raft_list(tmp_path, servers, 3)
     everybody = f"raft:{voter},{follower},voters=1,{options}"
-    cluster = SheepCluster(3, driver="raft", base=tmp_path / "sheep")
+    cluster = SheepCluster(3, setup="classic", driver="raft", base=tmp_path / "sheep")
     servers.callback(cluster.close)
     cluster._specs = [
         f"{everybody},self={voter}",
@@ -347,7 +352,7 @@ def test_raft_voter_replaced(tmp_path, servers, old):
     loss of yet another voter, and the old one comes back and follows, with the command line that it always had."""
     (*voters, new), options = raft_list(tmp_path, servers, 4)
     everybody = f"raft:{','.join(voters)},{options}"
-    cluster = SheepCluster(4, driver="raft", base=tmp_path / "sheep")
+    cluster = SheepCluster(4, setup="classic", driver="raft", base=tmp_path / "sheep")
     servers.callback(cluster.close)
     cluster._specs = [f"{everybody},self={own}" for own in voters] + [f"{everybody},self=none,listen={new}"]
     cluster.start()
@@ -390,7 +395,7 @@ def test_raft_voter_replaced(tmp_path, servers, old):
 @ALL
 def test_stopped_sheep_returns(sheep_cluster, driver):
     """A stopped process is left behind by the others, which go on; awake it joins again before it serves."""
-    cluster = sheep_cluster(3, driver=driver)
+    cluster = sheep_cluster(3, setup="classic", driver=driver)
     fill(cluster)
     changed = bytes(MiB) + DATA[MiB:]
     cluster.pause(1)
@@ -503,8 +508,8 @@ def test_wrong_secret(tmp_path, servers):
     (voter,) = services.hold_ports(1, servers)
     raft = f"raft:{HOST}:{voter},password-file={tmp_path}/right"
     with (
-        SheepCluster(1, driver=f"zk:{zookeeper}/s,timeout=2000,auth=me:secret", base=tmp_path / "zk"),
-        SheepCluster(1, driver=raft, base=tmp_path / "members"),
+        SheepCluster(1, setup="classic", driver=f"zk:{zookeeper}/s,timeout=2000,auth=me:secret", base=tmp_path / "zk"),
+        SheepCluster(1, setup="classic", driver=raft, base=tmp_path / "members"),
     ):
         assert_refused(tmp_path, [(f"zk:{zookeeper}/s,timeout=2000,auth=me:guess", "denies access")])
         raft = f"raft:{HOST}:{voter},self=none,password-file={tmp_path}/wrong"

@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 @pytest.fixture(scope="module")
 def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
     """Six nodes, 4:2 by default; no test changes its membership."""
-    cluster = start_cluster(6, driver="local", store="plain", redundancy="4:2", nbd=True)
+    cluster = start_cluster(6, store="plain", redundancy="4:2", nbd=True)
     cluster.format()
     return cluster
 
@@ -195,7 +195,7 @@ def test_snapshots_and_clones(cluster):
 
 def test_cluster_snapshot(fresh_cluster, tmp_path):
     """EC-8, EC-9: a cluster snapshot brings back erasure-coded snapshots, with the default of the cluster."""
-    cluster = fresh_cluster(3, driver="local", store="plain", redundancy="2:1")
+    cluster = fresh_cluster(3, store="plain", redundancy="2:1")
     cluster.format()
     cluster.dog("vdi", "create", "alpha", "8M")
     write(cluster, "alpha", 0, pattern(20, 5 * MiB))
@@ -252,7 +252,7 @@ def test_nbd(cluster):
 
 def test_losing_nodes(fresh_cluster):
     """EC-2, EC-3, EC-6: 2:1 on four nodes. Reads and partial writes are right while nodes die one by one and return."""
-    cluster = fresh_cluster(4, driver="local", store="plain", redundancy="2:1")
+    cluster = fresh_cluster(4, store="plain", redundancy="2:1")
     cluster.format()
     cluster.dog("vdi", "create", "alpha", "32M")
     content = bytearray(pattern(30, 24 * MiB))
@@ -296,7 +296,7 @@ def live_strips(cluster: SheepCluster, vid: int) -> set[int]:
 
 def test_below_data_nodes(fresh_cluster):
     """EC-4: 2:1 on three nodes, two die: the cluster runs, reads fail cleanly; both return: the data is equal."""
-    cluster = fresh_cluster(3, driver="local", store="plain", redundancy="2:1")
+    cluster = fresh_cluster(3, store="plain", redundancy="2:1")
     cluster.format()
     cluster.dog("vdi", "create", "alpha", "32M")
     content = pattern(40, 28 * MiB)
@@ -319,7 +319,7 @@ def test_below_data_nodes(fresh_cluster):
 
 def test_shutdown_and_restart(fresh_cluster):
     """EC-5: three of 14 die with recovery between, the cluster is shut down, all start again: the data is equal."""
-    cluster = fresh_cluster(14, driver="local", store="plain", redundancy="8:4", start_s=90)
+    cluster = fresh_cluster(14, store="plain", redundancy="8:4", start_s=90)
     cluster.format()
     cluster.dog("vdi", "create", "alpha", "16M")
     content = pattern(50, 12 * MiB)
@@ -348,7 +348,7 @@ def test_strict(fresh_cluster):
 
     EC-7: too few zones abort a check. Without strict mode writes go on with fewer strips (STR-2).
     """
-    cluster = fresh_cluster(4, driver="local", store="plain", redundancy="2:2")
+    cluster = fresh_cluster(4, store="plain", redundancy="2:2")
     cluster.format("-t")
     cluster.dog("vdi", "create", "alpha", "8M")
     write(cluster, "alpha", 0, pattern(60, MiB))
@@ -368,7 +368,7 @@ def test_strict(fresh_cluster):
 
 def test_killed_at_once(fresh_cluster):
     """All nodes die after partial writes and start again: all that was acknowledged is there, also by parity."""
-    cluster = fresh_cluster(3, driver="local", store="plain", redundancy="2:1")
+    cluster = fresh_cluster(3, store="plain", redundancy="2:1")
     cluster.format()
     cluster.dog("vdi", "create", "alpha", "4M")
     write(cluster, "alpha", 0, b"\x01" * MiB)
@@ -394,7 +394,7 @@ def test_killed_at_once_and_a_disk_lost(fresh_cluster):
     So has an object that is written as a whole, into files beside. The log of strips and these files are there after
     the kill and gone after an orderly end.
     """
-    cluster = fresh_cluster(3, driver="local", store="plain", redundancy="2:1")
+    cluster = fresh_cluster(3, store="plain", redundancy="2:1")
     cluster.format()
     cluster.dog("vdi", "create", "alpha", "8M")
     place, places = 256, 12  # half a stripe each

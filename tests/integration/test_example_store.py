@@ -14,7 +14,8 @@ def test_sheep_on_the_sqlite_store(sheep_cluster):
     if not any(entry.name == "sqlite" for entry in importlib.metadata.entry_points(group="sheepdog.store")):
         missing_service("the example store is not installed (pip install examples/store_sqlite)")
     cluster = sheep_cluster(2, options=("--store", "sqlite"))
-    cluster.dog("cluster", "format", "--copies=2")
+    cluster.dog("cluster", "format", "--copies=2", input=b"yes\n")
+    cluster.grow()
     content = bytes(range(256)) * 4096
     cluster.dog("vdi", "create", "disk", "8M")
     cluster.dog("vdi", "write", "disk", input=content)

@@ -38,7 +38,7 @@ DISK = disk()
 @pytest.fixture(scope="module")
 def cluster(start_cluster):
     """With the vdi v."""
-    cluster = start_cluster(3, driver="local", redundancy="2")
+    cluster = start_cluster(3, redundancy="2")
     cluster.format()
     cluster.dog("vdi", "import", "-", "v", input=DISK)
     return cluster
@@ -239,7 +239,7 @@ def test_killed(cluster, tmp_path, monkeypatch):
 
 def test_its_sheep_dies(fresh_cluster):
     """The export goes on through another one."""
-    cluster = fresh_cluster(3, driver="local", redundancy="2")
+    cluster = fresh_cluster(3, redundancy="2")
     cluster.format()
     content = pattern(3, 160 * MiB)
     cluster.dog("vdi", "import", "-", "v", input=content)

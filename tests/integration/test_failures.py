@@ -211,7 +211,7 @@ def test_everybody_crashes(fresh_cluster: Callable[..., SheepCluster]) -> None:
     writer = Writer(cluster, "crash", 6 * MiB, node=0)
     for number in range(40):
         writer.step(number)
-    listed = rows(cluster)
+    listed, epoch = rows(cluster), cluster.epoch(0)
     for index in range(3):
         cluster.pause(index)  # so that none of them sees another one die
     for index in range(3):
@@ -223,7 +223,7 @@ def test_everybody_crashes(fresh_cluster: Callable[..., SheepCluster]) -> None:
     assert refused.stderr == b"Failed to create VDI x: Waiting for other nodes to join cluster\n"
     cluster.restart(1)
     wait_until(lambda: _status(cluster, 0).startswith(b"running"), "the cluster to run")
-    assert {cluster.epoch(index) for index in range(3)} == {1}
+    assert {cluster.epoch(index) for index in range(3)} == {epoch}
     cluster.wait_recovered()
     assert rows(cluster) == listed
     check_everything(cluster, {"crash": bytes(writer.content)})

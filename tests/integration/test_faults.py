@@ -1,8 +1,8 @@
 """Every fault of the table, on real sheep under load: what was acknowledged is there, all copies are identical without
 anybody having looked at them, and the invariants hold (INV-1 to INV-6).
 
-Driver, store and redundancy are those of the environment (SHEEPDOG_TEST_CLUSTER, _STORE, _REDUNDANCY); without it the
-local driver, the plain store and three copies. ``SHEEPDOG_FAULTS_SEED`` chooses other writes.
+Driver, store and redundancy are those of the environment (SHEEPDOG_TEST_CLUSTER, _STORE, _REDUNDANCY); without it
+Raft, the plain store and three copies. ``SHEEPDOG_FAULTS_SEED`` chooses other writes.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import pytest
 from disk_faults import DISK_BYTES, DISKS, DiskScene
 from faults import PROCESSES, QUORUM, WIRES, Fault, Scene, spec_of
 from load import Load
-from scenes import MiB, pattern, read_all, write
+from scenes import DRIVER, MiB, pattern, read_all, write
 
 from sheepdog.daemon.storage.small_writes import LOG_BYTES as STRIP_LOG_BYTES
 from sheepdog.testing import network
@@ -29,7 +29,6 @@ from sheepdog.testing.services import missing_service
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 
 SEED = os.environ.get("SHEEPDOG_FAULTS_SEED", "1")
-DRIVER = os.environ.get("SHEEPDOG_TEST_CLUSTER", "local")
 STRIPS = os.environ.get("SHEEPDOG_TEST_REDUNDANCY", "copies") != "copies"
 SPARE = 1 if STRIPS else 2  # nodes that an object may lose
 OBJECT_SHIFT = "20"
@@ -90,9 +89,9 @@ def _need(lacking: str | None) -> None:
 
 @pytest.fixture(scope="module")
 def cluster(start_cluster: Start, tmp_path_factory: pytest.TempPathFactory) -> SheepCluster:
-    """Four sheep in four zones."""
+    """Five sheep in five zones, so that Raft keeps its quorum when two of them die."""
     base = tmp_path_factory.mktemp("faults")
-    cluster = start_cluster(4, base=base, driver=spec_of(DRIVER, base))
+    cluster = start_cluster(5, base=base, driver=spec_of(DRIVER, base))
     prepare(cluster)
     return cluster
 

@@ -128,7 +128,8 @@ def test_write_errors_for_a_moment(fresh_cluster: Start, thin_disk: ThinDisk, op
     with Load(cluster, "t", guests=2, size=8 * MiB, answer_s=20.0) as load:
         load.progress(30)
         thin_disk.starve()
-        wait_until(lambda: not victim.running or _writes_on(load), "something to happen")
+        enough = load.writes + 50
+        wait_until(lambda: not victim.running or load.writes > enough, "the sheep to end, or writes to go on")
         subprocess.run(["sync", "-f", str(thin_disk.place)], check=False, capture_output=True)
         thin_disk.feed()
         time.sleep(1)
@@ -141,12 +142,6 @@ def test_write_errors_for_a_moment(fresh_cluster: Start, thin_disk: ThinDisk, op
     cluster.restart(0, wait=False)
     cluster.wait_recovered()
     load.verify()
-
-
-def _writes_on(load: Load) -> bool:
-    before = load.writes
-    time.sleep(1)
-    return load.writes > before + 20
 
 
 def test_import_of_too_much(fresh_cluster: Start, small_disks: Path) -> None:

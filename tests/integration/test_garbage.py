@@ -255,7 +255,7 @@ def test_discard_of_a_shared_object(cluster: SheepCluster) -> None:
 def test_restart_in_the_middle_of_a_deletion(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """GC-6: when every sheep is killed while a volume is deleted in batches, dog fails, and the deletion is completed
     after the restart; there is nothing to delete again."""
-    cluster = fresh_cluster(3, driver="local", store="plain", redundancy=str(COPIES))
+    cluster = fresh_cluster(3, store="plain", redundancy=str(COPIES))
     cluster.format("-z", "20")
     for name in ("stays", "goes"):
         cluster.dog("vdi", "create", "-P", name, "24M")

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 import system_faults
-from faults import spec_of
+from faults import RAFT_SESSION_S, SESSION_S, spec_of
 from load import Load
 from loop_disk import LoopDisk, why_not
-from scenes import MiB
+from scenes import DRIVER, MiB
 from system_faults import HANG, SystemFaults
 
 from sheepdog.testing.cluster import SheepCluster, wait_until
@@ -21,7 +20,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(240)]
 
 Start = Callable[..., SheepCluster]
 VICTIM = 2
-OUT_S = 12.0  # for a session of 2 s, on a machine that has other things to do
+OUT_S = 10.0 + (RAFT_SESSION_S if DRIVER == "raft" else SESSION_S)  # on a machine that has other things to do
 
 
 def goes_on_without_it(cluster: SheepCluster, begin: Callable[[], None], end: Callable[[], None]) -> None:
@@ -31,11 +30,9 @@ def goes_on_without_it(cluster: SheepCluster, begin: Callable[[], None], end: Ca
         load.progress(3)
         begin()
         try:
-            started = time.monotonic()
             port = cluster.sheep[VICTIM].port
             wait_until(lambda: port not in cluster.members(0), "the sheep to be counted out", timeout_s=OUT_S)
             load.progress(3, but_of=[VICTIM], timeout_s=OUT_S)
-            assert time.monotonic() - started < 2 * OUT_S
         finally:
             end()
         cluster.wait_members(timeout_s=60)
@@ -58,7 +55,7 @@ def test_flushes_that_never_end(fresh_cluster: Start, tmp_path: Path) -> None:
         victim.command = (*victim.command, *made[0].command)
 
     base = tmp_path / "cluster"
-    cluster = fresh_cluster(3, sync=True, disks=(), base=base, driver=spec_of("local", base), prepare=prepare)
+    cluster = fresh_cluster(3, sync=True, disks=(), base=base, driver=spec_of(DRIVER, base), prepare=prepare)
     cluster.format()
     goes_on_without_it(cluster, lambda: made[0].begin("fdatasync", HANG, times=1 << 40), made[0].end)
 
@@ -78,6 +75,6 @@ def frozen(tmp_path: Path) -> Iterator[LoopDisk]:
 def test_frozen_file_system(fresh_cluster: Start, frozen: LoopDisk, tmp_path: Path) -> None:
     """Whatever writes stands still in the kernel, where no signal reaches it: threads, and the event loop as well."""
     base = tmp_path / "cluster"
-    cluster = fresh_cluster(3, sync=True, disks=(), base=base, driver=spec_of("local", base))
+    cluster = fresh_cluster(3, sync=True, disks=(), base=base, driver=spec_of(DRIVER, base))
     cluster.format()
     goes_on_without_it(cluster, frozen.freeze, frozen.thaw)

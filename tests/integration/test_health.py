@@ -40,8 +40,8 @@ def on_terminal(cluster: SheepCluster, *words: str) -> str:
 
 def test_from_whole_to_whole(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """Healthy is 0. With a node less than copies it is 1 and says who is gone; a silent one is named; with it back all
-    is well again. A cluster that waits for somebody is broken: 2."""
-    cluster = fresh_cluster(3, driver="local", store="plain", redundancy="3")
+    is well again."""
+    cluster = fresh_cluster(3, store="plain", redundancy="3")
     code, document = health(cluster)
     assert (code, [problem["about"] for problem in document["problems"]]) == (2, ["unformatted"])
     cluster.format("-z", "20")
@@ -66,6 +66,12 @@ def test_from_whole_to_whole(fresh_cluster: Callable[..., SheepCluster]) -> None
 
     cluster.restart(2)
     wait_until(lambda: health(cluster)[0] == 0, "the cluster to be whole")
+
+
+def test_waiting(fresh_cluster: Callable[..., SheepCluster]) -> None:
+    """A classic cluster that waits for somebody says for whom."""
+    cluster = fresh_cluster(3, setup="classic", store="plain", redundancy="3")
+    cluster.format("-z", "20")
     for index in range(3):
         cluster.stop(index)
     cluster.restart(0, wait=False)
@@ -83,7 +89,7 @@ def test_from_whole_to_whole(fresh_cluster: Callable[..., SheepCluster]) -> None
 def test_disk_that_does_not_come_back(fresh_cluster: Callable[..., SheepCluster], tmp_path: Path) -> None:
     """A sheep that starts without one of its disks is degraded until the disk is there again."""
     good, bad = tmp_path / "good", tmp_path / "bad"
-    cluster = fresh_cluster(1, driver="local", store="plain", redundancy="1", disks=[[good, bad]])
+    cluster = fresh_cluster(1, store="plain", redundancy="1", disks=[[good, bad]])
     cluster.format()
     assert health(cluster)[0] == 0
 

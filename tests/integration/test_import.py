@@ -41,7 +41,7 @@ IN_USE = [0, 1, 3, 5]  # objects
 
 @pytest.fixture(scope="module")
 def cluster(start_cluster):
-    cluster = start_cluster(3, driver="local", redundancy="2")
+    cluster = start_cluster(3, redundancy="2")
     cluster.format()
     return cluster
 
@@ -304,7 +304,7 @@ def test_killed(cluster, raw):
 
 def test_its_sheep_dies(fresh_cluster):
     """The import goes on through another one, also in a cluster with locks."""
-    cluster = fresh_cluster(3, driver="local", redundancy="2")
+    cluster = fresh_cluster(3, redundancy="2")
     cluster.format("-l")
     content = pattern(3, 160 * MiB)
     dog = start(cluster, "vdi", "import", "-", "v")

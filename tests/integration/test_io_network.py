@@ -21,7 +21,7 @@ def test_a_dead_second_network_is_done_without(fresh_cluster: Callable[..., Shee
     if (lacking := network.why_not()) is not None:
         missing_service(lacking)
     with network.Network(3, second=True) as wires:
-        cluster = fresh_cluster(3, driver="local", network=wires)
+        cluster = fresh_cluster(3, network=wires)
         cluster.format("-z", "20")
         epoch = cluster.epoch(0)
         with Load(cluster, "io", guests=3, seed=20) as load:

@@ -289,7 +289,7 @@ def test_store_of_the_original(fresh_cluster, tmp_path, name):
     facts = store_facts(name)
     base = tmp_path / "cluster"
     unpack_store(name, base)
-    cluster = SheepCluster(1, base=base, options=("-j", "size=256M"), store="plain", redundancy="1")
+    cluster = SheepCluster(1, setup="classic", base=base, options=("-j", "size=256M"), store="plain", redundancy="1")
     directory = cluster.sheep[0].directory
     next(path for path in base.iterdir() if (path / "config").exists()).rename(directory)
     # The sheep runs on another port here than the one recorded in its epochs.

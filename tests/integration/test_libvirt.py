@@ -96,7 +96,7 @@ def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
         if shutil.which(program) is None:
             reason = f"no {program} here (Debian: libvirt-daemon libvirt-clients libvirt-daemon-driver-qemu)"
             (pytest.fail if os.environ.get("CI") else pytest.skip)(reason)
-    cluster = start_cluster(2, nbd=True, driver="local")
+    cluster = start_cluster(2, nbd=True)
     cluster.format()
     return cluster
 

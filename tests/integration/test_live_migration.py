@@ -68,7 +68,7 @@ def make_disk(cluster, image):
 @pytest.mark.parametrize(("redundancy", "options"), [("2", ()), ("2:1", ("-l",))], ids=["copies", "strips and locks"])
 def test_guest_moves_back_and_forth(booted, fresh_cluster, tmp_path, redundancy, options):
     """A guest that writes and checks all the time never reads zeros, old bytes or its template's where it wrote."""
-    cluster = fresh_cluster(3 if ":" in redundancy else 2, nbd=True, driver="local", redundancy=redundancy)
+    cluster = fresh_cluster(3 if ":" in redundancy else 2, nbd=True, redundancy=redundancy)
     cluster.format("-z", "20", *options)
     image, state = booted
     make_disk(cluster, image)

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 
 @pytest.fixture(scope="module")
 def cluster(start_cluster):
-    cluster = start_cluster(3, driver="local", redundancy="2")
+    cluster = start_cluster(3, redundancy="2")
     cluster.format()
     return cluster
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 from recovery_scenes import (
@@ -28,12 +29,6 @@ pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.timeout(150
 Start = Callable[..., SheepCluster]
 
 
-@pytest.fixture
-def fresh_cluster(fresh_cluster: Start) -> Start:
-    """In these scenes most sheep die."""
-    return most_may_die(fresh_cluster)
-
-
 WAITING = "Waiting for other nodes to join cluster"
 
 
@@ -56,7 +51,7 @@ def shutdown(cluster: SheepCluster) -> None:
 def test_deaths_in_every_order(fresh_cluster: Start) -> None:
     """The oldest dies first, then the others; until the last survivor is back nothing is served; then all is as it was
     (MEM-1, MEM-2, MEM-3, MEM-19)."""
-    cluster = fresh_cluster(3, copies=2)
+    cluster = most_may_die(fresh_cluster)(3, copies=2)
     cluster.format()
     contents = {"a": fill(cluster, "a", 1, size=8 * MiB)}
     for order, back in (((0, 1), (0, 1, 2)), ((2, 1), (1, 2, 0))):
@@ -86,7 +81,7 @@ def test_deaths_in_every_order(fresh_cluster: Start) -> None:
 
 def test_rolling_replacement(fresh_cluster: Start) -> None:
     """Five times the oldest goes and a fresh one comes; then all seven start and know every epoch (MEM-4, MEM-5)."""
-    cluster = fresh_cluster(7, redundancy="2")  # two at a time: too few for strips
+    cluster = most_may_die(fresh_cluster)(7, setup="classic", redundancy="2")  # two at a time: too few for strips
     for index in range(2, 7):
         cluster.stop(index)
         wipe(cluster, index)
@@ -113,7 +108,7 @@ def test_rolling_replacement(fresh_cluster: Start) -> None:
 
 def test_simultaneous_joins(fresh_cluster: Start) -> None:
     """Several that join at once are all members soon, with at most one epoch each, and agree (MEM-6, MEM-7, MEM-8)."""
-    cluster = fresh_cluster(6, gateways=2, redundancy="1")
+    cluster = most_may_die(fresh_cluster)(6, setup="classic", gateways=2, redundancy="1")
     for index in range(1, 6):
         cluster.kill(index)
         wipe(cluster, index)
@@ -131,7 +126,7 @@ def test_simultaneous_joins(fresh_cluster: Start) -> None:
 def test_foreign_stores(start_cluster: Start, tmp_path) -> None:
     """A store of another cluster is refused by a running and by a waiting cluster, however new its epochs are
     (MEM-9, MEM-10, MEM-11)."""
-    start_cluster = most_may_die(start_cluster)
+    start_cluster = partial(most_may_die(start_cluster), setup="classic")
     foreign = start_cluster(2, redundancy="1")
     foreign.format()
     for _ in range(2):
@@ -169,7 +164,7 @@ def test_foreign_stores(start_cluster: Start, tmp_path) -> None:
 
 def test_unformatted_nodes_first(fresh_cluster: Start) -> None:
     """Nodes that were never formatted and start first take the configuration of those that were (MEM-12)."""
-    cluster = fresh_cluster(4, redundancy="2")
+    cluster = most_may_die(fresh_cluster)(4, setup="classic", redundancy="2")
     for index in (2, 3):
         cluster.stop(index)
         wipe(cluster, index)
@@ -196,6 +191,7 @@ def test_restart_needs_everybody_or_force(fresh_cluster: Start) -> None:
     joins as any other (MEM-13, MEM-14)."""
     cluster = fresh_cluster(3, copies=2)
     cluster.format()
+    epoch = cluster.epoch(0)
     contents = {"a": fill(cluster, "a", 6, size=12 * MiB)}
     refused = cluster.dog("cluster", "recover", "force", input=b"yes\n", check=False)
     assert refused.returncode != 0
@@ -204,11 +200,11 @@ def test_restart_needs_everybody_or_force(fresh_cluster: Start) -> None:
         cluster.restart(index, wait=False)
     wait_status(cluster, 0, WAITING)
     cluster.wait_members()
-    assert epochs(cluster, 0)[0][0] == 1
+    assert epochs(cluster, 0)[0][0] == epoch
 
     cluster.restart(2, wait=False)
     wait_status(cluster, 0, "running")
-    assert epochs(cluster, 0)[0][0] == 1
+    assert epochs(cluster, 0)[0][0] == epoch
     shutdown(cluster)
     for index in (0, 1):
         cluster.restart(index, wait=False)
@@ -216,7 +212,7 @@ def test_restart_needs_everybody_or_force(fresh_cluster: Start) -> None:
     cluster.dog("cluster", "recover", "force", input=b"yes\n")
     wait_status(cluster, 0, "running")
     cluster.wait_recovered()
-    assert epochs(cluster, 0)[0][0] == 2
+    assert epochs(cluster, 0)[0][0] == epoch + 1
     same_everywhere(cluster, contents)
     in_place(cluster, 2)
 
@@ -245,8 +241,9 @@ def test_crashes_of_all(fresh_cluster: Start) -> None:
 
 def test_two_die_one_returns_another_dies(fresh_cluster: Start) -> None:
     """Deaths and returns that overlap end in one membership that the survivors agree on (MEM-16, MEM-17)."""
-    cluster = fresh_cluster(3, redundancy="4")
+    cluster = most_may_die(fresh_cluster)(3, redundancy="4")
     cluster.dog("cluster", "format", "-b", cluster.store, "-c", "4", input=b"yes\n")
+    cluster.grow()
     contents = {"a": fill(cluster, "a", 7, size=8 * MiB)}
     cluster.kill(1)
     cluster.kill(2)
@@ -267,7 +264,7 @@ def test_two_die_one_returns_another_dies(fresh_cluster: Start) -> None:
 def test_random_history(fresh_cluster: Start) -> None:
     """Whatever order nodes go and come in, the last survivor's data is what all have in the end (MEM-2, MEM-16)."""
     chance = random.Random(20)
-    cluster = fresh_cluster(4, copies=2)
+    cluster = fresh_cluster(5, copies=2)  # Raft keeps its quorum with two of five down
     cluster.format()
     contents = {"a": fill(cluster, "a", 8, size=12 * MiB)}
     for _ in range(5):
@@ -289,7 +286,7 @@ def test_random_history(fresh_cluster: Start) -> None:
 
 def test_format_race(fresh_cluster: Start) -> None:
     """A format that is tried again and again while six sheep start takes all of them in (MEM-8)."""
-    cluster = fresh_cluster(6)
+    cluster = most_may_die(fresh_cluster)(6, setup="classic")
     for index in range(6):
         cluster.kill(index)
         wipe(cluster, index)
@@ -315,7 +312,7 @@ def test_identity_is_the_address(fresh_cluster: Start) -> None:
     """Stores that are started under another address wait for the nodes of the log; under their own they serve again
     (MEM-18)."""
     own = ("-b", "0.0.0.0", "-y", "127.0.0.2")
-    cluster = fresh_cluster(3, options=own)
+    cluster = most_may_die(fresh_cluster)(3, setup="classic", options=own)
     cluster.dog("cluster", "format", "-c", "2")
     contents = {"a": fill(cluster, "a", 18, size=8 * MiB)}
     shutdown(cluster)

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 @pytest.fixture
 def sites(fresh_cluster):
     """Two clusters."""
-    clusters = [fresh_cluster(count, driver="local", redundancy="2") for count in (3, 2)]
+    clusters = [fresh_cluster(count, redundancy="2") for count in (3, 2)]
     for cluster in clusters:
         cluster.format()
     return clusters

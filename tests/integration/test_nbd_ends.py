@@ -17,7 +17,7 @@ STRIDE = 4 * MiB  # each write creates an object of its own and notes it in the 
 
 @pytest.fixture(scope="module")
 def cluster(start_cluster):
-    cluster = start_cluster(2, nbd=True, driver="local")
+    cluster = start_cluster(2, nbd=True)
     cluster.format()
     return cluster
 

@@ -222,7 +222,7 @@ def test_plugins_of_each_kind(acme: Site, tmp_path: Path, start: Callable[..., s
 def test_released_store(acme: Site, sheep_cluster: Callable[..., SheepCluster]) -> None:
     """The example store of release 0.1.0 has everything again after a restart."""
     with patch.dict(os.environ, acme.environment):
-        cluster = sheep_cluster(1, driver="local", store="database")
+        cluster = sheep_cluster(1, store="database")
         cluster.format()
         cluster.dog("vdi", "create", "disk", "8M")
         cluster.dog("vdi", "write", "disk", "0", "4", input=b"acme")
@@ -247,7 +247,7 @@ def test_wrong_options_of_plugins(acme: Site, tmp_path: Path) -> None:
 def test_a_stranger_changes_no_volume(site: Site, tmp_path: Path, sheep_cluster: Callable[..., SheepCluster]) -> None:
     """Another plugin that claims the strips of volumes, installed later, is never asked; new volumes may choose it
     where nobody has chosen yet."""
-    cluster = sheep_cluster(3, driver="local", store="plain", redundancy="2:1")
+    cluster = sheep_cluster(3, store="plain", redundancy="2:1")
     cluster.format()
     content = bytes(range(256)) * 4096
     cluster.dog("vdi", "create", "-c", "2:1", "disk", "8M")

@@ -119,12 +119,12 @@ def test_nbd_and_dog_see_one_volume(cluster, data):
 def test_fixture_tells_of_a_sheep_that_ends(sheep_cluster):
     """A sheep that cannot start fails the wait at once, with its log."""
     with pytest.raises(ClusterFailure, match=r"ended with 1(.|\n)*log of sheep"):
-        sheep_cluster(1, driver="local", options=["-b", "192.0.2.77"])
+        sheep_cluster(1, options=["-b", "192.0.2.77"])
 
 
 def test_fixture_tells_where_a_sheep_hangs(sheep_cluster):
     """A sheep that does not end has its stacks in the failure."""
-    sheep = sheep_cluster(1, driver="local").sheep[0]
+    sheep = sheep_cluster(1).sheep[0]
 
     with pytest.raises(ClusterFailure, match=r'did not end within(.|\n)*process.py", line \d+ in main'):
         sheep.end(signal.SIGWINCH, timeout_s=0.1)
@@ -132,7 +132,8 @@ def test_fixture_tells_where_a_sheep_hangs(sheep_cluster):
 
 def test_fixture_leaves_nothing(sheep_cluster):
     """Closing kills what runs, also what is stopped by a signal, and frees the ports."""
-    cluster = sheep_cluster(2, driver="local")
+    cluster = sheep_cluster(2)
+    cluster.grow()
     processes = [sheep.process for sheep in cluster.sheep]
     cluster.pause(0)
 

@@ -26,7 +26,7 @@ def cluster(start_cluster):
         if os.environ.get("CI"):
             pytest.fail("no qemu-system-x86_64 here")
         pytest.skip("no qemu-system-x86_64 here (Debian: apt-get install qemu-system-x86)")
-    cluster = start_cluster(1, nbd=True, driver="local")
+    cluster = start_cluster(1, nbd=True)
     cluster.format()
     return cluster
 

@@ -20,7 +20,7 @@ from recovery_scenes import (
     stale,
     status,
 )
-from scenes import Background, LiveClient, most_may_die, pattern, read_all, write
+from scenes import DRIVER, Background, LiveClient, most_may_die, pattern, read_all, write
 
 from sheepdog.client import admin
 from sheepdog.model.ids import index_of, is_data
@@ -42,7 +42,7 @@ def cluster(start_cluster: Start) -> SheepCluster:
 @pytest.fixture(scope="module")
 def expendable(request: pytest.FixtureRequest, start_cluster: Start) -> SheepCluster:
     """The same, for scenes in which most sheep die."""
-    if os.environ.get("SHEEPDOG_TEST_CLUSTER") != "raft":
+    if DRIVER != "raft":
         shared: SheepCluster = request.getfixturevalue("cluster")
         return shared
     cluster = most_may_die(start_cluster)(4, copies=2)
@@ -262,10 +262,11 @@ def test_short_absence(fresh_cluster: Start) -> None:
     written = min(before[2])
     cluster.kill(2)
     cluster.wait_members()
+    listed = f"recovery for epoch {cluster.epoch(0)}"
     fresh = pattern(9, MiB)
     write(cluster, "short", index_of(written) * MiB, fresh, node=0)
     for index in (0, 1):
-        wait_until(lambda index=index: "recovery for epoch 2" in cluster.sheep[index].log_tail(), "the list is made")
+        wait_until(lambda index=index: listed in cluster.sheep[index].log_tail(), "the list is made")
 
     def settled() -> set[int]:
         """The last writes before the end may not have been told to be complete."""

@@ -23,7 +23,7 @@ def test_spoilt_sources(start_cluster: Callable[..., SheepCluster], transport: s
 
     Through a cipher the source compares.
     """
-    cluster = start_cluster(3, driver="local", redundancy="3", transport=transport)
+    cluster = start_cluster(3, redundancy="3", transport=transport)
     cluster.format("-z", str(shift))
     size = 1 << shift
     content = fill(cluster, "spoilt", 1, size=COUNT * size)

@@ -6,6 +6,7 @@ import threading
 import time
 
 import pytest
+from scenes import most_may_die
 
 from sheepdog.client import gateways
 from sheepdog.client.nbd import NbdClient
@@ -19,7 +20,7 @@ MiB = 1024 * 1024
 
 @pytest.fixture(scope="module")
 def cluster(start_cluster):
-    cluster = start_cluster(3, nbd=True, driver="local")
+    cluster = start_cluster(3, nbd=True)
     cluster.format()
     return cluster
 
@@ -56,7 +57,7 @@ def test_one_disk(cluster):
 
 def test_its_sheep_dies(start_cluster):
     """Requests of all threads go on through the next sheep, and nothing that was answered is lost."""
-    cluster = start_cluster(3, driver="local")
+    cluster = start_cluster(3)
     cluster.format()
     volumes = ClusterVolumes(cluster.address(), user="a test")
     volumes.create("v", 64 * MiB)
@@ -100,7 +101,7 @@ def test_its_sheep_dies(start_cluster):
 def test_who_comes_later(start_cluster, monkeypatch):
     """A sheep that joined since is known when it is needed: here nobody else is left."""
     monkeypatch.setattr(gateways, "LEARN_S", 0.1)
-    cluster = start_cluster(3, driver="local")
+    cluster = most_may_die(start_cluster)(3)
     cluster.format()
     cluster.stop(2)
     volumes = ClusterVolumes(cluster.address(), user="a test")

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 
 @pytest.fixture(scope="module")
 def cluster(start_cluster):
-    cluster = start_cluster(3, driver="local", redundancy="2")
+    cluster = start_cluster(3, redundancy="2")
     cluster.format()
     for name in ("db-1", "db-2", "web"):
         cluster.dog("vdi", "create", name, "4M")

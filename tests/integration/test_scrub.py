@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 @pytest.fixture(scope="module")
 def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
     """Four nodes, 3 copies, objects of 1 MiB."""
-    cluster = start_cluster(4, driver="local", store="plain", redundancy="3")
+    cluster = start_cluster(4, store="plain", redundancy="3")
     cluster.format("-z", "20")
     return cluster
 
@@ -279,7 +279,7 @@ def cluster_start(cluster: SheepCluster) -> None:
 
 def test_strips(start_cluster: Callable[..., SheepCluster]) -> None:
     """EC-7 with checksums: a flipped byte of a strip is read around, and the strip rebuilt; two of 2:1 are reported."""
-    cluster = start_cluster(3, driver="local", store="tree", redundancy="2:1")
+    cluster = start_cluster(3, store="tree", redundancy="2:1")
     cluster.format("-z", "20")
     content, oids = disk(cluster, "strips", 9)
     paths = {
@@ -317,9 +317,7 @@ def test_strips(start_cluster: Callable[..., SheepCluster]) -> None:
 def test_all_killed(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """After ``kill -9`` of all holders no copy is known. They are compared soon, without a pass: one that went bad
     becomes as the others, and what goes bad from then on is noticed."""
-    cluster = fresh_cluster(
-        3, driver="local", store="plain", redundancy="3", options=("--scrub", "interval=10,rate=1000")
-    )
+    cluster = fresh_cluster(3, store="plain", redundancy="3", options=("--scrub", "interval=10,rate=1000"))
     cluster.format("-z", "20")
     content, oids = disk(cluster, "killed", 10)
     for sheep in cluster.sheep:

@@ -75,7 +75,7 @@ def test_missing_sheep(
     fresh_cluster: Callable[..., SheepCluster], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A sheep whose cluster is not complete is ready, too: it says for whom it waits, and when that is over."""
-    cluster = fresh_cluster(2, driver="local", store="plain", redundancy="2")
+    cluster = fresh_cluster(2, setup="classic", store="plain", redundancy="2")
     cluster.format("-z", "20")
     cluster.dog("cluster", "shutdown")
     wait_until(lambda: not any(sheep.running for sheep in cluster.sheep), "the end of all sheep")

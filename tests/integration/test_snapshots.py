@@ -368,7 +368,7 @@ def test_snapshots_survive_a_restart(fresh_cluster: Callable[..., SheepCluster])
         states[f"s{k}"] = read_all(cluster, "kept", tag=f"s{k}")
     write(cluster, "kept", 100, b"head")
     states[""] = read_all(cluster, "kept")
-    listed = rows(cluster)
+    listed, epoch = rows(cluster), cluster.epoch(0)
     cluster.dog("cluster", "shutdown")
     for sheep in cluster.sheep:
         assert sheep.process is not None
@@ -376,7 +376,7 @@ def test_snapshots_survive_a_restart(fresh_cluster: Callable[..., SheepCluster])
     for index in NODES:
         cluster.restart(index, wait=False)
     cluster.wait_members()
-    assert cluster.epoch(0) == 1, "a restart of everybody is no change of membership"
+    assert cluster.epoch(0) == epoch, "a restart of everybody is no change of membership"
     for node in NODES:
         assert rows(cluster, node=node) == listed
         for tag, state in states.items():

@@ -20,6 +20,7 @@ from pathlib import Path
 
 import pytest
 from faults import spec_of
+from scenes import DRIVER
 from soak import Soak
 
 from sheepdog.client.volume import create_vdi
@@ -28,7 +29,6 @@ from sheepdog.testing.cluster import Sheep, SheepCluster
 MINUTES = float(os.environ.get("SHEEPDOG_SOAK_MINUTES", "30"))
 SEED = int(os.environ.get("SHEEPDOG_SOAK_SEED", "0")) or random.SystemRandom().randrange(1, 1 << 31)
 OPTIONS = tuple(shlex.split(os.environ.get("SHEEPDOG_SOAK_OPTIONS", "")))
-DRIVER = os.environ.get("SHEEPDOG_TEST_CLUSTER", "local")
 STRIPS = os.environ.get("SHEEPDOG_TEST_REDUNDANCY", "copies") != "copies"
 SLICE_SEED = 3
 MANY_NODES = 50
@@ -82,8 +82,10 @@ def test_fifty_nodes(fresh_cluster: Start, tmp_path: Path, capsys: pytest.Captur
 
     chance = random.Random(SEED)
     begun = time.monotonic()
-    timeout = f"local:{tmp_path}/cluster,timeout=20000" if DRIVER == "local" else DRIVER
-    cluster = fresh_cluster(MANY_NODES, base=tmp_path, driver=timeout, redundancy="3", start_s=300.0)
+    # Fifty idle Raft members would take all the CPU time of a small machine.
+    driver = os.environ.get("SHEEPDOG_TEST_CLUSTER", "local")
+    spec = f"local:{tmp_path}/cluster,timeout=20000" if driver == "local" else driver
+    cluster = fresh_cluster(MANY_NODES, setup="classic", base=tmp_path, driver=spec, redundancy="3", start_s=300.0)
     cluster.format("-z", "20")
     together = time.monotonic() - begun
     slowest = 0.0

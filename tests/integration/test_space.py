@@ -54,7 +54,7 @@ def restart_all(cluster: SheepCluster) -> None:
 
 def test_deleted_snapshots_are_small(start_cluster: Callable[..., SheepCluster]) -> None:
     """Of a deleted snapshot of a large volume a header is left, and a new one takes what its map has to say."""
-    cluster = start_cluster(1, driver="local", store="plain", redundancy="1", disks=())
+    cluster = start_cluster(1, store="plain", redundancy="1", disks=())
     cluster.format("-z", "20")
     cluster.dog("vdi", "create", "v", "1T")
     for offset in (0, (1 << 40) - MiB):
@@ -82,7 +82,7 @@ def test_discards_in_pieces(
 ) -> None:
     """Pieces in any order, through two sheep, with a restart of all between: what was discarded takes no space, and an
     object of which nothing is left is no object of the volume any more."""
-    cluster = start_cluster(count, driver="local", store=store, redundancy=redundancy, nbd=True, disks=())
+    cluster = start_cluster(count, store=store, redundancy=redundancy, nbd=True, disks=())
     cluster.format("-z", "20")
     cluster.dog("vdi", "create", "vm", "8M")
     data = pattern(1, 8 * MiB)
@@ -115,7 +115,7 @@ def test_discards_in_pieces(
 
 def test_discards_and_snapshots(start_cluster: Callable[..., SheepCluster]) -> None:
     """A snapshot keeps what the volume discards, nothing is copied for it, and with the snapshot it goes."""
-    cluster = start_cluster(1, driver="local", store="plain", redundancy="1", nbd=True, disks=())
+    cluster = start_cluster(1, store="plain", redundancy="1", nbd=True, disks=())
     cluster.format("-z", "20")
     cluster.dog("vdi", "create", "vm", "8M")
     data = pattern(1, 8 * MiB)
@@ -141,7 +141,7 @@ def test_discards_and_snapshots(start_cluster: Callable[..., SheepCluster]) -> N
 
 def test_a_thin_copy(start_cluster: Callable[..., SheepCluster]) -> None:
     """``dog vdi read | dog vdi write`` copies what is there; what does not fit is refused before anything changes."""
-    cluster = start_cluster(1, driver="local", store="plain", redundancy="1", disks=())
+    cluster = start_cluster(1, store="plain", redundancy="1", disks=())
     cluster.format("-z", "20")
     for name, size in (("thin", "32M"), ("copy", "32M"), ("small", "31M")):
         cluster.dog("vdi", "create", name, size)
@@ -169,9 +169,7 @@ def test_snapshots_share_blocks(start_cluster: Callable[..., SheepCluster], tmp_
     if lacking is not None:
         pytest.skip(lacking)
     with SharingDisk(tmp_path / "xfs", 1 << 30) as disk:
-        cluster = start_cluster(
-            1, driver="local", store="plain", redundancy="1", disks=(), base=disk.place / "base", nbd=True
-        )
+        cluster = start_cluster(1, store="plain", redundancy="1", disks=(), base=disk.place / "base", nbd=True)
         cluster.format("-z", "26")
         cluster.dog("vdi", "create", "vm", "64M")
         whole = random.Random(1).randbytes(64 * MiB)

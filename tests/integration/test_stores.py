@@ -57,7 +57,7 @@ def test_tree_does_what_plain_does(fresh_cluster: Callable[..., SheepCluster]) -
     """
     census = {}
     for store in ("plain", "tree"):
-        cluster = fresh_cluster(3, driver="local", store=store, redundancy="2")
+        cluster = fresh_cluster(3, store=store, redundancy="2")
         cluster.format()
         scene(cluster)
         census[store] = kinds(cluster)
@@ -94,7 +94,9 @@ def test_tree_does_what_plain_does(fresh_cluster: Callable[..., SheepCluster]) -
 @pytest.fixture(scope="module")
 def two(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
     """Two nodes."""
-    return start_cluster(2, driver="local", store="plain", redundancy="2")
+    cluster = start_cluster(2, store="plain", redundancy="2")
+    cluster.format()
+    return cluster
 
 
 def test_format_again(two: SheepCluster) -> None:

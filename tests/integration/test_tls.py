@@ -55,7 +55,7 @@ class Elsewhere:
 def test_who_may_do_what(fresh_cluster: Callable[..., SheepCluster], wires: network.Network, tmp_path: Path) -> None:
     """Over the network nobody is served without a certificate, an administrator may do everything, and a client reads
     and writes his volume. Who refuses says why, in words that old tools have where the tool may be old."""
-    cluster = fresh_cluster(3, driver="local", network=wires, transport="tls")
+    cluster = fresh_cluster(3, network=wires, transport="tls")
     cluster.format()
     authority = Authority.read(str(cluster.base / "authority.pem"))
     client = issue(tmp_path / "c.pem", authority, Identity(Role.CLIENT, "c", frozenset({b"web"})))
@@ -88,7 +88,7 @@ def test_who_may_do_what(fresh_cluster: Callable[..., SheepCluster], wires: netw
 def test_who_may_join(fresh_cluster: Callable[..., SheepCluster], wires: network.Network, tmp_path: Path) -> None:
     """A sheep whose certificate is of another authority, or that has none, is sent away before it gets any data. One
     with a certificate that ran out, or that is not for sheep, does not start, and says what to do."""
-    cluster = fresh_cluster(3, driver="local", network=wires, transport="tls")
+    cluster = fresh_cluster(3, network=wires, transport="tls")
     cluster.format()
     cluster.stop(2)
     cluster.wait_members()
@@ -118,7 +118,7 @@ def test_who_may_join(fresh_cluster: Callable[..., SheepCluster], wires: network
 def test_renewed_under_load(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """``dog cluster certificate renew`` changes what sheep show to whoever connects from then on. Clients that are
     connected notice nothing."""
-    cluster = fresh_cluster(3, driver="local", transport="tls")
+    cluster = fresh_cluster(3, transport="tls")
     cluster.format("-z", "20")
     assert cluster.credentials is not None
     path, authority = cluster.certificate(Role.NODE), str(cluster.base / "authority.pem")
@@ -147,7 +147,7 @@ def test_renewed_under_load(fresh_cluster: Callable[..., SheepCluster]) -> None:
 def test_from_tcp_to_tls(fresh_cluster: Callable[..., SheepCluster], wires: network.Network, tmp_path: Path) -> None:
     """A running cluster changes over as docs/tls.md says: each sheep is restarted twice, and guests go on. In between
     one that speaks nothing but TLS is not let in."""
-    cluster = fresh_cluster(3, driver="local", network=wires, transport="tcp")
+    cluster = fresh_cluster(3, network=wires, transport="tcp")
     cluster.format("-z", "20")
     authority = Authority.new()
     node = issue(tmp_path / "node.pem", authority, Identity(Role.NODE, "n"))

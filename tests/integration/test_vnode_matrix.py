@@ -35,7 +35,7 @@ def test_format_and_restart_matrix(fresh_cluster: Start) -> None:
     """A cluster of both kinds cannot be formatted in either way, one of fixed nodes only as fixed, and a refused format
     leaves everything as it was. After a shutdown another kind or another number is refused with its line in the log,
     and the store is not touched; with the right numbers the cluster runs in the epoch it had."""
-    cluster = fresh_cluster(2, options=("-V", "60"))
+    cluster = fresh_cluster(2, setup="classic", options=("-V", "60"))
     cluster.stop(1)
     cluster.options = ()
     cluster.restart(1, wait=False)

@@ -46,6 +46,7 @@ def test_sizes(fresh_cluster: Start, tmp_path: Path) -> None:
             disks.enter_context(loop_disk.LoopDisk(tmp_path / f"sheep{index}", size * unit))
         more = disks.enter_context(loop_disk.LoopDisk(tmp_path / "disk0", 4 * unit))
         cluster = fresh_cluster(4, base=tmp_path, copies=2)
+        cluster.grow()
         assert vnodes(cluster, 0) == by_size(cluster)
         cluster.format()
         contents = {"a": fill(cluster, "a", 3, size=16 * MiB)}
@@ -83,6 +84,7 @@ def test_fixed(fresh_cluster: Start) -> None:
     """Fixed numbers stay as given, change on line with an epoch each, and objects follow gently; an automatic node and
     an automatic format are refused (VN-4 to VN-9)."""
     cluster = fresh_cluster(3, copies=2, options=("-V", "60"))
+    cluster.grow()
     refused = cluster.dog("cluster", "format", "-c", "2", check=False)
     assert refused.returncode != 0
     cluster.format("-V")
@@ -119,6 +121,7 @@ def test_auto(fresh_cluster: Start) -> None:
     """Automatic numbers are there before format and equal in every listing; a reweight with nothing new is harmless;
     fixed numbers are refused (VN-1, VN-2, VN-3, VN-6, VN-8)."""
     cluster = fresh_cluster(3, copies=2)
+    cluster.grow()
     assert vnodes(cluster, 0) == vnodes(cluster, 2)
     assert abs(sum(vnodes(cluster, 0)) - 3 * 128) <= 2
     assert cluster.dog("cluster", "format", "-V", "-c", "2", check=False).returncode != 0

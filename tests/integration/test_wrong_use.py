@@ -134,7 +134,7 @@ def test_foreign_directory(tmp_path: Path, port: str) -> None:
 @pytest.fixture(scope="module")
 def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
     """Two nodes with a volume and a tagged snapshot of it."""
-    cluster = start_cluster(2, driver="local", store="plain", redundancy="2")
+    cluster = start_cluster(2, setup="classic", store="plain", redundancy="2")
     cluster.format()
     cluster.dog("vdi", "create", "kept", "8M")
     write(cluster, "kept", 0, CONTENT)
@@ -166,7 +166,7 @@ def test_second_sheep_on_a_directory(cluster: SheepCluster, port: str) -> None:
 
 def test_store_of_another_cluster(cluster: SheepCluster, fresh_cluster: Callable[..., SheepCluster]) -> None:
     """MEM-9: a store of one cluster is refused by another: it ends with 1, members and epoch stay."""
-    other = fresh_cluster(1, driver="local", store="plain", redundancy="1")
+    other = fresh_cluster(1, setup="classic", store="plain", redundancy="1")
     other.format()
     other.dog("vdi", "create", "foreign", "4M")
     store = other.sheep[0].directory
@@ -458,7 +458,7 @@ def test_dog_without_a_sheep(port: str) -> None:
 
 def test_dog_while_its_sheep_dies(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """CLI-7: dog ends, and not with 0, when its sheep dies in the middle of a command."""
-    cluster = fresh_cluster(2, driver="local", store="plain", redundancy="1")
+    cluster = fresh_cluster(2, store="plain", redundancy="1")
     cluster.format()
     cluster.dog("vdi", "create", "endless", "1T")
     process = subprocess.Popen(
@@ -484,7 +484,7 @@ def test_dog_while_its_sheep_dies(fresh_cluster: Callable[..., SheepCluster]) ->
 
 def test_unformatted_and_gateway_only(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """CLI-5, GW-2: what a cluster that is not formatted, or has no storage, says."""
-    cluster = fresh_cluster(1, gateways=1, driver="local", store="plain", redundancy="1")
+    cluster = fresh_cluster(1, gateways=1, store="plain", redundancy="1")
     refused = cluster.dog("vdi", "create", "x", "4M", check=False)
     assert (refused.returncode, refused.stderr) == (
         1, b"Failed to create VDI x: Waiting for cluster to be formatted\n"

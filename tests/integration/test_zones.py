@@ -17,24 +17,19 @@ pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.timeout(120
 Start = Callable[..., SheepCluster]
 
 
-@pytest.fixture
-def fresh_cluster(fresh_cluster: Start) -> Start:
-    """In these scenes most sheep die."""
-    return most_may_die(fresh_cluster)
-
-
 def test_gateways(fresh_cluster: Start) -> None:
     """A gateway holds nothing and serves everything; it comes and goes as any node; without storage nodes it ends
     (GW-1, GW-3, GW-4)."""
-    cluster = fresh_cluster(3, gateways=1)
+    cluster = most_may_die(fresh_cluster)(3, gateways=1)
     cluster.format()
+    epoch = cluster.epoch(0)
     contents = {"a": fill(cluster, "a", 1, size=8 * MiB, node=2)}
     assert [node.vnodes > 0 for node in sorted(nodes(cluster, 2), key=lambda n: n.zone)] == [True, True, False]
     cluster.kill(2)
     cluster.wait_recovered()
     cluster.restart(2)
     cluster.wait_recovered()
-    assert cluster.epoch(0) == 3
+    assert cluster.epoch(0) == epoch + 2
     assert not shards(cluster, 2)
     same_everywhere(cluster, contents)
 
@@ -67,9 +62,9 @@ def test_only_gateways(fresh_cluster: Start) -> None:
 def test_one_copy_per_zone(fresh_cluster: Start) -> None:
     """No two copies are in one zone, whatever the number of copies; a new zone takes its share (ZONE-1 to ZONE-3)."""
     cluster = fresh_cluster(4, zones=(7, 7, 8, 9), redundancy="2")
-    cluster.stop(3)
-    cluster.wait_members()
     cluster.format()
+    cluster.stop(3)
+    cluster.wait_recovered()
     contents = {"a": fill(cluster, "a", 1, size=24 * MiB)}
     data = [{oid for oid, _ in shards(cluster, index) if is_data(oid)} for index in range(3)]
     assert data[2] == data[0] | data[1] and not data[0] & data[1] and len(data[2]) == 6
@@ -95,6 +90,7 @@ def test_one_copy_per_zone(fresh_cluster: Start) -> None:
 def test_nodes_of_one_zone(fresh_cluster: Start) -> None:
     """Nodes of one zone hold a single copy together, and format asks before it promises more (ZONE-4)."""
     cluster = fresh_cluster(2, zones=(5, 5))
+    cluster.grow()
     declined = cluster.dog("cluster", "format", "-c", "2", input=b"no\n", check=False)
     assert b"zone" in (declined.stdout + declined.stderr).lower()
     cluster.dog("cluster", "format", "-c", "2", input=b"yes\n")
