@@ -110,7 +110,7 @@ class Scene:
     async def start(self, *numbers: int) -> None:
         for number in numbers:
             await self.simulation.restart(number)
-            await trio.sleep(3)
+            await trio.sleep(self.simulation.cluster.join_s_max + 3)
 
     def sheep(self, number: int) -> Sheep:
         sheep = self.nodes[number].sheep

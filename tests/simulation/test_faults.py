@@ -93,7 +93,7 @@ async def isolated(simulation, rng):
     """One sheep is cut off from everybody, for a moment or until it was reported dead."""
     node = rng.choice(simulation.nodes)
     simulation.isolate(node.number)
-    await trio.sleep(rng.choice((0.1, 1.0, 5.0)))
+    await trio.sleep(rng.choice((0.1, 1.0, simulation.cluster.session_s + 3)))
     simulation.heal()
     await simulation.settled()
 
@@ -165,8 +165,11 @@ async def crowded(simulation, faults, *, gateways=0, **load):
 @pytest.mark.parametrize("seed", seeds())
 @pytest.mark.parametrize("faults", FAULTS, ids=lambda faults: faults.__name__)
 def test_order_that_is_lent(faults, seed):
-    """The order of an object goes to gateways and back all the time, and nothing is lost by it."""
-    simulate(seed, lambda simulation: crowded(simulation, faults))
+    """The order of an object goes to gateways and back all the time, and nothing is lost by it.
+
+    Odd seeds run without flushes, because the time that a flush takes hides some races.
+    """
+    simulate(seed, lambda simulation: crowded(simulation, faults), nosync=bool(seed % 2))
 
 
 @pytest.mark.usefixtures("eager")
@@ -174,13 +177,13 @@ def test_order_that_is_lent(faults, seed):
 @pytest.mark.parametrize("faults", FAULTS, ids=lambda faults: faults.__name__)
 def test_order_that_is_lent_to_gateways(faults, seed):
     """Also sheep that store nothing have it."""
-    simulate(seed, lambda simulation: crowded(simulation, faults, gateways=3))
+    simulate(seed, lambda simulation: crowded(simulation, faults, gateways=3), nosync=bool(seed % 2))
 
 
 @pytest.mark.usefixtures("eager")
 def test_client_that_went_unseen():
     """A gateway that was cut off does not try again what its client has since sent through another."""
-    simulate(126, lambda simulation: crowded(simulation, mixed))
+    simulate(126, lambda simulation: crowded(simulation, mixed), setup="classic")  # where this seed found the bug
 
 
 @pytest.mark.usefixtures("eager")
@@ -194,7 +197,7 @@ def test_order_given_back_too_early(monkeypatch):
     monkeypatch.setattr(loans.Loans, "give_back", hasty)
     with pytest.raises(SimulationFailed, match="differs"):
         for seed in range(1, 60):
-            simulate(seed, lambda simulation: crowded(simulation, calm))
+            simulate(seed, lambda simulation: crowded(simulation, calm), nosync=True)
 
 
 BATCHES = {"guests": 2, "objects": 2, "blocks": 48, "snapshots": 1, "gather_s": 0.002, "lanes": 12, "sectors": (1, 8)}
@@ -220,8 +223,8 @@ def test_convoy_that_ends_too_early(monkeypatch):
 
     monkeypatch.setattr(PeerPool, "send_common", hasty)
     with pytest.raises(SimulationFailed, match=r"differs|allowed"):
-        for seed in range(1, 20):
-            simulate(seed, lambda simulation: crowded(simulation, broken_connections, **BATCHES))
+        for seed in range(20, 80):
+            simulate(seed, lambda simulation: crowded(simulation, broken_connections, **BATCHES), setup="classic")
 
 
 @pytest.mark.parametrize("seed", seeds()[:2])

@@ -35,23 +35,26 @@ def test_only_who_was_away_asks_what_was_gathered(monkeypatch: pytest.MonkeyPatc
 
         await simulation.start(SHEEP)
         await simulation.format(copies=3)
+        await simulation.settled()
+        asked.clear()  # by those who joined after the format
+        first = simulation.nodes[0].sheep.state.epoch
         await simulation.kill(SHEEP - 1)
         await simulation.settled()
         assert not asked
-        assert gathered() == [2] * (SHEEP - 1)
+        assert gathered() == [first + 1] * (SHEEP - 1)
 
         await simulation.restart(SHEEP - 1)
         await simulation.settled()
         assert sorted(asked.values()) == [1] * (SHEEP - 1)
-        assert gathered() == [3] * SHEEP
+        assert gathered() == [first + 2] * SHEEP
 
         asked.clear()
         simulation.isolate(0)
-        await simulation.until(lambda: simulation.nodes[1].sheep.state.epoch == 4, "the others to go on")
+        await simulation.until(lambda: simulation.nodes[1].sheep.state.epoch == first + 3, "the others to go on")
         simulation.heal()
         await simulation.settled()
         assert sorted(asked.values()) == [1] * (SHEEP - 1), "its session was another one"
-        assert gathered() == [5] * SHEEP
+        assert gathered() == [first + 4] * SHEEP
 
     simulate(1, scenario)
 

@@ -77,7 +77,7 @@ def test_measurements() -> None:
         await guest.aclose()
         await simulation.idle()
 
-    simulate(1, scenario)
+    simulate(1, scenario, setup="classic")  # it measures three sheep before their format
 
 
 def test_load_and_freed_space_of_all() -> None:
@@ -85,9 +85,9 @@ def test_load_and_freed_space_of_all() -> None:
 
     async def scenario(simulation: Simulation) -> None:
         await simulation.start(2)
+        await simulation.format(copies=2, shift=20)
         here, there = (simulation.nodes[number].sheep for number in (0, 1))
         assert here is not None and there is not None
-        await simulation.format(copies=2, shift=20)
         orders, overview = there.control.front_end_orders, here.control.overview
         await orders.create("disk", 300 * MiB)
         first = await overview.look()

@@ -58,6 +58,12 @@ def test_crash_makes_no_directory_old(seed):
     simulate(seed, scenario, nosync=False)
 
 
+async def refused(scene):
+    """What health learns from the first two hosts. Only the oldest member knows whom it has refused."""
+    one, other = [(await scene.sheep(number).directories.facts())["refused"] for number in (0, 1)]
+    return one | other
+
+
 @pytest.mark.parametrize("running", [True, False], ids=["others run", "all were down"])
 def test_only_copy_is_refused(refusals, running):
     """An old copy that the others cannot replace is refused and named; the current directory then brings all back."""
@@ -76,14 +82,14 @@ def test_only_copy_is_refused(refusals, running):
         await scene.start(2)
 
         assert "is an old copy" in refusals[0] and "sheepdog-accept" in refusals[0]
-        assert (await scene.sheep(0).directories.facts())["refused"] == {scene.nodes[2].address: refusals[0]}
+        assert await refused(scene) == {scene.nodes[2].address: refusals[0]}
         assert (scene.sheep(0).state.epoch, scene.waits(0)) == (epoch, not running)
         await simulation.kill(2)
         scene.put_back(2, current)
         await scene.start(2)
         await simulation.settled()
         assert await scene.read() == {b"2"}
-        assert not (await scene.sheep(0).directories.facts())["refused"]
+        assert not await refused(scene)
 
     simulate(1, scenario)
 

@@ -50,7 +50,7 @@ class StripedWorkload(Workload):
                     super()._judge(block, found, block.allowed(began, ended), reader)
 
 
-def run(seed, faults, guests):
+def run(seed, faults, guests, **options):
     """Guests write the same blocks of two objects while ``faults`` strikes; afterwards everything is whole."""
 
     async def scenario(simulation):
@@ -69,7 +69,7 @@ def run(seed, faults, guests):
             workload.finish()
         await judge(simulation, workload)
 
-    simulate(seed, scenario, redundancies=(sheepdog_redundancy(),))
+    simulate(seed, scenario, redundancies=(sheepdog_redundancy(),), **options)
 
 
 @pytest.mark.parametrize("seed", seeds())
@@ -83,4 +83,4 @@ def test_order_that_is_lent(faults, guests, seed):
 @pytest.mark.parametrize("seed", [15, 26])
 def test_holder_that_missed_a_change(seed):
     """It is back before the object is rebuilt, with a strip that does not fit the others."""
-    run(seed, killed, 1)
+    run(seed, killed, 1, setup="classic")  # where these seeds found the bug

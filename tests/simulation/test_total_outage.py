@@ -154,6 +154,7 @@ def test_recovery_that_had_not_finished(finished):
 
     async def scenario(simulation):
         scene = await Scene(simulation).build(5, 2)
+        epoch = scene.sheep(0).state.epoch
         for number in range(5):
             scene.sheep(number).state.recovery_disabled = not finished
         await simulation.kill(4)
@@ -165,7 +166,7 @@ def test_recovery_that_had_not_finished(finished):
             await simulation.settled()
             assert await scene.read() == {b"1"}
         else:
-            assert "stored in epoch 1" in await obstacle(scene)
+            assert f"stored in epoch {epoch}" in await obstacle(scene)
 
     run(scenario)
 

@@ -40,11 +40,20 @@ class MemoryCluster:
     :param delay_s_max: deliveries come up to that much later, for each member at its own random pace.
     :param session_s: a member cut off that long is reported to have left.
     :param detection_s: a killed member is reported within that time.
+    :param join_s_max: a join takes up to that much longer. If it is set, a member that returns also waits until its
+        former session has been reported, as it does with Raft.
     """
 
     def __init__(
-        self, *, seed: int = 0, delay_s_max: float = 0.0, session_s: float = 2.0, detection_s: float = 1.0
+        self,
+        *,
+        seed: int = 0,
+        delay_s_max: float = 0.0,
+        session_s: float = 2.0,
+        detection_s: float = 1.0,
+        join_s_max: float = 0.0,
     ) -> None:
+        self.join_s_max = join_s_max
         self.delay_s_max = delay_s_max
         self.session_s = session_s
         self.detection_s = detection_s
@@ -141,6 +150,13 @@ class MemoryCluster:
         if self._outage or node_id in self._unreachable:
             raise ClusterUnavailable("the memory cluster does not answer")
 
+    def join_delay_s(self, node_id: NodeId) -> float:
+        """How long this node's join takes if it starts now."""
+        if not self.join_s_max:
+            return self.random_delay_s()
+        former_s = max((at_s for session, at_s in self.late.items() if session.node.id == node_id), default=0.0)
+        return max(0.0, former_s - anyio.current_time()) + self._random.uniform(0, self.join_s_max)
+
     def admit(self, session: MemorySession, greeting: bytes) -> None:
         self.pass_time()
         self.reachable(session.node.id)
@@ -229,7 +245,7 @@ class MemoryDriver(ClusterDriver):
     @asynccontextmanager
     async def _join(self, me: Node, greeting: bytes) -> AsyncIterator[ClusterSession]:
         check_size(greeting, "greeting")
-        await anyio.sleep(self.hub.random_delay_s())
+        await anyio.sleep(self.hub.join_delay_s(me.id))
         session = MemorySession(self.hub, me)
         self.hub.admit(session, greeting)
         try:

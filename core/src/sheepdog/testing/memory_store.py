@@ -37,7 +37,7 @@ class _Disk:
 
     def __init__(self) -> None:
         self.now: dict[_Name, bytearray] = {}
-        self.safe: dict[_Name, bytes] = {}
+        self.safe: dict[_Name, bytearray] = {}
         self.weight_bytes = 0
         self.broken = False
         self.flush_fails = False
@@ -48,7 +48,7 @@ class _Disk:
 
     def flush(self, name: _Name) -> None:
         if name in self.now:
-            self.safe[name] = bytes(self.now[name])
+            self.safe.setdefault(name, bytearray())[:] = self.now[name]  # in place: new memory is much slower
         else:
             self.safe.pop(name, None)
 

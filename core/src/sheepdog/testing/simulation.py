@@ -68,6 +68,7 @@ SETTLE_S = 300.0  # virtual; then the cluster is taken for stuck
 IDLE_S = 60.0  # virtual; longer than a sheep waits for another one's answer
 GARBAGE_BYTES_MAX = 256 * MiB  # of simulations that have ended
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+DRIVER_TIMES = {"classic": {}, "init": {"session_s": 5.0, "detection_s": 8.5, "join_s_max": 3.0}}  # init: as Raft
 
 _CLUSTER_VARIANT = Struct("<8xQBBHIIB3x")
 
@@ -395,11 +396,13 @@ class Simulation:
 
     :param latency_s: of each write on the network.
     :param tear: probability that a delivery is torn.
-    :param nosync: sheep run with ``-n``.
+    :param nosync: sheep run with ``-n``; by default they do in the classic setup only.
     :param disks: of each sheep at first.
     :param mode: what vnodes belong to.
     :param second_network: sheep have a second interface for their traffic among each other (``-i``).
     :param redundancies: what the sheep know besides copies.
+    :param setup: ``classic``, or ``init`` for what ``sheep init`` makes: durable writes, a driver as slow as Raft, and
+        a first sheep that is formatted before the others join. SHEEPDOG_TEST_SETUP, else ``classic``, by default.
     """
 
     def __init__(
@@ -410,11 +413,14 @@ class Simulation:
         latency_s: tuple[float, float] = (0.0001, 0.003),
         tear: float = 0.05,
         cluster_delay_s: float = 0.01,
-        nosync: bool = True,
+        nosync: bool | None = None,
         disks: Sequence[str] = (DISK,),
         mode: VnodeMode = VnodeMode.NODE,
         redundancies: Sequence[RedundancyFactory] = (),
+        setup: str | None = None,
     ) -> None:
+        self.setup = setup or os.environ.get("SHEEPDOG_TEST_SETUP", "classic")
+        self._formatted = False
         self.seed = seed
         self.redundancies = {"copies": sheepdog_redundancy()}
         self.redundancies |= {f"plugin{number}": factory for number, factory in enumerate(redundancies)}
@@ -422,8 +428,9 @@ class Simulation:
         self.mode = mode
         self.random = random.Random(seed)
         self.network = MemoryNetwork(self.fork_random(), latency_s=latency_s, tear=tear)
-        self.cluster = MemoryCluster(seed=self.random.getrandbits(32), delay_s_max=cluster_delay_s)
-        self.nosync = nosync
+        times = DRIVER_TIMES[self.setup]
+        self.cluster = MemoryCluster(seed=self.random.getrandbits(32), delay_s_max=cluster_delay_s, **times)
+        self.nosync = self.setup == "classic" if nosync is None else nosync
         self.second_network = second_network
         self.nodes: list[SimulatedSheep] = []
         self.clients: list[SimulatedClient] = []
@@ -462,11 +469,21 @@ class Simulation:
     # ---- nodes
 
     async def start(self, count: int, *, gateways: bool = False) -> None:
-        """``count`` more sheep run and are members; as ``gateways`` they store nothing."""
-        for _ in range(count):
-            node = SimulatedSheep(self, len(self.nodes), gateway=gateways)
-            self.nodes.append(node)
+        """``count`` more sheep run and are members; as ``gateways`` they store nothing.
+
+        With the setup ``init`` only the first sheep runs until ``format``.
+        """
+        new = [SimulatedSheep(self, len(self.nodes) + number, gateway=gateways) for number in range(count)]
+        self.nodes += new
+        if self.setup == "init" and not self._formatted:
+            new = [node for node in new if node.number == 0]
+        await self._join(new)
+
+    async def _join(self, nodes: Sequence[SimulatedSheep]) -> None:
+        for node in nodes:
             await node.start()
+            if self.setup == "init":
+                await self.until(self._all_joined, f"sheep {node.number} to join")
         await self.until(self._all_joined, "all sheep to join")
 
     def _all_joined(self) -> bool:
@@ -597,6 +614,9 @@ class Simulation:
         variant = _CLUSTER_VARIANT.pack(ctime, copies, policy, flags, 0, 0, shift)
         request = Request(Op.MAKE_FS, variant=variant, flags=FLAG_WRITE, body=b"plain\0")
         await self.client("admin").succeed(request)
+        if self.setup == "init" and not self._formatted:
+            await self._join(self.nodes[1:])
+        self._formatted = True
         await self.until(self.is_settled, "the format")
 
     # ---- what is on the disks
