@@ -145,6 +145,21 @@ def test_crash_between_label_and_record(host):
     assert host.used() == {"one", "two"}
 
 
+def test_base_that_refuses_writes(host, monkeypatch):
+    """A base directory that was full for a while is not taken for an old copy afterwards."""
+    identity = host.serve()
+
+    def full(storedir, data):
+        raise ConfigError("No space left on device")
+
+    monkeypatch.setattr(StoreDirectory, "write_identity", full)
+    for _ in range(3):
+        with pytest.raises(ConfigError):
+            identity.save(replace(identity.record, generation=identity.record.generation + 1))
+
+    assert host.used() == {"one", "two"}
+
+
 def test_foreign_and_copied_disks(host, tmp_path):
     """A disk of another host, a second copy of an own disk and a disk without its label are refused."""
     other = Host(tmp_path / "other")

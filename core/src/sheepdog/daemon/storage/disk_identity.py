@@ -55,6 +55,7 @@ class FileIdentity(Identity):
         self._base_status = os.stat(config.base)
         self._host_file = read_host_file(config)
         self._saved = False
+        self._labels_ahead = False  # of the base directory, which refuses disks that are two generations ahead
         self._lock = threading.Lock()
 
     def paths(self) -> tuple[str, ...]:
@@ -64,9 +65,12 @@ class FileIdentity(Identity):
     def save(self, record: HostRecord) -> None:
         with self._lock:
             if record.generation != self.record.generation:
-                self._advance_labels()
+                if not self._labels_ahead:
+                    self._advance_labels()
+                self._labels_ahead = True
                 self._create_labels(record)
             self._write(record)
+            self._labels_ahead = False
             super().save(record)
             if not self._saved:
                 self._saved = True
