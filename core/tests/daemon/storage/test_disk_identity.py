@@ -137,10 +137,11 @@ def test_old_copy_of_the_base_directory(host):
 
 
 def test_crash_between_label_and_record(host):
-    """A label that is one generation ahead of the base directory is what a crash leaves."""
+    """A label that is one generation ahead of the base directory is what a crash leaves, also several in a row."""
     record = (host.base / "identity").read_bytes()
-    host.serve(generations=1)
-    (host.base / "identity").write_bytes(record)
+    for _ in range(3):
+        host.serve(generations=1)
+        (host.base / "identity").write_bytes(record)
 
     assert host.used() == {"one", "two"}
 

@@ -184,7 +184,9 @@ class _Comparison:
                     f"one. To use it anyway: touch {base}/{ACCEPT_FILE}"
                 )
             self._found.disk_outdated = True
-        return DiskRecord(label.id, label.generation, mount_point(os.path.realpath(path)))
+        # A label that is one ahead must not advance again before the record has caught up.
+        generation = disk.generation if label.generation == disk.generation + 1 > 1 else label.generation
+        return DiskRecord(label.id, generation, mount_point(os.path.realpath(path)))
 
     def _empty(self, path: str, expected: DiskRecord | None) -> DiskRecord:
         if expected is None or self._accepted(path):
