@@ -330,7 +330,7 @@ class SheepCluster:
         """
         gateway = self.sheep[node] if node is not None else self.live[0]
         environment = {**os.environ, "SHEEPDOG_DOG_ADDR": gateway.host, "SHEEPDOG_DOG_PORT": str(gateway.port)}
-        if self.credentials is not None:
+        if self.credentials is not None and (self._clients_use_tls or self.network is not None):
             environment.setdefault("SHEEPDOG_CERTIFICATE", self.credentials.certificate)
         command = [] if self.network is None else self.network.command(gateway.index)
         done = subprocess.run(
