@@ -94,13 +94,14 @@ def test_jobs(cluster):
         worker.join()
         volumes.close()
     wait_until(lambda: not [job for job in listed() if job["unit"] == "bytes"], "its end")
+    cluster.restart(2)  # a later test kills another sheep, and Raft needs two of three
 
 
 def test_limits(cluster):
     """A guest that writes as fast as it can is held to its limit, and the statistics say so."""
     for name in ("busy", "quiet"):
         out(cluster, "vdi", "create", name, "8M")
-    out(cluster, "vdi", "limit", "busy", "--iops", "50")
+    out(cluster, "vdi", "limit", "busy", "--iops", "5")  # so few that even a busy machine could write faster
     volumes = ClusterVolumes(cluster.address(0), user="a test")
 
     def seconds(name, count):
@@ -111,15 +112,15 @@ def test_limits(cluster):
         disk.close()
         return time.monotonic() - began
 
-    assert seconds("quiet", 100) < seconds("busy", 100)
-    assert seconds("busy", 100) > 1.8
+    assert seconds("quiet", 12) < seconds("busy", 12)
+    assert seconds("busy", 12) > 1.8
     (felt,) = json.loads(out(cluster, "vdi", "limit", "--json"))
-    assert (felt["name"], felt["iops"], felt["bandwidth"]) == ("busy", 50, None)
-    assert felt["delayed"] > 150
-    assert "50 requests/s, burst 0.1 s" in out(cluster, "vdi", "limit", "busy")
+    assert (felt["name"], felt["iops"], felt["bandwidth"]) == ("busy", 5, None)
+    assert felt["delayed"] > 18
+    assert "5 requests/s, burst 0.1 s" in out(cluster, "vdi", "limit", "busy")
 
     out(cluster, "vdi", "limit", "busy", "--iops", "none")
-    assert seconds("busy", 100) < 1.8
+    assert seconds("busy", 12) < 1.8
     assert out(cluster, "vdi", "limit") == "No vdi has a limit.\n"
     volumes.close()
 
