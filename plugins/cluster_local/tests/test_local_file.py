@@ -362,7 +362,7 @@ async def test_child_keeps_the_lock(file, spawn):
     """A child process that inherited the lock does not hide the death of its parent."""
     member = await spawn(0)
     process = subprocess.Popen([sys.executable, "-c", FORKING, file], stdout=subprocess.PIPE)
-    child = int(process.stdout.readline())
+    child = int(await anyio.to_thread.run_sync(process.stdout.readline))  # a blocked loop would cost the session
     try:
         process.kill()
         await until_left(member, kit_node(1))
