@@ -79,14 +79,30 @@ async def test_nothing_is_cleaned_up_while_others_recover(make_store):
         assert w.stale(0)
 
 
+async def _change_and_purge(w):
+    """Starts a new epoch and waits for the first sheep's purge, which follows the recovery in a task of its own."""
+    index, purged = w.sheep[0].recovery._index, threading.Event()
+    purge = index.purge
+
+    def noted(due):
+        purge(due)
+        purged.set()
+
+    index.purge = noted
+    await w.change(0, 1)
+    await w.recovered()
+    with anyio.fail_after(30):
+        while not purged.is_set():
+            await anyio.sleep(0.01)
+
+
 async def _one_looks_for_what_the_other_has(w):
     """After an epoch that everybody had recovered: the next search of the second sheep says so, and waits.
 
     :return: oid and content of what the first has set aside, event of the search, event that lets it go on.
     """
     oid, content = w.object_on(1, copies=1), random_bytes(1, OBJECT)
-    await w.change(0, 1)
-    await w.recovered()
+    await _change_and_purge(w)
     w.put(0, oid, content)
     w.sheep[0].store.retire(ShardKey(oid), 2)
     w.sheep[0].recovery._index.forget()
@@ -149,8 +165,7 @@ async def test_only_version_on_a_disk_of_another(make_store):
     while one that its holder has goes."""
     async with world(2, make_store, copies=1) as w:
         oid, content = w.object_on(1, copies=1), random_bytes(1, OBJECT)
-        await w.change(0, 1)
-        await w.recovered()
+        await _change_and_purge(w)
         w.put(0, oid, content)
         w.sheep[0].recovery.disks_changed()
         await w.recovered()
