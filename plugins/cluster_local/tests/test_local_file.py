@@ -289,7 +289,7 @@ async def test_status(file, spawn):
 # -- deaths ----------------------------------------------------------------------------------------------------------
 
 
-def worker(file: str, index: int) -> subprocess.Popen[bytes]:
+async def worker(file: str, index: int) -> subprocess.Popen[bytes]:
     """A member in a process whose end nobody waits for."""
     process = subprocess.Popen(
         [sys.executable, "-m", "sheepdog.testing.cluster_worker", "sheepdog_cluster_local", file, "uvloop"],
@@ -299,14 +299,14 @@ def worker(file: str, index: int) -> subprocess.Popen[bytes]:
     line = {"id": 1, "op": "join", "node": kit_node(index).pack().hex(), "greeting": ""}
     process.stdin.write(json.dumps(line).encode() + b"\n")
     process.stdin.flush()
-    process.stdout.readline()
+    await anyio.to_thread.run_sync(process.stdout.readline)  # a blocked loop would cost the session
     return process
 
 
 async def test_zombie(file, spawn):
     """A killed process that its parent has not waited for is dead."""
     member = await spawn(0)
-    process = worker(file, 1)
+    process = await worker(file, 1)
     try:
         process.kill()
         await until_left(member, kit_node(1))
@@ -330,7 +330,7 @@ async def test_death_beside_many_open_files(file, spawn):
         while opened.enter_context(open(os.devnull, "rb")).fileno() < 1024:
             pass
         member = await spawn(0)
-        process = worker(file, 1)
+        process = await worker(file, 1)
         try:
             process.kill()
             await until_left(member, kit_node(1))

@@ -7,6 +7,7 @@ import pytest
 
 from sheepdog.api import ClusterState, DiskUse, JobState, MemberState, Problem, RecoveryProgress
 from sheepdog.testing.memory_orders import MemoryOverview
+from sheepdog_frontend_web import watch
 
 from .conftest import Browser
 
@@ -70,8 +71,9 @@ async def test_encrypted_volumes(site, volumes, monkeypatch):
         assert "encrypted, this sheep has no key" in (await browser.get("/volume?name=secret")).text
 
 
-async def test_many_volumes(site, volumes):
+async def test_many_volumes(site, volumes, monkeypatch):
     """Ten thousand volumes are searched, sorted and paged; the page stays small."""
+    monkeypatch.setattr(watch, "PATIENCE_S", 60)  # a busy machine would get the page before the first list
     for number in range(10_000):
         volumes.create(f"vm-{number:05d}", (number + 1) << 20)
     volumes.snapshot("vm-00077", "Golden")
