@@ -102,6 +102,18 @@ class LoopDisk:
                     raise
                 time.sleep(0.1)
         self.mount()
+        try:
+            os.utime(self.place)
+        except OSError:
+            # A mount namespace that was made meanwhile keeps the broken file system alive on its loop device. That one
+            # writes nothing any more, so the image can be mounted through another device.
+            _run("umount", str(self.place))
+            attach = ("losetup", "--find", "--show", str(self._image))
+            device = subprocess.run(attach, capture_output=True, text=True, check=True).stdout.strip()
+            try:
+                _run("mount", device, str(self.place))
+            finally:
+                _run("losetup", "--detach", device)  # takes effect when it is unmounted
 
 
 class SharingDisk(LoopDisk):
