@@ -228,18 +228,23 @@ def test_session_expires(sheep_cluster, tmp_path, servers, driver):
 def test_early_return(sheep_cluster, tmp_path, servers, driver):
     """MEM-21: a sheep killed and started again at once, before anybody missed it, is a member in the end.
 
-    ZooKeeper's ends with the original's words first, and has to be started once more.
+    ZooKeeper's ends with the original's words first. It can start as soon as the others have noticed the crash.
     """
     spec = driver
     if driver == "zk":  # a busy machine needs longer to start a sheep than the 2 s that sessions last in other tests
-        spec = f"zk:{services.start_zookeeper(tmp_path, servers).address}/sheepdog,timeout=10000"
+        spec = f"zk:{services.start_zookeeper(tmp_path, servers).address}/sheepdog,timeout=20000"
     cluster = sheep_cluster(3, setup="classic", driver=spec)
     fill(cluster)
+    if driver == "zk":  # the others would notice the crash before the new process is there
+        cluster.pause(0)
+        cluster.pause(2)
     cluster.kill(1)
     cluster.sheep[1].start(cluster._specs[1], (), sync=False)  # at once; ``restart`` would wait for ZooKeeper
     if driver == "zk":
         assert cluster.sheep[1].process.wait(30) == 1
         assert "Previous zookeeper session exist, shoot myself. Please wait for" in cluster.sheep[1].log_tail()
+        cluster.resume(0)
+        cluster.resume(2)
         cluster.wait_members(timeout_s=60)  # the two others, who have seen it leave
         cluster.restart(1, wait=False)
     cluster.wait_recovered(timeout_s=90)

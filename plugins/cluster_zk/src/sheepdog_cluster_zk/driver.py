@@ -288,6 +288,11 @@ class ZookeeperSession(ServiceSession):
 
     async def report_death(self, member: GroupMember) -> None:
         with contextlib.suppress(KazooException, ConfigError):  # the end of its zookeeper session is still noticed
+            # The znode would keep the next process with this address out until the old session expires.
+            path = f"{self._options.root}/member/{member_name(member.node)}"
+            content, stat = await self._insist(lambda: self._client.get_async(path))
+            if _member_fields(content)[0] == member.session:
+                await self._insist(partial(self._client.delete_async, path, stat.version))
             await super().report_death(member)
 
     def _loop_hangs(self) -> None:
