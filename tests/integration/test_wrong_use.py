@@ -18,7 +18,7 @@ from sheepdog.client import admin
 from sheepdog.client.volume import name_and_tag, pack_vdi_variant
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.testing.cluster import HOST, SheepCluster, reserve_port, run_python, wait_until
-from sheepdog.wire.extensions import OWN_OPCODES, RECALL
+from sheepdog.wire.extensions import OWN_OPCODES, START_REFUSED
 from sheepdog.wire.opcodes import OP_TABLE, Op
 from sheepdog.wire.results import Result
 
@@ -239,7 +239,7 @@ def test_every_opcode_without_its_fields(cluster: SheepCluster) -> None:
     """Each of the 256 opcodes, known or not, with a header of zeros and with a body of one byte: an answer each time,
     or a closed connection, and nothing goes on behind it; unknown ones, 0xff among them, give INVALID_PARMS."""
     ending = {Op.SHUTDOWN, Op.KILL_NODE, Op.MAKE_FS}  # they do what they say
-    changing = {Op.DISABLE_RECOVER, Op.ALTER_CLUSTER_COPY, Op.SET_LOGLEVEL, Op.FORCE_RECOVER}
+    changing = {Op.DISABLE_RECOVER, Op.ALTER_CLUSTER_COPY, Op.SET_LOGLEVEL, Op.FORCE_RECOVER, Op.MD_PLUG}
     for opcode in range(256):
         if opcode in ending | changing:
             continue
@@ -248,7 +248,7 @@ def test_every_opcode_without_its_fields(cluster: SheepCluster) -> None:
             with raw(cluster) as stream:
                 stream.sendall(data)
                 stream.shutdown(socket.SHUT_WR)
-                if opcode not in OP_TABLE and not OWN_OPCODES <= opcode <= RECALL:
+                if opcode not in OP_TABLE and not OWN_OPCODES <= opcode <= START_REFUSED:
                     assert result_of(stream) == Result.INVALID_PARMS, f"opcode 0x{opcode:02x}"
                 assert closed(stream), f"opcode 0x{opcode:02x}"
     with cluster.connect(0) as connection:

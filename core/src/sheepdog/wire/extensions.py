@@ -61,7 +61,7 @@ DRIVER_REPLACE = 0xDF
 # fields)
 COPY_SHARD = 0xDD
 HEALTH = 0xDE  # asked by dog, of any sheep in any status; answer: a CBOR map (daemon/admin/health.py)
-START_REFUSED = 0xF9  # from a sheep that refuses its directories; body: a CBOR map (daemon/cluster/refusals.py)
+START_REFUSED = 0xF5  # from a sheep that refuses its directories; body: a CBOR map (daemon/cluster/refusals.py)
 DRIVER_STATUS = 0xD2  # asked by dog, of any sheep in any status; answer: a CBOR map, see daemon/session.py
 
 # variant of GET_OBJ_LIST between sheep: the first object that is wanted, and whether a part will do. Of its answer: the
