@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from scenes import KiB, MiB, pattern, read, read_all, rows, vid_of_name, volume, write
+from scenes import KiB, MiB, most_may_die, pattern, read, read_all, rows, vid_of_name, volume, write
 
 from sheepdog.client.volume import read_object, write_object
 from sheepdog.errors import SheepdogError
@@ -296,7 +296,7 @@ def live_strips(cluster: SheepCluster, vid: int) -> set[int]:
 
 def test_below_data_nodes(fresh_cluster):
     """EC-4: 2:1 on three nodes, two die: the cluster runs, reads fail cleanly; both return: the data is equal."""
-    cluster = fresh_cluster(3, store="plain", redundancy="2:1")
+    cluster = most_may_die(fresh_cluster)(3, store="plain", redundancy="2:1")
     cluster.format()
     cluster.dog("vdi", "create", "alpha", "32M")
     content = pattern(40, 28 * MiB)
