@@ -324,10 +324,11 @@ def test_all_killed(fresh_cluster: Callable[..., SheepCluster]) -> None:
         cluster.kill(sheep.index)
     first, second = (files_of(cluster, oid)[0] for oid in oids[:2])
     before = flip(first, 40_000)
+    logged = [sheep.log_bytes() for sheep in cluster.sheep]
     cluster_start(cluster)
 
     for sheep in cluster.sheep:
-        wait_until(lambda sheep=sheep: " have no checksums" in sheep.log_tail(1 << 20), "it looks for unknown copies")
+        wait_until(lambda s=sheep: b" have no checksums" in s.log_since(logged[s.index]), "it looks for unknown copies")
         wait_until(lambda sheep=sheep: not status(cluster, sheep.index)["unknown"], "they were compared")
     assert first.read_bytes() == before
     assert [status(cluster, node)["started"] for node in range(3)] == [0, 0, 0], "no pass has begun"

@@ -10,6 +10,8 @@ import pytest
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.striped_undo import StripState, StripUndo
 from sheepdog.daemon.objects.unsettled import Unsettled
+from sheepdog.daemon.objects.verdicts import Look, Verdict
+from sheepdog.daemon.recovery import settle
 from sheepdog.daemon.recovery.notes import MARKS_MAX, FileNotes, Notes, Progress
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid
@@ -172,6 +174,25 @@ async def test_missing_and_different_copies_are_settled(make_store):
         await until(lambda: not w.sheep[1].unsettled.oids)
 
         assert [w.content(number, oid)[:1] for number in range(3)] == [b"a"] * 3
+
+
+@pytest.mark.parametrize(("piece_bytes", "winner"), [(OBJECT, b"b"), (OBJECT // 2, b"a")])
+async def test_majority_settles_copies_without_checksums(make_store, monkeypatch, piece_bytes, winner):
+    """A primary does not spread its copy against two that agree, unless those may be left by an interrupted push."""
+    monkeypatch.setattr(settle, "PUSH_BYTES_MAX", piece_bytes)
+    async with world(3, make_store, copies=3) as w:
+        oid = w.object_on(0, 1, 2, copies=3)
+        for number, content in enumerate((b"a", b"b", b"b")):
+            w.put(number, oid, content * OBJECT)
+
+        async def looks(oid, placement):
+            return {w.sheep[n].node.id: Look(Verdict.UNKNOWN, bytes(w.content(n, oid)[:20])) for n in range(3)}
+
+        w.sheep[0].recovery.mender.looks = looks
+        w.sheep[1].unsettled.oids[oid] = None
+        await until(lambda: not w.sheep[1].unsettled.oids)
+
+        assert [w.content(number, oid)[:1] for number in range(3)] == [winner] * 3
 
 
 class Held:

@@ -23,7 +23,7 @@ import anyio
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement, Placer
-from sheepdog.daemon.objects.verdicts import Look, Verdict
+from sheepdog.daemon.objects.verdicts import Look, Verdict, best_of
 from sheepdog.daemon.recovery.elsewhere import search_elsewhere
 from sheepdog.daemon.recovery.fetch import Finder
 from sheepdog.daemon.recovery.keep import Keeper
@@ -183,14 +183,19 @@ class Mender:
         return next((result for result in results if result), 0)
 
     async def _better(self, oid: int, placement: Placement) -> tuple[NodeId, ...]:
-        """Holders of another copy that is known to be right, while nothing is known of ours.
+        """Holders of a more trustworthy copy than ours, if ours has no checksums.
 
-        Each copy has everything that was acknowledged; ours may have changed on its disk besides.
+        Each copy has everything that was acknowledged, but ours may also have been damaged on its disk. A copy with
+        checksums wins. If none has any, a majority wins, except for objects that are pushed in several pieces: an
+        interrupted push can leave the same incomplete copy on the other holders.
         """
         if self.looks is None:
             return ()
         looks = await self.looks(oid, placement)
         right = tuple(node for node, look in looks.items() if look.verdict is Verdict.RIGHT)
+        if not right and not is_sparse(oid) and placement.object_bytes <= PUSH_BYTES_MAX:
+            best = best_of(looks)
+            right = tuple(node for node, look in looks.items() if look.digest == best)
         if self._state.me.id in right or len({looks[node].digest for node in right}) != 1:
             return ()
         return right
