@@ -102,6 +102,7 @@ def test_new_addresses(fresh_cluster: Start, redundancy: str) -> None:
         for sheep in cluster.sheep:
             sheep.move()
         start(cluster, 0, 1)
+        cluster.wait_members()
         wait_status(cluster, 0, "Waiting")
         cluster.dog("cluster", "recover", "force", "-f")
         if soon:

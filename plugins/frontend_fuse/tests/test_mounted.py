@@ -189,9 +189,12 @@ def test_its_sheep_dies(cluster, mount):
         assert {name: (disk / name).read_bytes() for name in files} == files
     finally:
         killing.join()
+        # A mount namespace of another test may keep the file system mounted. Read-only, it is clean anyway.
+        subprocess.run(["mount", "-o", "remount,ro", disk], check=True)
         subprocess.run(["umount", disk], check=True)
         cluster.restart(2)
-    run("fsck.ext4", "-f", "-n", str(volume))
+    checked = subprocess.run(["fsck.ext4", "-f", "-n", volume], check=False, capture_output=True, text=True, timeout=60)
+    assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
 def test_nobody_answers(cluster, mount):
