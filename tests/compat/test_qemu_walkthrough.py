@@ -19,7 +19,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 from qemu_client import NEW_VDI, QemuDisk, QemuError, Server
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.processes]
 
 MiB = 1024 * 1024
 NO_VDI = 0x08

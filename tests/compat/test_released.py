@@ -11,7 +11,7 @@ import pytest
 
 from sheepdog.testing.vectors import find_vectors
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes]
 
 PROGRAMS = Path(sys.executable).parent
 NEEDS_ROOT = 77

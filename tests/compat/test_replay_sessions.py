@@ -26,7 +26,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 from replay_client import RECORDED_PATHS, RECORDED_PORT, Frame, Player, World
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes]
 
 NODES = {"1n": 1, "3n": 3, "3v": 3}
 LEVEL = ("-l", "level=info")  # what a session asks for

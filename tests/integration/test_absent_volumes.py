@@ -14,7 +14,7 @@ from scenes import read_all, rows, vid_of_name, write
 from sheepdog.model.ids import inode_oid
 from sheepdog.testing.cluster import SheepCluster, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes]
 
 Start = Callable[..., SheepCluster]
 

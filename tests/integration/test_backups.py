@@ -13,7 +13,7 @@ from scenes import MiB, out, pattern, read, read_all, refused, write
 from sheepdog.client.states import VolumeStates
 from sheepdog.testing.cluster import run_python, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

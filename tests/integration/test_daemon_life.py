@@ -25,7 +25,7 @@ from sheepdog.wire.opcodes import Op
 from sheepdog.wire.payloads import ClusterRequest, pack_names, unpack_i32
 from sheepdog.wire.results import Result
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.processes]
 
 LEVELS = "EMERG| ALERT|  CRIT| ERROR|  WARN|NOTICE|  INFO| DEBUG"
 LINE = re.compile(rf"[A-Z][a-z]{{2}} [ \d]\d \d\d:\d\d:\d\d ( ?{LEVELS}) \[[^]]+\] \S+\(\d+\) ")

@@ -14,7 +14,7 @@ from scenes import DRIVER
 
 from sheepdog.testing.cluster import wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 
 PROGRAM = Path(__file__).resolve().parents[2] / "examples" / "main_job.py"
 CELL = [

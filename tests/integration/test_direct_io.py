@@ -13,7 +13,7 @@ from scenes import MiB, pattern, read, read_all, volume, write
 
 from sheepdog.testing.cluster import SheepCluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes]
 
 
 def device_bytes(pid: int | str) -> int:

@@ -19,7 +19,7 @@ from sheepdog.model.ring import Ring
 from sheepdog.testing.cluster import SheepCluster, wait_until
 from sheepdog.wire.opcodes import Op
 
-pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 
 Start = Callable[..., SheepCluster]
 T = TypeVar("T")

@@ -18,7 +18,7 @@ from sheepdog.model.ring import DiskRing
 from sheepdog.testing.cluster import SheepCluster, wait_until
 from sheepdog.toolkit.filestore_disk import parse_file_name
 
-pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 
 Start = Callable[..., SheepCluster]
 

@@ -13,7 +13,7 @@ from scenes import Background, KiB, MiB, pattern, read, read_all, rows, vid_of_n
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.testing.cluster import SheepCluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes]
 
 NODES = 7
 

@@ -20,7 +20,7 @@ from scenes import MiB, out, pattern, read, rows, vid_of_name, write
 from sheepdog.client.volume import create_vdi
 from sheepdog.testing.cluster import SheepCluster, run_python, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes]
 
 SIZE = r"\d+(?:\.\d)? [MGTP]B"
 

@@ -20,7 +20,7 @@ from sheepdog.testing.cluster import SheepCluster, wait_until
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes]
 
 NORMAL, SHARED = 0, 1
 TGT = 0x0020

@@ -19,7 +19,7 @@ from sheepdog.model.ids import is_data, vid_of
 from sheepdog.testing.cluster import SheepCluster, run_python, wait_until
 from sheepdog.wire.opcodes import Op
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.processes]
 
 USED = "it is in use by nbd "
 

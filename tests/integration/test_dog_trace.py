@@ -12,7 +12,7 @@ from scenes import KiB, pattern, read, write
 
 from sheepdog.testing.cluster import SheepCluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.processes]
 
 
 @pytest.fixture

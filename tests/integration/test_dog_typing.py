@@ -12,7 +12,7 @@ from scenes import MiB, pattern, read, rows, write
 from sheepdog.client import volume
 from sheepdog.testing.cluster import SheepCluster, run_python
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

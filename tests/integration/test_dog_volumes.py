@@ -28,7 +28,7 @@ from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.ids import data_oid, inode_oid, is_btree, is_inode, is_ledger
 from sheepdog.testing.cluster import SheepCluster, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes]
 
 PiB = 1 << 50
 

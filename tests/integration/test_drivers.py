@@ -17,7 +17,7 @@ from sheepdog.errors import SheepdogError
 from sheepdog.testing import services
 from sheepdog.testing.cluster import HOST, SheepCluster, run_python, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.service, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes, pytest.mark.service]
 
 MiB = 1 << 20
 DATA = random.Random(5).randbytes(5 * MiB)

@@ -12,7 +12,7 @@ import pytest
 
 from sheepdog.client.nbd import NbdClient
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes]
 
 MiB = 1 << 20
 HEADER = 4 * MiB

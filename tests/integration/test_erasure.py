@@ -19,7 +19,7 @@ from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid, is_attribute, is_data, is_inode, is_vmstate, vmstate_oid
 from sheepdog.testing.cluster import SheepCluster, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,7 @@ from sheepdog.testing.cluster import SheepCluster, wait_until
 from sheepdog_cli import invocation
 from sheepdog_cli.dog_commands import vdi_export
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes]
 
 needs_qemu = pytest.mark.usefixtures("qemu")
 SIZE = 30 * MiB

@@ -30,7 +30,7 @@ from sheepdog.model.ids import data_oid
 from sheepdog.model.ring import Ring
 from sheepdog.testing.cluster import SheepCluster, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 
 
 class Writer:

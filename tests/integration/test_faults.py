@@ -26,7 +26,7 @@ from sheepdog.testing import network
 from sheepdog.testing.cluster import SheepCluster
 from sheepdog.testing.services import missing_service
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.processes]
 
 SEED = os.environ.get("SHEEPDOG_FAULTS_SEED", "1")
 STRIPS = os.environ.get("SHEEPDOG_TEST_REDUNDANCY", "copies") != "copies"

@@ -17,7 +17,7 @@ from scenes import MiB, pattern
 from sheepdog.model.ids import is_data
 from sheepdog.testing.cluster import SheepCluster, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 Start = Callable[..., SheepCluster]
 

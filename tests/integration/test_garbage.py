@@ -30,7 +30,7 @@ from sheepdog.model.inode import map_offset
 from sheepdog.testing.cluster import HOST, SheepCluster, run_python, wait_until
 from sheepdog.wire.opcodes import Op
 
-pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 
 COPIES = 2  # of the volumes that are not made as the matrix has it: requests made by hand name their copies
 

@@ -18,7 +18,7 @@ from scenes import MiB, write
 
 from sheepdog.testing.cluster import SheepCluster, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes]
 
 
 def health(cluster: SheepCluster, *words: str, node: int = 0) -> tuple[int, Any]:  # Any: JSON

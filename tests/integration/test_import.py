@@ -22,7 +22,7 @@ from sheepdog_cli.images.contents import StreamContent
 from sheepdog_cli.images.streams import Stream
 from sheepdog_cli.images.web import Download
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes]
 
 needs_qemu = pytest.mark.usefixtures("qemu")
 

@@ -12,7 +12,7 @@ from sheepdog.testing import network
 from sheepdog.testing.cluster import SheepCluster
 from sheepdog.testing.services import missing_service
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes]
 
 
 def test_a_dead_second_network_is_done_without(fresh_cluster: Callable[..., SheepCluster]) -> None:

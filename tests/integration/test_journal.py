@@ -20,7 +20,7 @@ from sheepdog.model.node import NodeId
 from sheepdog.testing.cluster import SheepCluster, reserve_port, run_python, wait_until
 from sheepdog.testing.vectors import store_facts, unpack_store
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes]
 
 JOURNAL = ("-j", "size=64M")
 

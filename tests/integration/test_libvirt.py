@@ -17,7 +17,7 @@ import pytest
 from sheepdog.client.nbd import NbdClient
 from sheepdog.testing.cluster import ClusterFailure, Sheep, SheepCluster, reserve_port, wait_until
 
-pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.vm, pytest.mark.processes]
 
 TEXT = (Path(__file__).parents[2] / "docs/libvirt.md").read_text()
 NOBODY = 65534

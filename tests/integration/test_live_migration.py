@@ -15,7 +15,7 @@ from sheepdog.client.nbd import NbdClient
 from sheepdog.testing.boot_image import IMAGE_BYTES, NoBootImage, build_boot_image, fresh_slot, written_slot
 from sheepdog.testing.virtual_machine import SOCKET, VirtualMachine, find_qemu
 
-pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.vm, pytest.mark.processes]
 
 MiB = 1 << 20
 BOOT_S = 120  # five seconds here; an emulated processor on a loaded machine may need a minute

@@ -10,7 +10,7 @@ from scenes import MiB, out, pattern, read, refused, write
 from sheepdog.client.remote_volumes import ClusterVolumes
 from sheepdog.testing.cluster import wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

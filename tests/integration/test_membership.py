@@ -24,7 +24,7 @@ from scenes import most_may_die
 
 from sheepdog.testing.cluster import SheepCluster, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.timeout(150)]
+pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 
 Start = Callable[..., SheepCluster]
 

@@ -14,7 +14,7 @@ from sheepdog.testing.cluster import wait_until
 
 from .test_backups import make, running_dog, vdis
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.processes]
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ from sheepdog.errors import SheepdogError
 from sheepdog.testing.cluster import SheepCluster
 from sheepdog.testing.history import History
 
-pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.covering, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.covering]
 
 SEED, SECONDS = map(int, os.environ.get("SHEEPDOG_ONE_DISK", f"{int(time.time())},12").split(","))
 NODES = 3

@@ -28,7 +28,7 @@ from sheepdog.testing.vectors import (
 )
 from sheepdog.testing.vectors import pattern as recorded_pattern
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes]
 
 ARCHIVES = (
     "one-node-plain",

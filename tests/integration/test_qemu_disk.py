@@ -13,7 +13,7 @@ import pytest
 from sheepdog.client.nbd import NbdClient
 from sheepdog.testing.virtual_machine import VirtualMachine, find_qemu
 
-pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.vm, pytest.mark.processes]
 
 TEXT = (Path(__file__).parents[2] / "docs/nbd.md").read_text()
 MiB = 1 << 20

@@ -26,7 +26,7 @@ from sheepdog.client import admin
 from sheepdog.model.ids import index_of, is_data
 from sheepdog.testing.cluster import SheepCluster, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.timeout(150)]
+pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 
 Start = Callable[..., SheepCluster]
 

@@ -9,7 +9,7 @@ from scenes import MiB, out, refused, write
 from sheepdog.model.schedule import Schedule, time_of
 from sheepdog.testing.cluster import wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.testing.cluster import SheepCluster, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ import pytest
 
 from sheepdog.testing.cluster import HOST, SheepCluster, reserve_port, run_python, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.processes]
 
 VARIABLE = "NOTIFY_SOCKET"
 

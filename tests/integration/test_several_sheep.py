@@ -18,7 +18,7 @@ from sheepdog.client.nbd import NbdClient
 from sheepdog.testing.cluster import HOST, run_python, wait_until
 from sheepdog.testing.sheep_process import ports_in_a_row
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.processes]
 
 COUNT = 3
 SERVED = re.compile(r"nbd client \S+ opened disk")

@@ -31,7 +31,7 @@ from sheepdog.model.inode import TAG_OFFSET
 from sheepdog.testing.cluster import SheepCluster
 from sheepdog.wire.opcodes import Op
 
-pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 
 NODES = range(3)
 

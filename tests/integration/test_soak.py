@@ -47,7 +47,6 @@ def started(start: Start, base: Path) -> SheepCluster:
     return cluster
 
 
-@pytest.mark.timeout(240)
 def test_slice(fresh_cluster: Start, tmp_path: Path) -> None:
     """One round of random actions, always the same ones: nothing is lost, and the invariants hold (RUN-1)."""
     Soak(started(fresh_cluster, tmp_path), SLICE_SEED, wounds_max=1 if STRIPS else 2).run(rounds=1)

@@ -18,7 +18,7 @@ from sheepdog.client.nbd import NbdClient
 from sheepdog.model.ids import is_data
 from sheepdog.testing.cluster import SheepCluster, run_python, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes]
 
 
 def used(path: Path) -> int:

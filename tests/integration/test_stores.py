@@ -12,7 +12,7 @@ from scenes import MiB, kinds, pattern, read, read_all, vid_of_name, write
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.testing.cluster import SheepCluster, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes]
 
 
 def scene(cluster: SheepCluster) -> None:

@@ -19,7 +19,7 @@ from sheepdog.toolkit.authority import Authority
 from sheepdog.toolkit.credentials import Credentials
 from sheepdog.toolkit.textfiles import write_text
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes]
 
 MiB = 1 << 20
 

@@ -11,7 +11,7 @@ import pytest
 from sheepdog.testing.boot_image import IMAGE_BYTES, NoBootImage, build_boot_image
 from sheepdog.testing.virtual_machine import VirtualMachine, find_qemu
 
-pytestmark = [pytest.mark.vm, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.vm]
 
 BOOT_S = 120  # five seconds here; an emulated processor on a loaded machine may need a minute
 

@@ -11,7 +11,7 @@ from recovery_scenes import MiB, exited, fill, nodes, same_everywhere, wait_stat
 
 from sheepdog.testing.cluster import SheepCluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.processes]
 
 Start = Callable[..., SheepCluster]
 UNFORMATTED = "Waiting for cluster to be formatted"

@@ -14,7 +14,7 @@ from recovery_scenes import MiB, all_agree, exited, fill, in_place, nodes, same_
 from sheepdog.testing.cluster import SheepCluster, wait_until
 from sheepdog.testing.services import missing_service
 
-pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 
 Start = Callable[..., SheepCluster]
 

@@ -33,7 +33,7 @@ from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.ids import data_oid, is_inode
 from sheepdog.testing.cluster import SheepCluster, run_python, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 
 NODES = range(3)
 

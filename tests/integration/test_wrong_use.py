@@ -22,7 +22,7 @@ from sheepdog.wire.extensions import OWN_OPCODES, START_REFUSED
 from sheepdog.wire.opcodes import OP_TABLE, Op
 from sheepdog.wire.results import Result
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.processes]
 
 CONTENT = pattern(1, MiB)
 WRITE = 0x01

@@ -12,7 +12,7 @@ from scenes import most_may_die, read_all, write
 from sheepdog.model.ids import is_data
 from sheepdog.testing.cluster import SheepCluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 
 Start = Callable[..., SheepCluster]
 

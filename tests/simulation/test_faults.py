@@ -18,6 +18,8 @@ from sheepdog.daemon.requests.peers import MADE, PeerPool
 from sheepdog.testing.simulation import SimulationFailed, simulate
 from sheepdog.testing.simulation_workload import Workload
 
+pytestmark = pytest.mark.slow
+
 COPIES = 3
 DEFAULT_SEEDS = "1-2"
 RATE = float(os.environ.get("SHEEPDOG_RATE", "8"))

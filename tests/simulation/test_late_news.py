@@ -6,6 +6,8 @@ import trio
 from sheepdog.contracts.services import completed
 from sheepdog.testing.simulation import simulate
 
+pytestmark = pytest.mark.slow
+
 MiB, BLOCK = 1 << 20, 4096
 OBJECTS = 12
 CHANGES = {

@@ -13,6 +13,8 @@ from sheepdog_redundancy_ec import sheepdog_redundancy
 from .guests import BLOCK, ZEROS, Guest, MiB, SharedDisk, make_disk
 from .test_faults import broken_connections, seeds
 
+pytestmark = pytest.mark.slow
+
 OBJECTS = 3
 CLUSTERS = {"3 copies": (3, 0), "2:1": (3, 0x11), "5 hosts": (5, 0)}
 

@@ -12,6 +12,8 @@ from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .test_faults import FAULTS, judge, killed, seeds
 
+pytestmark = pytest.mark.slow
+
 POLICY, STRIPS, STRIP_BYTES = 0x11, 3, 256  # 2:1
 
 

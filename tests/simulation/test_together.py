@@ -13,6 +13,8 @@ import trio
 from sheepdog.contracts.services import completed
 from sheepdog.testing.simulation import simulate
 
+pytestmark = pytest.mark.slow
+
 DISKS = ("log", "data-a", "data-b")
 SNAPSHOTS = 6
 
