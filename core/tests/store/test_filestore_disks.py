@@ -292,6 +292,25 @@ def test_wipe_removes_other_layouts(make, tmp_path):
     assert os.getxattr(tmp_path, "user.md.size") == weight
 
 
+def test_file_that_vanishes_is_no_disk_failure(make, tmp_path, monkeypatch):
+    """The daemon's probe of a slow disk is a file that can go away between a listing and its removal."""
+    store = make(tmp_path)
+    (tmp_path / "alive.tmp").touch()
+    unlink = os.unlink
+
+    def second(path, **options):
+        if str(path).endswith("alive.tmp"):
+            unlink(path)
+        unlink(path, **options)
+
+    monkeypatch.setattr(os, "unlink", second)
+    store.wipe()
+    (tmp_path / "alive.tmp").touch()
+    reopened = make(tmp_path)
+
+    assert list(reopened.weights()) == [str(tmp_path)]
+
+
 def test_removed_sub_directory(by_vid, tmp_path):
     """A sub-directory that somebody removed loses its objects, not the disk; it is made again when it is needed."""
     store = filestore.FileStore(StoreOptions((str(tmp_path),)), by_vid)
