@@ -96,7 +96,7 @@ class VotingLog(SyncObj):  # type: ignore[misc]  # the library is not typed
     def _stagger_s(self) -> float:
         """Another time for each voter."""
         rank: int = sum(node.id < (self.address or "") for node in self.otherNodes if self.isNodeConnected(node))
-        return STAGGER_S * (rank + 1)
+        return PRE_VOTE_S + STAGGER_S * rank
 
     def _SyncObj__onNodeDisconnected(self, node: Any) -> None:  # Any: the library is not typed
         """The name is what the library calls its own method."""
