@@ -227,8 +227,7 @@ class FileStore(ObjectStore):
             self._drop(path)
             for disk in paths.disks_for(key)[1:]:
                 other = paths.on(disk, key)
-                with suppress(FileNotFoundError):
-                    os.unlink(other)
+                io.unlink_if_there(other)
                 self._drop(other)
 
     def write(self, key: ShardKey, data: Buffer, *, offset_bytes: int, durable: bool) -> None:

@@ -15,7 +15,6 @@ import shutil
 import stat
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
-from contextlib import suppress
 from struct import Struct
 
 from sheepdog.contracts.store import REPLICA, DiskInfo, ShardKey, Usage
@@ -263,7 +262,7 @@ class Disk:
             for name in os.listdir(base):
                 if TEMPORARY in name and not _is_spare(name):
                     logger.debug("removing unfinished %s/%s", base, name)
-                    _remove_if_there(os.path.join(base, name))
+                    io.unlink_if_there(os.path.join(base, name))
 
     def spares(self) -> list[str]:
         """Paths of the spares that lie in the stale area."""
@@ -276,9 +275,7 @@ class Disk:
             if _is_spare(name):
                 continue
             try:
-                os.unlink(os.path.join(base, name))
-            except FileNotFoundError:
-                continue
+                io.unlink_if_there(os.path.join(base, name))
             except OSError as error:
                 raise self.trouble(error, "purging") from error
 
@@ -301,13 +298,7 @@ class Disk:
             if entry.is_dir(follow_symlinks=False):
                 shutil.rmtree(entry.path)
             else:
-                _remove_if_there(entry.path)
-
-
-def _remove_if_there(path: str) -> None:
-    """The daemon may remove a file first: it probes a slow disk with a temporary file of its own."""
-    with suppress(FileNotFoundError):
-        os.unlink(path)
+                io.unlink_if_there(entry.path)  # the daemon's probe of a slow disk removes its own file
 
 
 def _is_spare(name: str) -> bool:

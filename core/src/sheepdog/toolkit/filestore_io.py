@@ -339,6 +339,12 @@ def _copy_through_memory(source: int, target: int, begin: int, end: int) -> None
         begin += count
 
 
+def unlink_if_there(path: str) -> None:
+    """The file is gone, whether this call or an earlier one has removed it."""
+    with suppress(FileNotFoundError):
+        os.unlink(path)
+
+
 def sync_directory(path: str) -> None:
     """Names that were made, changed or removed in the directory so far survive power loss."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)

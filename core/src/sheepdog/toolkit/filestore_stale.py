@@ -38,10 +38,10 @@ def retire(paths: Paths, key: ShardKey, epoch: int, renamed: Callable[[Iterable[
                 home = disk
                 renamed((os.path.dirname(live), os.path.dirname(stale)))
                 # Renaming between two links of one file (revived, then retired again) does nothing at all.
-                _unlink_if_there(live)
+                io.unlink_if_there(live)
             else:
-                _unlink_if_there(live)
-                _unlink_if_there(stale)
+                io.unlink_if_there(live)
+                io.unlink_if_there(stale)
         except OSError as error:
             raise disk.trouble(error, f"retiring {file_name(key)}") from error
     if home is None:
@@ -49,7 +49,7 @@ def retire(paths: Paths, key: ShardKey, epoch: int, renamed: Callable[[Iterable[
     # An older version of the same name on a disk that was looked at before the live one was found.
     for disk in paths.disks:
         if disk is not home:
-            _unlink_if_there(_path(disk, key, epoch))
+            io.unlink_if_there(_path(disk, key, epoch))
     return True
 
 
@@ -98,8 +98,3 @@ def _place(paths: Paths, key: ShardKey, epoch: int) -> tuple[str, Disk]:
 
 def _path(disk: Disk, key: ShardKey, epoch: int) -> str:
     return f"{disk.path}/{STALE}/{file_name(key)}.{epoch}"
-
-
-def _unlink_if_there(path: str) -> None:
-    with suppress(FileNotFoundError):
-        os.unlink(path)
