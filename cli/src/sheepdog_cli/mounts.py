@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import errno
 import os
-import re
 import shutil
 import subprocess
 import threading
 from typing import NamedTuple
 
-TABLE = "/proc/self/mountinfo"
+from sheepdog.toolkit import linux
+
 KIND = "fuse.sheepfs"
 ANSWER_S = 5.0  # of a mounted directory that works
 UNMOUNT_S = 15.0
@@ -31,14 +31,8 @@ def real_place(directory: str) -> str:
 
 def mounted_at(place: str) -> Mounted | None:
     """What one finds at that place: of several mounts the last."""
-    found = None
-    with open(TABLE, encoding="utf-8", errors="surrogateescape") as table:
-        for line in table:
-            fields, _, rest = line.partition(" - ")
-            path = re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), fields.split(" ")[4])
-            if path == place:
-                found = Mounted(path, rest.split(" ")[0])
-    return found
+    kind = dict(linux.mounts()).get(place)
+    return None if kind is None else Mounted(place, kind)
 
 
 def state(place: str) -> str:

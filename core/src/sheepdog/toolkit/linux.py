@@ -1,4 +1,4 @@
-"""Linux calls that not every Python has.
+"""Linux calls that not every Python has, and the table of mounts, which none has.
 
 A Python offers these calls only if the C library that it was built against had them. Builds that are meant to run on
 old systems, such as conda-forge's, lack them even on a new system. The functions here then call the C library that is
@@ -10,11 +10,14 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+import re
+from collections.abc import Iterator
 from ctypes import byref, c_char, c_int, c_int64, c_long, c_size_t, c_ssize_t, c_uint, c_void_p
 
 _MFD_CLOEXEC = 1  # linux/memfd.h
 _RWF_NOWAIT = 8  # linux/fs.h
 _SYS_PIDFD_OPEN = 434  # the same on every current architecture; glibc has a wrapper only since 2.36
+_OCTAL = re.compile(rb"\\([0-7]{3})")  # how the table of mounts writes blanks and backslashes
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -83,6 +86,18 @@ def copy_range(source: int, target: int, offset: int, length: int) -> int:
     return _call(
         "copy_file_range", c_ssize_t, c_int(source), at_source, c_int(target), at_target, c_size_t(length), c_uint(0)
     )
+
+
+def mounts() -> Iterator[tuple[str, str]]:
+    """The mount point and the file system type of each mount, in the kernel's order. Touches no disk.
+
+    :raises OSError: the kernel's table cannot be read.
+    """
+    with open("/proc/self/mountinfo", "rb") as table:
+        for line in table:
+            fields, _, rest = line.partition(b" - ")
+            point = _OCTAL.sub(lambda code: bytes([int(code[1], 8)]), fields.split(b" ")[4])
+            yield os.fsdecode(point), os.fsdecode(rest.split(b" ")[0])
 
 
 def _call(name: str, result_type: type, *arguments: object) -> int:

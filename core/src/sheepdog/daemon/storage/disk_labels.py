@@ -13,12 +13,12 @@ from typing import NamedTuple
 
 from sheepdog.daemon.identity import ACCEPT_FILE
 from sheepdog.daemon.storage.storedir import FILE_MODE, sync_directory
+from sheepdog.toolkit import linux
 from sheepdog.toolkit.filestore_disk import LABEL_FILE
 
 # Every label has the same length, far below a sector: an update in place is atomic and needs no free space.
 _LABEL = re.compile(rb"sheepdog disk ([0-9a-f]{32}) generation ([0-9]{20})\n")
 _LABEL_BYTES_MAX = 512
-_ESCAPE = re.compile(rb"\\([0-7]{3})")
 
 
 class Label(NamedTuple):
@@ -92,7 +92,6 @@ def is_empty(path: str) -> bool:
 def mount_point(real_path: str) -> str:
     """The mount point that the path is under, or would be under if it existed. Touches no disk."""
     points = ["/"]
-    with suppress(OSError), open("/proc/self/mountinfo", "rb") as table:
-        for line in table:
-            points.append(os.fsdecode(_ESCAPE.sub(lambda code: bytes([int(code[1], 8)]), line.split(b" ")[4])))
+    with suppress(OSError):
+        points += [point for point, _ in linux.mounts()]
     return max((point for point in points if f"{real_path}/".startswith(f"{point.rstrip('/')}/")), key=len)
