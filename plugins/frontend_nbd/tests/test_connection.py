@@ -460,6 +460,19 @@ async def test_read_only_exports(make_wire, volumes, which):
     assert wire.request(READ, 0, 1)[16:] == b"\0"
 
 
+async def test_refusals_are_logged(make_wire, caplog):
+    """A request that never reaches the volume is logged with its cause, once for each cause."""
+    wire = make_wire(read_only=True)
+    await wire.go("disk")
+
+    for _ in range(2):
+        assert wire.errno(WRITE, 0, 1, payload=b"x") == Errno.EPERM
+        assert wire.errno(READ, 1 << 50, 1) == Errno.EINVAL
+
+    assert caplog.text.count("a request is refused: the export is read-only") == 1
+    assert caplog.text.count("a request is refused: beyond the end of the export") == 1
+
+
 async def test_tag_of_digits_is_found(make_wire, volumes):
     """A number that is no snapshot id is tried as a tag; a name with an at sign is that volume first."""
     volumes.snapshot("disk", "2024")
