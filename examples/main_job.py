@@ -17,7 +17,6 @@ import os
 import random
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -29,7 +28,7 @@ from pathlib import Path
 
 from sheepdog.client.nbd import NbdClient
 from sheepdog.testing.boot_image import NoBootImage, fetch_packages
-from sheepdog.testing.cluster import ClusterFailure, run_python, wait_until
+from sheepdog.testing.cluster import ClusterFailure, reserve_port, run_python, wait_until
 
 MiB = 1 << 20
 CHANGE_OFFSET = 1 * MiB
@@ -133,10 +132,7 @@ class Host:
 
 def hold_port(stack: ExitStack) -> int:
     """A port that is free on all addresses. Sheep can listen on it, and the system gives it to nobody else."""
-    holder = stack.enter_context(socket.socket())
-    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    holder.bind(("", 0))  # it never listens
-    return int(holder.getsockname()[1])
+    return int(stack.enter_context(reserve_port(host="")).getsockname()[1])
 
 
 def driver_spec(name: str, base: Path, stack: ExitStack) -> str:

@@ -287,9 +287,7 @@ def everybody_alone(scene: Scene) -> None:
     cluster = scene.cluster
     assert cluster.network is not None and not cluster.driver.startswith("local")
     cluster.network.split()
-    time.sleep(
-        RAFT_SESSION_S if cluster.driver == "raft" else SESSION_S
-    )  # from then on nobody may believe in its session any more
+    time.sleep(session_s(cluster.driver))  # from then on nobody may believe in its session any more
     for sheep in cluster.sheep:
         _serves_nothing(cluster, sheep.index)
     cluster.network.heal()
@@ -338,6 +336,11 @@ PROCESSES = (
 WIRES = (Fault(one_after_the_other_cut_off),)
 # For drivers that lose their sessions with the wire.
 QUORUM = (Fault(cut_off, refusals_of_strips=(Result.EIO,)), Fault(everybody_alone))
+
+
+def session_s(driver: str) -> float:
+    """How long a session lasts with the driver that ``spec_of`` returns."""
+    return RAFT_SESSION_S if driver == "raft" else SESSION_S
 
 
 def spec_of(driver: str, base: object) -> str:

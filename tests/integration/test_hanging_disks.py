@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import system_faults
-from faults import RAFT_SESSION_S, SESSION_S, spec_of
+from faults import session_s, spec_of
 from load import Load
 from loop_disk import LoopDisk, why_not
 from scenes import DRIVER, MiB
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 Start = Callable[..., SheepCluster]
 VICTIM = 2
-OUT_S = 10.0 + (RAFT_SESSION_S if DRIVER == "raft" else SESSION_S)  # on a machine that has other things to do
+OUT_S = 10.0 + session_s(DRIVER)  # on a machine that has other things to do
 
 
 def goes_on_without_it(cluster: SheepCluster, begin: Callable[[], None], end: Callable[[], None]) -> None:

@@ -49,7 +49,7 @@ class Plane:
         self.stats = Stats()
         self.unsettled = Unsettled()
         self.clock = clock = SystemClock()
-        self.dispatcher = Dispatcher(self.state, self.outbox, spawn)
+        self.dispatcher = Dispatcher(self.state, self.outbox, spawn, clock.monotonic)
         self.server = Server(self.dispatcher, self.outbox, self.unsettled.abandon)
         self.peers = PeerPool(transport, self.outbox, clock, spawn)
         self.placer = Placer(

@@ -17,6 +17,7 @@ from sheepdog.daemon.storage.disk_identity import peers_of
 from sheepdog.daemon.storage.identity_files import read_host_file, read_identity
 from sheepdog.errors import SheepdogError
 from sheepdog.model.node import NodeId
+from sheepdog.toolkit.streams import split_address
 
 logger = logging.getLogger(__name__)
 
@@ -31,12 +32,7 @@ def report_refusal(config: SheepConfig, reason: str) -> None:
             address, peers = stored[0].address, peers_of(stored[0])
         else:
             return
-        anyio.run(_tell, config, [_node_id(peer) for peer in peers], address, reason)
-
-
-def _node_id(address: str) -> NodeId:
-    host, _, port = address.rpartition(":")
-    return NodeId.of(host.strip("[]"), int(port))
+        anyio.run(_tell, config, [NodeId.of(*split_address(peer)[:2]) for peer in peers], address, reason)
 
 
 async def _tell(config: SheepConfig, members: list[NodeId], address: str, reason: str) -> None:

@@ -32,15 +32,16 @@ def run_python(module: str, *arguments: str) -> list[str]:
     return [sys.executable, "-m", module, *arguments]
 
 
-def reserve_port(port: int = 0) -> socket.socket:
+def reserve_port(port: int = 0, *, host: str = HOST) -> socket.socket:
     """A bound, silent socket: its port is ours until it is closed, and a sheep can listen on it meanwhile.
 
+    :param host: the address on which the port is reserved; empty for all addresses.
     :raises OSError: somebody else has the port.
     """
     holder = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     try:
-        holder.bind((HOST, port))
+        holder.bind((host, port))
     except OSError:
         holder.close()
         raise

@@ -50,4 +50,4 @@ class Recovery(Protocol):
         """Another sheep recovers: ``answer(result, content, variant)`` tells what we have of the shard."""
 
     def point(self, request: Request) -> tuple[int, bytes, bytes]:
-        """Result and variant of the answer to another sheep that asks how far recovery came here."""
+        """Result, variant and body of the answer to another sheep that asks how far recovery came here."""

@@ -52,7 +52,7 @@ class Tracer(Protocol):
 class Dispatcher:
     """The opcode table of one sheep."""
 
-    def __init__(self, state: SheepState, outbox: Outbox, spawn: Spawn, now: Callable[[], float] = float) -> None:
+    def __init__(self, state: SheepState, outbox: Outbox, spawn: Spawn, now: Callable[[], float]) -> None:
         """
         :param spawn: ``spawn(async_function, *args)`` starts a task in a group that outlives the connections.
         :param now: the monotonic clock.

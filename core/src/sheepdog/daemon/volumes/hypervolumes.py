@@ -166,7 +166,6 @@ class _Turn(Waiting):
         super().__init__(head, _nobody)
         self.exact = 0  # that of the head when the turn came
         self._mark = next(self._marks)
-        self._head = head
         self._ended = False
 
     def wait(self, done: Done) -> None:
@@ -174,7 +173,7 @@ class _Turn(Waiting):
         self.start()
 
     def start(self) -> None:
-        head = self._head
+        head = self.head
         if self._ended:
             return  # nobody waits any more
         if head.exact:
@@ -187,8 +186,8 @@ class _Turn(Waiting):
     def end(self) -> None:
         """The head may hand the right on; harmless when the turn never came."""
         self._ended = True
-        if self._mark in self._head.busy:
-            self._head.release(self._mark)
+        if self._mark in self.head.busy:
+            self.head.release(self._mark)
 
 
 def _nobody(error: Exception | None, data: Any) -> None:  # Any: as Done has it
