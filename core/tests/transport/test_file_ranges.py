@@ -85,6 +85,14 @@ async def test_disk_that_fails(wire, path, monkeypatch, call):
     assert len(arrived) == len(CONTENT) + 7 and arrived.endswith(bytes(MiB) + b"end") and len(calls) == 1
 
 
+def test_range_that_is_read_in_parts(path, monkeypatch):
+    """A call that ends early is not taken for the end of the file."""
+    sendfile = os.sendfile
+    monkeypatch.setattr(os, "sendfile", lambda to, fd, offset, length: sendfile(to, fd, offset, min(length, MiB)))
+
+    assert cached_range(path, 1, 4 * MiB).take(4 * MiB) == CONTENT[1 : 4 * MiB + 1]
+
+
 def test_range_that_is_not_there(path):
     """Whoever reads it in the ordinary way finds out why."""
     assert cached_range(path, len(CONTENT) - 1, 2) is None

@@ -57,6 +57,9 @@ def cached_range(path: str, offset: int, length: int) -> FileRange | None:
     fd = os.open(path, os.O_RDONLY)
     found = FileRange(fd, offset, length)
     with suppress(OSError), open(os.devnull, "wb", buffering=0) as nowhere:
-        if os.sendfile(nowhere.fileno(), fd, offset, length) == length:
+        # The kernel may stop early in the middle of a file, as with any write. Only 0 means the end of the file.
+        while length and (sent := os.sendfile(nowhere.fileno(), fd, offset, length)):
+            offset, length = offset + sent, length - sent
+        if not length:
             return found
     return None
