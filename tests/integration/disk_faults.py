@@ -52,7 +52,7 @@ def disk_full(scene: Scene) -> None:
     scene.busy()
     cluster.kill(0)
     cluster.wait_members()
-    scene.busy(2)
+    scene.load.answers(10)  # placement is random: the full disk may have none of a guest's objects
     assert len(cluster.live) == len(cluster.sheep) - 1, "a full disk ends nobody"
     cluster.dog("vdi", "delete", "filler")
     in_place(cluster, scene.copies)

@@ -234,6 +234,19 @@ class Load:
             timeout_s=timeout_s,
         )
 
+    def answers(self, count: int, *, timeout_s: float = 90.0) -> None:
+        """Each guest has so many more writes that were acknowledged or refused: none is left waiting."""
+
+        def answered(guest: Guest) -> int:
+            return guest.writes + len(guest.refused)
+
+        wanted = {guest: answered(guest) + count for guest in self.guests}
+        wait_until(
+            lambda: bool(self._errors) or all(answered(guest) >= wanted[guest] for guest in wanted),
+            f"answers to {count} more writes of {[guest.name for guest in wanted]}",
+            timeout_s=timeout_s,
+        )
+
     @property
     def writes(self) -> int:
         """Acknowledged so far."""
