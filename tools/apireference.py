@@ -46,6 +46,8 @@ CHAPTERS = {
         "sheepdog.toolkit.streams",
         "sheepdog.toolkit.tls",
         "sheepdog.toolkit.credentials",
+        "sheepdog.contracts.access",
+        "sheepdog.toolkit.handshakes",
         "sheepdog.model.identity",
     ),
     "Front ends": (
@@ -56,6 +58,8 @@ CHAPTERS = {
         "sheepdog.contracts.hypervolumes",
         "sheepdog.contracts.outside",
         "sheepdog.contracts.traces",
+        "sheepdog.toolkit.http_server",
+        "sheepdog.toolkit.server_certificate",
         "sheepdog.model.health",
         "sheepdog.model.sizes",
         "sheepdog.model.http_users",

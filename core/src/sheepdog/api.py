@@ -16,6 +16,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from sheepdog.contracts.access import AccessPolicy
 from sheepdog.contracts.cluster import (
     PAYLOAD_BYTES_MAX,
     ClusterDriver,
@@ -141,8 +142,11 @@ if TYPE_CHECKING:
         ServiceSession,
         check_size,
     )
+    from sheepdog.toolkit.handshakes import Handshakes
+    from sheepdog.toolkit.http_server import HttpLimits, HttpServer
     from sheepdog.toolkit.httpusers import read_http_users
     from sheepdog.toolkit.linux import open_process
+    from sheepdog.toolkit.server_certificate import ServerCertificate
     from sheepdog.toolkit.streams import StreamListening, StreamTransport
     from sheepdog.toolkit.stripes import gather_strips, new_strips, scatter_strip
     from sheepdog.toolkit.tcp import TcpTransport
@@ -178,6 +182,10 @@ _LATE = {
     "open_process": "sheepdog.toolkit.linux",
     "read_http_users": "sheepdog.toolkit.httpusers",
     "connect_tls": "sheepdog.toolkit.tls",
+    "HttpServer": "sheepdog.toolkit.http_server",
+    "HttpLimits": "sheepdog.toolkit.http_server",
+    "ServerCertificate": "sheepdog.toolkit.server_certificate",
+    "Handshakes": "sheepdog.toolkit.handshakes",
     "read_secret": "sheepdog.toolkit.textfiles",
 }
 
@@ -217,6 +225,7 @@ __all__ = [
     "REPLICA",
     "SPARSE_BITS",
     "Accept",
+    "AccessPolicy",
     "Address",
     "Buffer",
     "Channel",
@@ -247,7 +256,10 @@ __all__ = [
     "GroupSession",
     "GroupState",
     "Halted",
+    "Handshakes",
     "HeldMap",
+    "HttpLimits",
+    "HttpServer",
     "HttpUser",
     "Hypervolume",
     "Hypervolumes",
@@ -299,6 +311,7 @@ __all__ = [
     "Ring",
     "Role",
     "ScrubProgress",
+    "ServerCertificate",
     "ServiceDriver",
     "ServiceSession",
     "Services",

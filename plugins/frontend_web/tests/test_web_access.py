@@ -12,7 +12,6 @@ from sheepdog.builtin.tcp import TcpTransport
 from sheepdog.testing.certificates import Authority
 from sheepdog.testing.frontend_kit import connect, drained, make_context, serving
 from sheepdog.testing.memory_orders import MemoryOverview
-from sheepdog_frontend_web import connections
 from sheepdog_frontend_web.options import parse
 from sheepdog_frontend_web.server import WebFrontEnd
 
@@ -140,22 +139,13 @@ async def test_live(site, volumes):
     assert set(events[1]) <= {"load"}
 
 
-async def test_limits(site, volumes, monkeypatch, caplog):
-    """Endless heads and forms, silence, and too many connections end the connection, and nothing else."""
-    monkeypatch.setattr(connections, "REQUEST_S", 0.3)
-    monkeypatch.setattr(connections, "SWEEP_S", 0.05)
-    monkeypatch.setattr(connections, "CONNECTIONS_MAX", 20)
+async def test_limits(site, volumes, caplog):
+    """Long heads and forms are refused, and the page goes on."""
     async with site() as browser:
         await browser.log_in()
         assert (await browser.ask("GET", "/", X="a" * 40_000)).status == 400
         assert (await browser.post("/create", {"name": "a" * 40_000})).status == 413
         assert (await browser.post("/create", {str(number): "" for number in range(200)})).status == 400
-        silent = [await connect(browser.address) for _ in range(30)]
-        await silent[5].send(b"GET / HTTP/1.1\r\nHo")
-        with anyio.fail_after(20):
-            for stream in silent:
-                await drained(stream)
-                await stream.aclose()
         assert (await browser.get("/")).status == 200
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
 

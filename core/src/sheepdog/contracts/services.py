@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeAlias, TypeVar
 
+from sheepdog.contracts.access import AccessPolicy
 from sheepdog.contracts.transport import Transport
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
@@ -50,6 +51,8 @@ class Services:
     shares_ports: bool = False
     """``transport`` listens where that of other sheep of this host does, with ``SO_REUSEPORT``; whoever binds addresses
     by himself does the same (since API 1.1)."""
+    access: AccessPolicy = field(default_factory=AccessPolicy)
+    """Which certificates and local connections the listeners accept (since API 1.2)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -72,12 +72,39 @@ class Identity:
         return cls(roles[0], _common_name(certificate), volumes)
 
 
+def revocation_keys(certificate: Mapping[str, Any]) -> frozenset[str]:  # Any: as ssl shows certificates
+    """The entries of a revocation list that refuse this certificate: its own, its authority's, and that of its name.
+
+    The certificate of a node has no key for its name, because several hosts may have the same host name.
+    """
+    keys = {certificate_key(certificate), authority_key(_common_name(certificate, "issuer"))}
+    identity = Identity.of(certificate)
+    if identity is None or identity.role is not Role.NODE:
+        keys.add(name_key(_common_name(certificate)))
+    return frozenset(keys)
+
+
+def certificate_key(certificate: Mapping[str, Any]) -> str:  # Any: as above
+    """The entry that revokes this one certificate. A serial number is unique only within its authority."""
+    return f"certificate {certificate.get('serialNumber', '')} of {_common_name(certificate, 'issuer')}"
+
+
+def authority_key(name: str) -> str:
+    """The entry that revokes every certificate of an authority."""
+    return f"authority {name}"
+
+
+def name_key(name: str) -> str:
+    """The entry that revokes every certificate of a client or administrator with this name."""
+    return f"name {name}"
+
+
 def _names(quoted: Iterable[str]) -> frozenset[bytes]:
     from urllib.parse import unquote_to_bytes
 
     return frozenset(unquote_to_bytes(name) for name in quoted)
 
 
-def _common_name(certificate: Mapping[str, Any]) -> str:  # Any: as above
-    pairs = [pair for group in certificate.get("subject", ()) for pair in group]
+def _common_name(certificate: Mapping[str, Any], of: str = "subject") -> str:  # Any: as above
+    pairs = [pair for group in certificate.get(of, ()) for pair in group]
     return next((str(value) for key, value in pairs if key == "commonName"), "")

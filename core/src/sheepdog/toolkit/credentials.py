@@ -18,6 +18,7 @@ import logging
 import os
 import ssl
 import time
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -65,7 +66,7 @@ class Credentials:
         self._paths = (certificate, key or certificate, authority or certificate)
         self._renew = renew
         self._retry_s = 0.0  # by the monotonic clock, because the wall clock may be what is wrong
-        self._stamp = self._look()
+        self._stamp = file_stamps(self._paths)
         self._loaded = self._load()
         self.refresh()
         check_time(self.certificate, self._loaded.ends_s)
@@ -119,7 +120,7 @@ class Credentials:
             )  # fmt: skip
 
     def _reload(self) -> None:
-        stamp = self._look()
+        stamp = file_stamps(self._paths)
         if stamp == self._stamp:
             return
         self._stamp = stamp  # what cannot be used is said once
@@ -140,17 +141,6 @@ class Credentials:
             Authority.read(path).renew(self.certificate)
         except (ConfigError, ImportError) as error:
             logger.warning("%s cannot be renewed: %s", self.certificate, error)
-
-    def _look(self) -> tuple[object, ...]:
-        found: list[object] = []
-        for path in dict.fromkeys(self._paths):
-            try:
-                status = os.stat(path)
-            except OSError:
-                found.append(None)
-            else:
-                found.append((status.st_ino, status.st_mtime_ns, status.st_size))
-        return tuple(found)
 
     def _load(self) -> _Loaded:
         certificate, key, authority = (_read(path) for path in self._paths)
@@ -179,6 +169,19 @@ class Credentials:
         begins_s = ssl.cert_time_to_seconds(shown["notBefore"])
         due_s = ends_s - min(SOON_S, (ends_s - begins_s) / 3)
         return _Loaded(server, client, Identity.of(shown), begins_s, due_s, ends_s)
+
+
+def file_stamps(paths: Iterable[str]) -> tuple[object, ...]:
+    """A value that changes whenever one of the files is replaced or written to."""
+    found: list[object] = []
+    for path in dict.fromkeys(paths):
+        try:
+            status = os.stat(path)
+        except OSError:
+            found.append(None)
+        else:
+            found.append((status.st_ino, status.st_mtime_ns, status.st_size))
+    return tuple(found)
 
 
 def check_time(path: str, ends_s: float) -> None:

@@ -177,6 +177,24 @@ def call_soon(action: Callable[[], None]) -> None:
         loop.call_soon(action)
 
 
+def call_later(delay_s: float, action: Callable[[], None]) -> Callable[[], None]:
+    """``action()`` runs after the delay on the running event loop, unless the returned function is called first."""
+    try:
+        return asyncio.get_running_loop().call_later(delay_s, action).cancel
+    except RuntimeError:
+        import trio
+
+    scope = trio.CancelScope()
+
+    async def wait() -> None:
+        with scope:
+            await trio.sleep(delay_s)
+            action()
+
+    trio.lowlevel.spawn_system_task(wait)
+    return scope.cancel
+
+
 class StreamChannel(Channel):
     """A channel over a byte stream. Nothing moves until ``run`` does."""
 

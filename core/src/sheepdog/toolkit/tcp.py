@@ -14,6 +14,7 @@ Under trio, which has no protocols, the same transport works through the stream 
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import os
 import socket
@@ -534,7 +535,13 @@ async def _bind_tcp(loop: asyncio.AbstractEventLoop, host: str, port: int, share
                 sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
             sock.setblocking(False)
             wanted = sockets[0].getsockname()[1] if port == 0 and len(sockets) > 1 else port
-            sock.bind((name[0], wanted, *name[2:]))
+            try:
+                sock.bind((name[0], wanted, *name[2:]))
+            except OSError as error:
+                if error.errno != errno.EADDRNOTAVAIL or len(found) == 1:
+                    raise
+                sockets.pop().close()  # "localhost" may resolve to an address that this host does not have
+                continue
             sock.listen(BACKLOG)
     except OSError as error:
         for sock in sockets:

@@ -17,9 +17,10 @@ from collections.abc import Callable, Sequence
 
 import anyio
 
+from sheepdog.contracts.access import AccessPolicy
 from sheepdog.contracts.transport import Accept, Address, Buffer, Channel, Listener, Receiver, Transport
 from sheepdog.errors import NotTrusted, TransportError
-from sheepdog.model.identity import Identity
+from sheepdog.model.identity import Identity, revocation_keys
 from sheepdog.toolkit.credentials import reason
 from sheepdog.toolkit.streams import call_soon, split_address
 
@@ -66,6 +67,7 @@ class TlsChannel(Channel, Receiver):
 
     :param server_hostname: the name that the certificate must carry; clients only.
     :param failed: called once, instead of ``accept``, when the handshake fails or the connection ends before that.
+    :param policy: refuses a revoked certificate, and ends the connection when it is revoked later (since API 1.2).
     """
 
     def __init__(
@@ -77,7 +79,9 @@ class TlsChannel(Channel, Receiver):
         server_side: bool,
         server_hostname: str | None = None,
         failed: Callable[[Exception], None] | None = None,
+        policy: AccessPolicy | None = None,
     ) -> None:
+        self._policy = policy
         self._plain = plain
         self._accept = accept
         self._failed = failed
@@ -90,7 +94,7 @@ class TlsChannel(Channel, Receiver):
         self._tls = context.wrap_bio(
             self._incoming, self._outgoing, server_side=server_side, server_hostname=server_hostname
         )
-        self._view = memoryview(bytearray(RECEIVE_BYTES))
+        self._view = memoryview(bytearray(RECORD_BYTES))  # grows after the handshake, if it is filled
         self._receiver: Receiver | None = None
         self._established = False  # the receiver may write before it is ours
         self._paused = False
@@ -175,6 +179,8 @@ class TlsChannel(Channel, Receiver):
 
     def buffer_updated(self, count: int) -> None:
         self.feed(self._view[:count])
+        if count == RECORD_BYTES == len(self._view) and self._receiver is not None:
+            self._view = memoryview(bytearray(RECEIVE_BYTES))
 
     def feed(self, data: Buffer) -> None:
         """``data`` came from the other side. Used directly for bytes that came in one receive with the upgrade."""
@@ -197,6 +203,8 @@ class TlsChannel(Channel, Receiver):
         if self._ended:
             return
         self._ended = self._closing = True
+        if self._policy is not None:
+            self._policy.release(self)
         broken = error is not None and not isinstance(error.__cause__, ConnectionResetError)
         if self._receiver is None and self._error is None and not self._heard and not broken:
             error = NoTls(f"{self.remote} ended the connection instead of beginning TLS")
@@ -220,6 +228,8 @@ class TlsChannel(Channel, Receiver):
                 self._tls.do_handshake()
                 self._established = True
                 self._send_records()
+                if self._policy is not None and (certificate := self.peer_certificate()):
+                    self._policy.admit(self, revocation_keys(certificate))
                 self._receiver = self._accept(self)
             self._decrypt(self._receiver)
         except ssl.SSLWantReadError:
@@ -297,12 +307,15 @@ async def connect_tls(
     make_receiver: Accept,
     context: ssl.SSLContext,
     server_hostname: str | None = None,
+    *,
+    policy: AccessPolicy | None = None,
 ) -> Channel:
     """A connection of ``inner`` with TLS from its first byte is open; otherwise as ``Transport.connect``.
 
     ``make_receiver`` is called when the handshake is done, and may refuse the server with a ``TransportError``.
 
     :param server_hostname: that the server's certificate must carry, where the context looks at that.
+    :param policy: as for ``TlsChannel`` (since API 1.2).
     :raises TransportError: no connection, or the handshake failed; ``NoTls`` if somebody is there without TLS.
     """
     decided = anyio.Event()
@@ -321,8 +334,9 @@ async def connect_tls(
 
     def wrap(plain: Channel) -> Receiver:
         return TlsChannel(
-            plain, context, established, server_side=False, server_hostname=server_hostname, failed=failed
-        )
+            plain, context, established, server_side=False, server_hostname=server_hostname, failed=failed,
+            policy=policy,
+        )  # fmt: skip
 
     plain = await inner.connect(address, wrap)
     try:

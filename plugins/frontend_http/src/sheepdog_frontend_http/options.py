@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from ssl import SSLError
 from typing import Final
 
-from sheepdog.api import ConfigError
+from sheepdog.api import ConfigError, ServerCertificate
 
 HOST_DEFAULT: Final = "localhost"
 PORT_DEFAULT: Final = 8000
@@ -82,11 +81,9 @@ def _check_buffer(text: str) -> None:
         raise ConfigError(f"Invalid buffer option '{text}': size must be between 4M and 1024M")
 
 
-def check_certificate(files: tuple[str, str]) -> None:
+def load_certificate(files: tuple[str, str]) -> ServerCertificate:
     """:raises ConfigError: the files cannot be used."""
-    import ssl
-
     try:
-        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(*files)
-    except (OSError, SSLError) as error:
-        raise ConfigError(f"http: the certificate in {files[0]} with the key in {files[1]}: {error}") from None
+        return ServerCertificate(*files)
+    except ConfigError as error:
+        raise ConfigError(f"http: {error}") from None

@@ -1,21 +1,15 @@
-"""The port that Prometheus scrapes.
-
-HTTP is read and written by h11, over the transport that the sheep hands out. A scraper that stalls costs one of
-``CONNECTIONS_MAX`` connections until ``PATIENCE_S`` are over, and the sheep nothing else.
-"""
+"""The port that Prometheus scrapes. Each connection gets one answer."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, MutableMapping
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import anyio
-import anyio.abc
-import h11
 from prometheus_client import ProcessCollector
 
-from sheepdog.api import Channel, FrontEnd, FrontEndContext, Receiver, SheepdogError
+from sheepdog.api import FrontEnd, FrontEndContext, HttpLimits, HttpServer
 from sheepdog_frontend_metrics.answer import CONTENT_TYPE, write
 from sheepdog_frontend_metrics.health import HealthWatch
 from sheepdog_frontend_metrics.options import Options
@@ -25,9 +19,9 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-CONNECTIONS_MAX: Final = 16
-PATIENCE_S: Final = 30.0  # from the connection to the last byte of the answer
-HEAD_BYTES_MAX: Final = 16384
+Message: TypeAlias = MutableMapping[str, Any]  # Any: as ASGI defines scopes and messages
+
+LIMITS: Final = HttpLimits(connections_max=16, head_bytes_max=16 * 1024)
 PLAIN: Final = "text/plain; charset=utf-8"
 FRONT_PAGE: Final = b"Metrics of a sheep, for Prometheus: /metrics\n"
 
@@ -43,147 +37,52 @@ class MetricsFrontEnd(FrontEnd):
         return "read the names of volumes and hosts, and how much they are used"
 
     async def serve(self, context: FrontEndContext, *, task_status: TaskStatus[tuple[str, ...]]) -> None:
-        refused: SheepdogError | None = None  # raised outside of the group, which would wrap it
+        page = _Page(context)
+        server = HttpServer("metrics", page, context.services, LIMITS)
+        addresses = await server.listen(self._options.address)
+        logger.info("metrics are at %s", " and ".join(f"http://{at}/metrics" for at in addresses))
         async with anyio.create_task_group() as tasks:
-            port = _Port(context, tasks)
-            try:
-                listener = await context.services.transport.listen(self._options.address, port.accept)
-            except SheepdogError as error:
-                refused = error
-            else:
-                try:
-                    logger.info("metrics are at %s", " and ".join(f"http://{at}/metrics" for at in listener.addresses))
-                    task_status.started(tuple(listener.addresses))
-                    await port.run()
-                finally:
-                    port.close()
-                    with anyio.CancelScope(shield=True):
-                        await listener.aclose()
-        if refused is not None:
-            raise refused
+            tasks.start_soon(page.run)
+            task_status.started(addresses)
+            await server.run()
 
 
-class _Port:
-    """Its connections."""
+class _Page:
+    """The ASGI application."""
 
-    def __init__(self, context: FrontEndContext, tasks: anyio.abc.TaskGroup) -> None:
+    def __init__(self, context: FrontEndContext) -> None:
         self._context = context
-        self._tasks = tasks
         self._health = HealthWatch(context.overview, context.services.clock.monotonic)
         self._process = ProcessCollector(registry=None)
-        self._open: dict[_Connection, None] = {}
-
-    def accept(self, channel: Channel) -> Receiver:
-        connection = _Connection(channel, self._asked, self._gone)
-        if len(self._open) >= CONNECTIONS_MAX:
-            logger.warning("%s is refused: %d others read metrics", channel.remote, len(self._open))
-            channel.abort()
-        else:
-            self._open[connection] = None
-            self._tasks.start_soon(self._watch, connection)
-        return connection
-
-    async def _watch(self, connection: _Connection) -> None:
-        with anyio.move_on_after(PATIENCE_S):
-            await connection.ended.wait()
-            return
-        logger.info("%s is disconnected: it took too long to read metrics", connection.channel.remote)
-        connection.channel.abort()
-
-    def _gone(self, connection: _Connection) -> None:
-        self._open.pop(connection, None)
-
-    def _asked(self, connection: _Connection, request: h11.Request) -> None:
-        path = request.target.partition(b"?")[0]
-        if request.method not in (b"GET", b"HEAD"):
-            connection.answer(405, PLAIN, [b"Write GET.\n"])
-        elif path == b"/":
-            connection.answer(200, PLAIN, [FRONT_PAGE])
-        elif path != b"/metrics":
-            connection.answer(404, PLAIN, [b"There is only /metrics.\n"])
-        else:
-            self._tasks.start_soon(self._tell, connection)
-
-    async def _tell(self, connection: _Connection) -> None:
-        try:
-            pieces = await write(await self._context.measure(), self._health.state(), self._process)
-        except Exception:  # what ends here would end the sheep
-            logger.exception("metrics cannot be told")
-            connection.answer(500, PLAIN, [b"The log of the sheep says why there are no metrics.\n"])
-        else:
-            connection.answer(200, CONTENT_TYPE, pieces)
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Watches the health of the cluster until cancelled."""
         try:
             await self._context.measure()  # what is measured only from the first time on begins now
             await self._health.run()
-        except Exception:  # as above
+        except Exception:  # what ends here would end the sheep
             logger.exception("metrics are not complete")
-        await anyio.sleep_forever()
 
-    def close(self) -> None:
-        """Every connection ends."""
-        for connection in tuple(self._open):
-            connection.channel.abort()
-
-
-class _Connection:
-    """One request and its answer."""
-
-    def __init__(
-        self,
-        channel: Channel,
-        asked: Callable[[_Connection, h11.Request], None],
-        gone: Callable[[_Connection], None],
+    async def __call__(
+        self, scope: Message, receive: Callable[[], Awaitable[Message]], send: Callable[[Message], Awaitable[None]]
     ) -> None:
-        self.channel = channel
-        self.ended = anyio.Event()
-        self._asked = asked
-        self._gone = gone
-        self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES_MAX)
-        self._buffer = memoryview(bytearray(4096))
-        self._answered = False
-        self._head_only = False
+        """One request."""
+        status, content_type, body = await self._answer(scope["method"], scope["raw_path"])
+        headers = {"content-type": content_type, "content-length": str(len(body)), "connection": "close"}
+        encoded = [(name.encode(), value.encode()) for name, value in headers.items()]
+        await send({"type": "http.response.start", "status": status, "headers": encoded})
+        await send({"type": "http.response.body", "body": body})
 
-    def get_buffer(self, size_hint: int) -> memoryview:
-        return self._buffer
-
-    def buffer_updated(self, count: int) -> None:
-        if self._answered:
-            return  # whatever it is, nobody waits for it
+    async def _answer(self, method: str, path: bytes) -> tuple[int, str, bytes]:
+        if method not in ("GET", "HEAD"):
+            return 405, PLAIN, b"Write GET.\n"
+        if path == b"/":
+            return 200, PLAIN, FRONT_PAGE
+        if path != b"/metrics":
+            return 404, PLAIN, b"There is only /metrics.\n"
         try:
-            self._http.receive_data(bytes(self._buffer[:count]))
-            while True:
-                event = self._http.next_event()
-                if isinstance(event, h11.Request):
-                    self._head_only = event.method == b"HEAD"
-                    self._asked(self, event)
-                elif not isinstance(event, h11.Data):
-                    return
-        except h11.RemoteProtocolError as error:
-            self.answer(error.error_status_hint, PLAIN, [b"That is no HTTP.\n"])
-
-    def answer(self, status: int, content_type: str, pieces: list[bytes]) -> None:
-        """The answer is on its way, and the connection ends after it."""
-        if self._answered or self.ended.is_set():
-            return
-        self._answered = True
-        headers = [
-            ("Content-Type", content_type),
-            ("Content-Length", str(sum(map(len, pieces)))),
-            ("Connection", "close"),
-        ]
-        output = [self._http.send(h11.Response(status_code=status, headers=headers))]
-        if not self._head_only:
-            output += [self._http.send(h11.Data(data=piece)) for piece in pieces]
-        output.append(self._http.send(h11.EndOfMessage()))
-        self.channel.write([data for data in output if data])
-        self.channel.close()
-
-    def closed(self, error: Exception | None) -> None:
-        self.ended.set()
-        self._gone(self)
-
-    def writable(self) -> None:
-        """The whole answer is queued already."""
+            pieces = await write(await self._context.measure(), self._health.state(), self._process)
+        except Exception:
+            logger.exception("metrics cannot be told")
+            return 500, PLAIN, b"The log of the sheep says why there are no metrics.\n"
+        return 200, CONTENT_TYPE, b"".join(pieces)

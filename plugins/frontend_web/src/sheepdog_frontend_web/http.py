@@ -5,13 +5,14 @@ Names of volumes are any bytes, so addresses and forms are decoded in such a way
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, field
-from http.cookies import CookieError, SimpleCookie
-from typing import Final
+from typing import Any, Final, TypeAlias
 from urllib.parse import parse_qsl, quote, unquote_to_bytes
 
-from sheepdog_frontend_web.connections import Receive, Scope, Send
+Scope: TypeAlias = MutableMapping[str, Any]  # Any: as ASGI has it, also below
+Receive: TypeAlias = Callable[[], Awaitable[MutableMapping[str, Any]]]
+Send: TypeAlias = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 
 FORM_BYTES_MAX: Final = 32 * 1024
 FIELDS_MAX: Final = 64
@@ -96,12 +97,9 @@ class Request:
         return self.headers.get("host", "").strip().lower()
 
     def cookie(self, name: str) -> str:
-        """Empty if there is none."""
-        try:
-            morsel = SimpleCookie(self.headers.get("cookie", "")).get(name)
-        except CookieError:
-            return ""
-        return morsel.value if morsel is not None else ""
+        """Empty if there is none. Other programs on the host set cookies too, in any syntax."""
+        pairs = (part.strip().partition("=") for part in self.headers.get("cookie", "").split(";"))
+        return next((value for key, _, value in pairs if key == name), "")
 
     async def read_form(self) -> None:
         """The form is in ``form``.

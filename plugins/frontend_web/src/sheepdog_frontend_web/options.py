@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import ssl
 from dataclasses import dataclass
 
-from sheepdog.api import ConfigError, read_secret
+from sheepdog.api import ConfigError, ServerCertificate, read_secret
 
 LOOPBACK = "127.0.0.1"
 TOKEN_CHARACTERS_MIN = 12
@@ -29,7 +28,7 @@ class Options:
     address: str
     token: str = ""
     names: tuple[str, ...] = ()
-    tls: ssl.SSLContext | None = None
+    tls: ServerCertificate | None = None
 
 
 def parse(text: str) -> Options:
@@ -78,15 +77,12 @@ def _token(path: str) -> str:
     return token
 
 
-def _tls(given: dict[str, str]) -> ssl.SSLContext | None:
+def _tls(given: dict[str, str]) -> ServerCertificate | None:
     if "tls-cert" not in given:
         if "tls-key" in given:
             raise ConfigError("web: tls-key needs tls-cert")
         return None
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
     try:
-        context.load_cert_chain(given["tls-cert"], given.get("tls-key"))
-    except (OSError, ssl.SSLError) as error:
-        raise ConfigError(f"web: the certificate files cannot be used: {error}") from error
-    return context
+        return ServerCertificate(given["tls-cert"], given.get("tls-key"))
+    except ConfigError as error:
+        raise ConfigError(f"web: {error}") from error

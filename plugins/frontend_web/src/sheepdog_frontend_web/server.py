@@ -7,10 +7,9 @@ from typing import TYPE_CHECKING, Final
 
 import anyio
 
-from sheepdog.api import FrontEnd, FrontEndContext, SheepdogError
+from sheepdog.api import FrontEnd, FrontEndContext, HttpLimits, HttpServer, SheepdogError
 from sheepdog_frontend_web.access import Access
-from sheepdog_frontend_web.connections import Connections, Receive, Scope, Send
-from sheepdog_frontend_web.http import HTML, Refused, Reply, Request, Responder, redirect
+from sheepdog_frontend_web.http import HTML, Receive, Refused, Reply, Request, Responder, Scope, Send, redirect
 from sheepdog_frontend_web.live import Live
 from sheepdog_frontend_web.options import Options
 from sheepdog_frontend_web.render import ASSETS, Renderer
@@ -23,6 +22,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+LIMITS: Final = HttpLimits()
 FORM_S: Final = 30.0
 PAGE_S: Final = 20.0  # for everything that a page waits for
 
@@ -46,24 +46,19 @@ class WebFrontEnd(FrontEnd):
             access = Access(options, context.services)
             views = Views(context, self._renderer, access, watch, works)
             site = Site(self._renderer, access, views, Live(views, watch, access, context.services.clock))
-            connections = Connections(site, context.services.clock, options.tls)
+            server = HttpServer("web", site, context.services, LIMITS, options.tls)
             try:
-                listener = await context.services.transport.listen(options.address, connections.accept)
+                addresses = await server.listen(options.address)
             except SheepdogError as error:
                 refused = error
             else:
                 scheme = "http" if options.tls is None else "https"
-                logger.info("the web page is at %s", " and ".join(f"{scheme}://{at}/" for at in listener.addresses))
+                logger.info("the web page is at %s", " and ".join(f"{scheme}://{at}/" for at in addresses))
                 if not options.token:
                     logger.info("it changes nothing; to allow that, give it a secret: --web …,token-file=FILE")
-                try:
-                    task_status.started(tuple(listener.addresses))
-                    tasks.start_soon(watch.run)
-                    await connections.sweep()
-                finally:
-                    with anyio.CancelScope(shield=True):
-                        await listener.aclose()
-                        await connections.stop()
+                task_status.started(addresses)
+                tasks.start_soon(watch.run)
+                await server.run()
         if refused is not None:
             raise refused
 

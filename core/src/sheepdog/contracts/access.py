@@ -1,0 +1,62 @@
+"""The access policy of a sheep, which all of its listeners share.
+
+The sheep changes the policy while it runs. A listener with TLS hands it to each ``TlsChannel``, which refuses a revoked
+certificate and ends the connection when its certificate is revoked later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from sheepdog.contracts.transport import Channel
+from sheepdog.errors import NotTrusted
+
+
+class AccessPolicy:
+    """Which certificates and local connections a sheep accepts (since API 1.2). Used on the event loop only."""
+
+    def __init__(self) -> None:
+        self.revoked: frozenset[str] = frozenset()
+        """Certificates, names and authorities that are refused, spelled as ``revocation_keys`` spells them."""
+        self.certificate_files: dict[str, None] = {}
+        """The certificate files of the listeners. The sheep renews them when the authority is rotated."""
+        self.sockets_only = False
+        """No TCP connection is trusted for where it comes from (``--local-access socket``)."""
+        self.socket_path = ""
+        """Where NBD is served in place of a TCP port that ``sockets_only`` closes; empty if another process does it."""
+        self.socket_group = ""
+        """The group whose members may connect to ``socket_path``; empty for the sheep's own group."""
+        self._open: dict[Channel, frozenset[str]] = {}
+        self._watchers: list[Callable[[], None]] = []
+
+    def admit(self, channel: Channel, keys: frozenset[str]) -> None:
+        """Records an open connection until ``release``.
+
+        :param keys: the revocation keys of the certificate that the other side has shown.
+        :raises NotTrusted: the certificate is revoked.
+        """
+        if found := keys & self.revoked:
+            raise NotTrusted(f"the certificate of {channel.remote} is revoked ({min(found)})")
+        self._open[channel] = keys
+
+    def release(self, channel: Channel) -> None:
+        """Forgets a connection that has ended."""
+        self._open.pop(channel, None)
+
+    def revoke(self, keys: Iterable[str]) -> None:
+        """Refuses these keys from now on, and aborts the connections that were admitted with one of them."""
+        self.revoked = self.revoked.union(keys)
+        for channel, shown in list(self._open.items()):
+            if shown & self.revoked:
+                self.release(channel)
+                channel.abort()
+
+    def watch(self, changed: Callable[[], None]) -> None:
+        """Calls ``changed()`` after each ``set_local_access``."""
+        self._watchers.append(changed)
+
+    def set_local_access(self, *, sockets_only: bool, group: str = "") -> None:
+        """Applies to new connections. Connections that are open continue."""
+        self.sockets_only, self.socket_group = sockets_only, group
+        for changed in self._watchers:
+            changed()
