@@ -19,6 +19,7 @@ from sheepdog.errors import ConfigError
 PREFIX = "sheep1_"
 LENGTH_BYTES = 2
 CHECKSUM_BYTES = 4
+KEYS = frozenset({"cluster", "members", "secret", "authority"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,11 +67,18 @@ class Token:
         told, checksum = raw[: wanted - CHECKSUM_BYTES], raw[wanted - CHECKSUM_BYTES :]
         if checksum != _checksum(told):
             raise ConfigError("the token is damaged, a character is wrong or too many; copy it again")
-        fields = cbor2.loads(told[LENGTH_BYTES:])
-        unknown = fields.keys() - {"cluster", "members", "secret", "authority"}
-        if unknown:
-            raise ConfigError(f"the token is of a newer release ({min(unknown)}); install that one here, too")
-        return cls(fields["cluster"], tuple(fields["members"]), fields.get("secret"), fields.get("authority"))
+        try:
+            fields = cbor2.loads(told[LENGTH_BYTES:])
+        except (cbor2.CBORDecodeError, ValueError, RecursionError):
+            fields = None
+        if isinstance(fields, dict) and (unknown := fields.keys() - KEYS):
+            raise ConfigError(f"the token is of a newer release ({min(map(str, unknown))}); install that one here, too")
+        match fields:
+            case {"cluster": str(cluster), "members": list(members)} if all(type(one) is str for one in members):
+                secret, authority = fields.get("secret"), fields.get("authority")
+                if isinstance(secret, str | None) and isinstance(authority, bytes | None):
+                    return cls(cluster, tuple(members), secret, authority)
+        raise ConfigError("'sheep init' did not make that token; 'sheep init --show-token' on a member prints one")
 
 
 def _checksum(told: bytes) -> bytes:

@@ -69,7 +69,8 @@ def open_slot(slot: Fields, material: bytes, passphrase: bytes) -> bytes:
     area, stripes = slot["area"], slot["af"]
     if area["encryption"] != CIPHER or stripes["type"] != "luks1":
         raise InvalidParameters(f"a key slot with {area['encryption']}; only {CIPHER} is known")
-    cipher = SectorCipher(_derive(slot["kdf"], passphrase, int(area["key_size"])), SLOT_SECTOR_BYTES)
+    key_bytes = _bounded(area["key_size"], KEY_BYTES, "bytes of a key")
+    cipher = SectorCipher(_derive(slot["kdf"], passphrase, key_bytes), SLOT_SECTOR_BYTES)
     plain = cipher.decrypt(0, material[: material_bytes(slot)])
     return _merge(bytes(plain), int(slot["key_size"]), str(stripes["hash"]))
 

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import NamedTuple
 from uuid import UUID
 
@@ -30,6 +31,15 @@ SLOTS_MAX = 15
 
 _CHECKSUM_AT = FIELDS.size - 64
 _JSON_AT = 4 * KiB
+
+
+@contextmanager
+def _understood() -> Iterator[None]:
+    """The JSON of a header may hold anything. Whatever goes wrong in using it becomes ``InvalidParameters``."""
+    try:
+        yield
+    except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, RecursionError) as error:
+        raise InvalidParameters(f"the LUKS2 header makes no sense ({type(error).__name__}: {error})") from None
 
 
 class Change(NamedTuple):
@@ -75,11 +85,9 @@ class Header:
             raise InvalidParameters(f"the LUKS2 header {problem}")
         copy = max(good, key=lambda one: one[16:24])
         _, _, _, number, label, _, salt, uuid, _, _, _ = FIELDS.unpack_from(copy)
-        try:
+        with _understood():
             settings = json.loads(copy[_JSON_AT:].partition(b"\0")[0])
             return cls(number=number, label=label, salt=salt, uuid=uuid, settings=settings)
-        except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-            raise InvalidParameters(f"the LUKS2 header makes no sense ({type(error).__name__}: {error})") from None
 
     @classmethod
     def make(
@@ -125,22 +133,23 @@ class Header:
         self._first = int(segment["iv_tweak"])
         if self.sector_bytes not in (512, 1024, 2048, 4096) or self.payload_offset % 4096 or self.payload_offset <= 0:
             raise InvalidParameters(f"sectors of {self.sector_bytes} bytes from {self.payload_offset} on")
+        if not 0 <= self._first < 1 << 63:
+            raise InvalidParameters(f"the first sector has the number {self._first}")
         (self._digest,) = (digest for digest in digests.values() if "0" in digest["segments"])
-
-    @property
-    def mark(self) -> bytes:
+        self.mark = hashlib.sha256(f"{self._digest['salt']} {self._digest['digest']}".encode()).digest()
         """The same for all volumes that have the same key: snapshots and clones have that of the original."""
-        return hashlib.sha256(f"{self._digest['salt']} {self._digest['digest']}".encode()).digest()
 
     def payload_bytes(self, volume_bytes: int) -> int:
         """The size that guests see of a volume of ``volume_bytes``: whole sectors."""
         return payload_bytes(volume_bytes, self.payload_offset)
 
+    @_understood()
     def slots(self) -> dict[int, Fields]:
         """The key slots by their numbers, as JSON has them."""
         found = self._settings["keyslots"]
         return {int(number): found[number] for number in sorted(found, key=int)}
 
+    @_understood()
     def area(self, slot: int) -> tuple[int, int]:
         """(offset, length) of what must be read of the volume to open the slot.
 
@@ -154,6 +163,7 @@ class Header:
 
     # ---- keys
 
+    @_understood()
     def open(self, slot: int, material: bytes, passphrase: bytes) -> bytes:
         """The volume's key. This takes a tenth of a second and 64 MiB, or what the header says.
 
@@ -165,6 +175,7 @@ class Header:
             raise WrongPassphrase("no key slot opens with this passphrase")
         return key
 
+    @_understood()
     def is_key(self, key: bytes) -> bool:
         """Whether it is the volume's."""
         return keyslots.is_key(self._digest, key)

@@ -204,7 +204,7 @@ def parse_http_date(text: str) -> int | None:
     """Seconds since 1970; ``None`` for what is no date."""
     try:
         found = parsedate_to_datetime(text)
-    except ValueError:
+    except (ValueError, OverflowError):
         return None
     if found.tzinfo is None:
         found = found.replace(tzinfo=UTC)

@@ -13,6 +13,7 @@ import fcntl
 import logging
 import mmap
 import os
+import struct
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -21,7 +22,15 @@ from itertools import takewhile
 from sheepdog.contracts.store import ObjectStore, ShardKey, Staged
 from sheepdog.daemon.storage.storedir import sync_directory
 from sheepdog.daemon.storage.strip_memory import StripChange, StripMemory
-from sheepdog.errors import ConfigError, ObjectNotFound, StoreDeviceError, StoreError, StoreFull
+from sheepdog.errors import (
+    ConfigError,
+    InvalidParameters,
+    ObjectNotFound,
+    ProtocolError,
+    StoreDeviceError,
+    StoreError,
+    StoreFull,
+)
 from sheepdog.model.ids import inode_oid, is_sparse, object_bytes, vid_of
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.journal_entry import REPLICA, UNIT_BYTES, JournalEntry, JournalKind, PlacedEntry, scan
@@ -256,6 +265,17 @@ def replay(
         return 0
     if left is not None:
         left.first = files[0][3] if len(files) > 1 else 1 - files[0][3]
+    try:
+        return _replay_entries(entries, store, block_size_shift, left)
+    except (struct.error, InvalidParameters, ProtocolError) as error:
+        raise ConfigError(
+            f"the journal in {directory} has an entry that makes no sense ({error}); to give up what was written last, "
+            "remove the files journal_file* and strip_log*"
+        ) from error
+
+
+def _replay_entries(entries: list[JournalEntry], store: ObjectStore, block_size_shift: int, left: Left | None) -> int:
+    if left is not None:
         left.number = max(left.number, *(entry.number for entry in entries), 0)
         for entry in entries:
             left.strips.take(entry)

@@ -1,0 +1,262 @@
+"""Fuzz targets for the parsers that this project wrote.
+
+A target takes any bytes. It may raise nothing: it catches the errors that its parser documents, and asserts what must
+hold for the result. Where a format has a checksum, the target adds it, so that the fuzzer gets past it.
+
+    python tests/fuzz/fuzz_targets.py TARGET CORPUS_DIRECTORY -max_total_time=300
+"""
+
+import asyncio
+import base64
+import hashlib
+import io
+import json
+import logging
+import struct
+import sys
+import tempfile
+import zlib
+from contextlib import nullcontext, suppress
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+if __name__ == "__main__":
+    import atheris
+
+    OURS = ["sheepdog", "sheepdog_cli", "sheepdog_backup", "sheepdog_frontend_http", "sheepdog_frontend_nbd"]
+    instrumented = atheris.instrument_imports(include=OURS)
+else:
+    instrumented = nullcontext()
+
+with instrumented:
+    import cbor2
+
+    from sheepdog.api import ConfigError, HttpUser, InvalidParameters, ProtocolError, StoreOptions
+    from sheepdog.daemon.storage import journal_files
+    from sheepdog.encryption import keyslots, luks
+    from sheepdog.model import backup, journal_entry
+    from sheepdog.testing.memory_store import MemoryMedium, MemoryStore
+    from sheepdog.testing.memory_volumes import MemoryVolumes
+    from sheepdog.wire.codec import request_decoder, response_decoder
+    from sheepdog_backup.manifests import Backup
+    from sheepdog_backup.vault import Damaged
+    from sheepdog_cli.setup.token import PREFIX, Token
+    from sheepdog_frontend_http import signature, xmltext
+    from sheepdog_frontend_http.http import Malformed, Request
+    from sheepdog_frontend_http.s3_errors import S3Error
+    from sheepdog_frontend_nbd.connection import Connection
+    from sheepdog_frontend_nbd.negotiation import Negotiation
+
+TARGETS = {}
+"""Name -> (target, valid inputs to start from)."""
+
+
+def target(*seeds):
+    def register(function):
+        TARGETS[function.__name__] = (function, seeds)
+        return function
+
+    return register
+
+
+def feed(get_buffer, received, data, piece):
+    while data:
+        buffer = get_buffer(-1)
+        count = min(len(buffer), len(data), piece)
+        assert count
+        buffer[:count] = data[:count]
+        received(count)
+        data = data[count:]
+
+
+def header(flags, length):
+    return struct.pack("<BBHIII32x", 2, 3, flags, 1, 7, length)
+
+
+@target(b"\x07" + header(0, 512) + header(1, 4) + b"data", b"\xff" + header(1, 70_000) + bytes(100))
+def wire(data):
+    """The frames of a stream do not depend on how it was cut into packets."""
+
+    def decode(decoder, piece):
+        frames = []
+        feed(decoder.get_buffer, lambda count: frames.extend(decoder.received(count)), data[1:], piece)
+        return [(frame.opcode, frame.id, bytes(frame.body)) for frame in frames]
+
+    def refusing(body_bytes_max):
+        return request_decoder(body_bytes_max, wanted=lambda request: request.id % 2 == 0)
+
+    for make in (request_decoder, refusing, response_decoder):
+        with suppress(ProtocolError):
+            assert decode(make(100_000), len(data)) == decode(make(100_000), 1 + sum(data[:1]))
+
+
+def option(code, data=b""):
+    return struct.pack(">QII", 0x49484156454F5054, code, len(data)) + data
+
+
+DISK = b"\0\0\0\4disk"
+
+
+@target(
+    b"\xff\0\0\0\3" + option(3) + option(8) + option(10, DISK + b"\0\0\0\1\0\0\0\5base:") + option(7, DISK + b"\0\0"),
+    b"\x03\0\0\0\1" + option(5) + option(6, DISK + b"\0\1\0\2") + option(1, b"disk@1"),
+)
+def nbd_negotiation(data):
+    """No input makes a connection raise, or log an unexpected failure."""
+
+    async def negotiate():
+        volumes, tasks = MemoryVolumes(), []
+        volumes.create("disk", 1 << 16)
+        ignore = dict.fromkeys(("write", "close", "abort", "pause_reading", "resume_reading"), lambda *_: None)
+        channel = SimpleNamespace(**ignore, congested=False, remote="a:1", local="b:1", is_there=lambda: True)
+        connection = Connection(channel, lambda _: None)
+        Negotiation(connection, volumes, tasks.append, read_only=False, start_tls=None, tls_missing=False)
+        piece = 1 + sum(data[:1])
+        for at in range(1, len(data), piece):
+            feed(connection.get_buffer, connection.buffer_updated, data[at : at + piece], piece)
+            while tasks:
+                await tasks.pop(0)()
+        connection.closed(None)
+
+    with mock.patch.object(logging.Logger, "exception", side_effect=AssertionError("an unexpected failure")):
+        asyncio.run(negotiate())
+
+
+def luks_seed(kdf):
+    area = {"offset": "32768", "size": "4096", "encryption": "aes-xts-plain64", "key_size": 64}
+    slot = {"key_size": 64, "af": {"type": "luks1", "stripes": 8, "hash": "sha256"}, "area": area, "kdf": kdf}
+    segment = {"type": "crypt", "offset": "65536", "iv_tweak": "0", "encryption": keyslots.CIPHER, "sector_size": 512}
+    digest = {"keyslots": ["0"], "segments": ["0"], "hash": "sha256", "iterations": 1, "salt": "AAAA", "digest": "AAAA"}
+    return json.dumps({"keyslots": {"0": slot}, "segments": {"0": segment}, "digests": {"0": digest}}).encode()
+
+
+@target(
+    luks_seed({"type": "pbkdf2", "hash": "sha256", "iterations": 1, "salt": "AAAA"}),
+    luks_seed({"type": "argon2id", "time": 1, "memory": 8, "cpus": 1, "salt": "A" * 16}),
+)
+def luks_header(data):
+    """A header, as JSON or as it is stored, is understood or refused, and so are its key slots."""
+    fields = luks.FIELDS.pack(luks.MAGICS[0], 2, luks.COPY_BYTES, 1, b"", b"sha256", b"", b"", b"sheepdog", 0, b"")
+    copy = bytearray((fields.ljust(4096, b"\0") + data).ljust(luks.COPY_BYTES, b"\0")[: luks.COPY_BYTES])
+    copy[448:480] = hashlib.sha256(copy).digest()
+    cheap = mock.patch.multiple(keyslots, ARGON2_KIB_MAX=64, ARGON2_PASSES_MAX=2, PBKDF2_ITERATIONS_MAX=10)
+    for head in (data, copy):
+        with cheap, suppress(InvalidParameters):
+            found = luks.Header.read(head)
+            if found is None:
+                continue
+            assert len(found.mark) == 32 and found.payload_bytes(1 << 30) >= 0
+            assert len(found.cipher(bytes(range(64))).decrypt(0, bytes(512))) == 512
+            for slot in found.slots():
+                length = found.area(slot)[1]
+                if length <= 4096:
+                    found.open(slot, bytes(length), b"passphrase")
+
+
+MANIFEST = {"name": "a", "run": "r", "snapshot": "s", "time": 1.5, "size": 9, "object": 4096, "redundancy": "3"}
+
+
+@target(
+    b"".join(backup.write_backup([backup.BackupRecord(1, 512, b"data")])),
+    json.dumps(MANIFEST | {"used": 1, "settings": {"a": "b"}, "groups": 1, "lists": {"0": "ab" * 32}}).encode(),
+)
+def backup_records(data):
+    """The stream of 'dog vdi backup' survives a round trip, and the manifest of 'dog backup' is read or refused."""
+    with suppress(ProtocolError):
+        records = list(backup.read_backup(io.BytesIO(data).read))
+        assert list(backup.read_backup(io.BytesIO(b"".join(backup.write_backup(records))).read)) == records
+    try:
+        fields = json.loads(data)
+    except (ValueError, RecursionError):
+        return
+    if isinstance(fields, dict):
+        with suppress(Damaged):
+            Backup.read(SimpleNamespace(read_fields=lambda _: fields), "file")
+
+
+SCOPE = b"key/19700101/r/s3/aws4_request"
+
+
+@target(
+    b"/b/k\nuploads\nx-amz-date:19700101T000000Z\nauthorization:AWS4-HMAC-SHA256 Credential=%s,SignedHeaders=host,"
+    b"Signature=00" % SCOPE,
+    b"/b/k\nX-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=%s&X-Amz-SignedHeaders=host&X-Amz-Expires=9&"
+    b"X-Amz-Date=19700101T000000Z&X-Amz-Signature=00" % SCOPE,
+    b"/b/k\nacl\ndate:Thu, 01 Jan 1970 00:00:00 GMT\nauthorization:AWS key:AAAA",
+    b"/b\n\ndate:Thu, 01 Jan 1970 00:00:00 GMT\nauthorization:AWS4-HMAC-SHA256 Credential=,SignedHeaders=,Signature=",
+    b"/b/k\nAWSAccessKeyId=key&Expires=9&Signature=AAAA",
+)
+def s3_signature(data):
+    """The lines are path, query and headers. Without the secret no request is accepted."""
+
+    async def by_access_key(key):
+        return HttpUser("user", "key", "secret", "s3") if key == "key" else None
+
+    path, query, *lines = [*data.split(b"\n"), b""]
+    headers = [line.partition(b":")[::2] for line in lines]
+    scope = {"method": "GET", "raw_path": path, "query_string": query, "scheme": "http", "headers": headers}
+    with suppress(S3Error, Malformed):
+        try:
+            signature.check(Request(scope, None), SimpleNamespace(by_access_key=by_access_key), 0.0).send(None)
+        except StopIteration as done:
+            assert done.value is None
+
+
+@target(b'<?xml version="1.0" encoding="UTF-8"?><s:Delete xmlns:s="x"><Object><Key>a&amp;</Key></Object></s:Delete>')
+def s3_xml(data):
+    """A document has the expected root, or is refused."""
+    with suppress(S3Error):
+        assert xmltext.parse(data, "Delete").tag == "Delete"
+
+
+@target(cbor2.dumps({"cluster": "raft:a:1", "members": ["a:1"], "secret": "s", "authority": bytes(32)}))
+def join_token(data):
+    """A token, as text or as its payload, is refused or has fields of the right types."""
+    told = len(data[:0xFFFF]).to_bytes(2, "big") + data[:0xFFFF]
+    whole = base64.urlsafe_b64encode(told + hashlib.sha256(told).digest()[:4]).decode()
+    for text in (data.decode("latin-1"), whole):
+        with suppress(ConfigError):
+            token = Token.parse(PREFIX + text)
+            assert all(isinstance(word, str) for word in (token.cluster, *token.members, token.secret or ""))
+            assert Token.parse(str(token)) == token
+
+
+def entry(kind, **fields):
+    packed = journal_entry.JournalEntry(journal_entry.JournalKind(kind), 1 << 32, **fields).pack()
+    return bytes([len(fields.get("data", b""))]) + packed[4:24] + packed[32:60] + fields.get("data", b"")
+
+
+@target(
+    entry(0, data=b"new", create=True, size_bytes=4096) + entry(0, data=b"old", offset=9, checked=False) + entry(2),
+    entry(0, create=True, size_bytes=4096, index=1)
+    + entry(5, data=bytes(80), index=1)
+    + entry(8)
+    + entry(6)
+    + entry(7),
+)
+def journal_replay(data):
+    """A journal is replayed or refused. Each record of the input is a length, the fields of a head, and data."""
+    file, rest = bytearray(), io.BytesIO(data)
+    while len(fields := rest.read(49)) == 49:
+        body = rest.read(fields[0])
+        head = bytearray(struct.pack("<I20sQ28s448x", journal_entry.MAGIC, fields[1:21], len(body), fields[21:]))
+        head[36:40] = bytes(4)
+        head[36:40] = struct.pack("<I", zlib.crc32(body, zlib.crc32(head)))
+        file += (head + body).ljust(journal_entry.entry_bytes(len(body)) - 4, b"\0")
+        file += struct.pack("<I", journal_entry.END_MARKER)
+    store = MemoryStore(StoreOptions(disks=("/disk",)), MemoryMedium(1 << 20))
+    with tempfile.TemporaryDirectory() as directory, suppress(ConfigError):
+        Path(journal_files.file_paths(directory)[0]).write_bytes(file + data)
+        journal_files.replay(directory, store, block_size_shift=12, left=journal_files.Left())
+
+
+if __name__ == "__main__":
+    function, seeds = TARGETS[sys.argv.pop(1)]
+    corpus = Path(sys.argv[1])
+    corpus.mkdir(parents=True, exist_ok=True)
+    for number, seed in enumerate(seeds):
+        (corpus / f"seed-{number}").write_bytes(seed)
+    logging.disable()
+    atheris.Setup([*sys.argv, "-timeout=60", f"-artifact_prefix={corpus}-"], function)
+    atheris.Fuzz()
