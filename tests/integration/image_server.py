@@ -50,6 +50,11 @@ class ImageServer:
 
     def _answer(self, request: BaseHTTPRequestHandler) -> None:
         self.headers.append(dict(request.headers))
+        if request.path.startswith("/redirect?"):
+            request.send_response(302)
+            request.send_header("Location", request.path.partition("?")[2])
+            request.end_headers()
+            return
         if not request.path.startswith("/images/"):
             request.send_error(404)
             return

@@ -103,6 +103,8 @@ def test_encrypted(cluster, tmp_path):
     cluster.dog("vdi", "import", "--encrypted", *key, "-", "sealed", input=DISK)
 
     assert cluster.dog("vdi", "export", *key, "sealed", "-").stdout == DISK
+    cluster.dog("vdi", "export", *key, "sealed", str(tmp_path / "plain.img"))
+    assert (tmp_path / "plain.img").stat().st_mode & 0o777 == 0o600
     secret.write_text("another\n")
     assert "stays locked" in refused(cluster, 1, *key, "sealed", "-")
     assert snapshots(cluster) == []

@@ -234,6 +234,34 @@ def test_downloads(cluster):
         assert read_all(cluster, name) == DISK
 
 
+def test_password_stays_with_its_server():
+    """A redirect takes the login of an address along within that server, and never to another one."""
+    with ImageServer(b"disk") as first, ImageServer(b"disk") as other:
+        for target in (first, other):
+            Download(f"http://user:secret@{first.address}/redirect?{target.url}").close()
+
+    assert ["Authorization" in headers for headers in first.headers] == [True, True, True]
+    assert ["Authorization" in headers for headers in other.headers] == [False]
+
+
+@needs_qemu
+def test_no_other_file_is_opened(cluster, tmp_path):
+    """QEMU does not even open what an image names, such as a FIFO on which it would wait for ever."""
+    fifo = tmp_path / "fifo"
+    subprocess.run(
+        ["qemu-img", "create", "-q", "-f", "qcow2", "-o", f"data_file={fifo}", tmp_path / "data", "1M"], check=True
+    )
+    fifo.unlink()
+    os.mkfifo(fifo)
+    text = f'# Disk DescriptorFile\nCID=1\nparentCID=ffffffff\ncreateType="monolithicFlat"\nRW 8 FLAT "{fifo}" 0\n'
+    (tmp_path / "text").write_text(text)
+    wrapper = b"KDMV" + (1).to_bytes(4, "little") + bytes(20) + (1).to_bytes(8, "little")
+    (tmp_path / "wrapped").write_bytes(wrapper.ljust(512, b"\0") + text.encode())
+
+    for name, other in (("data", "its data file"), ("text", fifo), ("wrapped", fifo)):
+        assert f"not whole without {other}. --linked" in refused(cluster, 1, str(tmp_path / name), "x")
+
+
 def test_parts_of_downloads():
     """What is known is not sent again, be it the end."""
     with ImageServer(DISK) as server:

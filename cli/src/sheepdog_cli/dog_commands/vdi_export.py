@@ -133,7 +133,8 @@ def _copy(opened: OpenDisk, place: Place, meter: Meter, *, force: bool) -> None:
     needed = sum(piece.length for piece in pieces)
     if not force:
         check_room(place, needed)
-    with open_place(place, size) as target:
+    encrypted = opened.begin > 0  # behind its header
+    with open_place(place, size, private=encrypted) as target:
 
         def save(piece: Piece) -> None:
             data = bytearray(piece.length)

@@ -17,6 +17,7 @@ from sheepdog.errors import SheepdogError
 from sheepdog_cli.containers import LOOK_BYTES, recognize
 from sheepdog_cli.images import qemu
 from sheepdog_cli.images.contents import Content, FileContent, ServedContent, StreamContent
+from sheepdog_cli.images.links import opened_with
 from sheepdog_cli.images.packing import OPENERS, unpacked
 from sheepdog_cli.images.streams import CannotRead, Stream
 from sheepdog_cli.images.web import Download, is_url, shown_url
@@ -131,9 +132,10 @@ def _of_stream(stream: Stream, length: int | None, how: How, meter: Meter, stack
 
 
 def _served(path: str, kind: str, how: How, descriptor: int, stack: ExitStack) -> Content:
-    found = qemu.inspect(path, kind, (descriptor,))
-    if found.others and not how.linked:
-        names = ", ".join(found.others)
+    others = [] if how.linked else opened_with(descriptor, kind)
+    others = others or list(qemu.inspect(path, kind, (descriptor,)).others)
+    if others and not how.linked:
+        names = ", ".join(others)
         raise CannotRead(
             f"it is not whole without {names}. --linked reads other files, too: whoever made the image has chosen them"
         )

@@ -78,9 +78,8 @@ def inspect(path: str, kind: str, files: Sequence[int] = ()) -> Inspected:
         raise
     details = found.get("format-specific", {}).get("data", {})
     extents = [extent.get("filename", "") for extent in details.get("extents", [])]
-    others = [found.get("backing-filename"), details.get("data-file"), *extents]
-    own = {path, os.path.basename(path)}
-    return Inspected(int(found["virtual-size"]), [str(other) for other in others if other and other not in own])
+    others = [found.get("backing-filename"), details.get("data-file"), *(name for name in extents if name != path)]
+    return Inspected(int(found["virtual-size"]), [str(other) for other in others if other])
 
 
 def check_whole(path: str, kind: str, files: Sequence[int]) -> None:

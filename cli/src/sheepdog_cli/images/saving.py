@@ -100,9 +100,10 @@ def check_room(place: Place, needed: int) -> None:
 
 
 @contextmanager
-def open_place(place: Place, size: int) -> Iterator[Target]:
+def open_place(place: Place, size: int, *, private: bool = False) -> Iterator[Target]:
     """Takes a disk of that size, which is in its place when the block ends.
 
+    :param private: a file is for its owner alone.
     :raises CannotWrite: it cannot be written.
     :raises QemuFailed: likewise.
     :raises OSError: likewise.
@@ -120,7 +121,7 @@ def open_place(place: Place, size: int) -> Iterator[Target]:
         elif place.device:
             yield _of_device(place.path, size, stack)
         else:
-            path = stack.enter_context(replaced(place.path))
+            path = stack.enter_context(replaced(place.path, private=private))
             if place.kind != "raw":
                 yield stack.enter_context(new_image(path, place.kind, size))
                 return

@@ -146,9 +146,10 @@ class StreamTarget(Target):
 
 
 @contextmanager
-def replaced(path: str) -> Iterator[str]:
+def replaced(path: str, *, private: bool = False) -> Iterator[str]:
     """The path of a new file, which is the one at ``path`` when the block ends, and gone when it fails.
 
+    :param private: only its owner may read it, whatever the mode of the former file was.
     :raises CannotWrite: somebody else is writing that file.
     :raises OSError: there can be none.
     """
@@ -168,7 +169,9 @@ def replaced(path: str) -> Iterator[str]:
             if os.path.lexists(new):
                 os.unlink(new)
             yield new
-            if os.path.exists(path):
+            if private:
+                os.chmod(new, 0o600)
+            elif os.path.exists(path):
                 os.chmod(new, stat.S_IMODE(os.stat(path).st_mode))
             os.replace(new, path)
             _sync_directory(parent)

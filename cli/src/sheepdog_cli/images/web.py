@@ -35,6 +35,28 @@ def shown_url(url: str) -> str:
     return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"
 
 
+class _Login(urllib.request.BaseHandler):
+    """Sends the login of an address to that server alone, also when the server redirects."""
+
+    def __init__(self, url: str, login: str) -> None:
+        self._url = url
+        self._token = base64.b64encode(urllib.parse.unquote(login).encode()).decode()
+
+    def http_request(self, request: urllib.request.Request) -> urllib.request.Request:
+        if self._token and _same_server(self._url, request.full_url):
+            request.add_unredirected_header("Authorization", f"Basic {self._token}")
+        return request
+
+    https_request = http_request
+
+
+def _same_server(first: str, later: str) -> bool:
+    """The same scheme, host and port, or the same host moving from HTTP to HTTPS at the default ports."""
+    one, other = urllib.parse.urlsplit(first), urllib.parse.urlsplit(later)
+    upgraded = (other.scheme, one.port, other.port) == ("https", None, None)
+    return one.hostname == other.hostname and (upgraded or (one.scheme, one.port) == (other.scheme, other.port))
+
+
 class Download:
     """The file at an address."""
 
@@ -47,11 +69,9 @@ class Download:
         path = urllib.parse.quote(parts.path, safe="/%:@!$&'()*+,;=~-._")
         self._url = urllib.parse.urlunsplit((parts.scheme, host, path, parts.query, ""))
         self._headers = {"User-Agent": f"sheepdog/{__version__}", "Accept-Encoding": "identity"}
-        if login:
-            token = base64.b64encode(urllib.parse.unquote(login).encode()).decode()
-            self._headers["Authorization"] = f"Basic {token}"
+        self._opener = urllib.request.build_opener(_Login(self._url, login))
         self._at = 0
-        self._response: Any = None  # Any: what urlopen returns has no type
+        self._response: Any = None  # Any: what an opener returns has no type
         try:
             headers = self._open()
         except HTTPError as error:
@@ -74,7 +94,7 @@ class Download:
             if self._same:
                 headers["If-Range"] = self._same
         request = urllib.request.Request(self._url, headers=headers)
-        self._response = urllib.request.urlopen(request, timeout=ANSWER_S)
+        self._response = self._opener.open(request, timeout=ANSWER_S)
         found: Message = self._response.headers
         return found
 
