@@ -58,6 +58,7 @@ CHAPTERS = {
         "sheepdog.contracts.hypervolumes",
         "sheepdog.contracts.outside",
         "sheepdog.contracts.traces",
+        "sheepdog.toolkit.audit",
         "sheepdog.toolkit.http_server",
         "sheepdog.toolkit.server_certificate",
         "sheepdog.model.health",

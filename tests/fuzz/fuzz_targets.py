@@ -200,7 +200,8 @@ def s3_signature(data):
         try:
             signature.check(Request(scope, None), SimpleNamespace(by_access_key=by_access_key), 0.0).send(None)
         except StopIteration as done:
-            assert done.value is None
+            accepted = done.value
+        assert accepted is None
 
 
 @target(b'<?xml version="1.0" encoding="UTF-8"?><s:Delete xmlns:s="x"><Object><Key>a&amp;</Key></Object></s:Delete>')

@@ -10,6 +10,7 @@ import sys
 
 from sheepdog_cli.invocation import run
 from sheepdog_cli.session import EXIT_SYSTEM
+from sheepdog_cli.terminal import protect_terminal
 
 COMPLETION_VARIABLE = "_DOG_COMPLETE"
 
@@ -29,6 +30,7 @@ def main() -> None:
     for stream in (sys.stdout, sys.stderr):
         # Names are bytes; those that are no text must come out as they went in.
         stream.reconfigure(errors="surrogateescape")  # type: ignore[union-attr]  # text streams of a process have it
+    protect_terminal()
     try:
         code = run(sys.argv)
         sys.stdout.flush()

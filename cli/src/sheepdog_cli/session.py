@@ -18,6 +18,7 @@ from sheepdog.client.connection import (
     open_socket,
 )
 from sheepdog.errors import ProtocolError, RequestError, TransportError
+from sheepdog.model.inert import inert
 from sheepdog.model.limits import NAME_BYTES_MAX
 from sheepdog_cli.table import Command, Nested
 
@@ -295,7 +296,8 @@ def name_bytes(text: str) -> bytes:
 
 
 def name_text(raw: bytes) -> str:
-    """The stored form for people; bytes that are no text come through unchanged when written to stdout."""
+    """The stored form for people. A terminal gets no control characters; a pipe or a file gets the bytes unchanged."""
     import os
 
-    return os.fsdecode(raw)
+    text = os.fsdecode(raw)
+    return inert(text) if sys.stdout.isatty() else text

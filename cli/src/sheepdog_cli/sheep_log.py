@@ -16,10 +16,13 @@ import time
 from typing import TextIO
 
 from sheepdog.daemon.config import LOG_LEVELS, LOGGING_LEVELS, LogConfig
+from sheepdog.model.inert import inert
 from sheepdog.plugins import plugin_packages
+from sheepdog.toolkit import audit
 
 ROTATE_BYTES = 500 * 1000 * 1000
 ROOM_BYTES = 32 << 20  # of the disk, or a fortieth of a small one, are not for the log: half of what objects leave
+AUDIT_NAME = "audit.log"
 MAIN_THREAD_NAME = "main"
 
 _SHOWN = {60: "EMERG", 55: "ALERT", 50: "CRIT", 40: "ERROR", 30: "WARN", 25: "NOTICE", 20: "INFO", 10: "DEBUG"}
@@ -68,7 +71,7 @@ class JsonFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         name, tid = _thread(record)
         second, fraction = divmod(record.created, 1)
-        message = json.dumps(_message(self, record), ensure_ascii=False)
+        message = inert(json.dumps(_raw_message(self, record), ensure_ascii=False))
         worker = json.dumps(name, ensure_ascii=False)
         return (
             f'{{ "user_info": {{"program_name": "sheep", "port": {self._port}}},'
@@ -95,11 +98,16 @@ class LibraryFilter(logging.Filter):
         return heard
 
 
-def _message(formatter: logging.Formatter, record: logging.LogRecord) -> str:
+def _raw_message(formatter: logging.Formatter, record: logging.LogRecord) -> str:
     text = record.getMessage()
     if record.exc_info:
         text += "\n" + formatter.formatException(record.exc_info)
     return text
+
+
+def _message(formatter: logging.Formatter, record: logging.LogRecord) -> str:
+    """Names in it cannot steer a terminal. Nor can they forge a record, because further lines are indented."""
+    return inert(_raw_message(formatter, record), keep="\n\t").replace("\n", "\n  ")
 
 
 class RotatingFile(logging.Handler):
@@ -172,6 +180,49 @@ class RotatingFile(logging.Handler):
         super().close()
 
 
+class AuditFile(logging.Handler):
+    """One JSON object per line. The file is opened for each record, so it can be renamed or removed at any time."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__()
+        self._path = path
+
+    def emit(self, record: logging.LogRecord) -> None:
+        when = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(record.created))
+        line = json.dumps({"time": when, **json.loads(record.getMessage())})
+        try:
+            with open(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o640), "w") as file:
+                file.write(f"{line}\n")
+        except OSError as error:
+            logging.getLogger(__name__).warning("cannot write to %s (%s): %s", self._path, error.strerror, line)
+
+
+def start_audit(base: str) -> None:
+    """Audit records go to the file in this base directory."""
+    logging.getLogger(audit.LOGGER).addHandler(AuditFile(os.path.join(base, AUDIT_NAME)))
+
+
+class JournalFormatter(logging.Formatter):
+    """Begins each line with its priority, as systemd's journal reads it (sd-daemon(3))."""
+
+    def __init__(self, inner: logging.Formatter) -> None:
+        super().__init__()
+        self._inner = inner
+
+    def format(self, record: logging.LogRecord) -> str:
+        priority = min(sum(level > record.levelno for level in LOGGING_LEVELS), len(LOGGING_LEVELS) - 1)
+        return "\n".join(f"<{priority}>{line}" for line in self._inner.format(record).split("\n"))
+
+
+def _stderr_is_journal() -> bool:
+    """systemd names the stream that it has connected to the journal in JOURNAL_STREAM."""
+    try:
+        status = os.fstat(sys.stderr.fileno())
+    except (OSError, ValueError):
+        return False
+    return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
+
+
 class Stream(logging.StreamHandler[TextIO]):
     """A stream that may lead to a full disk, or to nobody: what it does not take is left out."""
 
@@ -192,7 +243,8 @@ def make_formatter(config: LogConfig, port: int, *, terminal: bool = False) -> l
 def start_early(config: LogConfig, port: int) -> logging.Handler:
     """Messages go to stderr, in the chosen format, until the real log is open. Returns the handler to replace."""
     handler = Stream(sys.stderr)
-    handler.setFormatter(make_formatter(config, port, terminal=sys.stderr.isatty()))
+    formatter = make_formatter(config, port, terminal=sys.stderr.isatty())
+    handler.setFormatter(JournalFormatter(formatter) if _stderr_is_journal() else formatter)
     handler.addFilter(LibraryFilter())
     _name_levels()
     root = logging.getLogger()

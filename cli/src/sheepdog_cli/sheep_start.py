@@ -19,6 +19,7 @@ from typing import NoReturn
 
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.errors import ConfigError, SheepdogError
+from sheepdog.model.inert import inert
 from sheepdog.model.node import NodeId
 from sheepdog_cli import sheep_log
 
@@ -148,7 +149,7 @@ class Starter(logging.Handler):
         self._writer = writer
 
     def emit(self, record: logging.LogRecord) -> None:
-        self.tell(f"{record.getMessage()}\n".replace("\0", "").encode("utf-8", "backslashreplace"))
+        self.tell((inert(record.getMessage(), keep="\n\t") + "\n").encode("utf-8", "backslashreplace"))
 
     def tell(self, words: bytes) -> None:
         """Whoever waits for the start shows this."""
@@ -196,6 +197,7 @@ def run(config: SheepConfig, early: logging.Handler, writer: int | None, *, term
         log = f"log file {config.log.path}" if config.log.path is not None else "system log"
         logger.error("cannot open the %s (%s)", log, os.strerror(error.errno or 0))
         return 1
+    sheep_log.start_audit(config.base)
     starter = None
     if writer is not None:
         starter = Starter(writer)

@@ -131,6 +131,7 @@ from sheepdog.model.ring import DiskRing, Ring
 from sheepdog.model.sizes import format_size, volume_bytes
 
 if TYPE_CHECKING:
+    from sheepdog.toolkit.audit import audit
     from sheepdog.toolkit.credentials import Credentials
     from sheepdog.toolkit.filestore import FileStore, Layout
     from sheepdog.toolkit.grouplog import GroupMember, GroupState, RecordDamaged
@@ -186,6 +187,7 @@ _LATE = {
     "HttpLimits": "sheepdog.toolkit.http_server",
     "ServerCertificate": "sheepdog.toolkit.server_certificate",
     "Handshakes": "sheepdog.toolkit.handshakes",
+    "audit": "sheepdog.toolkit.audit",
     "read_secret": "sheepdog.toolkit.textfiles",
 }
 
@@ -350,6 +352,7 @@ __all__ = [
     "Volumes",
     "always_replicated",
     "attribute_oid",
+    "audit",
     "btree_oid",
     "check_size",
     "completed",

@@ -50,10 +50,12 @@ async def test_login(site, monkeypatch):
         page = await browser.get("/")
         assert "New volume" in page.text
         kept = dict(browser.cookies)
+        browser.cookies = {"prefs": '{"a":1, "b":2}', **kept}  # of another program on this host
+        assert "New volume" in (await browser.get("/")).text
         page = await browser.send(page, "/logout")
         assert "New volume" not in page.text
         for name, value in kept.items():
-            for other in (value[:-1] + ("0" if value[-1] != "0" else "1"), "f" + value, "", "."):
+            for other in (value, value[:-1] + ("0" if value[-1] != "0" else "1"), "f" + value, "", "."):
                 browser.cookies = {name: other}
                 assert "New volume" not in (await browser.get("/")).text
 

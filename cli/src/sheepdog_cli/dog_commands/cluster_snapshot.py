@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -169,7 +170,7 @@ def _list(session: Session) -> None:
     farm = _open_farm(session.arguments[0], None)
     records = farm.log.records
     if session.options.json:
-        print_json([{"index": one.index, "tag": name_text(one.tag), "time": one.time} for one in records])
+        print_json([{"index": one.index, "tag": os.fsdecode(one.tag), "time": one.time} for one in records])
         return
     out = sys.stdout.write
     out("Index\t\tTag\t\tSnapshot Time\n")
@@ -205,7 +206,7 @@ def _show(session: Session) -> None:
         fail(failed, EXIT_SYSTEM)
     if session.options.json:
         print_json(
-            [{"vid": f"{one.vdi_id:x}", "name": name_text(one.name), "tag": name_text(one.tag)} for one in headers]
+            [{"vid": f"{one.vdi_id:x}", "name": os.fsdecode(one.name), "tag": os.fsdecode(one.tag)} for one in headers]
         )
         return
     for number, header in enumerate(headers, 1):

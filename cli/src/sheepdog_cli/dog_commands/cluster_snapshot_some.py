@@ -8,6 +8,7 @@ found whole.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping, Sequence
 
 from sheepdog.client import admin, orders, volume
@@ -125,7 +126,7 @@ def _make_room(session: Session, names: set[bytes]) -> None:
 def _remove(session: Session, headers: Sequence[InodeHeader]) -> None:
     for header in headers:
         try:
-            delete(session, name_text(header.name), _selector(header))
+            delete(session, os.fsdecode(header.name), _selector(header))
         except NotOpened:
             raise Quit(EXIT_SYSTEM) from None
 

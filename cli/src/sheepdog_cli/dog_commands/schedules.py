@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import sys
 import time
@@ -237,7 +238,7 @@ def _what(schedule: Schedule) -> str:
 def _document(planned: Planned, now: float) -> dict[str, object]:
     schedule, done = planned.schedule, planned.run
     return {
-        "name": name_text(planned.name),
+        "name": os.fsdecode(planned.name),
         "command": schedule.command or None,
         "every": schedule.every if schedule.every in PERIODS else int(schedule.every),
         "labels": schedule.labels,

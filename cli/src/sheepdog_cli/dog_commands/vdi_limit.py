@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections import defaultdict
 from collections.abc import Mapping
@@ -101,7 +102,7 @@ def _print(session: Session, limits: Mapping[bytes, Rate], felt: Mapping[bytes, 
         print_json(
             [
                 {
-                    "name": name_text(name),
+                    "name": os.fsdecode(name),
                     "iops": rate.iops or None,
                     "bandwidth": rate.bandwidth or None,
                     "burst": rate.burst_s,

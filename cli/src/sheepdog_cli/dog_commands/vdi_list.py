@@ -7,6 +7,7 @@ see.
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from collections.abc import Mapping
@@ -109,7 +110,7 @@ def _absent_row(vdi: AbsentVdi, raw: bool) -> str:
 
 def _absent_document(vdi: AbsentVdi) -> dict[str, object]:
     return {
-        "name": name_text(vdi.name),
+        "name": os.fsdecode(vdi.name),
         "vid": f"{vdi.vid:x}",
         "snapshot": vdi.snapshot,
         "snap_id": vdi.snap_id if vdi.snapshot else 0,
@@ -125,11 +126,11 @@ def _document(walked: WalkedVdi, payload: int | None, labels: Mapping[str, str])
     header = walked.header
     own, shared = walked.counts()
     return {
-        "name": name_text(header.name),
+        "name": os.fsdecode(header.name),
         "vid": f"{header.vdi_id:x}",
         "snapshot": header.is_snapshot,
         "snap_id": header.snap_id if header.is_snapshot else 0,
-        "tag": name_text(header.tag),
+        "tag": os.fsdecode(header.tag),
         "parent_vid": f"{header.parent_vdi_id:x}" if header.parent_vdi_id else None,
         "clone": header.is_clone,
         "size": header.vdi_size if payload is None else payload,

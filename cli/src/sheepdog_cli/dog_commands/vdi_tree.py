@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 import time
 from collections.abc import Iterator
@@ -117,10 +118,10 @@ def _json(value: object) -> str:
 
 def _fields(header: InodeHeader) -> dict[str, object]:
     return {
-        "name": name_text(header.name),
+        "name": os.fsdecode(header.name),
         "vid": f"{header.vdi_id:x}",
         "snapshot": header.is_snapshot,
-        "tag": name_text(header.tag),
+        "tag": os.fsdecode(header.tag),
         "created": header.create_time >> 32,
     }
 

@@ -7,9 +7,17 @@ certificate and ends the connection when its certificate is revoked later.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from typing import Protocol
 
-from sheepdog.contracts.transport import Channel
 from sheepdog.errors import NotTrusted
+
+
+class _Connection(Protocol):
+    """What the policy needs of a ``Channel``."""
+
+    @property
+    def remote(self) -> str: ...
+    def abort(self) -> None: ...
 
 
 class AccessPolicy:
@@ -26,10 +34,10 @@ class AccessPolicy:
         """Where NBD is served in place of a TCP port that ``sockets_only`` closes; empty if another process does it."""
         self.socket_group = ""
         """The group whose members may connect to ``socket_path``; empty for the sheep's own group."""
-        self._open: dict[Channel, frozenset[str]] = {}
+        self._open: dict[_Connection, frozenset[str]] = {}
         self._watchers: list[Callable[[], None]] = []
 
-    def admit(self, channel: Channel, keys: frozenset[str]) -> None:
+    def admit(self, channel: _Connection, keys: frozenset[str]) -> None:
         """Records an open connection until ``release``.
 
         :param keys: the revocation keys of the certificate that the other side has shown.
@@ -39,7 +47,7 @@ class AccessPolicy:
             raise NotTrusted(f"the certificate of {channel.remote} is revoked ({min(found)})")
         self._open[channel] = keys
 
-    def release(self, channel: Channel) -> None:
+    def release(self, channel: _Connection) -> None:
         """Forgets a connection that has ended."""
         self._open.pop(channel, None)
 

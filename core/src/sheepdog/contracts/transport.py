@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
+from sheepdog.contracts.access import AccessPolicy
 from sheepdog.model.identity import Identity
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
@@ -144,6 +145,9 @@ class Transport(ABC):
     def for_front_ends(self) -> Transport:
         """What front ends listen with: they have protocols of their own, also for encryption (since API 1.1)."""
         return self
+
+    def enforce(self, policy: AccessPolicy) -> None:
+        """From now on the transport goes by the sheep's policy. Called once, before any connection (since API 1.2)."""
 
     def sharing_ports(self) -> Transport:
         """One that listens where other processes of this host do, too: the kernel deals connections out among them.

@@ -152,6 +152,7 @@ class Sheep:
         self._reason = ""
         self.spawn = Spawner()
         services = parts.services
+        services.transport.enforce(services.access)
         clock = services.clock
         self.outbox = Outbox()
         self.state = SheepState(me, config.vnode_mode)
@@ -159,7 +160,9 @@ class Sheep:
         self.unsettled = Unsettled(parts.notes)
         self.state.recovery_disabled = parts.notes.progress.disabled
         self.dispatcher = Dispatcher(self.state, self.outbox, self.spawn, clock.monotonic)
-        self.server = Server(self.dispatcher, self.outbox, self.unsettled.abandon)
+        self.server = Server(
+            self.dispatcher, self.outbox, self.unsettled.abandon, lambda *read: self.gateway.submit_read(*read)
+        )
         self.peers = PeerPool(services.transport, self.outbox, clock, self.spawn, self.state.object_bytes_max)
         schemes = Schemes(parts.redundancies, self.state.codings, config.redundancy)
         self.placer = Placer(self.state, schemes, self.peers)

@@ -19,6 +19,7 @@ import logging
 import os
 import socket
 import stat
+import struct
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -94,6 +95,7 @@ class TcpChannel(Channel):
         "_ended",
         "_gathers",
         "_local",
+        "_peer_uid",
         "_queue",
         "_queued_bytes",
         "_reading",
@@ -107,6 +109,7 @@ class TcpChannel(Channel):
         self._cork = cork
         self._local = local
         self._remote = remote
+        self._peer_uid = _peer_uid(transport) if local.startswith("unix:") else None
         self._queue: list[Buffer] = []
         self._queued_bytes = 0
         self._backlog: Backlog | None = None
@@ -240,6 +243,11 @@ class TcpChannel(Channel):
     def is_there(self) -> bool:
         sock = self._transport.get_extra_info("socket")
         return sock is None or is_there(sock)
+
+    @property
+    def peer_uid(self) -> int | None:
+        """The user at the other end of a Unix socket. It is recorded when the connection is made."""
+        return self._peer_uid
 
     @property
     def remote(self) -> Address:
@@ -495,6 +503,14 @@ class TcpTransport(Transport):
                 self._streams = StreamTransport(_connect_stream, partial(_listen_streams, share=self._share_ports))
             return self._streams
         return None
+
+
+def _peer_uid(transport: asyncio.Transport) -> int | None:
+    credentials = struct.Struct("iII")  # pid, uid, gid
+    sock = transport.get_extra_info("socket")
+    if sock is None or not hasattr(socket, "SO_PEERCRED"):
+        return None
+    return int(credentials.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, credentials.size))[1])
 
 
 def _connection_broke(channel: Channel, error: Exception) -> TransportError:

@@ -1,7 +1,7 @@
 """Who may do what: everybody who reaches the page reads, and who knows the token changes.
 
-Who has logged in carries a cookie that is signed with the token and names the time of its end. So nothing is kept for
-him here, every sheep with the same token believes it, and another token ends all of them.
+A login makes a session, which the sheep keeps in memory and the browser names in a cookie. Logging out ends it, and so
+does a restart of the sheep.
 
 A page of somebody else can make a browser send forms here. They come without the cookie, which is for this site alone,
 with the wrong origin, and without the word that each of our forms carries. It can also give its own name our address,
@@ -19,13 +19,15 @@ from typing import Final
 
 import anyio
 
-from sheepdog.api import Services
+from sheepdog.api import Services, audit
 from sheepdog_frontend_web.http import Refused, Request
 from sheepdog_frontend_web.options import Options
 
 logger = logging.getLogger(__name__)
 
+WHO: Final = "web token"  # in the audit log
 SESSION_S: Final = 12 * 3600
+SESSIONS_MAX: Final = 1000  # beyond, the oldest ends
 FAILURE_S: Final = 1.0  # after a wrong token
 FAILURES_MAX: Final = 16  # that wait at once
 
@@ -40,6 +42,7 @@ class Access:
         self._clock = services.clock
         self._random = services.random
         self._failing = 0
+        self._sessions: dict[str, float] = {}  # signature of a cookie -> when it ends; the oldest first
 
     @property
     def possible(self) -> bool:
@@ -70,8 +73,7 @@ class Access:
 
     def may_act(self, request: Request) -> bool:
         """He has logged in."""
-        text = request.cookie(self._cookie(request))
-        return bool(self._token) and self._believed(text)
+        return self._sessions.get(self._session(request), 0.0) > self._clock.time()
 
     def word(self, request: Request) -> str:
         """What a form must carry that this browser sends."""
@@ -95,8 +97,12 @@ class Access:
         typed = request.form.get("token", "").strip().encode("utf-8", "surrogateescape")
         if self._token and hmac.compare_digest(hashlib.sha256(typed).digest(), hashlib.sha256(self._token).digest()):
             logger.info("web client %s has logged in", request.client)
-            text = f"{int(self._clock.time()) + SESSION_S:x}.{self._random.getrandbits(128):032x}"
-            return self._set_cookie(request, f"{text}.{self._sign('session', text)}", SESSION_S)
+            audit(WHO, request.client, "log in", "ok")
+            text = f"{self._random.getrandbits(256):064x}"
+            self._sessions[self._sign("session", text)] = self._clock.time() + SESSION_S
+            if len(self._sessions) > SESSIONS_MAX:
+                del self._sessions[next(iter(self._sessions))]
+            return self._set_cookie(request, text, SESSION_S)
         if self._failing >= FAILURES_MAX:
             raise Refused(429, "Too many try to log in. Try again in a moment.")
         self._failing += 1
@@ -109,13 +115,12 @@ class Access:
 
     def log_out(self, request: Request) -> str:
         """The header ``Set-Cookie`` that ends his session."""
+        self._sessions.pop(self._session(request), None)
         return self._set_cookie(request, "", 0)
 
-    def _believed(self, text: str) -> bool:
-        signed, _, signature = text.rpartition(".")
-        if not hmac.compare_digest(self._sign("session", signed).encode(), signature.encode("utf-8", "replace")):
-            return False
-        return int(signed.partition(".")[0], 16) > self._clock.time()
+    def _session(self, request: Request) -> str:
+        """Signed, so that the time of a lookup tells nothing about the cookies of others."""
+        return self._sign("session", request.cookie(self._cookie(request)))
 
     def _sign(self, what: str, text: str) -> str:
         return hmac.new(self._key, f"{what}\0{text}".encode("utf-8", "replace"), hashlib.sha256).hexdigest()

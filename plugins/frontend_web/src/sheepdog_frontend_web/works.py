@@ -15,7 +15,8 @@ from typing import Final
 import anyio
 import anyio.abc
 
-from sheepdog.api import Clock, SheepdogError
+from sheepdog.api import Clock, SheepdogError, audit
+from sheepdog_frontend_web.access import WHO
 from sheepdog_frontend_web.http import Refused
 
 logger = logging.getLogger(__name__)
@@ -84,10 +85,13 @@ class Works:
         return work
 
     async def _run(self, work: Work, who: str, carry_out: Callable[[], Awaitable[Outcome]], failed: Outcome) -> None:
+        result = "interrupted"
         try:
             work.outcome = await carry_out()
+            result = "ok"
             logger.info("web client %s: %s: done", who, work.title)
         except SheepdogError as error:
+            result = str(error)
             failed.text = f"{failed.text}: {error}"
             failed.done = False
             work.outcome = failed
@@ -98,4 +102,5 @@ class Works:
             work.outcome = failed
             logger.exception("web client %s: %s", who, work.title)
         finally:
+            audit(WHO, who, work.title, result)
             work.ended.set()

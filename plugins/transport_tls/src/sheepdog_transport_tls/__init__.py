@@ -10,7 +10,7 @@ from sheepdog_transport_tls.options import TlsOptions
 
 __all__ = ["SHEEPDOG_API", "TlsOptions", "sheepdog_transport"]
 
-SHEEPDOG_API = (1, 1)
+SHEEPDOG_API = (1, 2)
 
 
 @hookimpl

@@ -3,7 +3,9 @@
 The first byte tells them apart: a TLS handshake begins with 0x16, a request of the classic protocol with its version,
 which is never that. Plain connections are for clients on the same host: over loopback, from the address that they
 connect to, or through a Unix socket. Who comes plain from elsewhere is a stranger, to whom core answers in words that
-tools of any age know.
+tools of any age know. With ``--local-access socket`` every plain TCP connection is a stranger's.
+
+Unfinished handshakes and the connections of strangers are limited in number and in time.
 
 Identity is the authority and a role in the certificate, never a name or an address.
 """
@@ -17,10 +19,12 @@ from collections.abc import Callable, Sequence
 
 from sheepdog.api import (
     Accept,
+    AccessPolicy,
     Address,
     Buffer,
     Channel,
     Credentials,
+    Handshakes,
     Identity,
     Listener,
     NoTls,
@@ -59,6 +63,12 @@ class SecureTransport(Transport):
         self._credentials = credentials
         self._plain_anywhere = plain_anywhere
         self._inner = TcpTransport()
+        self._policy = AccessPolicy()
+        self._handshakes = Handshakes()
+
+    def enforce(self, policy: AccessPolicy) -> None:
+        self._policy = policy
+        policy.certificate_files[self._credentials.certificate] = None
 
     @property
     def proof(self) -> Proof:
@@ -80,7 +90,7 @@ class SecureTransport(Transport):
             return make_receiver(channel)
 
         try:
-            return await connect_tls(self._inner, address, check, self._credentials.client())
+            return await connect_tls(self._inner, address, check, self._credentials.client(), policy=self._policy)
         except NoTls:
             if not self._plain_anywhere:
                 raise
@@ -89,7 +99,13 @@ class SecureTransport(Transport):
     async def listen(self, address: Address, accept: Accept) -> Listener:
         if address.startswith("unix:"):
             return await self._inner.listen(address, accept)
-        return await self._inner.listen(address, lambda plain: _FirstByte(plain, accept, self._secure, self._served))
+
+        def connected(plain: Channel) -> Receiver:
+            if not self._trusted(plain):  # a classic client on this host may connect long before its first request
+                self._handshakes.begin(plain)
+            return _FirstByte(plain, accept, self._secure, self._served, self._handshakes.end)
+
+        return await self._inner.listen(address, connected)
 
     async def aclose(self) -> None:
         await self._inner.aclose()
@@ -98,15 +114,25 @@ class SecureTransport(Transport):
         def check(channel: Channel) -> Receiver:
             if channel.identity is None:
                 raise NotTrusted(f"the certificate of {channel.remote} names no role")
+            self._handshakes.end(plain)
             return accept(channel)
 
-        return TlsChannel(plain, self._credentials.server(), check, server_side=True, failed=_refused)
+        self._handshakes.begin(plain)
+        context = self._credentials.server()
+        return TlsChannel(plain, context, check, server_side=True, failed=_refused, policy=self._policy)
+
+    def _trusted(self, plain: Channel) -> bool:
+        """Whether the connection may do everything without TLS."""
+        return not self._policy.sockets_only and (self._plain_anywhere or same_host(plain.remote, plain.local))
 
     def _served(self, plain: Channel) -> Channel:
         """What a plain connection is to core."""
-        if self._plain_anywhere or same_host(plain.remote, plain.local):
+        if self._trusted(plain):
+            self._handshakes.end(plain)
             return plain
-        logger.warning("client=%s does not speak TLS and is on another host: refused", plain.remote)
+        why = "local access is by Unix socket" if same_host(plain.remote, plain.local) else "is on another host"
+        logger.warning("client=%s does not speak TLS and %s: refused", plain.remote, why)
+        self._handshakes.begin(plain)
         return StrangerChannel(plain)
 
 
@@ -138,7 +164,9 @@ class _FirstByte:
         accept: Accept,
         secure: Callable[[Channel, Accept], TlsChannel],
         served: Callable[[Channel], Channel],
+        ended: Callable[[Channel], None],
     ) -> None:
+        self._ended = ended
         self._plain = plain
         self._accept = accept
         self._secure = secure
@@ -174,6 +202,7 @@ class _FirstByte:
         return finished
 
     def closed(self, error: Exception | None) -> None:
+        self._ended(self._plain)
         if self._receiver is not None:
             self._receiver.closed(error)
 

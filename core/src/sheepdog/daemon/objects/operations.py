@@ -26,7 +26,7 @@ from sheepdog.daemon.objects.primary import Primary
 from sheepdog.daemon.objects.references import is_map_write
 from sheepdog.daemon.objects.striped import unpack_pieces
 from sheepdog.daemon.objects.unsettled import Unsettled
-from sheepdog.daemon.requests import loads
+from sheepdog.daemon.requests import auditing, loads
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.fencing import Fences
@@ -48,6 +48,7 @@ from sheepdog.model.ids import (
     is_data,
     is_ledger,
     is_sparse,
+    vid_of,
 )
 from sheepdog.model.inode import SHORT_INODE_BYTES
 from sheepdog.wire.extensions import (
@@ -69,7 +70,7 @@ from sheepdog.wire.extensions import (
     SETTLE,
     STRIP_WRITE,
 )
-from sheepdog.wire.header import HEADER_BYTES, Request
+from sheepdog.wire.header import HEADER_BYTES, Request, Response
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.payloads import RefRequest
 from sheepdog.wire.results import Result
@@ -227,6 +228,7 @@ class ObjectOperations:
             return await result_of(self._outbox, lambda done: self._submit_write(connection, request, done))
 
         def done(result: int) -> None:
+            auditing.record(connection.channel, request, Response(result))
             with self._outbox:
                 answer(result, None)
 
@@ -235,7 +237,14 @@ class ObjectOperations:
         )
 
     def _write_map(self, connection: ClientConnection, request: Request, answer: Callable[[int, Any], None]) -> None:
-        write = partial(self._submit_write, connection, request)
+        def submit(answer: Callable[[int, Any], None]) -> None:
+            # The access check saw a working volume, but a snapshot can be taken while the write waits for its turn.
+            if connection.restricted and self._state.vdis.readonly(vid_of(request.oid)):
+                answer(Result.READONLY, None)
+            else:
+                self._submit_write(connection, request, answer)
+
+        write: Callable[[Callable[[int, Any], None]], None] = submit
         if self.maps is not None:
             write = partial(self.maps.change, request.oid, request.offset, len(request.body), write)
         if self.coherence is not None:

@@ -3,10 +3,8 @@
 Each operation has one row in ``LEAST``; what has none is served to nobody who has shown a certificate, so one that is
 added needs a decision. Connections of which nothing is known (``Channel.identity``) never come here.
 
-A client has the volumes that its certificate names: it reads and writes their objects, and reads the data objects that
-they have in common with the snapshots that they were made of. Of their maps it changes entries to its own objects or to
-none, nothing else: neither reference counts nor headers, and no objects of others. Hypervolumes, whose maps are trees,
-it can only read, and write where there are objects already.
+The decision is made from the header, so the body of a refused request is never stored. What a client may do with its
+volumes is in ``client_access``.
 """
 
 from __future__ import annotations
@@ -14,18 +12,17 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from enum import IntEnum
+from functools import partial
 from typing import Any, Protocol
 
 from sheepdog.contracts.transport import Channel
+from sheepdog.daemon.requests.client_access import ClientAccess, ReadObject
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import InvalidParameters
 from sheepdog.model.identity import Identity, Role
-from sheepdog.model.ids import is_attribute, is_data, is_inode, is_ledger, vid_of
-from sheepdog.model.inode import MAP_ENTRY_BYTES, MAP_OFFSET, REFS_OFFSET
+from sheepdog.toolkit.audit import audit
 from sheepdog.wire import extensions as own
 from sheepdog.wire.header import Request
-from sheepdog.wire.opcodes import Flag, Op, op_name
-from sheepdog.wire.payloads import VdiRequest, unpack_names
+from sheepdog.wire.opcodes import Op, op_name
 from sheepdog.wire.remote_volumes import OPEN_VOLUME
 from sheepdog.wire.results import Result
 
@@ -42,6 +39,7 @@ class Least(IntEnum):
 
 _RANK = {Role.STRANGER: -1, Role.CLIENT: Least.CLIENT, Role.ADMINISTRATOR: Least.ADMINISTRATOR, Role.NODE: Least.NODE}
 
+STRANGER_REQUESTS_MAX = 16  # then its connection is closed
 JOINING = (0xD0, 0xD1)  # FETCH_STATE and BARRIER of daemon/cluster, which is above this room
 
 LEAST: dict[int, Least] = {
@@ -96,94 +94,55 @@ class Answering(Protocol):
 class Gate:
     """Stands between one connection and the handlers."""
 
-    def __init__(self, identity: Identity, state: SheepState, handle: Callable[[Any, Request], None]) -> None:
+    def __init__(
+        self, identity: Identity, state: SheepState, read: ReadObject, handle: Callable[[Any, Request], None]
+    ) -> None:
         """:param handle: where permitted requests go, with the connection."""
         self._identity = identity
-        self._state = state
         self._handle = handle
         self._permitted = {opcode for opcode, least in LEAST.items() if _RANK[identity.role] >= least}
-        self._of_client: dict[int, Callable[[Request], bool]] | None = None
-        if identity.role is Role.CLIENT:
-            self._of_client = {
-                Op.READ_OBJ: lambda request: self._readable(request.oid),
-                Op.WRITE_OBJ: self._may_write,
-                Op.CREATE_AND_WRITE_OBJ: self._may_create,
-                Op.DISCARD_OBJ: lambda request: is_data(request.oid) and self._own(vid_of(request.oid)),
-                Op.LOCK_VDI: self._named,
-                Op.GET_VDI_INFO: self._named,
-                Op.RELEASE_VDI: lambda request: self._own(VdiRequest.unpack(request.variant or b"").base_vdi_id),
-                Op.FLUSH_VDI: lambda request: self._own(vid_of(request.oid)),
-            }
-        self._heirs: dict[int, int] = {}  # a snapshot -> the volume of his that was made on top of it
+        self._client = ClientAccess(identity.volumes, state, read) if identity.role is Role.CLIENT else None
         self._told: set[int] = set()  # opcodes of which a refusal is in the log
+        self._refused = 0
+
+    def wants(self, request: Request) -> bool:
+        """Whether the header allows the request, so that its body is worth receiving."""
+        return request.opcode in self._permitted and (self._client is None or not self._client.refusal(request))
 
     def handle(self, connection: Answering, request: Request) -> None:
         """The request goes on, or is refused. Never raises."""
-        opcode = request.opcode
-        if opcode in self._permitted and (self._of_client is None or self._of_client[opcode](request)):
-            self._handle(connection, request)
-        else:
+        if request.opcode not in self._permitted:
             self._refuse(connection, request)
+        elif self._client is None:
+            self._handle(connection, request)
+        elif refusal := self._client.refusal(request):
+            self._decided(connection, request, refusal)
+        else:
+            self._client.check(request, partial(self._decided, connection, request))
+
+    def _decided(self, connection: Answering, request: Request, result: int) -> None:
+        if result == Result.NOT_PERMITTED:
+            self._refuse(connection, request)
+        elif result:
+            connection.reply(request, result)
+        else:
+            self._handle(connection, request)
 
     def _refuse(self, connection: Answering, request: Request) -> None:
-        opcode, role = request.opcode, self._identity.role
-        if opcode not in self._told and role is not Role.STRANGER:  # of whom the transport has told
-            self._told.add(opcode)
-            logger.warning(
-                "client=%s (%s) is refused op=%s oid=%016x",
-                connection.channel.remote, self._identity, op_name(opcode), request.oid,
-            )  # fmt: skip
-        if role is Role.STRANGER:
+        opcode, role, channel = request.opcode, self._identity.role, connection.channel
+        if role is Role.STRANGER:  # the transport has logged it
             connection.reply(request, Result.VER_MISMATCH)  # tools of any age have words for that
-            if LEAST.get(opcode) is Least.NODE:
-                # A sheep would pass the answer on to its clients. A broken connection it tries again.
-                connection.channel.close()
-        elif opcode not in LEAST and role is not Role.CLIENT:
+            self._refused += 1
+            # A sheep would pass the answer on to its clients. A broken connection it tries again.
+            if LEAST.get(opcode) is Least.NODE or self._refused >= STRANGER_REQUESTS_MAX:
+                channel.close()
+            return
+        if opcode not in self._told:
+            self._told.add(opcode)
+            what = f"op={op_name(opcode)} oid={request.oid:016x}"
+            logger.warning("client=%s (%s) is refused %s", channel.remote, self._identity, what)
+            audit(str(self._identity), channel.remote, what, "not permitted")
+        if opcode not in LEAST and role is not Role.CLIENT:
             connection.reply(request, Result.INVALID_PARMS)  # as from a sheep that does not know it
         else:
             connection.reply(request, Result.NOT_PERMITTED)
-
-    # ---- volumes of a client
-
-    def _own(self, vid: int) -> bool:
-        known = self._state.vdis.get(vid)
-        return known is not None and not known.deleted and known.name in self._identity.volumes
-
-    def _readable(self, oid: int) -> bool:
-        vid = vid_of(oid)
-        if is_attribute(oid) or is_ledger(oid):
-            return False
-        return self._own(vid) or (is_data(oid) and self._inherited(vid))
-
-    def _inherited(self, vid: int) -> bool:
-        heir = self._heirs.get(vid)
-        if heir is None or not self._own(heir):
-            heir = next((other for other in self._state.vdis.living(vid) if self._own(other)), None)
-            if heir is None:
-                return False
-            self._heirs[vid] = heir
-        return True
-
-    def _may_create(self, request: Request) -> bool:
-        source = request.cow_oid if request.flags & Flag.COW else 0
-        return is_data(request.oid) and self._own(vid_of(request.oid)) and (not source or self._readable(source))
-
-    def _may_write(self, request: Request) -> bool:
-        vid = vid_of(request.oid)
-        if not self._own(vid):
-            return False
-        if is_data(request.oid):
-            return True
-        begin, length = request.offset, len(request.body)
-        if not is_inode(request.oid) or begin < MAP_OFFSET or begin + length > REFS_OFFSET:
-            return False
-        if (begin - MAP_OFFSET) % MAP_ENTRY_BYTES or length % MAP_ENTRY_BYTES:
-            return False
-        return all(entry in (0, vid) for entry in memoryview(request.body).cast("B").cast("I"))
-
-    def _named(self, request: Request) -> bool:
-        try:
-            name, _ = unpack_names(request.body)
-        except InvalidParameters:
-            return False
-        return name in self._identity.volumes

@@ -17,6 +17,7 @@ from typing import Protocol, TypeAlias
 from sheepdog.contracts.transport import Buffer, Channel
 from sheepdog.daemon.requests.access import Gate
 from sheepdog.daemon.requests.client import Client
+from sheepdog.daemon.requests.client_access import ReadObject
 from sheepdog.daemon.requests.failures import FailureLog
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
@@ -84,6 +85,8 @@ class Accepting(Protocol):
     @property
     def state(self) -> SheepState: ...
     @property
+    def read_object(self) -> ReadObject: ...
+    @property
     def accepted(self) -> int:
         """Connections so far, with this one."""
 
@@ -104,24 +107,26 @@ class ClientConnection(Client):
 
     __slots__ = (
         "_dispatch", "_first", "_inflight", "_inflight_bytes", "_limited", "_outbox", "_output", "_paused", "_server",
-        "_write_now", "applied", "channel", "decoder", "get_buffer", "number",
+        "_write_now", "applied", "channel", "decoder", "get_buffer", "number", "restricted",
     )  # fmt: skip
 
     def __init__(self, server: Accepting, channel: Channel) -> None:
         super().__init__()
         self.channel = channel
         self.number = server.accepted  # tells connections apart in the log
-        self.decoder = request_decoder(larger=server.state.object_bytes_max, place=_place)
+        self._dispatch = server.dispatcher.handle
+        identity, wanted = channel.identity, None
+        self.restricted = identity is not None and identity.role is Role.CLIENT
+        if identity is not None:
+            gate = Gate(identity, server.state, server.read_object, self._dispatch)
+            self._dispatch, wanted = gate.handle, gate.wants
+        self.decoder = request_decoder(larger=server.state.object_bytes_max, place=_place, wanted=wanted)
         self.get_buffer = self.decoder.get_buffer
         self._write_now = channel.write_now if type(channel) is TcpChannel else None
         self._limited = True  # by what is in flight; not for other sheep
         self.applied: AppliedLog = deque()
         self._server = server
         self._outbox = server.outbox
-        self._dispatch = server.dispatcher.handle
-        identity = channel.identity
-        if identity is not None:
-            self._dispatch = Gate(identity, server.state, self._dispatch).handle
         self._first: First | None = None
         if server.dispatcher.short_cut is not None and (identity is None or identity.role is Role.NODE):
             self._first = MethodType(server.dispatcher.short_cut, self)  # half the cost of a partial

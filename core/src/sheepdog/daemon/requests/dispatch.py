@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Protocol, TypeAlias
 
+from sheepdog.daemon.requests import auditing
 from sheepdog.daemon.requests.client import ASKED_OVER
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.failures import FailureLog
@@ -124,6 +125,8 @@ class Dispatcher:
                 response = handler(request)
             except Exception as error:
                 response = self.failed(request.opcode, error)
+            if opcode in auditing.AUDITED:
+                auditing.record(connection.channel, request, response)
             connection.reply(request, response.result, response.variant, response.body)
 
         self.path(opcode, run, force=force)
@@ -154,6 +157,8 @@ class Dispatcher:
             self._tasks -= 1
             if request.opcode in self._admin:
                 self._log_admin(connection, request, response.result)
+            if request.opcode in auditing.AUDITED:
+                auditing.record(connection.channel, request, response)
             with self._outbox:
                 connection.reply(request, response.result, response.variant, response.body)
             if self._waiting and self._tasks < TASKS_MAX:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from sheepdog.contracts.transport import Channel
+from sheepdog.daemon.requests.client_access import ReadObject
 from sheepdog.daemon.requests.connection import AppliedLog, ClientConnection
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.runtime.outbox import Outbox
@@ -15,8 +16,14 @@ WIDE_MAX = 64  # clients with a wide receive buffer, of 1 MiB each
 class Server:
     """The connections of one sheep."""
 
-    def __init__(self, dispatcher: Dispatcher, outbox: Outbox, abandoned: Callable[[AppliedLog], None]) -> None:
-        """:param abandoned: told what another sheep's connection had applied when it broke."""
+    def __init__(
+        self, dispatcher: Dispatcher, outbox: Outbox, abandoned: Callable[[AppliedLog], None], read_object: ReadObject
+    ) -> None:
+        """
+        :param abandoned: told what another sheep's connection had applied when it broke.
+        :param read_object: for the access check, which looks at the inodes of a client's volumes.
+        """
+        self.read_object = read_object
         self._abandoned = abandoned
         self.gone: list[Callable[[ClientConnection], None]] = []  # told when a connection has ended
         self.dispatcher = dispatcher

@@ -160,6 +160,9 @@ class ClassicMaps(MapParty):
             answer(result, data)
 
         def told(result: int, entry: Any) -> None:  # Any: the bytes on success
+            if result not in (Result.SUCCESS, Result.NO_OBJ):
+                done(result, None)  # the map decides what is copied, never the client's claim
+                return
             source = cow_oid
             use = self._uses.get(vid)
             if use is not None:

@@ -453,6 +453,8 @@ class Vdis:
         if index >= MAP_ENTRIES:
             raise InvalidParameters(f"oid={oid:016x} lies behind the map")
         owner = await self.objects.read(inode_oid(vid), map_offset(index), MAP_ENTRY_BYTES)
+        if self.state.vdis.readonly(vid):
+            raise ReadOnlyObject(f"vid={vid:x} has become a snapshot")
         if any(owner):
             await self.objects.write(inode_oid(vid), map_offset(index), bytes(MAP_ENTRY_BYTES))
         return Response()
