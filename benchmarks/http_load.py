@@ -92,8 +92,8 @@ def ask(connection: http.client.HTTPConnection, method: str, path: str, body: by
 def load(
     host: str, pids: list[int], method: str, size: int, clients: int, seconds: float
 ) -> tuple[float, float, float]:
-    """(requests per second, median milliseconds, milliseconds of CPU for each)"""
-    body = os.urandom(size) if method == "PUT" else None
+    """(requests per second, median milliseconds, milliseconds of CPU for each); ``NEW`` is a PUT of a new key."""
+    body = None if method == "GET" else os.urandom(size)
     times: list[float] = []
     until = time.perf_counter() + seconds
 
@@ -103,7 +103,8 @@ def load(
             started = time.perf_counter()
             if started > until:
                 break
-            ask(connection, method, f"/load/{size}-{number}-{step % 16}", body)
+            key = f"new-{clients}-{number}-{step}" if method == "NEW" else f"{size}-{number}-{step % 16}"
+            ask(connection, "PUT" if method == "NEW" else method, f"/load/{key}", body)
             times.append(time.perf_counter() - started)
         connection.close()
 
@@ -125,8 +126,9 @@ def measure(name: str, host: str, pids: list[int], seconds: float) -> Iterator[R
         for number in range(clients):
             for step in range(16 if size == SMALL else 1):
                 ask(connection, "PUT", f"/load/{size}-{number}-{step}", bytes(size))
-        for method in ("PUT", "GET"):
+        for method in ("PUT", "GET", "NEW") if size == SMALL else ("PUT", "GET"):
             label = f"{method} {size // 1024} KiB" if size < MiB else f"{method} {size // MiB} MiB"
+            label = label.replace("NEW", "PUT new")
             if size == LARGE and method == "GET":
                 for step in range(16):
                     ask(connection, "PUT", f"/load/{size}-0-{step}", bytes(size))

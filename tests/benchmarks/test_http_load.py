@@ -17,5 +17,5 @@ def test_rows():
     done = subprocess.run(arguments, capture_output=True, check=True, timeout=110)
 
     rows = json.loads(done.stdout)
-    assert len(rows) == 6 and {row["server"] for row in rows} == {"sheep"}
+    assert len(rows) == 8 and {row["server"] for row in rows} == {"sheep"}
     assert all(row["per_s"] > 0 and row["median_ms"] > 0 for row in rows)

@@ -11,6 +11,7 @@ from sheepdog.testing.frontend_kit import SystemClock, ThreadExecutor
 from sheepdog.testing.memory_hypervolumes import MemoryHypervolumes
 from sheepdog_frontend_http import upload as uploads
 from sheepdog_frontend_http.accounts import Accounts
+from sheepdog_frontend_http.index import listing
 from sheepdog_frontend_http.keeper import Keeper
 from sheepdog_frontend_http.layout import FreeTable, unpack_onode
 from sheepdog_frontend_http.reader import feed
@@ -71,11 +72,13 @@ class Sheep:
     async def names(self):
         async with self.bucket() as bucket:
             await bucket.index.refresh()
-            return [entry.name for entry in bucket.index.after(b"")]
+            return [
+                row.name for row in (await listing(bucket.index, prefix=b"", delimiter=b"", start=b"", limit=10**6))[0]
+            ]
 
     async def counts(self):
         async with self.bucket() as bucket:
-            page = await bucket.container.page()
+            page = await bucket.container.totals()
             return page.count, page.used
 
     async def tidy(self):
@@ -124,6 +127,7 @@ def whole():
 @pytest.fixture
 async def sheep(monkeypatch):
     monkeypatch.setattr("sheepdog_frontend_http.keeper.SETTLE_S", 0)
+    monkeypatch.setattr("sheepdog_frontend_http.keeper._written_to", lambda onode: False)  # no lease is waited for
     monkeypatch.setattr("sheepdog_frontend_http.container.INSIST_S", 0.1)
     made = Sheep(MemoryHypervolumes())
     await made.accounts.create_account("a")

@@ -61,7 +61,7 @@ def plain(service, method, path, body=b"", headers=None):
 
 NAMES = [
     "plain", "a b", "a+b", "a%20b", "100 % <&>\"'", "Übung/日本語/🐑", "//double//", "a/../b", "./x", "?query=1&x#y",
-    "tab\there", "bell\x07", "new\nline", "ends/", "x" * 1023, "\u00e9", "e\u0301", "~tilde_-.!*'()",
+    "tab\there", "bell\x07", "new\nline", "ends/", "x" * 1024, "\u00e9", "e\u0301", "~tilde_-.!*'()",
 ]  # fmt: skip
 
 
@@ -353,7 +353,7 @@ BAD = [
     ("POST", "/box/x?uploadId=zz", b"<CompleteMultipartUpload/>", 400, b"MalformedXML"),
     ("PUT", "/box/x?uploadId=0123456789abcdef&partNumber=0", b"", 400, b"InvalidArgument"),
     ("PUT", "/box/x?uploadId=0123456789abcdef&partNumber=1", b"", 404, b"NoSuchUpload"),
-    ("PUT", "/box/" + "x" * 1024, b"", 400, b"KeyTooLongError"),
+    ("PUT", "/box/" + "x" * 1025, b"", 400, b"KeyTooLongError"),
     ("PUT", "/box/%FF%FE", b"", 400, b"InvalidArgument"),
     ("PUT", "/box/a%00b", b"", 400, b"InvalidArgument"),
     ("GET", "/box/x?versionId=7", b"", 404, b"NoSuchVersion"),

@@ -71,7 +71,7 @@ def original_reads(hypervolumes, account, container):
     for at in hypervolumes.named(f"{account}/{container}"):
         block = bytes(directory[at]).ljust(4096, b"\0")
         raw, _, size, _, _, _, count, oid, inline, state = ONODE.unpack_from(block)
-        name = raw.rstrip(b"\0")
+        name = raw.partition(b"\0")[0]
         if not name:
             continue
         assert oid & 0xFFFFFFFF == at

@@ -179,3 +179,15 @@ def test_users():
         assert call("PUT", "/v1/s3/box/x", X_Auth_Token=tokens["reader"])[0] == 403
         assert call("GET", "/v1/another", X_Auth_Token=tokens["alice"])[0] == 403
         assert call("GET", "/v1/s3", X_Auth_Token=tokens["alice"][:-1] + "x")[0] == 401
+
+
+def test_ending_a_complete_object_keeps_its_data(call):
+    """FLAG: eof for an object that was stored in one piece changes none of its bytes."""
+    call("PUT", "/v1/eof")
+    call("PUT", "/v1/eof/box")
+    data = bytes(range(256)) * 1000
+    call("PUT", "/v1/eof/box/x", data)
+
+    assert call("PUT", "/v1/eof/box/x", FLAG="eof")[0] == 201
+
+    assert call("GET", "/v1/eof/box/x")[2] == data

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
 import anyio
@@ -15,7 +15,9 @@ from sheepdog_frontend_http.demand import OnDemand
 from sheepdog_frontend_http.directory import Directory
 from sheepdog_frontend_http.index import Index
 from sheepdog_frontend_http.layout import CONTAINER_NAME_BYTES_MAX, PAGE_BYTES, Page, unpack_page
+from sheepdog_frontend_http.records import Records
 from sheepdog_frontend_http.space import Space
+from sheepdog_frontend_http.tasks import for_each
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +47,8 @@ class Bucket:
 
     def __init__(self, container: Container) -> None:
         self.container = container
-        self.index = Index(container)
+        self.records = Records(container)
+        self.index = Index(container, self.records)
         self.users = 0
         self.used_at = 0.0
 
@@ -77,18 +80,18 @@ class Account:
         """All of them, by name."""
         async with self.volume.hold() as map_:
             slots = list(map_.blocks())
+        return await self.pages(slots)
+
+    async def pages(self, slots: Sequence[int]) -> list[Page]:
+        """The containers in these blocks, by name."""
         pages: list[Page] = []
-        waiting = iter(slots)
 
-        async def work() -> None:
-            for slot in waiting:
-                page = unpack_page(await self.volume.read(slot, 0, PAGE_BYTES) or b"\0")
-                if page is not None:
-                    pages.append(page)
+        async def read(slot: int) -> None:
+            page = unpack_page(await self.volume.read(slot, 0, PAGE_BYTES) or b"\0")
+            if page is not None:
+                pages.append(page)
 
-        async with anyio.create_task_group() as tasks:
-            for _ in range(min(16, len(slots))):
-                tasks.start_soon(work)
+        await for_each(slots, read)
         return sorted(pages, key=lambda page: page.name)
 
 
@@ -140,17 +143,32 @@ class Accounts:
     async def delete_account(self, name: str) -> None:
         """:raises NotEmpty: it has containers. :raises NoAccount: there is none."""
         async with self._using(name) as account:
-            async with account.volume.hold(), self._lock:
-                if await account.containers():
+            async with account.volume.hold() as map_, self._lock:
+                if await account.pages(map_.blocks()):
                     raise NotEmpty(name)
                 await self._hypervolumes.delete(name)
             await self._forget(name)
 
-    async def summary(self, name: str) -> tuple[Summary, list[Page]]:
-        """:raises NoAccount: there is none."""
+    async def containers(self, name: str) -> list[Page]:
+        """The containers of an account, by name. Their totals may lack the last changes.
+
+        :raises NoAccount: there is none.
+        """
         async with self._using(name) as account:
-            pages = await account.containers()
-            return Summary(len(pages), sum(page.count for page in pages), sum(page.used for page in pages)), pages
+            return await account.containers()
+
+    async def summary(self, name: str) -> tuple[Summary, list[Page]]:
+        """The totals of an account and of each of its containers.
+
+        :raises NoAccount: there is none.
+        """
+        pages = await self.containers(name)
+        for at, page in enumerate(pages):
+            if page.pending:
+                with suppress(NoContainer):
+                    async with self.bucket(name, page.name.decode("utf-8", "replace")) as bucket:
+                        pages[at] = await bucket.container.totals()
+        return Summary(len(pages), sum(page.count for page in pages), sum(page.used for page in pages)), pages
 
     @asynccontextmanager
     async def _using(self, name: str) -> AsyncIterator[Account]:
@@ -214,21 +232,29 @@ class Accounts:
         :raises NotEmpty: there are objects in it.
         :raises NoContainer: there is none.
         """
-        async with self._using(account_name) as account, self.bucket(account_name, name) as bucket:
-            async with account.volume.hold() as map_, bucket.container.closing() as empty:
+        # Volumes are deleted by name, so no container of that name may be created before they are gone.
+        async with (
+            self._using(account_name) as account,
+            self.bucket(account_name, name) as bucket,
+            account.volume.hold() as map_,
+            self._lock,
+        ):
+            async with bucket.container.closing() as empty:
                 if not empty:
                     raise NotEmpty(name)
                 found = await account.find(name)
                 if found is None:
                     raise NoContainer(name)
-                await account.directory.remove(found[0], map_)
-            for one in (f"{account_name}/{name}/allocator", f"{account_name}/{name}"):
                 try:
-                    await self._hypervolumes.delete(one)
-                except VdiNotFound:
-                    pass  # an earlier attempt came this far
-        async with self._lock:
-            await self._close((account_name, name))
+                    await account.directory.remove(found[0], map_)
+                finally:
+                    account.directory.placed(found[0])
+            try:
+                for one in (f"{account_name}/{name}/allocator", f"{account_name}/{name}"):
+                    with suppress(VdiNotFound):  # an earlier attempt came this far
+                        await self._hypervolumes.delete(one)
+            finally:
+                await self._close((account_name, name))
 
     @asynccontextmanager
     async def bucket(self, account_name: str, name: str) -> AsyncIterator[Bucket]:

@@ -6,27 +6,47 @@ the directory for that moment, so several sheep can serve one container.
 
 Changes touch several blocks, so what has begun stands in the container's page (``layout.Page``) until it has ended. A
 sheep that gets to hold the directory after another one first ends what it finds there. The page also says which onodes
-have changed lately, by which every sheep keeps its index of names up to date (``index``).
+have changed lately, by which the index of names is kept up to date (``index``).
 
-**Hidden onodes** have names that no client can use. They own blocks that no object has: those of uploads under way, of
-parts that wait to be put together, and *garbage*, the blocks of old versions that somebody may still read.
+Blocks that no object has belong to hidden onodes (``hidden``).
+
+Three rules keep an acknowledged object safe from timers, clean-ups and other requests:
+
+1. An onode is written only inside ``_exclusive``. There the task holds the locks of all names that it touches, the
+   sheep holds the directory, failed changes have been settled, and the task cannot be cancelled.
+2. A hidden onode is identified by its name and the number of the change that made it. Each operation on one checks
+   that inside ``_exclusive``, so an outdated ``Found`` can neither bring an onode back nor remove its successor.
+3. Blocks are freed only by ``release``, which first marks their hidden onode as condemned. No object can take over
+   the blocks of a condemned onode.
 """
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
+from typing import Protocol
 
 import anyio
 
 from sheepdog.api import Buffer, HeldMap, Hypervolume, Services, SheepdogError, data_oid
 from sheepdog_frontend_http.demand import OnDemand
 from sheepdog_frontend_http.directory import Directory, Look
+from sheepdog_frontend_http.hidden import (
+    MULTIPART,
+    UPLOAD,
+    condemned,
+    garbage_name,
+    represented,
+    same,
+    subtract,
+    upload_of,
+    version,
+    with_parts,
+)
 from sheepdog_frontend_http.layout import (
-    BLOCK_BYTES,
     HIDDEN,
     NO_SLOT,
     ONODE_BYTES,
@@ -34,7 +54,6 @@ from sheepdog_frontend_http.layout import (
     PENDING_MAX,
     Damaged,
     Extent,
-    Intent,
     Onode,
     Page,
     Pending,
@@ -43,20 +62,17 @@ from sheepdog_frontend_http.layout import (
     unpack_page,
 )
 from sheepdog_frontend_http.space import Space
-from sheepdog_frontend_http.tasks import one_error
+from sheepdog_frontend_http.tasks import NamedLocks, for_each
 
 logger = logging.getLogger(__name__)
 
 FIRST_READ_BYTES = 64 * 1024  # of an onode: small objects need no second read
-CHECKS_MAX = 16  # parts that are looked at at once
+CHANGES_MAX = PENDING_MAX - 4  # at once
 PAUSE_S = 0.25  # between attempts at what the cluster could not do for a moment
 INSIST_S = 20.0
+CLOSE_S = 1.0  # for storing the page; otherwise the next holder does it
 FIND_S = 30.0  # then the client hears that the cluster cannot answer
 COMMIT_S = 60.0  # a change that has begun is ended even if its client has gone, unless that takes longer
-
-GARBAGE = HIDDEN + b"garbage/"
-UPLOAD = HIDDEN + b"upload/"
-MULTIPART = HIDDEN + b"multipart/"
 
 
 class Gone(Exception):
@@ -86,22 +102,14 @@ Called while nobody else can change the object. What it raises leaves everything
 """
 
 
-def subtract(extents: Sequence[Extent], kept: Sequence[Extent]) -> tuple[Extent, ...]:
-    """The blocks of ``extents`` that are not in ``kept``."""
-    left = [(one.start, one.start + one.count) for one in extents if one.count]
-    for keep in sorted(kept, key=lambda one: one.start):
-        first, last = keep.start, keep.start + keep.count
-        pieces = []
-        for start, end in left:
-            if end <= first or start >= last:
-                pieces.append((start, end))
-                continue
-            if start < first:
-                pieces.append((start, first))
-            if end > last:
-                pieces.append((last, end))
-        left = pieces
-    return tuple(Extent(start, end - start, (end - start) * BLOCK_BYTES) for start, end in left)
+class Follower(Protocol):
+    """Follows the changes that this sheep makes."""
+
+    def stored(self, generation: int, slot: int, onode: Onode | None) -> None:
+        """The stored page now says that the slot has changed in that generation."""
+
+    async def changed(self, map_: HeldMap, before: int) -> None:
+        """This sheep has moved the container on from generation ``before``, and still holds it."""
 
 
 class Container:
@@ -123,19 +131,21 @@ class Container:
         self.data = data
         self.space = Space(data, self._owned, self._remove_hidden)
         self.reading: dict[int, int] = {}  # first block of what is being read here -> by how many
-        self.uploading: set[bytes] = set()  # names of the hidden onodes of uploads that run here
-        self.changed: list[Callable[[int, int, Onode | None], None]] = []  # told (generation, slot, onode)
+        self.follower: Follower | None = None
         self._account = account
         self._page_slot = page_slot
         self._page = Page(b"")
         self._turn = 0
-        self._doubtful = False  # a change of this sheep may have ended in the middle
         self._closed = False  # it is being deleted
         self._active: set[int] = set()  # numbers of the changes that are being made here
-        self._names: dict[bytes, tuple[anyio.Lock, int]] = {}
-        self._places = anyio.Semaphore(PENDING_MAX - 4)
+        self._source_slots: dict[int, list[int]] = {}  # by change: they may be pinned until it is settled
+        self._names = NamedLocks()
+        self._places = anyio.Semaphore(CHANGES_MAX, fast_acquire=True)
         self._take_over_lock = anyio.Lock()
-        self._save_lock = anyio.Lock()
+        self._save_lock = anyio.Lock(fast_acquire=True)
+        self._unsaved: list[tuple[int, int, Onode | None]] = []  # for the follower, once the page is stored
+        self._saved_generation = 0
+        self._followed = 0  # the generation that the follower was last told of
         self._wanted = self._saved = 0
 
     @property
@@ -145,8 +155,13 @@ class Container:
 
     @property
     def generation(self) -> int:
-        """How many onodes have changed; right while this sheep holds the directory."""
+        """Of the log; right while this sheep holds the directory."""
         return self._page.generation
+
+    @property
+    def unsaved(self) -> bool:
+        """Whether this sheep has finished changes that the stored page still calls pending."""
+        return self._page.generation != self._saved_generation
 
     def now(self) -> int:
         """Nanoseconds since 1970."""
@@ -158,6 +173,11 @@ class Container:
 
     async def aclose(self) -> None:
         """Nothing of it is open any more."""
+        with anyio.move_on_after(CLOSE_S, shield=True), suppress(SheepdogError):
+            if self.unsaved and not self._closed:
+                async with self.volume.hold() as map_:
+                    if map_.turn == self._turn:
+                        await self._save_page(map_)
         with anyio.CancelScope(shield=True):
             await self.volume.aclose()
             await self.data.aclose()
@@ -169,15 +189,12 @@ class Container:
 
         :raises SheepdogError: it cannot be read at present.
         """
-        return (await self._find(name))[0]
-
-    async def _find(self, name: bytes) -> tuple[Found | None, Look]:
         with anyio.fail_after(FIND_S):
-            return await self._search(name)
+            return (await self._search(name, FIRST_READ_BYTES))[0]
 
-    async def _search(self, name: bytes) -> tuple[Found | None, Look]:
+    async def _search(self, name: bytes, read_bytes: int) -> tuple[Found | None, Look]:
         while True:
-            look = await self.directory.look(name)
+            look = await self.directory.look(name, read_bytes)
             if look.found is None:
                 return None, look
             slot, data = look.found
@@ -204,6 +221,13 @@ class Container:
             return None
         return Found(found.slot, onode, memoryview(data)[ONODE_BYTES:])
 
+    async def load(self, name: bytes) -> Found | None:
+        """As ``find``, with all data of an inline object."""
+        while (found := await self.find(name)) is not None:
+            if (whole := await self.whole(found)) is not None:
+                return whole
+        return None
+
     async def at(self, slot: int) -> Onode | None:
         """The onode in a block, without its extents."""
         data = await self.volume.read(slot, 0, ONODE_BYTES)
@@ -221,41 +245,50 @@ class Container:
             raise Gone(self.name)
         return page
 
+    async def totals(self) -> Page:
+        """The stored page, with totals that include the pending changes which have been made."""
+        page = await self.page()
+        for record in page.pending.values():
+            if not record.hidden:
+                now = await self.at(record.slot)
+                page.count_change(record, None if now is None or now.hidden else now.size)
+        return page
+
     # ---- changing
 
-    async def change(self, name: bytes, decide: Decide, *, sources: Sequence[Found] = ()) -> Found | None:
-        """What ``decide`` says has taken the place of the object, at once for everybody; returns the old version.
+    async def change(
+        self,
+        name: bytes,
+        decide: Decide,
+        *,
+        sources: Sequence[Found] = (),
+        needs: Sequence[Found] = (),
+        whole: bool = False,
+    ) -> Found | None:
+        """What ``decide`` says has taken the place of the object, at once for all sheep; returns the new version.
 
         :param sources: hidden onodes whose blocks the new version takes over; what it leaves is garbage. They are gone.
-            The first stands for the others if it is one of ``MULTIPART``.
-        :raises Changed: a source is not there any more.
+            If there are several, the first is a multipart upload and the others are its parts.
+        :param needs: hidden onodes that must still exist, and stay.
+        :param whole: ``decide`` gets all data of an inline object.
+        :raises Changed: one of ``sources`` or ``needs`` is not there any more.
         :raises SheepdogError: the object is the old or the new version, whole in both cases.
         """
-        with anyio.fail_after(COMMIT_S, shield=True):
-            async with self._places, self._alone(name), self.holding() as map_:
-                old, look = await self._find(name)
-                await self._check_sources(sources)
-                new = decide(old)
-                if new is None and old is None:
-                    return None
-                await self._replace(map_, name, old, look, new, sources)
-                return old
+        required = [*sources, *needs]
+        async with self._exclusive(name, *(one.onode.name for one in required)) as map_:
+            old, look = await self._search(name, ONODE_BYTES)
+            if whole and old is not None:
+                old = await self.whole(old)
+            await for_each(required, self._check)
+            new = decide(old)
+            if new is None and old is None:
+                return None
+            return await self._replace(map_, name, old, look, new, sources)
 
-    async def _check_sources(self, sources: Sequence[Found]) -> None:
-        waiting = iter(sources)
-        missing: list[Found] = []
-
-        async def work() -> None:
-            for source in waiting:
-                there = await self.at(source.slot)
-                same = there is not None and (there.name, there.change) == (source.onode.name, source.onode.change)
-                if there is None or not same or "gone" in there.metadata:
-                    missing.append(source)
-
-        async with anyio.create_task_group() as tasks:
-            for _ in range(min(CHECKS_MAX, len(sources))):
-                tasks.start_soon(work)
-        if missing:
+    async def _check(self, found: Found) -> None:
+        """:raises Changed: the hidden onode is gone or condemned."""
+        there = await self.at(found.slot)
+        if there is None or not same(there, found.onode) or condemned(there):
             raise Changed(f"an upload to {self.name} was given up")
 
     async def _replace(
@@ -263,82 +296,88 @@ class Container:
         map_: HeldMap,
         name: bytes,
         old: Found | None,
-        look: Look,
+        look: Look | None,
         new: tuple[Onode, Buffer] | None,
-        sources: Sequence[Found],
-    ) -> None:
+        sources: Sequence[Found] = (),
+    ) -> Found | None:
         number = self.new_number()
-        kept = new[0].extents if new else ()
         had = [one for found in ([old] if old else []) + list(sources) for one in found.onode.extents]
-        left = subtract(had, kept)
+        left = subtract(had, new[0].extents if new else ())
+        if parts := [one.onode for one in sources[1:]]:
+            await self._write(map_, sources[0].slot, *with_parts(sources[0].onode, sources[0].data, parts))
         reserved: list[int] = []
-        self._active.add(number)
         try:
-            slot = old.slot if old else await self.directory.place(name, look)
-            if not old:
-                reserved.append(slot)
-            garbage = NO_SLOT
-            if left:
-                garbage = await self.directory.place(garbage_name(left))
-                reserved.append(garbage)
-            hidden = name.startswith(HIDDEN)
-            record = Pending(
-                slot, number, old.onode.size if old and not hidden else None, garbage,
-                sources[0].slot if sources else NO_SLOT, removes=new is None, hidden=hidden,
-            )  # fmt: skip
-            self._page.pending[number] = record
-            with one_error():
-                async with anyio.create_task_group() as both:
-                    both.start_soon(self._save_page, map_)
-                    if reserved:
-                        both.start_soon(map_.add, reserved)
-            if left:
-                waste = Onode(
-                    garbage_name(left), sum(one.length for one in left), modified=self.now(), allocator=self.data.vid,
-                    extents=left, inline=False, complete=False, change=number,
-                    metadata={"of": version(old.onode)} if old else {},
-                )  # fmt: skip
-                await self._write(map_, garbage, waste)
-                self.directory.placed(garbage)
-            made = None
-            if new is None:
-                await self.directory.remove(slot, map_)
-            else:
-                made = replace(new[0], change=number)
-                await self._write(map_, slot, made, new[1])
-                self.directory.placed(slot)
-            for source in sources:
-                await self.directory.remove(source.slot, map_)
-            # no await until the page says it all
-            self._count(record, None if made is None else made.size)
-            self._note(slot, made)
-            if left:
-                self._page.hidden += 1
-                self._note(garbage, waste)
-            for source in sources:
-                self._page.hidden -= 1
-                self._note(source.slot, None)
-            if hidden:
-                self._page.hidden += (new is not None) - (old is not None)
-            del self._page.pending[number]
-            await self._save_page(map_)
-            for one in reserved:
-                await self.directory.reachable(one)
+            for one in ([] if old else [name]) + ([garbage_name(left)] if left else []):
+                reserved.append(await self.directory.place(one, look if one == name else None))
         except BaseException:
-            self._doubtful = True
+            if reserved:  # settling gives the block back
+                self._page.pending[number] = Pending(reserved[0], number, hidden=True)
             raise
+        hidden = name.startswith(HIDDEN)
+        record = Pending(
+            old.slot if old else reserved[0], number, old.onode.size if old and not hidden else None,
+            reserved[-1] if left else NO_SLOT, sources[0].slot if sources else NO_SLOT, new is None, hidden,
+        )  # fmt: skip
+        made = None if new is None else Found(record.slot, replace(new[0], change=number), new[1])
+        waste = self._garbage(left, number, old) if left else None
+        self._active.add(number)
+        self._source_slots[number] = [one.slot for one in sources]
+        try:
+            await self._begin(map_, record, reserved)
+            if waste is not None:
+                await self._write(map_, record.garbage, waste)
+            if made is None:
+                await self.directory.remove(record.slot, map_)
+            else:
+                await self._write(map_, record.slot, made.onode, made.data)
+            await self._remove_sources(self._source_slots[number], map_)
+            map_.has(0)  # raises if the page in memory is that of a later turn
+            # no await until the page says it all
+            self._page.count_change(record, None if made is None else made.onode.size)
+            self._page.hidden += (waste is not None) - len(sources) + hidden * ((new is not None) - (old is not None))
+            self._note(record.slot, made.onode if made else None)
+            if waste is not None:
+                self._note(record.garbage, waste)
+            for source in sources:
+                self._note(source.slot, None)
+            del self._page.pending[number], self._source_slots[number]
         finally:
             self._active.discard(number)
+        # A simple change stays pending in the stored page until the next write of the page, which saves one write of
+        # three. Listings and totals read the onodes of pending changes, and settling a finished change only counts it.
+        if not record.simple:
+            await self._save_page(map_)
+        for one_slot in reserved:
+            await self.directory.reachable(one_slot)
+        return made
 
-    def _count(self, record: Pending, size: int | None) -> None:
-        if not record.hidden:
-            self._page.count += (size is not None) - (record.size is not None)
-            self._page.used += (size or 0) - (record.size or 0)
+    async def _begin(self, map_: HeldMap, record: Pending, reserved: Sequence[int]) -> None:
+        """The stored page has the record, and the map names the new blocks."""
+        self._page.pending[record.change] = record
+        if record.simple:
+            self._page.note(record.slot)  # for sheep of 1.1.0, whose listings go by the log alone
+        steps = [partial(self._save_page, map_), *([partial(map_.add, reserved)] if reserved else [])]
+        await for_each(steps, lambda step: step())
+
+    def _garbage(self, extents: tuple[Extent, ...], number: int, old: Found | None) -> Onode:
+        about: dict[str, object] = {"of": version(old.onode)} if old else {}
+        if old and old.onode.name.startswith(UPLOAD):
+            about["upload"] = 1  # its uploader may still write
+        return Onode(
+            garbage_name(extents), sum(one.length for one in extents), modified=self.now(), allocator=self.data.vid,
+            extents=extents, inline=False, complete=False, change=number, metadata=about,
+        )  # fmt: skip
+
+    async def _remove_sources(self, slots: Sequence[int], map_: HeldMap) -> None:
+        """The first goes last: after a crash it alone says which parts share their blocks with the new object."""
+        await for_each(slots[1:], partial(self.directory.remove, map_=map_))
+        if slots:
+            await self.directory.remove(slots[0], map_)
 
     def _note(self, slot: int, onode: Onode | None) -> None:
+        self.directory.placed(slot)
         self._page.note(slot)
-        for listener in self.changed:
-            listener(self._page.generation, slot, onode)
+        self._unsaved.append((self._page.generation, slot, onode))
 
     async def _write(self, map_: HeldMap, slot: int, onode: Onode, data: Buffer = b"") -> None:
         packed = onode.pack(data_oid(self.volume.vid, slot))
@@ -346,30 +385,39 @@ class Container:
         await insist(lambda: self.volume.create(slot, content), map_)
 
     async def _save_page(self, map_: HeldMap) -> None:
-        """The page as it is now, or later, is stored. Who comes while it is being written shares the next write."""
+        """The page as it is now, or later, is stored. Tasks that come during a write share the next one."""
         self._wanted += 1
         mine = self._wanted
         async with self._save_lock:
             if self._saved < mine:
-                wanted = self._wanted
+                wanted, generation, told = self._wanted, self._page.generation, len(self._unsaved)
                 page = self._page.pack(data_oid(self._account.vid, self._page_slot))
                 await insist(lambda: self._account.write(self._page_slot, 0, page), map_)
-                self._saved = wanted
+                self._saved, self._saved_generation = wanted, generation
+                if self.follower is not None:
+                    for change in self._unsaved[:told]:
+                        self.follower.stored(*change)
+                del self._unsaved[:told]
+
+    async def flush(self) -> Page:
+        """The stored page has every finished change. Returns it, with as much of the log as this sheep remembers."""
+        with anyio.fail_after(COMMIT_S, shield=True):
+            async with self.holding() as map_:
+                return await self.saved_page(map_)
+
+    async def saved_page(self, map_: HeldMap) -> Page:
+        """As ``flush``, for a task that holds the directory."""
+        page = replace(self._page, pending=dict(self._page.pending), log=list(self._page.log))
+        if self.unsaved:
+            await self._save_page(map_)
+        return page
 
     @asynccontextmanager
-    async def _alone(self, name: bytes) -> AsyncIterator[None]:
-        """Nobody else here changes the object."""
-        lock, users = self._names.get(name) or (anyio.Lock(), 0)
-        self._names[name] = (lock, users + 1)
-        try:
-            async with lock:
-                yield
-        finally:
-            lock, users = self._names[name]
-            if users == 1:
-                del self._names[name]
-            else:
-                self._names[name] = (lock, users - 1)
+    async def _exclusive(self, *names: bytes) -> AsyncIterator[HeldMap]:
+        """No other task of any sheep changes these onodes inside the block. Parts share the lock of their upload."""
+        with anyio.fail_after(COMMIT_S, shield=True):
+            async with self._names.all(map(upload_of, names)), self._places, self.holding() as map_:
+                yield map_
 
     # ---- taking over from others
 
@@ -377,32 +425,44 @@ class Container:
     async def holding(self) -> AsyncIterator[HeldMap]:
         """This sheep alone changes the directory; the page in memory is the one that counts, and nothing is half done.
 
+        Do not nest it: a sheep that has asked for the directory in between would wait for the outer block, and the
+        inner one for that sheep.
+
         :raises Gone: the container does not exist any more.
         """
         async with self.volume.hold() as map_:
             if self._closed:
                 raise Gone(self.name)
-            if map_.turn != self._turn or self._doubtful:
-                async with self._take_over_lock:
-                    if map_.turn != self._turn:
-                        self._page = await self.page()
-                        self.directory.reset()
-                        self._doubtful = True
-                    if self._doubtful:
-                        await self._settle_all(map_)
-                        self._turn, self._doubtful = map_.turn, False
+            if map_.turn != self._turn or self._abandoned():
+                with anyio.fail_after(COMMIT_S, shield=True):
+                    async with self._take_over_lock:
+                        await self._take_over(map_)
             yield map_
+            before, self._followed = self._followed, self._page.generation
+            if self.follower is not None and before != self._followed:
+                await self.follower.changed(map_, before)
 
-    async def _settle_all(self, map_: HeldMap) -> None:
-        left = [record for record in self._page.pending.values() if record.change not in self._active]
+    def _abandoned(self) -> list[Pending]:
+        """Changes that have begun, and that no task of this sheep is making."""
+        return [record for record in self._page.pending.values() if record.change not in self._active]
+
+    async def _take_over(self, map_: HeldMap) -> None:
+        if map_.turn != self._turn:
+            async with self._save_lock:
+                self._page = await self.page()
+                self._saved_generation = self._followed = self._page.generation
+                self._unsaved.clear()
+            self.directory.reset()
+            if not self._page.ours:
+                # larger than any number before, so that the index is built anew
+                self._page.generation, self._page.hidden, self._page.ours = self.now(), 1, True
+                await self._save_page(map_)
+            self._turn = map_.turn
+        left = self._abandoned()
         for record in left:
-            logger.info("container %s: a change that was left half done is ended", self.name)
             await self._settle(record, map_)
-        foreign = not self._page.ours
-        if foreign:
-            # larger than any number before, so that every index begins anew
-            self._page.generation, self._page.hidden, self._page.ours = self.now(), 1, True
-        if left or foreign:
+        if not all(record.simple for record in left):
+            logger.info("container %s: a change that was left half done is ended", self.name)
             await self._save_page(map_)
 
     @asynccontextmanager
@@ -411,106 +471,132 @@ class Container:
         that was left by an exception."""
         async with self.holding():
             # no await between the look and the mark
-            empty = not self._page.count and not self._active
+            empty = not self._page.count and not self._page.pending and self._places.value == CHANGES_MAX
             self._closed = empty
             try:
                 yield empty
             except BaseException:
-                self._closed = False
+                if empty:
+                    self._closed, self._turn = False, 0  # the page may be gone
                 raise
+            self._followed = self._page.generation  # the index of a deleted container needs no care
 
     async def adopt(self) -> None:
         """The original has written the page, and now it is ours again."""
-        async with self.holding():
-            self._turn = 0
-        async with self.holding():
-            pass  # it was read, and written where that was needed
+        async with self.holding(), self._take_over_lock:
+            if not (await self.page()).ours:
+                self._turn = 0
+        await self.flush()
 
-    async def none_hidden(self) -> None:
-        """Somebody has looked at all onodes and found no hidden one."""
-        async with self.holding() as map_:
-            if self._page.hidden and not self._active and not self.uploading:
-                self._page.hidden = 0
-                await self._save_page(map_)
+    async def none_hidden(self, generation: int) -> None:
+        """The container had no hidden onode in that generation."""
+        with anyio.fail_after(COMMIT_S, shield=True):
+            async with self.holding() as map_:
+                if self._page.hidden and self._page.generation == generation and not self._page.pending:
+                    self._page.hidden = 0
+                    await self._save_page(map_)
+
+    async def note_missing(self, slots: Sequence[int]) -> None:
+        """The index learns that these slots have changed. A crash can leave removed parts out of the log."""
+        async with self._exclusive() as map_:
+            for slot in slots:
+                self._page.note(slot)
+            await self._save_page(map_)
 
     async def _settle(self, record: Pending, map_: HeldMap) -> None:
-        """The change has been made as a whole, or not at all."""
+        """The change has been made as a whole, or not at all. After a failure this can be repeated."""
+        slots = [slot for slot in (record.slot, record.garbage, record.source) if slot != NO_SLOT]
         now = await self.at(record.slot)
         done = now is None if record.removes else now is not None and now.change == record.change
+        waste = None if record.garbage == NO_SLOT else await self.at(record.garbage)
         if done:
-            for slot in await self._sources(record.source):
-                await self.directory.remove(slot, map_)
-                self._page.hidden -= 1
-                self._page.note(slot)
-        elif record.garbage != NO_SLOT:
-            waste = await self.at(record.garbage)
-            if waste is not None and waste.change == record.change:
-                await self.directory.remove(record.garbage, map_)
-        self._count(record, None if now is None else now.size)
-        for slot in (record.slot, record.garbage):
-            if slot != NO_SLOT:
+            sources = await self._sources(record.source)
+            self._source_slots[record.change] = [*self._source_slots.get(record.change, ()), *sources]
+            await self._remove_sources(sources, map_)
+        elif waste is not None and waste.change == record.change:
+            await self.directory.remove(record.garbage, map_)
+        slots = sorted({*slots, *self._source_slots.get(record.change, ())})
+        for slot in slots:
+            if slot != record.slot or now is None:
                 await self.directory.bridge(slot, map_)
-                self._page.note(slot)
-        self._page.hidden += done and record.garbage != NO_SLOT
-        if record.hidden and done:
-            self._page.hidden += -1 if record.removes else 1
+        for slot, onode in ((record.slot, now), (record.garbage, waste)):
+            if done and onode is not None:
+                await self.directory.connect(onode.name, slot, map_)
+        map_.has(0)  # raises if the page in memory is that of a later turn
+        # no await until the page says it all
+        self._page.count_change(record, None if now is None else now.size)
+        self._page.hidden += (record.garbage != NO_SLOT) + record.hidden  # too many at worst; the keeper corrects that
+        for slot in slots:
+            self.directory.placed(slot)
+            self._page.note(slot)
         del self._page.pending[record.change]
+        self._source_slots.pop(record.change, None)
 
     async def _sources(self, slot: int) -> list[int]:
-        """The hidden onode in that block, and those that it stands for."""
+        """The slots of the hidden onode in that block and of the parts that go with it, as far as they are left."""
         onode = None if slot == NO_SLOT else await self.at(slot)
         if onode is None or not onode.hidden:
             return []
-        head = await self.find(onode.name) if onode.name.startswith(MULTIPART) else None
-        head = await self.whole(head) if head is not None else None
-        found = [await self.find(name) for name in represented(head)] if head is not None else []
-        return [slot, *(one.slot for one in found if one is not None)]
+        head = await self.load(onode.name) if onode.name.startswith(MULTIPART) else None
+        slots = [slot]
 
-    async def _owned(self, intent: Intent) -> Sequence[Extent]:
-        data = await self.volume.read(intent.slot, 0, FIRST_READ_BYTES)
-        if data is None or not data[0]:
-            return ()
-        if ONODE_BYTES + extents_bytes(data) > len(data):
-            data = await self.volume.read(intent.slot, 0, ONODE_BYTES + extents_bytes(data)) or b"\0"
-        onode = self._unpack(intent.slot, data)
-        return onode.extents if onode is not None and onode.hidden and onode.change == intent.change else ()
+        async def look_for(name: bytes) -> None:
+            if (part := await self.find(name)) is not None:
+                slots.append(part.slot)
 
-    async def _remove_hidden(self, slot: int, change: int) -> None:
-        async with self.holding() as map_:
-            onode = await self.at(slot)
-            if onode is not None and onode.hidden and onode.change == change:
-                await self.directory.remove(slot, map_)
-                self._page.hidden -= 1
-                self._note(slot, None)
-                await self._save_page(map_)
+        await for_each(represented(head.onode, head.data) if head else [], look_for)
+        return slots
 
     # ---- hidden onodes
 
-    async def rewrite(self, found: Found, onode: Onode, data: Buffer = b"") -> Found:
-        """A hidden onode of this sheep's own is another one; nobody else changes it, and its name stays.
+    async def _owned(self, slot: int, change: int) -> Sequence[Extent]:
+        data = await self.volume.read(slot, 0, FIRST_READ_BYTES)
+        if data is None or not data[0]:
+            return ()
+        if ONODE_BYTES + extents_bytes(data) > len(data):
+            data = await self.volume.read(slot, 0, ONODE_BYTES + extents_bytes(data)) or b"\0"
+        onode = self._unpack(slot, data)
+        return onode.extents if onode is not None and onode.hidden and onode.change == change else ()
 
-        :raises Changed: it is gone.
+    async def _remove_hidden(self, slot: int, change: int) -> None:
+        """A hidden onode that owns no blocks any more is gone."""
+        onode = await self.at(slot)
+        if onode is None or not onode.hidden or onode.change != change:
+            return
+        async with self._exclusive(onode.name) as map_:
+            now = await self.at(slot)
+            if now is not None and same(now, onode):
+                await self._replace(map_, now.name, Found(slot, now), None, None)  # ``at`` gives no extents
+
+    async def rewrite(self, found: Found, onode: Onode) -> Found:
+        """A hidden onode without inline data has other extents or another time; its identity stays.
+
+        :raises Changed: it is gone or condemned.
         """
-        async with self.holding() as map_:
-            now = await self.at(found.slot)
-            same = now is not None and (now.name, now.change) == (found.onode.name, found.onode.change)
-            if now is None or not same or "gone" in now.metadata:
-                raise Changed(f"an upload to {self.name} was given up")
-            await self._write(map_, found.slot, onode, data)
-        return Found(found.slot, onode, data)
+        async with self._exclusive(found.onode.name) as map_:
+            await self._check(found)
+            await self._write(map_, found.slot, onode)
+        return Found(found.slot, onode)
 
-    async def condemn(self, found: Found) -> Found:
-        """A hidden onode is about to go: from now on nobody can touch it, and it has not been touched since ``found``.
+    async def release(self, found: Found, *, untouched: bool = False) -> bool:
+        """A hidden onode is gone, and its blocks are free. Returns false if it was gone before, or has to stay.
 
-        :raises Changed: it has.
+        :param untouched: it stays if it was touched since ``found``.
+        :raises SheepdogError: it may be left, for the keeper.
         """
-        async with self.holding() as map_:
+        async with self._exclusive(found.onode.name) as map_:
             now = await self.find(found.onode.name)
-            if now is None or now.onode != found.onode:
-                raise Changed("somebody needs it")
-            onode = replace(now.onode, metadata={"gone": 1})
-            await self._write(map_, now.slot, onode)
-        return Found(now.slot, onode)
+            if now is None or not same(now.onode, found.onode) or now.onode.change in self._page.pending:
+                return False
+            if untouched and now.onode.modified != found.onode.modified:
+                return False
+            if not now.onode.extents:
+                await self._replace(map_, now.onode.name, now, None, None)
+                return True
+            if not condemned(now.onode):
+                await self._write(map_, now.slot, replace(now.onode, metadata={"gone": 1}))
+        await self.space.free(now.slot, now.onode.change)
+        return True
 
     @contextmanager
     def reads(self, onode: Onode) -> Iterator[None]:
@@ -547,31 +633,6 @@ async def insist(action: Callable[[], Awaitable[None]], map_: HeldMap | None = N
                 raise
             logger.debug("tried again: %s", error)
         await anyio.sleep(PAUSE_S)
-
-
-def garbage_name(extents: Sequence[Extent]) -> bytes:
-    """Of the hidden onode that owns these blocks: who reads them can find it."""
-    return GARBAGE + b"%x" % extents[0].start
-
-
-def version(onode: Onode) -> str:
-    """What tells the garbage of this version from that of others."""
-    return f"{onode.created}-{onode.size}-{onode.md5.hex()}"
-
-
-def represented(head: Found) -> list[bytes]:
-    """Names of the hidden onodes that end together with that of a multipart upload."""
-    upload = json.loads(bytes(head.data[: head.onode.size]) or b"{}")
-    return [
-        part_name(head.onode.name, number)
-        for first, last in upload.get("done", ())
-        for number in range(first, last + 1)
-    ]
-
-
-def part_name(upload: bytes, number: int) -> bytes:
-    """Of a part of that upload. Names sort as the numbers do."""
-    return upload + b"/%05d" % number
 
 
 def _without_extents(header: Buffer) -> Onode | None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import anyio
 
 from sheepdog.api import Buffer, HeldMap, Hypervolume
-from sheepdog_frontend_http.layout import PAGE_BYTES, SLOTS, slot_of
+from sheepdog_frontend_http.layout import PAGE_BYTES, PRIVATE, SLOTS, slot_of
 
 EMPTY = bytes(PAGE_BYTES)
 CHANGED_MAX = 4096  # many more than can change while somebody looks for a place
@@ -34,7 +34,7 @@ class Directory:
         self.volume = volume
         self._read_bytes = read_bytes
         self._reserved: set[int] = set()  # for records that are being made
-        self._going: set[int] = set()  # blocks that are being removed
+        self._pinned: set[int] = set()  # no new record is placed in these blocks, or behind them
         self._changes = 0  # of what lies where
         self._changed: dict[int, int] = {}  # by which of them a block was changed last, in their order
         self._before: dict[int, set[int]] = {}  # blocks that a new record has to wait for before it can be found
@@ -44,21 +44,21 @@ class Directory:
         """(block, its beginning) of the record; ``None``: there is none of that name."""
         return (await self.look(name)).found
 
-    async def look(self, name: bytes) -> Look:
-        """What the search for a name meets."""
+    async def look(self, name: bytes, read_bytes: int = 0) -> Look:
+        """What the search for a name meets. :param read_bytes: of each block, if fewer than usual are needed."""
         look = Look(self._changes)
         slot = slot_of(name)
         while True:
-            data = await self.volume.read(slot, 0, self._read_bytes)
+            data = await self.volume.read(slot, 0, read_bytes or self._read_bytes)
             look.passed.append(slot)
             if data is None:
                 look.end = slot
                 return look
-            if not data[0]:
-                look.empty.append(slot)
-            elif named(data, name):
+            if named(data, name):
                 look.found = slot, data
                 return look
+            if not data[0] and data[: len(PRIVATE)] != PRIVATE:
+                look.empty.append(slot)
             slot = (slot + 1) % SLOTS
 
     async def place(self, name: bytes, look: Look | None = None) -> int:
@@ -75,7 +75,7 @@ class Directory:
                     end = (end + 1) % SLOTS
                     look.passed.append(end)
             chosen = end if empty is None else empty
-            if self._going.intersection(look.passed):
+            if self._pinned.intersection(look.passed):
                 await self._news.wait()
             elif chosen not in self._reserved and all(self._changed.get(at, 0) <= look.began for at in look.passed):
                 # No await since this was looked up: the way to the block is as it was.
@@ -87,9 +87,14 @@ class Directory:
             look = None
 
     def placed(self, slot: int) -> None:
-        """The record is there, or ``bridge`` has seen to it that others are found behind it."""
+        """The block is neither reserved nor pinned any more; records behind it can be found."""
         self._reserved.discard(slot)
+        self._pinned.discard(slot)
         self._note(slot)
+
+    def pin(self, slot: int) -> None:
+        """New records that would lie in this block or behind it wait until ``placed``."""
+        self._pinned.add(slot)
 
     def _note(self, slot: int) -> None:
         """Something else lies in the block: who looked at it before must look again."""
@@ -113,30 +118,45 @@ class Directory:
     def reset(self) -> None:
         """Another sheep has changed the directory since."""
         self._reserved.clear()
+        self._pinned.clear()
         self._before.clear()
         self._tell()
 
     async def bridge(self, slot: int, map_: HeldMap) -> None:
-        """A record that was to lie there does not: the search for others still gets past the block."""
-        following = (slot + 1) % SLOTS
-        if (map_.has(following) or following in self._reserved) and await self.volume.read(slot, 0, 1) is None:
-            await map_.add([slot])
-            await self.volume.create(slot, EMPTY)
-        self.placed(slot)
+        """A record that was to lie there may not: searches still get past the block, and the map agrees with it.
+
+        It stays pinned until ``placed``.
+        """
+        self.pin(slot)
+        if await self.volume.read(slot, 0, 1) is None:
+            if self._followed(slot, map_):
+                await map_.add([slot])
+                await self.volume.create(slot, EMPTY)
+            else:
+                await map_.drop([slot])
+
+    async def connect(self, name: bytes, slot: int, map_: HeldMap) -> None:
+        """The search for the name gets to the record in that block, even if the ones it made way for never came."""
+        while slot != slot_of(name):
+            slot = (slot - 1) % SLOTS
+            if slot not in self._reserved and slot not in self._pinned:
+                try:
+                    await self.bridge(slot, map_)
+                finally:
+                    self.placed(slot)
 
     async def remove(self, slot: int, map_: HeldMap) -> None:
-        """The block holds no record any more."""
-        following = (slot + 1) % SLOTS
-        if map_.has(following) or following in self._reserved:
+        """The block holds no record any more. It stays pinned until ``placed``."""
+        self.pin(slot)
+        if self._followed(slot, map_):
             await self.volume.create(slot, EMPTY)
-            return
-        self._going.add(slot)
-        try:
+        else:
             await self.volume.remove([slot])
             await map_.drop([slot])
-        finally:
-            self._going.discard(slot)
-            self._note(slot)
+
+    def _followed(self, slot: int, map_: HeldMap) -> bool:
+        following = (slot + 1) % SLOTS
+        return map_.has(following) or following in self._reserved
 
 
 def named(data: Buffer, name: bytes) -> bool:

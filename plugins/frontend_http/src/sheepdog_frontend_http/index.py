@@ -1,143 +1,207 @@
 """The names of a container in order, with what listings show of each object.
 
-Containers keep their objects by hash, so a sheep that is asked for a listing reads every onode once. After that the
-container's page says which ones have changed since (``layout.Page``), and only these are read again. A sheep keeps
-about 400 bytes of memory for each object of the containers that were listed lately.
+Containers keep their objects by hash, so the order is stored separately (``stored_index``). The sheep that moves the
+container's log past a multiple of ``CHECKPOINT_EVERY`` brings the stored index up to date. A listing reads the root,
+the onodes that the log names since, and the leaves of its range, however many objects there are.
+
+All onodes are read only when the log does not reach back to the stored index: after the original or a sheep of 1.1.0
+has written many objects.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left, insort
-from collections.abc import Iterator, Sequence
+import logging
+from bisect import bisect_left
+from collections.abc import Collection
 from typing import NamedTuple
 
 import anyio
 
+from sheepdog.api import ClusterUnavailable, HeldMap, SheepdogError
 from sheepdog_frontend_http.container import Container
-from sheepdog_frontend_http.layout import HIDDEN, Onode
+from sheepdog_frontend_http.layout import HIDDEN, LOG_MAX, Damaged, Onode, Page
+from sheepdog_frontend_http.records import Records
+from sheepdog_frontend_http.stored_index import NAME, Change, Entry, Root, StoredIndex
+from sheepdog_frontend_http.tasks import for_each
 
+logger = logging.getLogger(__name__)
+
+CHECKPOINT_EVERY = 256  # entries of the log, which holds more than twice as many: one checkpoint may fail
+CHECKPOINT_S = 30.0
 READS_MAX = 32  # at once
-PASSES_MAX = 5  # while others change much at the same time
-
-
-class Entry(NamedTuple):
-    """What listings show of an object."""
-
-    name: bytes
-    slot: int
-    size: int
-    modified: int  # nanoseconds since 1970
-    etag: str
-    content_type: str
-    change: int
-    complete: bool
+SCAN_BATCH = 128  # onodes that a rebuild reads between two looks at the log
+PASSES_MAX = 5
 
 
 class Index:
     """The names of one container."""
 
-    def __init__(self, container: Container) -> None:
+    def __init__(self, container: Container, records: Records) -> None:
         self._container = container
-        self._names: list[bytes] = []
-        self._entries: dict[bytes, Entry] = {}
-        self._slots: dict[int, bytes] = {}
-        self._generation = -1  # of the page, up to which everything is known; -1: nothing is
-        self._sorted = True  # while everything is read the order is left for later
-        self._lock = anyio.Lock()
-        container.changed.append(self._changed)
+        self._stored = StoredIndex(records, container.new_number)
+        self._root: Root | None = None  # as it was last read, stored or rebuilt
+        self._view = Root(-1)  # that, with the changes up to the last refresh
+        self._known: dict[int, Change] = {}  # by slot: recent changes, so that each is read once at most
+        self._refreshing = anyio.Lock()
+        self._storing = anyio.Lock()
+        container.follower = self
 
-    async def refresh(self) -> None:
-        """Everything that was acknowledged before the call, by whatever sheep, is in the index.
+    # ---- listing
+
+    async def refresh(self) -> Page:
+        """Everything that any sheep acknowledged before the call is in the index. Returns the page that it goes by.
 
         :raises Gone: the container does not exist any more.
         """
-        async with self._lock:
+        async with self._refreshing:
             for _ in range(PASSES_MAX):
                 page = await self._container.page()
-                missed = page.generation - self._generation
                 if not page.ours:
                     await self._container.adopt()
-                    self._generation = -1
-                elif self._generation < 0 or missed > len(page.log):
-                    await self._load()
-                elif missed > 0:
-                    await self._read(sorted(set(page.log[-missed:])))
-                    self._generation = max(page.generation, self._generation)
-                else:
-                    return  # or this sheep has changed something that the stored page does not say yet
+                    continue
+                root = await self._root_for(page)
+                if root is None:
+                    page = await self._container.flush()  # waits for a sheep that is about to store a checkpoint
+                    async with self._storing:
+                        root = await self._root_for(page)
+                if root is not None:
+                    self._view = await self._caught_up(root, page)
+                    return page
+                await self._rebuild()
+        raise ClusterUnavailable(f"container {self._container.name} changes faster than its index can be built")
 
-    async def _load(self) -> None:
-        """From the beginning."""
-        async with self._container.holding() as map_:
-            slots = map_.blocks()
-            generation = self._container.generation
-        self._names, self._entries, self._slots = [], {}, {}
-        self._generation = -1  # what changes from now on is read with the next pass
-        self._sorted = False
-        await self._read(slots)
-        self._names = sorted(self._entries)
-        self._sorted = True
-        self._generation = generation
+    async def entries(self, start: bytes) -> list[Entry]:
+        """The next entries from the name ``start`` on, in order, as of the last ``refresh``; empty at the end."""
+        for _ in range(PASSES_MAX):
+            view = self._view
+            try:
+                for at in range(view.leaf_at(start), max(len(view.leaves), 1)):
+                    entries = view.apply(at, await self._stored.leaf(view, at))
+                    if entries and entries[-1].name >= start:
+                        return entries[bisect_left(entries, start, key=NAME) :]
+                return []
+            except Damaged:
+                await self._recover(view)
+        raise ClusterUnavailable(f"the index of container {self._container.name} cannot be read")
 
-    async def _read(self, slots: Sequence[int]) -> None:
-        waiting = iter(slots)
-
-        async def work() -> None:
-            for slot in waiting:
-                self._put(slot, await self._container.at(slot))
-
-        async with anyio.create_task_group() as tasks:
-            for _ in range(min(READS_MAX, len(slots))):
-                tasks.start_soon(work)
-
-    def _changed(self, generation: int, slot: int, onode: Onode | None) -> None:
-        """This sheep has changed an onode."""
-        if self._generation == generation - 1:
-            self._put(slot, onode)
-            self._generation = generation
-
-    def _put(self, slot: int, onode: Onode | None) -> None:
-        old = self._slots.pop(slot, None)
-        if old is not None and (onode is None or old != onode.name) and self._entries[old].slot == slot:
-            del self._entries[old]
-            if self._sorted:
-                del self._names[bisect_left(self._names, old)]
-        if onode is None:
-            return
-        name = onode.name
-        if name not in self._entries:
-            if self._sorted:
-                insort(self._names, name)
-        else:
-            before = self._entries[name]
-            if before.slot != slot:
-                self._slots.pop(before.slot, None)
-        self._slots[slot] = name
-        content_type = str(onode.metadata.get("content-type", ""))
-        self._entries[name] = Entry(
-            name, slot, onode.size, onode.modified, onode.etag, content_type, onode.change, onode.complete
-        )
-
-    def __len__(self) -> int:
-        return len(self._names)
-
-    def after(self, start: bytes, *, inclusive: bool = False) -> Iterator[Entry]:
-        """Objects that clients see, in order of their names, behind ``start``."""
-        at = bisect_left(self._names, start)
-        if not inclusive and at < len(self._names) and self._names[at] == start:
-            at += 1
-        while at < len(self._names) and not self._names[at].startswith(HIDDEN):
-            yield self._entries[self._names[at]]
-            at += 1
-
-    def hidden(self, prefix: bytes) -> list[Entry]:
+    async def hidden(self, prefix: bytes) -> list[Entry]:
         """Hidden onodes whose names begin so, in order."""
-        at = bisect_left(self._names, prefix)
-        found = []
-        while at < len(self._names) and self._names[at].startswith(prefix):
-            found.append(self._entries[self._names[at]])
-            at += 1
+        found: list[Entry] = []
+        while entries := await self.entries(found[-1].name + b"\0" if found else prefix):
+            found += [entry for entry in entries if entry.name.startswith(prefix)]
+            if not entries[-1].name.startswith(prefix):
+                break
         return found
+
+    async def _root_for(self, page: Page) -> Root | None:
+        """A root from which the log leads to the page, or a newer one; ``None`` if there is none."""
+        root = self._root
+        if root is None or not 0 <= page.generation - root.generation < CHECKPOINT_EVERY:
+            stored = await self._stored.root()
+            ahead = stored is not None and stored.generation > page.generation
+            # A root that is ahead of the page even now is from before the original wrote the page.
+            if stored is not None and ahead and (await self._container.page()).generation >= stored.generation:
+                root = stored
+            else:
+                root = _newest(page, stored, root)
+            self._root = root
+        return root
+
+    async def _caught_up(self, root: Root, page: Page) -> Root:
+        """The root with the changes that the log has after it, and with the pending ones."""
+        generation = max(page.generation, root.generation)
+        changed = page.changed_since(root.generation) or {}
+        changes = {slot: known for slot, at in changed.items() if (known := self._known.get(slot)) and known[0] >= at}
+        pending = {record.slot for record in page.pending.values()}
+        read = await self._read((changed.keys() - changes.keys()) | pending, generation)
+        for slot in read.keys() - pending:
+            self._remember(slot, read[slot])
+        return root.after(generation, changes | read)
+
+    async def _read(self, slots: Collection[int], generation: int) -> dict[int, Change]:
+        changes: dict[int, Change] = {}
+
+        async def read(slot: int) -> None:
+            changes[slot] = (generation, Entry.of(slot, await self._container.at(slot)))
+
+        await for_each(sorted(slots), read, READS_MAX)
+        return changes
+
+    def _remember(self, slot: int, change: Change) -> None:
+        self._known.pop(slot, None)
+        self._known[slot] = change
+        if len(self._known) > LOG_MAX:
+            del self._known[next(iter(self._known))]
+
+    # ---- building it anew
+
+    async def _recover(self, view: Root) -> None:
+        """A leaf of the view is missing: later checkpoints have replaced it, or the index is damaged."""
+        async with self._refreshing:
+            if self._view is view:
+                stored = await self._stored.root()
+                self._root = None
+                if stored is not None and stored.leaves == view.leaves:
+                    await self._rebuild()
+        await self.refresh()
+
+    async def _rebuild(self) -> None:
+        """Reads all onodes, and follows the log meanwhile. The index is rebuilt unless the log ran away."""
+        container = self._container
+        page = await container.flush()
+        async with container.holding() as map_:
+            slots = set(map_.blocks())
+        logger.info("container %s: building the index of %d entries", container.name, len(slots))
+        changes: dict[int, Change] = {}
+        while slots:
+            batch = [slots.pop() for _ in range(min(SCAN_BATCH, len(slots)))]
+            changes |= await self._read(batch, page.generation)
+            if slots:
+                later = await container.page()
+                changed = later.changed_since(page.generation)
+                if changed is None:
+                    return
+                changes |= await self._read(changed, later.generation)
+                page = later
+        self._root = root = Root(page.generation, (), changes)
+        try:
+            with anyio.fail_after(CHECKPOINT_S + len(changes) / 1000, shield=True):
+                async with container.holding() as map_, self._storing:
+                    page = await container.saved_page(map_)
+                    if page.changed_since(root.generation) is not None:
+                        await self._store(map_, await self._stored.root(), root, page)
+        except (SheepdogError, TimeoutError) as error:  # a full cluster must still list what can be deleted
+            logger.warning("container %s: the index is kept in memory only: %s", container.name, error)
+
+    # ---- following the changes of this sheep
+
+    def stored(self, generation: int, slot: int, onode: Onode | None) -> None:
+        """See ``container.Follower``."""
+        self._remember(slot, (generation, Entry.of(slot, onode)))
+
+    async def changed(self, map_: HeldMap, before: int) -> None:
+        """Stores a checkpoint if one is due. A failure costs a later listing time, and nothing else."""
+        if before // CHECKPOINT_EVERY == self._container.generation // CHECKPOINT_EVERY:
+            return
+        with anyio.move_on_after(CHECKPOINT_S, shield=True):
+            async with self._storing:
+                try:
+                    page = await self._container.saved_page(map_)
+                    stored = await self._stored.root()
+                    if (root := _newest(page, stored)) is not None:
+                        await self._store(map_, stored, root, page)
+                except (SheepdogError, Damaged) as error:
+                    logger.warning("container %s: no checkpoint of the index: %s", self._container.name, error)
+
+    async def _store(self, map_: HeldMap, stored: Root | None, root: Root, page: Page) -> None:
+        self._root = await self._stored.checkpoint(map_, stored, await self._caught_up(root, page))
+
+
+def _newest(page: Page, *roots: Root | None) -> Root | None:
+    """The newest root that the log reaches back to. A container starts with an empty one."""
+    known = [root for root in (*roots, Root(page.created * 10**9)) if root is not None]
+    usable = [root for root in known if 0 <= page.generation - root.generation <= len(page.log)]
+    return max(usable, key=lambda root: root.generation, default=None)
 
 
 class Row(NamedTuple):
@@ -147,34 +211,31 @@ class Row(NamedTuple):
     entry: Entry | None
 
 
-def listing(index: Index, *, prefix: bytes, delimiter: bytes, start: bytes, limit: int) -> tuple[list[Row], bool]:
+async def listing(index: Index, *, prefix: bytes, delimiter: bytes, start: bytes, limit: int) -> tuple[list[Row], bool]:
     """(rows, whether more follow) behind ``start``, which is a name, or a common prefix that was the last row.
 
     :param delimiter: names are shown up to its first appearance behind the prefix, each only once; empty for none.
     """
+
+    def common(name: bytes) -> bytes | None:
+        cut = name.find(delimiter, len(prefix)) if delimiter and name.startswith(prefix) else -1
+        return None if cut < 0 else name[: cut + len(delimiter)]
+
     rows: list[Row] = []
-    begin, inclusive = start, False
-    if start < prefix:
-        begin, inclusive = prefix, True
-    elif delimiter and start.startswith(prefix) and start.endswith(delimiter) and start != prefix:
-        begin, inclusive = _behind(start), True
-    while True:
-        jumped = False
-        for entry in index.after(begin, inclusive=inclusive):
-            if not entry.name.startswith(prefix):
+    begin = max(prefix, _behind(start) if common(start) == start else start + b"\0" if start else b"")
+    while entries := await index.entries(begin):
+        at = 0
+        while at < len(entries):
+            entry = entries[at]
+            if not entry.name.startswith(prefix) or entry.name.startswith(HIDDEN):
                 return rows, False
-            cut = entry.name.find(delimiter, len(prefix)) if delimiter else -1
             if len(rows) >= limit:
                 return rows, True
-            if cut < 0:
-                rows.append(Row(entry.name, entry))
-                continue
-            common = entry.name[: cut + len(delimiter)]
-            rows.append(Row(common, None))
-            begin, inclusive, jumped = _behind(common), True, True
-            break  # everything else with that prefix is passed over at once
-        if not jumped:
-            return rows, False
+            shared = common(entry.name)
+            rows.append(Row(entry.name, entry) if shared is None else Row(shared, None))
+            begin = entry.name + b"\0" if shared is None else _behind(shared)
+            at = at + 1 if shared is None else bisect_left(entries, begin, at, key=NAME)
+    return rows, False
 
 
 def _behind(prefix: bytes) -> bytes:

@@ -1,29 +1,28 @@
-"""Sees to it that what nobody needs any more goes: garbage, and uploads whose sheep has died.
+"""Frees what is not needed any more: garbage, parts of aborted uploads, and uploads whose sheep has died.
 
-Blocks of an old version wait for those who still read them. Readers of this sheep are known (``Container.reading``).
-If another sheep has the data volume open (``demand``) it may read there, or upload, and speaks up: who still reads an
-old version touches its garbage every few seconds (``reader``), as an upload touches its hidden onode. What was not
-touched for ``SILENCE_S``, by this sheep's clock, belongs to nobody.
+The blocks of an old version wait for its readers. Those of this sheep are known (``Container.reading``). A reader on
+another sheep keeps the data volume open (``demand``) and touches the garbage (``reader``), as an upload touches its
+hidden onode. What was not touched for ``SILENCE_S``, by this sheep's clock, is abandoned.
 """
 
 from __future__ import annotations
 
 import logging
+from weakref import WeakKeyDictionary
 
 import anyio
 
 from sheepdog.api import Clock, SheepdogError
 from sheepdog_frontend_http.accounts import Accounts, Bucket
-from sheepdog_frontend_http.container import GARBAGE, MULTIPART, UPLOAD, Changed, Gone
-from sheepdog_frontend_http.index import Entry
-from sheepdog_frontend_http.layout import Onode
-from sheepdog_frontend_http.upload import discard
+from sheepdog_frontend_http.container import Container, Found, Gone
+from sheepdog_frontend_http.hidden import MULTIPART, UPLOAD, upload_of
+from sheepdog_frontend_http.layout import HIDDEN, Onode
 
 logger = logging.getLogger(__name__)
 
 LOOK_S = 2.0
 SILENCE_S = 60.0
-SETTLE_S = 1.0  # in a container that is open here alone: who has just found an object begins to read it
+SETTLE_S = 1.0  # for garbage while no other sheep has the data volume open; see ``reader.CHECK_S``
 LINGER_S = 3.0  # a data volume stays open for so long after it was used
 UNUSED_S = 600.0  # then a container is closed, and its index forgotten
 
@@ -34,7 +33,9 @@ class Keeper:
     def __init__(self, accounts: Accounts, clock: Clock) -> None:
         self._accounts = accounts
         self._clock = clock
-        self._seen: dict[tuple[int, bytes], tuple[int, float]] = {}  # touched when, seen so since
+        # by hidden onode: (its time, since when that is known)
+        self._seen: WeakKeyDictionary[Container, dict[tuple[bytes, int], tuple[int, float]]] = WeakKeyDictionary()
+        self._generations: WeakKeyDictionary[Container, int] = WeakKeyDictionary()  # at the last look
 
     async def run(self) -> None:
         """Until cancelled."""
@@ -45,47 +46,49 @@ class Keeper:
                     await self.look(bucket)
                 except (SheepdogError, Gone, TimeoutError) as error:
                     logger.debug("container %s: %s", bucket.container.name, error)
+                except Exception:  # one damaged container must not end the service
+                    logger.exception("container %s cannot be cleaned up", bucket.container.name)
             await self._accounts.close_unused(UNUSED_S)
 
     async def look(self, bucket: Bucket) -> None:
         """What can go of one container has gone."""
         container = bucket.container
         page = await container.page()
-        if page.ours and not page.hidden:
-            await container.data.rest(LINGER_S)
-            return
-        await bucket.index.refresh()
-        waiting = [*bucket.index.hidden(GARBAGE), *bucket.index.hidden(UPLOAD), *self._orphans(bucket)]
-        if not waiting and not bucket.index.hidden(MULTIPART):
-            await container.none_hidden()
-            return
-        found = [await container.find(entry.name) for entry in waiting]
+        stalled = page.pending and self._generations.get(container) == page.generation
+        self._generations[container] = page.generation
+        if stalled or container.unsaved:
+            page = await container.flush()
+        waiting = await self._waiting(bucket) if page.hidden or not page.ours else []
         shared = bool(waiting) and await container.data.elsewhere()
-        for one in found:
-            if one is None or one.onode.name in container.uploading or container.is_read(one.onode.extents):
-                continue
-            if self._silent(container.volume.vid, one.onode, SILENCE_S if shared else SETTLE_S):
-                try:
-                    await discard(container, one.onode.name, await container.condemn(one))
-                except Changed:
-                    continue
+        now, before = self._clock.monotonic(), self._seen.get(container, {})
+        seen = self._seen[container] = {}
+        for one in waiting:
+            key = (one.onode.name, one.onode.change)
+            touched, since = before.get(key, (-1, now))
+            seen[key] = (one.onode.modified, since if touched == one.onode.modified else now)
+            patience_s = SILENCE_S if shared or _written_to(one.onode) else SETTLE_S
+            if touched == one.onode.modified and now - since >= patience_s and not container.is_read(one.onode.extents):
+                await container.release(one, untouched=True)
         await container.data.rest(0 if waiting else LINGER_S)
 
-    def _silent(self, vid: int, onode: Onode, seconds: float) -> bool:
-        """Whether nobody has touched it for so long."""
-        now = self._clock.monotonic()
-        touched, since = self._seen.get((vid, onode.name), (0, now))
-        if touched != onode.modified:
-            self._seen[vid, onode.name] = (onode.modified, now)
-            return False
-        if now - since < seconds:
-            return False
-        del self._seen[vid, onode.name]
-        return True
-
     @staticmethod
-    def _orphans(bucket: Bucket) -> list[Entry]:
-        """Parts of uploads that are no more."""
-        entries = bucket.index.hidden(MULTIPART)
-        heads = {entry.name for entry in entries if entry.name.count(b"/") == 1}
-        return [entry for entry in entries if entry.name.rpartition(b"/")[0] not in heads and entry.name not in heads]
+    async def _waiting(bucket: Bucket) -> list[Found]:
+        """The hidden onodes that go unless they are touched: all but multipart uploads and their parts."""
+        container = bucket.container
+        page = await bucket.index.refresh()
+        entries = await bucket.index.hidden(HIDDEN)
+        if not entries:
+            await container.none_hidden(page.generation)
+            return []
+        uploads = {upload_of(entry.name) for entry in entries if entry.name.startswith(MULTIPART)}
+        open_ = {name for name in sorted(uploads) if await container.find(name) is not None}
+        found = [(entry, await container.find(entry.name)) for entry in entries if upload_of(entry.name) not in open_]
+        if missing := [entry.slot for entry, one in found if one is None or one.slot != entry.slot]:
+            await container.note_missing(missing)
+        pending = (await container.page()).pending  # their garbage may still be the object
+        return [one for _, one in found if one is not None and one.onode.change not in pending]
+
+
+def _written_to(onode: Onode) -> bool:
+    """Whether an upload may hold a lease on its blocks, even on a sheep that has left the cluster for a moment."""
+    return onode.name.startswith(UPLOAD) or "upload" in onode.metadata

@@ -15,15 +15,17 @@ themselves whether the original has changed the rest since: then they are as goo
 * A bnode is followed by a *journal page* (``Page``): which onodes are being changed, and which were changed last.
 * An onode's header ends with an *addition*: MD5, content type and other metadata, and the number of the change that
   made it.
+* A *private record* has a name that begins with a NUL, so the original takes its block for a deleted entry. The stored
+  index and the settings of a bucket are such records.
 """
 
 from __future__ import annotations
 
 import json
+import zlib
 from dataclasses import dataclass, field, replace
-from struct import Struct
+from struct import Struct, pack, unpack_from
 from typing import Any, Final
-from zlib import crc32
 
 from sheepdog.api import sd_hash
 
@@ -34,12 +36,15 @@ PAGE_BYTES: Final = 4096
 ONODE_BYTES: Final = 4096
 INLINE_BYTES_MAX: Final = BLOCK_BYTES - ONODE_BYTES
 CONTAINER_NAME_BYTES_MAX: Final = 255
-OBJECT_NAME_BYTES_MAX: Final = 1023
+OBJECT_NAME_BYTES_MAX: Final = 1024  # fills the field; the SHA-1 behind it is never set, and ends the name
 EXTENTS_MAX: Final = INLINE_BYTES_MAX // 24
 SLOTS: Final = 1 << 32
 
 HIDDEN: Final = b"\xff"
 """First byte of names that are ours. No client can use one: its names are UTF-8, where this byte never is."""
+
+PRIVATE: Final = b"\0sdx/"
+"""First bytes of the names of private records."""
 
 INCOMPLETE: Final = 1
 COMPLETE: Final = 2
@@ -203,8 +208,10 @@ PENDING_MAX: Final = 32
 _LOG_AT = _PENDING_AT + PENDING_MAX * _PENDING.size
 _SUM_AT = PAGE_BYTES - 4
 LOG_MAX: Final = (_SUM_AT - _LOG_AT) // 4
-NO_SLOT: Final = 0xFFFFFFFF
-_EXISTED, _REMOVES, _HIDDEN = 1, 2, 4
+LOG_MEMORY_MAX: Final = 16 * 1024  # more than the 10,000 parts that one change can remove
+NO_SLOT: Final = -1
+_LAST = SLOTS - 1  # stands for NO_SLOT too, unless a flag says that the last slot is meant
+_EXISTED, _REMOVES, _HIDDEN, _GARBAGE_LAST, _SOURCE_LAST = 1, 2, 4, 8, 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,13 +235,21 @@ class Pending:
     removes: bool = False
     hidden: bool = False
 
+    @property
+    def simple(self) -> bool:
+        """Whether the change writes one visible onode and nothing else."""
+        return self.garbage == self.source == NO_SLOT and not self.hidden
+
     def pack(self) -> bytes:
         flags = (self.size is not None) * _EXISTED | self.removes * _REMOVES | self.hidden * _HIDDEN
-        return _PENDING.pack(self.slot, self.garbage, self.source, flags, self.size or 0, self.change)
+        flags |= (self.garbage == _LAST) * _GARBAGE_LAST | (self.source == _LAST) * _SOURCE_LAST
+        return _PENDING.pack(self.slot, self.garbage % SLOTS, self.source % SLOTS, flags, self.size or 0, self.change)
 
     @classmethod
     def unpack_from(cls, page: Buffer, at: int) -> Pending:
         slot, garbage, source, flags, size, change = _PENDING.unpack_from(page, at)
+        garbage = NO_SLOT if garbage == _LAST and not flags & _GARBAGE_LAST else garbage
+        source = NO_SLOT if source == _LAST and not flags & _SOURCE_LAST else source
         old = size if flags & _EXISTED else None
         return cls(slot, change, old, garbage, source, bool(flags & _REMOVES), bool(flags & _HIDDEN))
 
@@ -244,8 +259,9 @@ class Page:
     """A container as its account has it: the bnode, and the journal behind it. The first page of a block.
 
     :param count: objects that clients see; ``used`` their bytes.
-    :param generation: how many onodes have changed so far. ``log`` has the slots of the last ones, newest last.
-    :param hidden: how many onodes clients do not see.
+    :param generation: grows by one with each entry of ``log``, the slots of the last changes, newest last. The last
+        ``LOG_MAX`` entries are stored.
+    :param hidden: not less than the number of onodes that clients do not see.
     :param ours: false where the original has written it since we did: nothing is known but ``count`` and ``used``.
     """
 
@@ -263,22 +279,39 @@ class Page:
         """The onode in that slot has changed."""
         self.generation += 1
         self.log.append(slot)
-        if len(self.log) > LOG_MAX:
-            del self.log[: len(self.log) - LOG_MAX]
+        if len(self.log) > 2 * LOG_MEMORY_MAX:
+            del self.log[:-LOG_MEMORY_MAX]
+
+    def count_change(self, record: Pending, size: int | None) -> None:
+        """The totals include the change. :param size: of the object afterwards, ``None`` if there is none."""
+        if not record.hidden:
+            self.count = max(self.count + (size is not None) - (record.size is not None), 0)
+            self.used = max(self.used + (size or 0) - (record.size or 0), 0)
+
+    def changed_since(self, generation: int) -> dict[int, int] | None:
+        """For each slot that has changed after ``generation``, the generation of its last change.
+
+        ``None`` if the log does not reach back so far.
+        """
+        missed = self.generation - generation
+        if not 0 <= missed <= len(self.log):
+            return None
+        return {slot: at for at, slot in enumerate(self.log[len(self.log) - missed :], generation + 1)}
 
     def pack(self, oid: int) -> bytes:
         """The page. :param oid: of the block."""
         page = bytearray(PAGE_BYTES)
+        log = self.log[-LOG_MAX:]
         _BNODE.pack_into(page, 0, self.name, self.count, self.used, oid)
         _PAGE.pack_into(
-            page, _PAGE_AT, _PAGE_MAGIC, self.count, self.used, self.generation, self.created, self.hidden,
-            len(self.pending), len(self.log),
+            page, _PAGE_AT, _PAGE_MAGIC, self.count, self.used, self.generation, self.created,
+            max(self.hidden, 0), len(self.pending), len(log),
         )  # fmt: skip
         for at, one in enumerate(self.pending.values()):
             page[_PENDING_AT + at * _PENDING.size : _PENDING_AT + (at + 1) * _PENDING.size] = one.pack()
-        packed = b"".join(slot.to_bytes(4, "little") for slot in self.log)
+        packed = pack(f"<{len(log)}I", *log)
         page[_LOG_AT : _LOG_AT + len(packed)] = packed
-        page[_SUM_AT:] = crc32(page[_PAGE_AT:_SUM_AT]).to_bytes(4, "little")
+        page[_SUM_AT:] = zlib.crc32(page[_PAGE_AT:_SUM_AT]).to_bytes(4, "little")
         return bytes(page)
 
 
@@ -292,12 +325,42 @@ def unpack_page(page: Buffer) -> Page | None:
     if (
         magic != _PAGE_MAGIC
         or (same_count, same_used) != (count, used)
-        or crc32(page[_PAGE_AT:_SUM_AT]) != int.from_bytes(page[_SUM_AT:PAGE_BYTES], "little")
+        or zlib.crc32(page[_PAGE_AT:_SUM_AT]) != int.from_bytes(page[_SUM_AT:PAGE_BYTES], "little")
     ):
         return Page(name, count, used, ours=False)
     records = [Pending.unpack_from(page, _PENDING_AT + at * _PENDING.size) for at in range(pending)]
-    slots = [int.from_bytes(page[at : at + 4], "little") for at in range(_LOG_AT, _LOG_AT + 4 * log, 4)]
+    slots = list(unpack_from(f"<{log}I", page, _LOG_AT))
     return Page(name, count, used, created, generation, hidden, {one.change: one for one in records}, slots)
+
+
+# ---- private records
+
+_RECORD_AT = 64
+_RECORD = Struct(f"<{_RECORD_AT}sI")  # name, length of the compressed content that follows
+
+
+def pack_record(name: bytes, content: bytes) -> bytes:
+    """A private record as it is stored."""
+    assert name.startswith(PRIVATE) and len(name) < _RECORD_AT, name
+    packed = zlib.compress(content, 1)
+    return _RECORD.pack(name, len(packed)) + packed
+
+
+def record_bytes(head: Buffer) -> int:
+    """The length of the private record that begins so."""
+    length: int = _RECORD.unpack_from(head)[1]
+    return min(_RECORD.size + length, BLOCK_BYTES)
+
+
+def unpack_record(block: Buffer) -> bytes:
+    """The content of a private record.
+
+    :raises Damaged: it does not match its checksum.
+    """
+    try:
+        return zlib.decompress(block[_RECORD.size : record_bytes(block)])
+    except zlib.error as error:
+        raise Damaged(f"a private record: {error}") from None
 
 
 # ---- free space
@@ -401,13 +464,13 @@ class Intent:
 
     def pack(self) -> bytes:
         packed = _INTENT.pack(_INTENT_MAGIC, self.frees, self.slot, self.change, self.start, self.count)
-        return packed + crc32(packed).to_bytes(4, "little")
+        return packed + zlib.crc32(packed).to_bytes(4, "little")
 
 
 def unpack_intent(data: Buffer) -> Intent | None:
     """``None`` where nothing was begun."""
     magic, frees, slot, change, start, count = _INTENT.unpack_from(data)
-    if magic != _INTENT_MAGIC or crc32(data[: _INTENT.size]) != int.from_bytes(
+    if magic != _INTENT_MAGIC or zlib.crc32(data[: _INTENT.size]) != int.from_bytes(
         data[_INTENT.size : _INTENT.size + 4], "little"
     ):
         return None

@@ -9,13 +9,14 @@ from dataclasses import replace
 import anyio
 
 from sheepdog.api import Buffer, SheepdogError
-from sheepdog_frontend_http.container import Changed, Container, Found, garbage_name, version
+from sheepdog_frontend_http.container import Changed, Container, Found
+from sheepdog_frontend_http.hidden import garbage_name, version
 from sheepdog_frontend_http.layout import BLOCK_BYTES, Onode
 from sheepdog_frontend_http.tasks import one_error
 
 PIECE_BYTES = 1024 * 1024
 AHEAD = 3  # pieces that are read while others are sent
-CHECK_S = 8.0  # between looks whether the version is still kept for us
+CHECK_S = 1.0  # the blocks of a version stay for so long after ``keep`` began: not more than ``keeper.SETTLE_S``
 
 
 class Vanished(Exception):
@@ -64,7 +65,6 @@ async def feed(
     clock = container.services.clock
     with container.reads(onode), one_error():
         async with container.data.using(), anyio.create_task_group() as tasks:
-            await keep(container, onode)  # from now on others see that somebody reads
             left = pieces(onode, start, length)
             waiting: deque[_Piece] = deque()
 
@@ -77,27 +77,27 @@ async def feed(
 
             for _ in range(AHEAD):
                 begin()
-            checked = clock.monotonic()
+            checked = float("-inf")
             while waiting:
                 piece = waiting.popleft()
                 await piece.there.wait()
-                if clock.monotonic() - checked > CHECK_S:
-                    await keep(container, onode)
-                    checked = clock.monotonic()
+                now = clock.monotonic()
+                if now - checked >= CHECK_S and await keep(container, onode):
+                    checked = now
                 if piece.data is None:
                     raise Vanished(f"an object of {container.name} was deleted while it was read")
                 begin()
                 await write(piece.data)
 
 
-async def keep(container: Container, onode: Onode) -> None:
-    """The blocks of this version have been its own up to now, and stay so for a while (``keeper``).
+async def keep(container: Container, onode: Onode) -> bool:
+    """The blocks of this version have been its own up to now. Returns whether they stay so for ``CHECK_S``.
 
     :raises Vanished: they have not.
     """
     now = await container.find(onode.name)
     if now is not None and (now.onode.extents, version(now.onode)) == (onode.extents, version(onode)):
-        return
+        return True
     name = garbage_name(onode.extents)
     waste = await container.find(name)
     if waste is None or waste.onode.metadata.get("of") != version(onode):  # also when it is about to go
@@ -107,4 +107,5 @@ async def keep(container: Container, onode: Onode) -> None:
     except Changed:
         raise Vanished(f"an object of {container.name} was deleted while it was read") from None
     except SheepdogError:
-        pass  # the next look tries it again; there is time for several
+        return False
+    return True

@@ -13,6 +13,7 @@ from sheepdog_frontend_http.accounts import Accounts, BadName, NoAccount, NoCont
 from sheepdog_frontend_http.container import Changed
 from sheepdog_frontend_http.http import Answer, ClientGone, Malformed, Request, TooLarge, segments
 from sheepdog_frontend_http.options import Options
+from sheepdog_frontend_http.reader import Vanished
 from sheepdog_frontend_http.s3_errors import NotModified, S3Error
 from sheepdog_frontend_http.s3_objects import Call
 from sheepdog_frontend_http.users import Identity, Users, identity
@@ -146,7 +147,7 @@ def refusal_for(error: Exception, request: Request) -> tuple[int, str, str]:
         return 507, "StorageFull", "The cluster is full"
     if isinstance(error, Changed):
         return 409, "OperationAborted", str(error)
-    if isinstance(error, (SheepdogError, TimeoutError)):
+    if isinstance(error, (SheepdogError, TimeoutError, Vanished)):
         logger.warning("%s %s: %s", request.method, request.path.decode("latin-1"), str(error) or "it took too long")
         return 503, "ServiceUnavailable", "The cluster cannot do that at the moment: please try again"
     logger.error("%s %s failed", request.method, request.path.decode("latin-1"), exc_info=error)

@@ -38,7 +38,7 @@ MISSING: Final = (
 async def list_all(call: Call) -> None:
     """GET /: the buckets of the user."""
     try:
-        _, pages = await call.accounts.summary(call.account)
+        pages = await call.accounts.containers(call.account)
     except NoAccount:
         pages = []
     rows = [
@@ -147,7 +147,7 @@ async def _list(call: Call, *, second: bool) -> None:
 
     async with call.accounts.bucket(call.account, call.bucket) as bucket:
         await bucket.index.refresh()
-        rows, more = listing(bucket.index, prefix=prefix, delimiter=delimiter, start=start, limit=limit)
+        rows, more = await listing(bucket.index, prefix=prefix, delimiter=delimiter, start=start, limit=limit)
     contents: list[tuple[str, Value]] = []
     for row in rows:
         if row.entry is None:
@@ -193,7 +193,7 @@ async def _list_versions(call: Call) -> None:
 
     async with call.accounts.bucket(call.account, call.bucket) as bucket:
         await bucket.index.refresh()
-        rows, more = listing(bucket.index, prefix=prefix, delimiter=delimiter, start=start, limit=limit)
+        rows, more = await listing(bucket.index, prefix=prefix, delimiter=delimiter, start=start, limit=limit)
     result: list[tuple[str, Value]] = [
         ("Name", call.bucket), ("Prefix", shown(prefix)), ("KeyMarker", shown(start)), ("MaxKeys", limit),
         ("IsTruncated", more and limit > 0),

@@ -1,6 +1,6 @@
 """S3's uploads in parts: each part is stored as it comes, and the object is made of their blocks without copying.
 
-An upload is a hidden onode (``container.MULTIPART``) whose data says for which object it is; its parts are hidden
+An upload is a hidden onode (``hidden.MULTIPART``) whose data says for which object it is; its parts are hidden
 onodes behind it. They can come through any sheep, in any order, and again.
 """
 
@@ -9,29 +9,28 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Sequence
-from dataclasses import replace
+from contextlib import suppress
 from hashlib import md5
 from itertools import pairwise
 from typing import Any, Final
 
-import anyio
-
 from sheepdog.api import Buffer
 from sheepdog_frontend_http.accounts import Bucket
 from sheepdog_frontend_http.conditions import check_read, check_write
-from sheepdog_frontend_http.container import MULTIPART, Changed, Container, Found, part_name
+from sheepdog_frontend_http.container import Changed, Container, Found
+from sheepdog_frontend_http.hidden import MULTIPART, part_name
 from sheepdog_frontend_http.http import Unsatisfiable, parse_range
-from sheepdog_frontend_http.layout import EXTENTS_MAX, Extent, Onode
+from sheepdog_frontend_http.layout import BLOCK_BYTES, EXTENTS_MAX, Extent, Onode
 from sheepdog_frontend_http.payload import Payload
 from sheepdog_frontend_http.reader import feed
 from sheepdog_frontend_http.s3_errors import S3Error
 from sheepdog_frontend_http.s3_objects import Call, check_key, find, iso_date, metadata_of, source, source_of
+from sheepdog_frontend_http.tasks import for_each
 from sheepdog_frontend_http.upload import discard, received, uploading
 from sheepdog_frontend_http.xmltext import Value, document, parse
 
 PARTS_MAX: Final = 10_000
 PART_BYTES_MIN: Final = 5 * 1024 * 1024  # but for the last one
-LOOKS_MAX: Final = 16
 
 
 def head_name(upload_id: str) -> bytes:
@@ -93,7 +92,7 @@ async def put_part(call: Call) -> None:
         head, _ = await head_of(container, call)
         name = part_name(head.onode.name, number)
         if "x-amz-copy-source" in call.headers:
-            made = await _copy_part(call, container, name)
+            made = await _copy_part(call, container, head, name)
             result = [("LastModified", iso_date(made.modified)), ("ETag", f'"{made.etag}"')]
             await call.answer.whole(200, document("CopyPartResult", result), content_type="application/xml")
             return
@@ -102,12 +101,12 @@ async def put_part(call: Call) -> None:
         async with received(container, data, payload.digests, inline=False, expected=payload.length) as content:
             sums = payload.verify()
             made = content.onode(container, name)
-            await container.change(name, lambda old: (made, content.data), sources=content.sources)
+            await container.change(name, lambda old: (made, content.data), sources=content.sources, needs=[head])
     shown = [("ETag", f'"{made.etag}"'), *((f"x-amz-checksum-{kind}", value) for kind, value in sums.items())]
     await call.answer.whole(200, b"", shown)
 
 
-async def _copy_part(call: Call, container: Container, name: bytes) -> Onode:
+async def _copy_part(call: Call, container: Container, head: Found, name: bytes) -> Onode:
     source_bucket, source_key = source_of(call)
     async with source(call, source_bucket) as other:
         found = await find(other.container, source_key)
@@ -127,7 +126,7 @@ async def _copy_part(call: Call, container: Container, name: bytes) -> Onode:
                 await feed(other.container, found, start, length, upload.write)
                 content = await upload.finish()
                 made = content.onode(container, name)
-                await container.change(name, lambda old: (made, content.data), sources=content.sources)
+                await container.change(name, lambda old: (made, content.data), sources=content.sources, needs=[head])
     return made
 
 
@@ -161,7 +160,9 @@ async def _complete(call: Call, container: Container, wanted: Sequence[tuple[int
         # A client that heard no answer asks again.
         there = await container.find(call.key)
         if there is not None and there.onode.metadata.get("upload") == call.query["uploadId"]:
-            return there.onode
+            with suppress(ValueError):
+                if there.onode.md5 == md5(bytes.fromhex("".join(etag for _, etag in wanted))).digest():
+                    return there.onode
         raise
     parts = await _parts(container, head, wanted)
     if any(part.onode.size < PART_BYTES_MIN for part in parts[:-1]):
@@ -169,10 +170,6 @@ async def _complete(call: Call, container: Container, wanted: Sequence[tuple[int
     extents = joined([part.onode for part in parts])
     if len(extents) > EXTENTS_MAX:
         raise S3Error("EntityTooLarge", "The object would lie in too many pieces")
-    # Written down first: should this sheep die, the parts go together with the upload.
-    upload["done"] = _runs([number for number, _ in wanted])
-    data = json.dumps(upload).encode()
-    head = await container.rewrite(head, replace(head.onode, size=len(data)), data)
     now = container.now()
     made = Onode(
         call.key, sum(part.onode.size for part in parts), now // 10**9, now, container.data.vid, extents,
@@ -194,17 +191,13 @@ async def _complete(call: Call, container: Container, wanted: Sequence[tuple[int
 async def _parts(container: Container, head: Found, wanted: Sequence[tuple[int, str]]) -> list[Found]:
     """:raises S3Error: one of them did not come, or is another one."""
     found: dict[int, Found] = {}
-    waiting = iter(wanted)
 
-    async def work() -> None:
-        for number, etag in waiting:
-            part = await container.find(part_name(head.onode.name, number))
-            if part is not None and part.onode.etag == etag:
-                found[number] = part
+    async def look(one: tuple[int, str]) -> None:
+        part = await container.find(part_name(head.onode.name, one[0]))
+        if part is not None and part.onode.etag == one[1]:
+            found[one[0]] = part
 
-    async with anyio.create_task_group() as tasks:
-        for _ in range(min(LOOKS_MAX, len(wanted))):
-            tasks.start_soon(work)
+    await for_each(wanted, look)
     if missing := [number for number, _ in wanted if number not in found]:
         raise S3Error("InvalidPart", f"Part {missing[0]} did not come, or has another ETag")
     return [found[number] for number, _ in wanted]
@@ -216,31 +209,23 @@ def joined(onodes: Sequence[Onode]) -> tuple[Extent, ...]:
     for onode in onodes:
         for one in onode.extents:
             last = made[-1] if made else None
-            if last and last.start + last.count == one.start and last.length == last.count * (4 << 20):
+            if last and last.start + last.count == one.start and last.length == last.count * BLOCK_BYTES:
                 made[-1] = Extent(last.start, last.count + one.count, last.length + one.length)
             else:
                 made.append(one)
     return tuple(made)
 
 
-def _runs(numbers: Sequence[int]) -> list[list[int]]:
-    runs: list[list[int]] = []
-    for number in numbers:
-        if runs and runs[-1][1] == number - 1:
-            runs[-1][1] = number
-        else:
-            runs.append([number, number])
-    return runs
-
-
 async def abort(call: Call) -> None:
     """DELETE ?uploadId: the upload is over, and its space is free soon."""
     async with call.accounts.bucket(call.account, call.bucket) as bucket:
         head, _ = await head_of(bucket.container, call)
-        await discard(bucket.container, head.onode.name)  # from now on the keeper takes its parts for orphans
+        if not await bucket.container.release(head):  # from now on the keeper takes its parts for orphans
+            raise _no_upload()
         await bucket.index.refresh()
-        for part in bucket.index.hidden(head.onode.name + b"/"):
-            await discard(bucket.container, part.name)
+        for entry in await bucket.index.hidden(head.onode.name + b"/"):
+            if (part := await bucket.container.find(entry.name)) is not None:
+                await discard(bucket.container, part)
     await call.answer.whole(204)
 
 
@@ -251,7 +236,7 @@ async def list_parts(call: Call) -> None:
     async with call.accounts.bucket(call.account, call.bucket) as bucket:
         head, _ = await head_of(bucket.container, call)
         await bucket.index.refresh()
-        parts = [(int(part.name[-5:]), part) for part in bucket.index.hidden(head.onode.name + b"/")]
+        parts = [(int(part.name[-5:]), part) for part in await bucket.index.hidden(head.onode.name + b"/")]
     behind = [one for one in parts if one[0] > marker]
     shown = behind[:limit]
     rows: list[tuple[str, Value]] = [
@@ -294,7 +279,7 @@ async def _uploads(bucket: Bucket) -> list[tuple[str, str, int]]:
     """(key, id, when it began) of all uploads in parts, in order."""
     await bucket.index.refresh()
     uploads = []
-    for entry in bucket.index.hidden(MULTIPART):
+    for entry in await bucket.index.hidden(MULTIPART):
         if entry.name.count(b"/") == 1:
             found = await bucket.container.find(entry.name)
             found = await bucket.container.whole(found) if found else None

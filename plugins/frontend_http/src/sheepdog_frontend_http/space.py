@@ -7,8 +7,9 @@ and whoever is next to hold the volume ends it.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
+from itertools import chain, islice
 
 import anyio
 
@@ -16,8 +17,11 @@ from sheepdog.api import HeldMap, Hypervolume, StoreFull
 from sheepdog_frontend_http.demand import OnDemand
 from sheepdog_frontend_http.layout import INTENT_AT, NO_INTENT, PAGE_BYTES, Extent, FreeTable, Intent, unpack_intent
 
-OwnerOf = Callable[[Intent], Awaitable[Sequence[Extent]]]
-"""What the onode owns that an intent names; nothing if it is not there (any more)."""
+HOLD_S = 60.0
+REMOVALS_MAX = 256  # blocks that are removed while uploads wait for the allocator
+
+OwnerOf = Callable[[int, int], Awaitable[Sequence[Extent]]]
+"""``await owner_of(slot, change)``: what that hidden onode owns; nothing if it is gone."""
 
 Remove = Callable[[int, int], Awaitable[None]]
 """``await remove(slot, change)``: that hidden onode is gone."""
@@ -51,7 +55,7 @@ class Space:
         :param claim: writes them down there.
         :raises StoreFull: none is free.
         """
-        async with self._changing() as map_:
+        async with self.holding() as map_:
             try:
                 first, taken = self._table.allocate(count, after=after)
             except ValueError as error:
@@ -64,31 +68,48 @@ class Space:
             await self._intend(None)
         return first, taken
 
-    async def free(self, extents: Sequence[Extent], slot: int, change: int) -> None:
-        """The blocks of a hidden onode are free, and it is gone. Nobody may read them any more."""
-        await self.volume.remove([block for one in extents for block in range(one.start, one.start + one.count)])
-        async with self._changing() as map_:
-            intent = Intent(frees=True, slot=slot, change=change)
-            await self._intend(intent)
-            await self._give_back(map_, extents, intent)
-            await self._remove(slot, change)
-            await self._intend(None)
+    async def free(self, slot: int, change: int) -> None:
+        """The blocks of a condemned hidden onode are free, and it is gone.
+
+        Several sheep may call this for one onode. Blocks are removed only while the allocator is held and the onode is
+        known to own them, because they may belong to another object as soon as the first caller has finished.
+        """
+        removed = 0
+        while True:
+            async with self.holding() as map_:
+                extents = await self._owner_of(slot, change)
+                if not extents:
+                    return
+                batch = list(islice(_blocks(extents), removed, removed + REMOVALS_MAX))
+                await self.volume.remove(batch)
+                removed += len(batch)
+                if removed == sum(one.count for one in extents):
+                    intent = Intent(frees=True, slot=slot, change=change)
+                    await self._intend(intent)
+                    await self._give_back(map_, extents, intent)
+                    await self._remove(slot, change)
+                    await self._intend(None)
+                    return
 
     async def _give_back(self, map_: HeldMap, extents: Sequence[Extent], intent: Intent) -> None:
         for one in extents:
             self._table.free(one.start, one.count)
         await self._save(intent)
-        await map_.drop([block for one in extents for block in range(one.start, one.start + one.count)])
+        await map_.drop(list(_blocks(extents)))
 
     @asynccontextmanager
-    async def _changing(self) -> AsyncIterator[HeldMap]:
+    async def holding(self) -> AsyncIterator[HeldMap]:
+        """This task alone takes and frees blocks inside the block, and no earlier attempt is half done.
+
+        The block is not cancelled with its caller, so none of its writes can land after it.
+        """
         async with self._lock, self.volume.hold() as map_:
-            if map_.turn != self._turn:
-                self._turn = 0
-                await self._take_over(map_)
-            turn, self._turn = map_.turn, 0  # until it has gone well
-            yield map_
-            self._turn = turn
+            with anyio.fail_after(HOLD_S, shield=True):
+                turn, self._turn = self._turn, 0  # until it has gone well
+                if map_.turn != turn:
+                    await self._take_over(map_)
+                yield map_
+                self._turn = map_.turn
 
     async def _take_over(self, map_: HeldMap) -> None:
         """The table as it is stored; what somebody left half done is ended."""
@@ -102,9 +123,8 @@ class Space:
         intent = unpack_intent(await self.volume.read(0, INTENT_AT, len(NO_INTENT)) or NO_INTENT)
         if intent is None:
             return
-        owned = await self._owner_of(intent)
+        owned = await self._owner_of(intent.slot, intent.change)
         if intent.frees and owned:
-            await self.volume.remove([block for one in owned for block in range(one.start, one.start + one.count)])
             await self._give_back(map_, owned, intent)
             await self._remove(intent.slot, intent.change)
         elif not intent.frees and not any(one.start <= intent.start < one.start + one.count for one in owned):
@@ -121,3 +141,7 @@ class Space:
             await self.volume.write(0, 0, packed)
         else:
             await self.volume.create(0, packed.ljust(INTENT_AT, b"\0") + intent.pack())
+
+
+def _blocks(extents: Sequence[Extent]) -> Iterator[int]:
+    return chain.from_iterable(range(one.start, one.start + one.count) for one in extents)

@@ -15,7 +15,8 @@ from urllib.parse import unquote_to_bytes
 
 from sheepdog.api import Buffer, SheepdogError, StoreFull
 from sheepdog_frontend_http.accounts import Accounts, BadName, NoAccount, NoContainer, NotEmpty
-from sheepdog_frontend_http.container import UPLOAD, Changed, Container, Found
+from sheepdog_frontend_http.container import Changed, Container, Found
+from sheepdog_frontend_http.hidden import UPLOAD
 from sheepdog_frontend_http.http import Answer, ClientGone, Malformed, Request, TooLarge, http_date
 from sheepdog_frontend_http.index import listing
 from sheepdog_frontend_http.layout import (
@@ -27,8 +28,8 @@ from sheepdog_frontend_http.layout import (
     pack_metadata,
 )
 from sheepdog_frontend_http.options import Options
-from sheepdog_frontend_http.reader import feed
-from sheepdog_frontend_http.upload import claim, discard, received, uploading
+from sheepdog_frontend_http.reader import Vanished, feed
+from sheepdog_frontend_http.upload import claim, received, uploading
 from sheepdog_frontend_http.users import Identity, Users, identity
 
 logger = logging.getLogger(__name__)
@@ -169,7 +170,7 @@ class Swift:
             return
         query = request.query
         async with self._accounts.bucket(account, container) as bucket:
-            page = await bucket.container.page()
+            page = await bucket.container.totals()
             counts = [("X-Container-Object-Count", str(page.count)), ("X-Container-Bytes-Used", str(page.used))]
             if request.method == "HEAD":
                 await answer.whole(204, b"", counts)
@@ -181,7 +182,7 @@ class Swift:
             if path := query.get("path"):
                 prefix, delimiter = path.strip("/").encode() + b"/", b"/"
             limit = _limit(query.get("limit"))
-            rows, _ = listing(bucket.index, prefix=prefix, delimiter=delimiter, start=marker, limit=limit)
+            rows, _ = await listing(bucket.index, prefix=prefix, delimiter=delimiter, start=marker, limit=limit)
         shown: list[dict[str, Any]] = []
         for row in rows:
             if end and row.name >= end:
@@ -264,7 +265,7 @@ def refusal_for(error: Exception, request: Request) -> Refused:
         return Refused(409, "Somebody else has changed the object meanwhile")
     if isinstance(error, StoreFull):
         return Refused(503, "The cluster is full")
-    if isinstance(error, (SheepdogError, TimeoutError)):
+    if isinstance(error, (SheepdogError, TimeoutError, Vanished)):
         logger.warning("%s %s: %s", request.method, request.path.decode("latin-1"), str(error) or "it took too long")
         return Refused(503, "The cluster cannot do that at the moment: please try again")
     logger.error("%s %s failed", request.method, request.path.decode("latin-1"), exc_info=error)
@@ -306,13 +307,9 @@ def upload_name(name: bytes) -> bytes:
 
 
 async def _get(request: Request, answer: Answer, container: Container, name: bytes) -> None:
-    while True:
-        found = await container.find(name)
-        if found is None:
-            raise Refused(404, "There is no such object")
-        whole = await container.whole(found)
-        if whole is not None:
-            break
+    whole = await container.load(name)
+    if whole is None:
+        raise Refused(404, "There is no such object")
     onode = whole.onode
     if not onode.complete:
         await answer.whole(206)
@@ -441,14 +438,17 @@ async def _end(container: Container, name: bytes) -> None:
             raise Refused(404, "There is no such object")
         return replace(old.onode, complete=True, modified=container.now()), old.data[: old.onode.size]
 
-    await container.change(name, decide)
+    await container.change(name, decide, whole=True)
 
 
 async def _delete(container: Container, name: bytes, *, force: bool) -> None:
     if await container.find(upload_name(name)) is not None:
         if not force:
             _refuse_second(Found(0, Onode(name)))
-        await discard(container, upload_name(name))
+        # The blocks become garbage rather than free, because the upload may still write to them. The allocator is
+        # held so that none of them is half allocated.
+        async with container.space.holding():
+            await container.change(upload_name(name), lambda old: None)
 
     def decide(old: Found | None) -> None:
         if old is None:

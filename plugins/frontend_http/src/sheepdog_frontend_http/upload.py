@@ -2,13 +2,15 @@
 
 Small objects stay in memory until their onode is written. Larger ones go into blocks of the data volume as they come;
 the blocks belong to a hidden onode (``UPLOAD``) meanwhile. If the upload ends early it takes them along; if its sheep
-dies the keeper of another one does that (``keeper``), once nobody has touched the hidden onode for a while.
+dies the keeper of another one does that (``keeper``), once no sheep has touched the hidden onode for a while.
+
+A touch is thus a lease on the blocks. The upload starts a write only while the write is sure to end within the lease.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from hashlib import md5
@@ -18,7 +20,8 @@ import anyio
 from anyio.abc import TaskGroup
 
 from sheepdog.api import Buffer, SheepdogError
-from sheepdog_frontend_http.container import UPLOAD, Changed, Container, Found, insist
+from sheepdog_frontend_http.container import Container, Found, Gone, insist
+from sheepdog_frontend_http.hidden import UPLOAD
 from sheepdog_frontend_http.layout import BLOCK_BYTES, INLINE_BYTES_MAX, Extent, Onode
 from sheepdog_frontend_http.tasks import one_error
 
@@ -27,7 +30,8 @@ BLOCKS_MORE_MAX = 256
 WRITES_MAX = 2  # blocks of one upload on their way to the disks
 HASH_HERE_BYTES = 64 * 1024  # less is hashed at once, without a worker thread
 STORE_S = 25.0  # for one block
-TOUCH_S = 8.0  # the hidden onode is touched so often, for others to see that somebody is there
+TOUCH_S = 8.0  # the hidden onode is touched so often, for other sheep to see that the upload goes on
+LEASE_S = 30.0  # writes start for so long after a touch; with STORE_S that is less than ``keeper.SILENCE_S``
 CLEANUP_S = 30.0
 
 
@@ -85,7 +89,9 @@ class Upload:
         self._more = BLOCKS_FIRST
         self._writes = anyio.Semaphore(WRITES_MAX)
         self._hashing = anyio.Lock()
-        self._owning = anyio.Lock()  # who changes the hidden onode
+        self._owning = anyio.Lock()  # for changes of the hidden onode
+        self._touched = float("-inf")  # when the last successful touch began
+        self._finished = False
 
     async def write(self, data: Buffer) -> None:
         """More data. It may be reused after the call."""
@@ -106,6 +112,8 @@ class Upload:
             await self._send()
         for _ in range(WRITES_MAX):  # all of them have ended
             await self._writes.acquire()
+        async with self._owning:
+            self._finished = True  # from here on the hidden onode is the commit's
         extents: list[Extent] = []
         blocks, size = self._used, self._size
         for one in self._extents:
@@ -129,6 +137,9 @@ class Upload:
     async def _store(self, number: int, block: bytearray) -> None:
         async with anyio.create_task_group() as both:
             both.start_soon(self._hash, block)
+            while self._container.services.clock.monotonic() - self._touched > LEASE_S:
+                async with self._owning:
+                    await self._rewrite()
             # If the upload ends early its blocks go to others: nothing may be on its way to them then.
             with anyio.fail_after(STORE_S, shield=True):
                 await insist(lambda: self._container.data.create(number, block))
@@ -176,15 +187,23 @@ class Upload:
     async def _rewrite(self, **changes: Any) -> None:  # Any: fields of an onode
         assert self.source is not None, "blocks belong to an onode"
         onode = replace(self.source.onode, modified=self._container.now(), **changes)
+        began = self._container.services.clock.monotonic()
         self.source = await self._container.rewrite(self.source, onode)
+        self._touched = began
 
     async def touch(self) -> None:
-        """Again and again others see that somebody is there."""
+        """Renews the lease until the upload is finished.
+
+        :raises Changed: the upload was given up.
+        """
         while True:
             await anyio.sleep(TOUCH_S)
             async with self._owning:
+                if self._finished:
+                    return
                 if self.source is not None:
-                    await self._rewrite()
+                    with suppress(SheepdogError, TimeoutError):  # the next write notices if the lease has run out
+                        await self._rewrite()
 
 
 @asynccontextmanager
@@ -214,9 +233,7 @@ async def uploading(
     finally:
         source = upload.source if upload is not None else claim
         if source is not None:
-            with anyio.move_on_after(CLEANUP_S, shield=True):
-                await discard(container, source.onode.name)
-            container.uploading.discard(source.onode.name)
+            await discard(container, source)
 
 
 @asynccontextmanager
@@ -249,7 +266,7 @@ async def received(
 
 
 async def claim(container: Container, name: bytes, check: Callable[[Found | None], None] | None = None) -> Found:
-    """A new hidden onode of that name is there, which owns nothing yet. Its upload is said to run here.
+    """A new hidden onode of that name is there, which owns nothing yet.
 
     :param check: raises if the one that there may be forbids it.
     """
@@ -259,32 +276,13 @@ async def claim(container: Container, name: bytes, check: Callable[[Found | None
             check(old)
         return Onode(name, modified=container.now(), allocator=container.data.vid, complete=False), b""
 
-    container.uploading.add(name)
-    try:
-        await container.change(name, decide)
-        found = await container.find(name)
-        if found is None:
-            raise Changed(f"an upload to {container.name} was given up")
-    except BaseException:
-        container.uploading.discard(name)
-        raise
+    found = await container.change(name, decide)
+    assert found is not None, "a version was decided on"
     return found
 
 
-async def discard(container: Container, name: bytes, left: Found | None = None) -> None:
-    """A hidden onode is gone, and its blocks are free. If that cannot be done now the keeper does it later.
-
-    :param left: the onode, if it is known.
-    """
-    try:
-        left = left or await container.find(name)
-        if left is not None and left.onode.extents:
-            await container.space.free(left.onode.extents, left.slot, left.onode.change)
-        elif left is not None:
-            await container.change(name, _nothing)
-    except (SheepdogError, TimeoutError):
-        pass
-
-
-def _nothing(old: Found | None) -> None:
-    """What is to come after a version that goes."""
+async def discard(container: Container, found: Found) -> None:
+    """A hidden onode is gone, and its blocks are free. If that cannot be done now the keeper does it later."""
+    with anyio.move_on_after(CLEANUP_S, shield=True), suppress(SheepdogError, TimeoutError, Gone):
+        if await container.at(found.slot) is not None:  # usually a commit has taken it
+            await container.release(found)

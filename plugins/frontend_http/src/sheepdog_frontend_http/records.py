@@ -1,0 +1,58 @@
+"""Private records: what a container keeps in its directory besides objects, namely its index and its settings.
+
+The original and sheep of 1.1.0 take their blocks for deleted entries. They neither list nor count them, and overwrite
+one only if the name of a new object hashes to its block.
+"""
+
+from __future__ import annotations
+
+from sheepdog.api import HeldMap
+from sheepdog_frontend_http.container import Container, insist
+from sheepdog_frontend_http.directory import named
+from sheepdog_frontend_http.layout import pack_record, record_bytes, unpack_record
+from sheepdog_frontend_http.tasks import NamedLocks
+
+
+class Records:
+    """The private records of one container, by names that begin with ``layout.PRIVATE``."""
+
+    def __init__(self, container: Container) -> None:
+        self._volume = container.volume
+        self._directory = container.directory
+        self._names = NamedLocks()
+
+    async def read(self, name: bytes) -> bytes | None:
+        """The content of the record; ``None`` if there is none.
+
+        :raises Damaged: it does not match its checksum.
+        """
+        while (found := await self._directory.find(name)) is not None:
+            slot, data = found
+            if record_bytes(data) > len(data):
+                data = await self._volume.read(slot, 0, record_bytes(data)) or bytes(len(data))
+            if named(data, name) and record_bytes(data) <= len(data):  # else it was replaced between the two reads
+                return unpack_record(data)
+        return None
+
+    async def write(self, map_: HeldMap, name: bytes, content: bytes) -> None:
+        """The record has this content, or after a failure the old one."""
+        block = pack_record(name, content)
+        async with self._names.all([name]):
+            look = await self._directory.look(name)
+            slot = look.found[0] if look.found else await self._directory.place(name, look)
+            self._directory.pin(slot)  # no journal would bridge this block for an onode behind it
+            try:
+                await map_.add([slot])
+                await insist(lambda: self._volume.create(slot, block), map_)
+            finally:
+                self._directory.placed(slot)
+            await self._directory.reachable(slot)
+
+    async def remove(self, map_: HeldMap, name: bytes) -> None:
+        """There is no such record."""
+        async with self._names.all([name]):
+            if (found := await self._directory.find(name)) is not None:
+                try:
+                    await self._directory.remove(found[0], map_)
+                finally:
+                    self._directory.placed(found[0])
