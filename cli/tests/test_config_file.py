@@ -31,6 +31,7 @@ SAME = {
     "port": ("7001", "7001"),
     "recovery": ("{ max = 50, interval = 100 }", "max=50,interval=100"),
     "recovery-delay": ("30", "30"),
+    "local-access": ('"socket"', "socket"),
     "resume-after": ("30", "30"),
     "volume-keys": ('"/etc"', "/etc"),
     "redundancy": ('"ec"', "ec"),

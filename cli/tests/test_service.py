@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -71,3 +72,30 @@ def test_unit_waits_for_mounts(tmp_path: Path) -> None:
     mounts = [line.removeprefix("RequiresMountsFor=") for line in lines if line.startswith("RequiresMountsFor=")]
     assert mounts == ["/srv/base", '"/mnt/a b"', "/mnt/c", "/mnt/fast"]
     assert "StartLimitIntervalSec=0" in lines[: lines.index("[Service]")]
+
+
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze (Debian: systemd)")
+def test_confined_unit(tmp_path: Path) -> None:
+    """With a user of its own the unit scores below 4, and can still renew certificates and hand over its socket."""
+    config, unit = tmp_path / "sheep.toml", tmp_path / "sheepdog.service"
+    config.write_text('directory = "/srv/base"\nnbd = "unix:/run/sheepdog/nbd.sock,group=kvm"\n')
+    unit.write_text(unit_text("/bin/true", str(config), user=False, account="sheepdog"))
+
+    for words in (["security", "--offline=true", "--threshold=39"], ["verify", "--man=no"]):
+        checked = subprocess.run(["systemd-analyze", *words, str(unit)], capture_output=True, text=True, check=False)
+        assert (checked.returncode, checked.stderr) == (0, ""), checked.stdout
+    lines = unit.read_text().splitlines()
+    assert {"User=sheepdog", f"ReadWritePaths={tmp_path}"} <= set(lines)
+    assert any(line.startswith("SupplementaryGroups=kvm") for line in lines)
+
+
+def test_journal_priorities(tmp_path: Path) -> None:
+    """Where stderr is the journal, each line begins with its priority."""
+    with open(tmp_path / "journal", "w") as journal:
+        status = os.fstat(journal.fileno())
+        environment = os.environ | {"JOURNAL_STREAM": f"{status.st_dev}:{status.st_ino}"}
+        command = [sys.executable, "-m", "sheepdog_cli.sheep", "-f", f"{tmp_path}/no/such/directory"]
+        subprocess.run(command, env=environment, stderr=journal, check=False)
+
+    lines = (tmp_path / "journal").read_text().splitlines()
+    assert lines and all(line.startswith("<3>") for line in lines)

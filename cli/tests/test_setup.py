@@ -13,7 +13,7 @@ import pytest
 from sheepdog.errors import ConfigError
 from sheepdog.testing.sheep_process import ports_in_a_row
 from sheepdog.toolkit import textfiles
-from sheepdog_cli.setup import addresses, choices, command, driver, files
+from sheepdog_cli.setup import addresses, choices, command, driver, files, first
 from sheepdog_cli.setup.choices import Given
 from sheepdog_cli.setup.files import Settings
 from sheepdog_cli.setup.questions import Questions
@@ -284,3 +284,16 @@ def test_set_up_before(host, monkeypatch, capsys, unfinished, words, said) -> No
     assert run(monkeypatch, "init", "--yes", *words) == 1
     assert said in capsys.readouterr().err
     assert path.read_text() == before
+
+
+def test_local_access(monkeypatch) -> None:
+    """On a terminal the default is socket. Without one it is loopback, as released. Socket needs TLS."""
+    assert first._local_access(Given(), typed(monkeypatch, "")) == "socket"
+    assert first._local_access(Given(), Questions(False)) == "loopback"
+    assert first._local_access(Given(flags={"no-tls"}), typed(monkeypatch)) == "loopback"
+    for given, words in (
+        (Given({"local-access": "socket"}, flags={"no-tls"}), "needs TLS"),
+        (Given({"local-access": "unix"}), "socket or loopback is expected"),
+    ):
+        with pytest.raises(ConfigError, match=words):
+            first._local_access(given, Questions(False))

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import os
+import pwd
 import sys
+import tempfile
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from sheepdog.errors import ConfigError
-from sheepdog_cli.setup import service
+from sheepdog_cli.setup import account, service
+from sheepdog_cli.setup.files import Settings
 from sheepdog_cli.setup.service import Systemd, start_in_background
 
 
@@ -78,3 +82,31 @@ def test_program(monkeypatch) -> None:
     monkeypatch.setattr(sys, "argv", [str(Path(service.__file__)), "init"])
 
     assert service.program() == str(Path(sys.executable).with_name("sheep"))
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
+def test_user_of_its_own(programs, capsys) -> None:
+    """The user gets the secrets and an empty data directory. What is not the sheep's alone is never given away."""
+    programs(useradd=1)
+    uid = pwd.getpwnam("nobody").pw_uid
+    with tempfile.TemporaryDirectory() as name:
+        base = Path(name)
+        base.chmod(0o755)
+        (base / "sheepdog").mkdir()
+        (base / "sheepdog" / "secret").touch()
+        config = str(base / "sheepdog" / "sheep.toml")
+        settings = Settings("raft:a:1", "127.0.0.1", 7000, str(base / "data"))
+        for changed, path, program, user, why in (
+            ({}, str(base / "sheep.toml"), "/bin/true", "nobody", "not in a directory of its own"),
+            ({"directory": name}, config, "/bin/true", "nobody", "has files of another user"),
+            ({"cluster": "corosync"}, config, "/bin/true", "nobody", "its cluster driver"),
+            ({}, config, "/bin/false", "nobody", "cannot run /bin/false"),
+            ({}, config, "/bin/true", "no-such-user", "useradd cannot make"),
+        ):
+            assert account.prepare(replace(settings, **changed), path, program, user) is None
+            assert why in capsys.readouterr().out
+        assert not [path for path in (base, *base.rglob("*")) if path.stat().st_uid]
+
+        assert account.prepare(settings, config, "/bin/true", "nobody") == "nobody"
+        assert [path.stat().st_uid for path in base.rglob("*")] == [uid] * 3
+    assert programs()[0].startswith("useradd --system")

@@ -22,9 +22,12 @@ pytestmark = [pytest.mark.processes]
 
 
 def health(cluster: SheepCluster, *words: str, node: int = 0) -> tuple[int, Any]:  # Any: JSON
-    """Exit code and document, which is empty if no sheep answers."""
+    """Exit code and document, which is empty if no sheep answers. The notice about local access is left out."""
     done = cluster.dog("cluster", "health", "--json", *words, node=node, check=False)
-    return done.returncode, json.loads(done.stdout or b"{}")
+    document = json.loads(done.stdout or b"{}")
+    if document:
+        document["problems"] = [problem for problem in document["problems"] if problem["about"] != "local-access"]
+    return done.returncode, document
 
 
 def on_terminal(cluster: SheepCluster, *words: str) -> str:
@@ -49,7 +52,7 @@ def test_from_whole_to_whole(fresh_cluster: Callable[..., SheepCluster]) -> None
     write(cluster, "alpha", 0, b"x" * MiB)
     code, document = health(cluster)
     assert (code, document["state"], document["problems"]) == (0, "healthy", [])
-    assert cluster.dog("cluster", "health").stdout == b"The cluster is healthy.\n"
+    assert cluster.dog("cluster", "health").stdout.startswith(b"The cluster is healthy.\n")
 
     lost = cluster.sheep[2]
     cluster.pause(2)

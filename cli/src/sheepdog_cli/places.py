@@ -11,6 +11,8 @@ CONFIG_VARIABLE = "SHEEPDOG_CONFIG"
 SYSTEM_CONFIG = "/etc/sheepdog/sheep.toml"
 AUTHORITY_NAME = "authority.pem"
 NODE_NAME = "node.pem"
+NBD_SOCKET_NAME = "nbd.sock"
+RUN_DIRECTORY = "/run/sheepdog"
 
 
 def config_path() -> str:
@@ -22,6 +24,15 @@ def config_path() -> str:
 def beside_config(name: str) -> str:
     """The path of a file in the directory of that one."""
     return os.path.join(os.path.dirname(os.path.abspath(config_path())), name)
+
+
+def nbd_socket(config: str) -> str:
+    """The NBD socket of the sheep with this configuration: in /run for the host's own, otherwise beside the file."""
+    directory, name = os.path.split(os.path.abspath(config))
+    prefix = "" if name == "sheep.toml" else f"{os.path.splitext(name)[0]}-"
+    return os.path.join(
+        RUN_DIRECTORY if directory == os.path.dirname(SYSTEM_CONFIG) else directory, prefix + NBD_SOCKET_NAME
+    )
 
 
 def _own_config() -> str:
@@ -61,6 +72,27 @@ def local_certificate() -> tuple[str, str | None, str | None] | None:
         return None
     cert, key, ca = (os.path.join(directory, words[what]) if what in words else None for what in ("cert", "key", "ca"))
     return (cert, key, ca) if cert else None
+
+
+def local_sockets() -> dict[int, str]:
+    """The administration sockets of this host's sheep by their TCP ports, if local access is by socket.
+
+    :raises ValueError: as ``local_sheep``.
+    """
+    directory, settings = _local_settings()
+    named, port = settings.get("directory"), settings.get("port", 7000)
+    if "transport" not in settings or not named or not isinstance(port, int):
+        return {}
+    from sheepdog.toolkit.access_file import SOCKET, read_access
+
+    bases = [os.path.join(directory, str(base)) for base in (named if isinstance(named, list) else [named])]
+    try:
+        modes = (str(settings.get("local-access", "")).strip().lower(), read_access(bases[0]).local_access)
+    except ConfigError as error:
+        raise ValueError(str(error)) from None
+    if not any(mode.startswith(SOCKET) for mode in modes):
+        return {}
+    return {port + number: os.path.join(base, "sock") for number, base in enumerate(bases)}
 
 
 def _local_settings() -> tuple[str, dict[str, Any]]:  # Any: whatever a TOML file can hold

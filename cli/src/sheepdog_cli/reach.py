@@ -1,8 +1,8 @@
 """How sheep are reached from here: plain, or with a certificate.
 
 Which certificate: that of the option, else of the environment, else the one of this host's sheep, as its configuration
-names it. The last is shown to sheep of other hosts only: on the same host they take whoever comes, and not everybody
-here may read the file.
+names it. The last is shown to sheep of other hosts only. The sheep of this host is reached without TLS: through its
+Unix socket if local access is by socket, otherwise by TCP.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ import socket
 from collections.abc import Callable
 from typing import TypeAlias
 
-from sheepdog.client.connection import CertificateRefused, open_socket
+from sheepdog.client.connection import CertificateRefused, ConnectError, open_socket
 from sheepdog.errors import ConfigError
-from sheepdog_cli.places import local_certificate
+from sheepdog_cli.places import local_certificate, local_sheep, local_sockets
 
 VARIABLE = "SHEEPDOG_CERTIFICATE"
 
@@ -37,8 +37,19 @@ def opener(certificate: str | None = None) -> Connect:
 
 def _as_this_host(address: str) -> socket.socket:
     stream = open_socket(address)
-    if stream.family == socket.AF_UNIX or stream.getpeername()[0] == stream.getsockname()[0]:
+    if stream.family == socket.AF_UNIX:
         return stream
+    host, port = stream.getpeername()[:2]
+    if host == stream.getsockname()[0]:
+        try:
+            sockets, own_host = local_sockets(), local_sheep()[0]
+        except ValueError:
+            return stream  # the command has said that the configuration is not understood
+        if not sockets:
+            return stream
+        if port in sockets and own_host in (None, host):
+            stream.close()
+            return _open_own(sockets[port])
     try:
         files = local_certificate()
         if files is None:
@@ -53,3 +64,16 @@ def _as_this_host(address: str) -> socket.socket:
             "--certificate ''",
             ours=True,
         ) from error
+
+
+def _open_own(path: str) -> socket.socket:
+    from sheepdog.toolkit.socket_paths import within_reach
+
+    try:
+        with within_reach(path) as short:
+            return open_socket(f"unix:{short}")
+    except (ConnectError, OSError) as error:
+        cause = error if isinstance(error, OSError) else error.__cause__
+        advice = "; run it as root, or name a certificate with --certificate FILE"
+        reason = f"{getattr(cause, 'strerror', error)}{advice if isinstance(cause, PermissionError) else ''}"
+        raise ConnectError(f"failed to connect to {path}: {reason}") from cause

@@ -5,25 +5,32 @@
 
 from __future__ import annotations
 
+import grp
 import os
+import pwd
 import sys
+from contextlib import suppress
 from importlib.resources import files
 from shutil import which
 
 from sheepdog_cli import config_file
+from sheepdog_cli.setup.account import NBD_GROUP, USER
 from sheepdog_cli.sheep_arguments import Arguments, Refused
 
 CONFIG = "/etc/sheepdog/sheep.toml"
+READ_ONLY = ("/usr/", "/etc/", "/boot/", "/efi/")  # under ProtectSystem=full
+HOMES = ("/home/", "/root/", "/run/user/")
 # The manager of a user knows none of these targets, and may not protect its processes from the kernel.
 SYSTEM_ONLY = ("Wants=", "After=", "OOMScoreAdjust=")
 
 
-def unit_text(program: str, config: str, *, user: bool) -> str:
+def unit_text(program: str, config: str, *, user: bool, account: str | None = None) -> str:
     """The unit file. It waits for the mounts of the directories that the configuration names at this moment.
 
     :param program: absolute path of ``sheep``.
     :param config: absolute path of its configuration file.
     :param user: for the service manager of a user (``systemctl --user``), not for that of the system.
+    :param account: the user that a service of the system runs as, without privileges; ``None`` for root.
     :raises ValueError: a path is not absolute: systemd starts services in no directory of yours.
     """
     for path in (program, config):
@@ -32,19 +39,50 @@ def unit_text(program: str, config: str, *, user: bool) -> str:
     text = files("sheepdog_cli").joinpath("data/sheepdog.service").read_text(encoding="utf-8")
     if user:
         text = "".join(line for line in text.splitlines(keepends=True) if not line.startswith(SYSTEM_ONLY))
+    text = text.replace("@CONFINED@\n", "" if user or account is None else _confined(account, config))
     text = text.replace("@TARGET@", "default.target" if user else "multi-user.target")
     text = text.replace("@PROGRAM@", _quoted(program)).replace("@CONFIG@", _quoted(config).replace("$", "$$"))
     return text.replace("@MOUNTS@\n", "".join(f"RequiresMountsFor={_quoted(path)}\n" for path in _directories(config)))
 
 
-def _directories(config: str) -> list[str]:
-    """The directories in which the configured sheep store data; none if the file is missing or wrong."""
+def _confined(account: str, config: str) -> str:
+    """The lines that take from the service whatever a sheep does not need."""
+    text = files("sheepdog_cli").joinpath("data/confined.conf").read_text(encoding="utf-8")
+    # The sheep can give a socket only to a group of which it is a member.
+    nbd = [front_end.options for front_end in _configured(config).front_ends_weaker if front_end.name == "nbd"]
+    groups = {word.removeprefix("group=") for words in nbd for word in words.split(",") if word.startswith("group=")}
+    with suppress(KeyError):
+        groups.add(grp.getgrnam(NBD_GROUP).gr_name)
+    directories = _directories(config)
+    writable = [os.path.dirname(config), *(path for path in directories if path.startswith(READ_ONLY))]
+    at_home = any(path.startswith(HOMES) for path in (config, *directories))
+    text = text.replace("@ACCOUNT@", account).replace("@GROUPS@", " ".join(sorted(groups)))
+    return text.replace("@HOME@", "no" if at_home else "read-only").replace(
+        "@WRITABLE@", " ".join(map(_quoted, writable))
+    )
+
+
+def _configured(config: str) -> Arguments:
+    """What the file says; nothing if it is missing or wrong."""
     arguments = Arguments()
-    arguments.default_paths = list[str]()
     try:
         config_file.apply(config, arguments)
     except Refused:
-        return []
+        return Arguments()
+    return arguments
+
+
+def _owner(config: str) -> str | None:
+    """Our own user, if it owns the data: a host that has run its sheep as root goes on doing so."""
+    with suppress(OSError, KeyError, IndexError):
+        if os.stat(_directories(config)[0]).st_uid == pwd.getpwnam(USER).pw_uid:
+            return USER
+    return None
+
+
+def _directories(config: str) -> list[str]:
+    """The directories in which the configured sheep store data; none if the file is missing or wrong."""
+    arguments = _configured(config)
     paths = [path for of_one_sheep in arguments.default_paths for path in of_one_sheep.split(",")]
     if arguments.journal is not None and arguments.journal.directory is not None:
         paths.append(arguments.journal.directory)
@@ -62,7 +100,8 @@ def main() -> None:
     words = [word for word in sys.argv[1:] if word != "--user"]
     beside = os.path.join(os.path.dirname(sys.executable), "sheep")
     program = beside if os.path.exists(beside) else which("sheep") or beside  # pip --user puts it elsewhere
-    sys.stdout.write(unit_text(program, os.path.abspath(words[0] if words else CONFIG), user="--user" in sys.argv))
+    config = os.path.abspath(words[0] if words else CONFIG)
+    sys.stdout.write(unit_text(program, config, user="--user" in sys.argv, account=_owner(config)))
 
 
 if __name__ == "__main__":

@@ -21,7 +21,9 @@ from sheepdog.daemon.config import (
     Throttle,
 )
 from sheepdog.model.node import VnodeMode
+from sheepdog.toolkit.access_file import LOOPBACK, SOCKET
 from sheepdog_cli.getopt import Option
+from sheepdog_cli.places import NBD_SOCKET_NAME, nbd_socket
 from sheepdog_cli.sheep_options import drivers_line, help_text, installed, version_text
 from sheepdog_cli.sizes import RATE_MAX, SUFFIX_HINT, parse_decimal, parse_size
 
@@ -88,6 +90,7 @@ class Arguments:
         self.resume_after_s = 0
         self.scrub = ScrubConfig()
         self.volume_keys: str | None = None
+        self.sockets_only = False
         self.vnodes: int | None = None
         self.threads: dict[str, int] = {}
         self.threads_max: int | None = None
@@ -159,6 +162,8 @@ class Arguments:
             resume_after_s=self.resume_after_s,
             file=None if self.file is None else os.path.abspath(self.file),
             volume_keys=self.volume_keys,
+            sockets_only=self.sockets_only,
+            nbd_socket=nbd_socket(self.file) if self.file else os.path.abspath(f"{base}/{NBD_SOCKET_NAME}"),
             scrub=self.scrub,
             thread_counts=tuple(self.threads.items()),
             threads_max=self.threads_max,
@@ -367,6 +372,12 @@ class Arguments:
     def on_resume_after(self, text: str) -> None:
         message = f"Invalid grace period '{text}': must be an integer between 0 and {DELAY_MAX_S}"
         self.resume_after_s = self._number(text, 0, DELAY_MAX_S, message)
+
+    def on_local_access(self, text: str) -> None:
+        mode = text.strip().lower()
+        if mode not in (SOCKET, LOOPBACK):
+            _refuse(f"Invalid local access '{text}': must be {SOCKET} or {LOOPBACK}")
+        self.sockets_only = mode == SOCKET
 
     def on_volume_keys(self, text: str) -> None:
         from sheepdog.encryption.passphrases import COMMAND, Passphrases

@@ -40,6 +40,9 @@ EXTENSIONS = (
     Option("", "redundancy", "NAME", "erasure code plugin"),
     Option("", "transport", "NAME[:OPTIONS]", "transport plugin (tcp); tls:cert=FILE encrypts, and asks who is there"),
     Option("", "nbd", "[HOST:]PORT", "serve volumes by NBD at [HOST:]PORT or unix:PATH; may be repeated", repeats=True),
+    Option(
+        "", "local-access", "MODE", "socket: local programs need a Unix socket or a certificate; loopback: they do not"
+    ),
     Option("", "metrics", "[HOST:]PORT", "tell Prometheus what the sheep does; for this host alone without HOST"),
     Option("", "traces", "URL[,every=N]", "tell an OpenTelemetry collector what becomes of one of N requests (1000)"),
     Option("", "web", "[HOST:]PORT", "show a web page of the cluster; to this host alone without HOST"),

@@ -51,6 +51,7 @@ def _sibling(config: SheepConfig, number: int) -> SheepConfig:
         cluster += ",self=none"  # one of them can be the host's voter
     return replace(
         config, port=port, log=log, journal=journal, io_address=io_address, cluster=cluster,
+        nbd_socket="" if number else config.nbd_socket,
         front_ends=tuple(_front_ends(config.front_ends, number)),
     )  # fmt: skip
 

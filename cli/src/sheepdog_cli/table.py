@@ -260,6 +260,7 @@ _CERTIFICATE = (
     Nested("administrator", "make a certificate for dog", True, takes=1),
     Nested("client", "make one that reads and writes the named vdis only", True, takes=ANY_NUMBER),
     Nested("renew", "make new ones in place of these, for as long again", takes=ANY_NUMBER),
+    Nested("split", "write a certificate into a directory as the three files that QEMU wants", True, takes=2),
 )
 _SNAPSHOT = (
     Nested("save", "save all snapshots of the cluster", True, nodes=True, takes=ANY_NUMBER),
@@ -359,6 +360,24 @@ COMMANDS: tuple[Command, ...] = (
                 Option("", "name", "text", "whom it is for, as logs show it"),
                 Option("", "host", "names", "names and addresses for NBD clients, with commas between them"),
             )),
+    Command("cluster", "revoke", "refuse certificates from now on, and end their connections", "afphT",
+            "cluster_revoke", "[<file> ...]", True, json=True, long=(
+                Option("", "name", "text", "every certificate of a client or administrator with this name"),
+                Option("", "host", "address", "those of a host that is retired, lost or stolen"),
+            )),
+    Command("cluster", "rotate", "replace a secret of the cluster while it runs", "aphT", "cluster_rotate",
+            "", True, True, (
+                Nested("authority", "the authority, and the certificates of all sheep"),
+                Nested("secret", "the secret of the Raft cluster driver"),
+            ), long=(
+                Option("", "authority", "file", "where it is kept (authority.pem, where sheep init puts it)"),
+                Option("", "prepare", "", "only let the sheep accept the new authority, to renew clients first"),
+            )),
+    Command("cluster", "local-access", "show or set how programs on a sheep's own host reach it", "aphT",
+            "cluster_local_access", "", True, False, (
+                Nested("socket", "by Unix sockets or with a certificate"),
+                Nested("loopback", "also by TCP without a certificate, whoever they are"),
+            ), long=(Option("", "group", "group", "its members may use the NBD socket"),)),
     Command("cluster", "add-voter", "give a vote to one more Raft server", "aphT", "cluster_voters",
             "<host:port>", False, True),
     Command("cluster", "replace-voter", "give the vote of a Raft server to another", "aphT", "cluster_voters",

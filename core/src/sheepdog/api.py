@@ -151,7 +151,7 @@ if TYPE_CHECKING:
     from sheepdog.toolkit.streams import StreamListening, StreamTransport
     from sheepdog.toolkit.stripes import gather_strips, new_strips, scatter_strip
     from sheepdog.toolkit.tcp import TcpTransport
-    from sheepdog.toolkit.textfiles import read_secret
+    from sheepdog.toolkit.textfiles import read_secret, write_text
     from sheepdog.toolkit.tls import NoTls, connect_tls
     from sheepdog.toolkit.tls import TlsChannel as TlsChannel
 
@@ -188,6 +188,7 @@ _LATE = {
     "ServerCertificate": "sheepdog.toolkit.server_certificate",
     "Handshakes": "sheepdog.toolkit.handshakes",
     "audit": "sheepdog.toolkit.audit",
+    "write_text": "sheepdog.toolkit.textfiles",
     "read_secret": "sheepdog.toolkit.textfiles",
 }
 
@@ -386,4 +387,5 @@ __all__ = [
     "vid_of",
     "vmstate_oid",
     "volume_bytes",
+    "write_text",
 ]

@@ -15,8 +15,9 @@ from cryptography import x509
 
 from sheepdog.errors import ConfigError
 from sheepdog.model.identity import Identity, Role
-from sheepdog.toolkit.authority import Authority
+from sheepdog.toolkit.authority import Authority, names_in
 from sheepdog.toolkit.credentials import DAY_S, Credentials
+from sheepdog.toolkit.rotation import rotate
 
 SetClock = Callable[[float], None]
 
@@ -118,3 +119,36 @@ def test_certificates_without_key_identifiers(authority: str, monkeypatch: pytes
 
     for other in (old, renewed, issue(authority, "new")):
         connect_both_ways(Credentials(old), Credentials(other))
+
+
+def test_withdrawn_authority_stays_out(authority: str, set_clock: SetClock, caplog: pytest.LogCaptureFixture) -> None:
+    """After a change of the authority by hand, the old one that ``renew`` still names renews nothing."""
+    new = Authority.new()
+    path = Path(authority).with_name("node.pem")
+    path.write_text(new.issue(Identity(Role.NODE, "node")))
+    node = Credentials(str(path), renew=authority)
+
+    set_clock(350)
+    node.refresh()
+
+    assert node.issuer == new.name and path.read_text().count("BEGIN CERTIFICATE") == 2
+    assert "is not the authority that issued it" in caplog.text
+
+
+def test_rotation_of_separate_files(authority: str, tmp_path: Path) -> None:
+    """A rotation can be repeated step by step, updates a file of authorities, and leaves foreign certificates alone."""
+    old, new, foreign = Authority.read(authority), Authority.new(), Authority.new()
+    node, trusted, other = issue(authority, "node"), tmp_path / "ca.pem", tmp_path / "other.pem"
+    trusted.write_text(old.certificate + foreign.certificate)
+    other.write_text(before := foreign.issue(Identity(Role.NODE, "other")))
+    files = [(node, node, str(trusted)), (str(other),) * 3]
+
+    for step in ("accept", "accept", "use", "accept", "use", "retire", "retire"):
+        rotate(step, new, [old.name], files, authority)
+        assert Credentials(*files[0]).issuer in (old.name, new.name)
+
+    assert [name for name, _ in names_in(trusted.read_text())] == [foreign.name, new.name]
+    assert Credentials(node).issuer == Authority.read(authority).name == new.name
+    assert other.read_text() == before
+    with pytest.raises(ConfigError, match="in a file of its own"):
+        rotate("accept", old, [new.name], [(node, "key.pem", node)], "")

@@ -36,6 +36,7 @@ from sheepdog_cluster_raft import transport
 from sheepdog_cluster_raft.asking import ask
 from sheepdog_cluster_raft.driver import RaftDriver
 from sheepdog_cluster_raft.journal import DurableJournal
+from sheepdog_cluster_raft.keyring import Keyring
 from sheepdog_cluster_raft.log import death_entry, record_entry
 from sheepdog_cluster_raft.options import RaftOptions
 from sheepdog_cluster_raft.server import Server
@@ -353,7 +354,7 @@ def test_hostile_bytes(voters, tmp_path):
             assert closed(connection), attack[:10]
 
     assert not (tmp_path / "executed").exists()
-    assert ask(voters.addresses[0], SECRET).voters.addresses == voters.addresses
+    assert ask(voters.addresses[0], Keyring(SECRET)).voters.addresses == voters.addresses
 
 
 def test_many_strangers(voters, monkeypatch):
@@ -363,7 +364,7 @@ def test_many_strangers(voters, monkeypatch):
     host, _, port = voters.addresses[0].rpartition(":")
     with ExitStack() as stack:
         connections = [stack.enter_context(socket.create_connection((host, int(port)), 20)) for _ in range(20)]
-        answer = ask(voters.addresses[0], SECRET)
+        answer = ask(voters.addresses[0], Keyring(SECRET))
         assert all(map(closed, connections))
 
     assert answer.voters.addresses == voters.addresses

@@ -17,6 +17,7 @@ from sheepdog.testing.cluster_worker import SessionMember
 from sheepdog.testing.services import hold_ports
 from sheepdog_cluster_raft.asking import Answer, ask, ask_voters, placed_among
 from sheepdog_cluster_raft.driver import RaftDriver
+from sheepdog_cluster_raft.keyring import Keyring
 from sheepdog_cluster_raft.options import RaftOptions
 from sheepdog_cluster_raft.server import Server
 from sheepdog_cluster_raft.voters import Voters
@@ -49,7 +50,7 @@ def newcomer(*peers: str, secret: str = SECRET, connect_s: float = 10.0) -> Raft
 async def until_answers(address: str) -> list[str]:
     """What the member there knows, as soon as one answers."""
     with anyio.fail_after(PATIENCE_S):
-        while (answer := await anyio.to_thread.run_sync(ask, address, SECRET)) is None:
+        while (answer := await anyio.to_thread.run_sync(ask, address, Keyring(SECRET))) is None:
             await anyio.sleep(0.02)
     return list(answer.voters.addresses)
 
@@ -343,7 +344,7 @@ async def test_impostor(ports):
     """Somebody at the address of a member who does not know the secret cannot make us keep what he sends."""
     impostor = Impostor(ports)
     follower = Server(RaftOptions((impostor.address,), SECRET, "none"))
-    assert await anyio.to_thread.run_sync(ask, impostor.address, SECRET) is None
+    assert await anyio.to_thread.run_sync(ask, impostor.address, Keyring(SECRET)) is None
     await impostor.ended(1)
     await anyio.to_thread.run_sync(follower.start)
     await impostor.ended(2)

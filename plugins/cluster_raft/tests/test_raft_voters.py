@@ -15,6 +15,7 @@ from sheepdog.testing.cluster_worker import SessionMember
 from sheepdog.testing.services import hold_ports
 from sheepdog_cluster_raft.asking import _command, ask
 from sheepdog_cluster_raft.driver import RaftDriver
+from sheepdog_cluster_raft.keyring import Keyring
 from sheepdog_cluster_raft.options import RaftOptions
 
 SECRET = "for tests"
@@ -72,7 +73,7 @@ class Sheep:
         return self.addresses.index((await next(iter(self.members.values())).status())["leader"])
 
     def said(self, index: int):
-        return ask(self.addresses[index], SECRET)
+        return ask(self.addresses[index], Keyring(SECRET))
 
 
 @pytest.fixture
@@ -262,7 +263,7 @@ async def test_leader_that_one_has_not_heard_of(herd, monkeypatch, role, newcome
         with anyio.fail_after(PATIENCE_S):
             while (leads := (await sheep.members[4].status())["leader"]) != sheep.addresses[4]:
                 if leads is not None:
-                    await anyio.to_thread.run_sync(_command, leads, SECRET, ["transfer", sheep.addresses[4]])
+                    await anyio.to_thread.run_sync(_command, leads, Keyring(SECRET), ["transfer", sheep.addresses[4]])
                 await anyio.sleep(0.2)
         assert sheep.addresses[4] not in log.voters.addresses
         transport.setOnMessageReceivedCallback(hear)

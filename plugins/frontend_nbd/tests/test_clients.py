@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import grp
 import json
 import os
 import random
@@ -252,3 +253,30 @@ def test_no_server_is_a_transport_error(tmp_path):
         NbdClient.connect(f"unix:{tmp_path}/nobody")
     with pytest.raises(TransportError):
         NbdClient.connect("not an address")
+
+
+def test_socket_of_one_volume(serve, volumes, tmp_path):
+    """A socket with volume= serves that volume and no other, to the members of its group."""
+    volumes.create("secret", MiB)
+    group = grp.getgrgid(os.getgid()).gr_name
+    address = serve(volumes, f"unix:{tmp_path}/run/disk.sock,volume=disk,group={group}")
+
+    with NbdClient.connect(address) as client:
+        assert {name.partition("@")[0] for name, _ in client.list_exports()} == {"disk"}
+        with pytest.raises(NbdError, match="not served here"):
+            client.go("secret")
+        assert client.go("disk").size_bytes
+    assert (tmp_path / "run" / "disk.sock").stat().st_mode & 0o777 == 0o660
+
+
+def test_silent_clients_make_room(serve, volumes):
+    """Clients that never choose an export cannot keep others out, and never displace one that has."""
+    address = serve(volumes, "127.0.0.1:0,max-connections=12")
+    with NbdClient.connect(address) as first:
+        first.go("disk")
+        silent = [NbdClient.connect(address) for _ in range(30)]
+        with NbdClient.connect(address) as last:
+            last.go("disk")
+            assert first.read(0, 1) == last.read(0, 1)
+    for client in silent:
+        client.close()

@@ -40,6 +40,8 @@ def test_settings():
         ("1,max-connections=", "makes no sense"),
         ("1,tls=perhaps", "require or on"),
         ("1,tls=on", "tls-cert=FILE and tls-key=FILE"),
+        ("1,group=root", "group= is for a Unix socket"),
+        ("unix:/x,group=no-such-group", "groupadd --system no-such-group"),
         ("1,tls-key=x", "needs tls-cert"),
         ("1,tls-cert=/no,tls-key=/no", "cannot be used"),
         ("1,read-only,read-only", "twice"),

@@ -17,6 +17,7 @@ from sheepdog.errors import TransportError
 from sheepdog.model.identity import Identity, Role
 from sheepdog.toolkit.authority import Authority
 from sheepdog.toolkit.tls import TlsChannel
+from sheepdog_frontend_nbd import sheepdog_frontend
 
 MiB = 1024 * 1024
 
@@ -208,3 +209,11 @@ def test_qemu_over_tls(serve, volumes, certificates):
 
     assert result.returncode == 0, result.stderr
     assert volumes.content("disk")[: 3 * MiB] == b"\x5a" * 3 * MiB
+
+
+@pytest.mark.parametrize(("more", "is_open"), [((), True), (("CA",), False), (("CA", "tls=on"), True)])
+def test_open_ports_are_named(certificates, more, is_open):
+    """A port is open to everyone unless every client must show a certificate."""
+    words = (word.replace("CA", f"tls-ca={certificates}/ca-cert.pem") for word in more)
+
+    assert bool(sheepdog_frontend(options(certificates, *words)).permits) is is_open

@@ -6,6 +6,7 @@ No sheep is asked: this works on files, on any host that has the authority.
 from __future__ import annotations
 
 import os
+import re
 import socket
 import sys
 import time
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from sheepdog.toolkit.authority import Authority
 
 DAYS_MAX = 7300
+_BLOCK = re.compile(r"-----BEGIN ([A-Z ]+)-----.*?-----END \1-----", re.DOTALL)
 
 Files: TypeAlias = tuple[str, str | None, str | None]
 """Certificate, key and authority; one file has all that is None."""
@@ -34,6 +36,8 @@ def run(session: Session) -> None:
     try:
         if verb == "authority":
             _make_authority(arguments[0] if arguments else beside_config(AUTHORITY_NAME))
+        elif verb == "split":
+            _split(arguments)
         elif verb in ("show", "renew"):
             files: list[Files] = [(path, None, None) for path in arguments] or [_own()]
             if verb == "renew":
@@ -84,6 +88,24 @@ def _make(session: Session, role: Role, arguments: Sequence[str]) -> None:
     text = _authority(session).issue(Identity(role, name, volumes), _days(session) or DAYS, hosts)
     write_text(path, text, mode=0o600)
     _show(session, [(path, None, None)])
+
+
+def _split(arguments: Sequence[str]) -> None:
+    """Writes the files under the names that QEMU's ``tls-creds-x509`` and libnbd look for."""
+    from sheepdog.toolkit.credentials import Credentials
+    from sheepdog.toolkit.textfiles import read_text, write_text
+
+    if len(arguments) != 2:
+        complain("Which directory? The three files are written there.")
+        raise Usage
+    path, directory = arguments
+    Credentials(path)  # says what is wrong with the file
+    blocks = [f"{found[0]}\n" for found in _BLOCK.finditer(read_text(path))]
+    own, *authorities = (block for block in blocks if "BEGIN CERTIFICATE" in block)
+    key = next(block for block in blocks if "PRIVATE KEY" in block)
+    for name, text in (("ca-cert", "".join(authorities) or own), ("client-cert", own), ("client-key", key)):
+        write_text(os.path.join(directory, f"{name}.pem"), text, mode=0o600 if text is key else 0o644)
+    sys.stdout.write(f"-object tls-creds-x509,id=tls0,endpoint=client,dir={os.path.abspath(directory)}\n")
 
 
 def _stem(path: str) -> str:

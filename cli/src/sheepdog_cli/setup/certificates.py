@@ -46,16 +46,17 @@ def of_token(secret: bytes) -> Authority:
     return Authority.of_secret(secret)
 
 
-def store(config: str, authority: Authority) -> str:
+def store(config: str, authority: Authority, *, replace: bool = False) -> str:
     """Authority and certificate are beside the configuration; returns its ``transport``.
 
+    :param replace: another authority that is there is overwritten.
     :raises ConfigError: they cannot be written, or belong to another cluster.
     """
     directory = os.path.dirname(config)
     if "," in directory:
         raise ConfigError(f"certificates cannot be in {directory}: a comma separates options")
     ours, certificate = os.path.join(directory, AUTHORITY_NAME), os.path.join(directory, NODE_NAME)
-    if not os.path.exists(ours):
+    if replace or not os.path.exists(ours):
         authority.write(ours)
     elif read(config).secret != authority.secret:
         raise ConfigError(f"{ours} is the authority of another cluster; remove it if nobody needs it")

@@ -22,6 +22,7 @@ _HOST = (
     Option("", "port", "PORT", "TCP port of the sheep (7000)"),
     Option("", "zone", "NUMBER", "failure zone: no two copies are in one (each host is one)"),
     Option("", "config", "FILE", "where the configuration is written"),
+    Option("", "nbd-group", "GROUP", "its members may use the NBD socket (sheepdog-nbd, made for a system service)"),
     Option("", "no-service", "", "start the sheep in the background, not as a service of systemd"),
     Option("", "yes", "", "ask nothing, take the defaults"),
 )
@@ -29,10 +30,12 @@ _CLUSTER = (
     Option("", "driver", "DRIVER", "raft[:PORT] (default), or another one with its options, as 'sheep -c' takes it"),
     Option("", "copies", "NUMBER", "of everything that is stored (3), or DATA:PARITY for an erasure code"),
     Option("", "no-tls", "", "hosts talk to each other without certificates and encryption"),
+    Option("", "local-access", "MODE", "socket: guarded by file permissions; loopback: open to all local users"),
     Option("", "show-token", "", "print the token of this host's cluster, and do nothing else"),
 )
+_NEW_KEYS = Option("", "new-keys", "", "only replace the secrets of a host that was away while they were rotated")
 _HELP = Option("h", "help", "", "this text")
-OPTIONS = {"init": (*_HOST, *_CLUSTER, _HELP), "join": (*_HOST, _HELP)}
+OPTIONS = {"init": (*_HOST, *_CLUSTER, _HELP), "join": (*_HOST, _NEW_KEYS, _HELP)}
 
 _WHAT = {
     "init": """\

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from sheepdog.errors import ConfigError
 from sheepdog.toolkit import textfiles
+from sheepdog.toolkit.access_file import SOCKET
 
 SECRET_NAME = "secret"
 RESUME_AFTER_S = 30  # after an outage, hosts that boot together are back within this time of each other
@@ -26,6 +27,7 @@ class Settings:
     :param transport: how it talks to other hosts; plain if nothing is said.
     :param disks: where the objects are; in ``directory`` without any.
     :param processes: ``directory`` and each of ``disks`` have a sheep of their own.
+    :param sockets_only: local access is by socket.
     """
 
     cluster: str
@@ -37,11 +39,23 @@ class Settings:
     nbd: str | None = None
     transport: str | None = None
     processes: bool = False
+    sockets_only: bool = False
 
     @property
     def encrypts(self) -> bool:
         """It shows other hosts a certificate."""
         return (self.transport or "").partition(":")[0].strip().lower() == "tls"
+
+    @property
+    def nbd_socket(self) -> str:
+        """The path of the NBD socket; empty if NBD is served by TCP or not at all."""
+        address = (self.nbd or "").partition(",")[0]
+        return address.removeprefix("unix:") if address.startswith("unix:") else ""
+
+    @property
+    def nbd_group(self) -> str:
+        """The group of that socket; empty for none."""
+        return (self.nbd or "").partition(",group=")[2].partition(",")[0]
 
     def text(self, unfinished: str = "") -> str:
         """The file.
@@ -56,6 +70,7 @@ class Settings:
             "zone": self.zone,
             "nbd": self.nbd,
             "transport": self.transport,
+            "local-access": SOCKET if self.sockets_only else None,
             "resume-after": RESUME_AFTER_S,
             "processes": self.processes or None,
             "directory": [self.directory, *self.disks] if self.processes else self.directory,
@@ -94,6 +109,7 @@ def read(path: str) -> tuple[Settings, str] | None:
             nbd=found["nbd"] if isinstance(found.get("nbd"), str) else None,  # people may write a list
             transport=found.get("transport"),
             processes=several,
+            sockets_only=found.get("local-access") == SOCKET,
         )
     except ConfigError as error:
         raise ConfigError(f"cannot read {path}: {error}") from None

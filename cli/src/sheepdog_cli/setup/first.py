@@ -15,12 +15,13 @@ from sheepdog.errors import ConfigError
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.plugins import require
 from sheepdog.toolkit import textfiles
+from sheepdog.toolkit.access_file import LOOPBACK, SOCKET
 from sheepdog_cli.dog_commands.cluster_format import DEFAULT_STORE, make
 from sheepdog_cli.setup import certificates, driver, files, sheep
 from sheepdog_cli.setup.addresses import check_free
 from sheepdog_cli.setup.choices import Given, choose
 from sheepdog_cli.setup.files import Settings
-from sheepdog_cli.setup.host import Host, questions, session, status
+from sheepdog_cli.setup.host import Host, questions, session, status, without_sockets
 from sheepdog_cli.setup.questions import Questions
 from sheepdog_cli.setup.token import Token
 from sheepdog_cli.sheep_arguments import plugin_spec
@@ -72,7 +73,30 @@ def _choose(host: Host, given: Given, asker: Questions) -> Settings:
         port = driver.raft_port(spec)
         check_free(settings.address, port, "another port is chosen with --driver raft:PORT")
         spec = driver.beginning(settings.address, port, host.secret)
-    return replace(settings, cluster=spec)
+    settings = replace(settings, cluster=spec)
+    return (
+        host.with_sockets(settings, given)
+        if _local_access(given, asker) == SOCKET
+        else without_sockets(settings, given)
+    )
+
+
+def _local_access(given: Given, asker: Questions) -> str:
+    """Without a terminal the default is that of earlier releases, so that scripts get the addresses they expect."""
+    possible = "no-tls" not in given.flags and certificates.TLS in installed("transport")
+
+    def take(text: str) -> str:
+        mode = text.strip().lower()
+        if mode not in (SOCKET, LOOPBACK):
+            raise ConfigError(f"invalid local access '{text}': {SOCKET} or {LOOPBACK} is expected")
+        if mode == SOCKET and not possible:
+            raise ConfigError("local access by socket needs TLS: install sheepdog-transport-tls, and say no --no-tls")
+        return mode
+
+    if "local-access" in given.values or not (asker.asks and possible):
+        return take(given.values.get("local-access", LOOPBACK))
+    question = f"Access for local programs ({SOCKET}: by file permissions; {LOOPBACK}: open to all users and guests)"
+    return asker.answer(question, SOCKET, take, "--local-access")
 
 
 def _encrypts(given: Given) -> bool:
@@ -147,10 +171,16 @@ def token(host: Host) -> Token:
     voters = str(status(settings)["status"].get("voters", ""))
     secret = files.read_secret(host.secret) if driver.uses_raft(settings.cluster) else None
     authority = certificates.read(host.config).secret if settings.encrypts else None
+    health = sheep.health(format_address(settings.address, settings.port)) or {}
+    sockets_only = settings.sockets_only or health.get("local_access") == SOCKET
     made = session(settings, "info")
     try:
         return Token(
-            driver.shared(settings.cluster, voters), tuple(sheep.addresses(made)[:MEMBERS_MAX]), secret, authority
+            driver.shared(settings.cluster, voters),
+            tuple(sheep.addresses(made)[:MEMBERS_MAX]),
+            secret,
+            authority,
+            sockets_only,
         )
     finally:
         made.close()

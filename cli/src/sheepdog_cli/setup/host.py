@@ -4,21 +4,22 @@ from __future__ import annotations
 
 import os
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from sheepdog.client.connection import format_address
 from sheepdog.daemon.storage.identity_files import forget_host_files
 from sheepdog.errors import ConfigError
 from sheepdog.toolkit import textfiles
-from sheepdog_cli.places import config_path
+from sheepdog.toolkit.socket_paths import UNIX_PATH_BYTES_MAX
+from sheepdog_cli.places import CONFIG_VARIABLE, config_path, nbd_socket
 from sheepdog_cli.reach import opener
 from sheepdog_cli.session import Options, Session
-from sheepdog_cli.setup import files, sheep
+from sheepdog_cli.setup import account, files, sheep
 from sheepdog_cli.setup.choices import Given
 from sheepdog_cli.setup.files import Settings
 from sheepdog_cli.setup.questions import Questions
-from sheepdog_cli.setup.service import SYSTEMD_RUNS, Systemd, start_in_background
+from sheepdog_cli.setup.service import SYSTEMD_RUNS, Systemd, program, start_in_background
 from sheepdog_cli.table import find
 
 START_S = 60.0
@@ -44,12 +45,32 @@ class Host:
     @classmethod
     def of(cls, verb: str, given: Given) -> Host:
         config = os.path.abspath(given.values.get("config") or config_path())
+        if "config" in given.values:
+            os.environ[CONFIG_VARIABLE] = config  # this process finds the sheep's socket and certificate by it
         systemd = os.path.isdir(SYSTEMD_RUNS) and "no-service" not in given.flags
         return cls(verb, config, Systemd.of(config) if systemd else None)
 
     @property
     def secret(self) -> str:
         return files.secret_path(self.config)
+
+    @property
+    def system_service(self) -> bool:
+        """The sheep becomes a service of the host, and not one of a user."""
+        return self.service is not None and not self.service.user
+
+    def with_sockets(self, settings: Settings, given: Given) -> Settings:
+        """The settings for local access by socket.
+
+        :raises ConfigError: the group does not exist, or the path of the socket cannot be used.
+        """
+        if settings.nbd is None:
+            return replace(settings, sockets_only=True)
+        path = nbd_socket(self.config)
+        if len(os.fsencode(path)) > UNIX_PATH_BYTES_MAX or "," in path:
+            raise ConfigError(f"QEMU cannot use a socket at {path}; say a --config with a short path and no comma")
+        group = account.nbd_group(given.values.get("nbd-group"), make=self.system_service)
+        return replace(settings, sockets_only=True, nbd=f"unix:{path}{f',group={group}' if group else ''}")
 
     def interrupted(self, given: Given) -> Settings | None:
         """What an earlier run had decided; None if there was none.
@@ -94,7 +115,8 @@ class Host:
             sys.stdout.write("Starting the sheep.\n")
             sys.stdout.flush()
             if self.service is not None:
-                self.service.start(self.config)
+                user = account.prepare(settings, self.config, program()) if self.system_service else None
+                self.service.start(self.config, user)
             else:
                 start_in_background(self.config)
         if sheep.wait_for(lambda: sheep.driver(address), START_S) is None:
@@ -125,8 +147,22 @@ class Host:
             out(f"  after a boot   sheep --config {self.config}\n")
         if settings.encrypts:
             out("  encryption     TLS between hosts\n")
-        if settings.nbd:
+        if settings.nbd_socket:
+            out(f"  volumes        nbd+unix:///NAME?socket={settings.nbd_socket}\n")
+            if settings.nbd_group:
+                out(f"  QEMU's user    usermod -aG {settings.nbd_group} USER\n")
+        elif settings.nbd:
             out(f"  volumes        nbd://{settings.nbd}/NAME\n")
+
+
+def without_sockets(settings: Settings, given: Given) -> Settings:
+    """The settings for local access over loopback.
+
+    :raises ConfigError: an option is given that has no effect then.
+    """
+    if "nbd-group" in given.values:
+        raise ConfigError("--nbd-group is for a cluster with --local-access socket")
+    return settings
 
 
 def session(settings: Settings, command: str) -> Session:

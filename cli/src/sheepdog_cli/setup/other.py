@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -17,7 +18,7 @@ from sheepdog_cli.setup import certificates, driver, files, sheep, voters
 from sheepdog_cli.setup.addresses import address_towards, check_free
 from sheepdog_cli.setup.choices import Given, choose
 from sheepdog_cli.setup.files import Settings
-from sheepdog_cli.setup.host import Host, questions, session
+from sheepdog_cli.setup.host import Host, questions, session, without_sockets
 from sheepdog_cli.setup.token import Token
 
 if TYPE_CHECKING:
@@ -35,6 +36,9 @@ def join(given: Given, rest: Sequence[str]) -> None:
     token = Token.parse(sys.stdin.read() if list(rest) == ["-"] else " ".join(rest))
     host = Host.of("join", given)
     authority = certificates.of_token(token.authority) if token.authority is not None else None
+    if "new-keys" in given.flags:
+        _new_keys(host, token, authority)
+        return
     if authority is not None:
         certificates.show_from_here_on(authority)
     settings = host.interrupted(given) or _begin(host, given, token, authority)
@@ -52,6 +56,22 @@ def join(given: Given, rest: Sequence[str]) -> None:
     _say_next(len(made.nodes), electorate)
 
 
+def _new_keys(host: Host, token: Token, authority: Authority | None) -> None:
+    """The host has the secrets of the token in place of its own. Its configuration and its data stay."""
+    if files.read(host.config) is None:
+        raise ConfigError(f"there is no {host.config}; a new host joins without --new-keys")
+    if token.secret is not None:
+        textfiles.write_text(host.secret, f"{token.secret}\n", mode=0o600)
+        with suppress(FileNotFoundError):
+            os.unlink(f"{host.secret}.other")  # what raft accepted during a rotation
+    if authority is not None:
+        certificates.store(host.config, authority, replace=True)
+    restart = f"sheep --config {host.config}"
+    if host.service is not None:
+        restart = f"{host.service.words} restart {host.service.name}"
+    sys.stdout.write(f"This host has the present secrets of its cluster. Start its sheep again: {restart}\n")
+
+
 def _begin(host: Host, given: Given, token: Token, authority: Authority | None) -> Settings:
     """The files are there, for a cluster that answers."""
     require("cluster", token.cluster.partition(":")[0])
@@ -62,6 +82,7 @@ def _begin(host: Host, given: Given, token: Token, authority: Authority | None) 
             "'sheep init --show-token' on a member prints a token with the addresses of now"
         )
     settings = choose(given, questions(given), address_towards(parse_address(member)[0]))
+    settings = host.with_sockets(settings, given) if token.sockets_only else without_sockets(settings, given)
     settings = replace(settings, cluster=driver.joining(token.cluster, settings.address, host.secret))
     if driver.uses_raft(settings.cluster):
         check_free(settings.address, driver.port_of(settings.cluster), "the cluster uses that port on every host")

@@ -51,16 +51,19 @@ class Systemd:
         """What an operator types before ``status`` or ``stop``."""
         return "systemctl --user" if self.user else "systemctl"
 
-    def start(self, config: str) -> None:
+    def start(self, config: str, account: str | None = None) -> None:
         """The sheep starts now, and will after each boot.
 
+        :param account: the user that a service of the host runs as; ``None`` for root.
         :raises ConfigError: systemd refuses, or the unit cannot be written.
         """
         from sheepdog_cli.service import unit_text
 
         home = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
         place = self.directory or (f"{home}/systemd/user" if self.user else "/etc/systemd/system")
-        textfiles.write_text(f"{place}/{self.name}.service", unit_text(program(), config, user=self.user))
+        textfiles.write_text(
+            f"{place}/{self.name}.service", unit_text(program(), config, user=self.user, account=account)
+        )
         if self.user and _run(["loginctl", "enable-linger"]):
             sys.stderr.write("The sheep ends when you log out; as root: loginctl enable-linger USER\n")
         for words in (["daemon-reload"], ["enable", self.name], ["restart", "--no-block", self.name]):

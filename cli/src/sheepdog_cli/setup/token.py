@@ -15,11 +15,12 @@ from dataclasses import dataclass, field
 import cbor2
 
 from sheepdog.errors import ConfigError
+from sheepdog.toolkit.access_file import SOCKET
 
 PREFIX = "sheep1_"
 LENGTH_BYTES = 2
 CHECKSUM_BYTES = 4
-KEYS = frozenset({"cluster", "members", "secret", "authority"})
+KEYS = frozenset({"cluster", "members", "secret", "authority", "local-access"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,16 +31,22 @@ class Token:
     :param members: addresses of sheep that can be asked.
     :param secret: that all sheep of the cluster share, if its driver wants one.
     :param authority: the key of the one that makes their certificates, if they have some.
+    :param sockets_only: local access is by socket. Older releases refuse such a token.
     """
 
     cluster: str
     members: tuple[str, ...]
     secret: str | None = field(default=None, repr=False)
     authority: bytes | None = field(default=None, repr=False)
+    sockets_only: bool = False
 
     def __str__(self) -> str:
         fields = {"cluster": self.cluster, "members": list(self.members)}
-        secrets = {"secret": self.secret, "authority": self.authority}
+        secrets = {
+            "secret": self.secret,
+            "authority": self.authority,
+            "local-access": SOCKET if self.sockets_only else None,
+        }
         payload = cbor2.dumps(fields | {name: secret for name, secret in secrets.items() if secret is not None})
         told = len(payload).to_bytes(LENGTH_BYTES, "big") + payload
         return PREFIX + base64.urlsafe_b64encode(told + _checksum(told)).decode().rstrip("=")
@@ -77,7 +84,7 @@ class Token:
             case {"cluster": str(cluster), "members": list(members)} if all(type(one) is str for one in members):
                 secret, authority = fields.get("secret"), fields.get("authority")
                 if isinstance(secret, str | None) and isinstance(authority, bytes | None):
-                    return cls(cluster, tuple(members), secret, authority)
+                    return cls(cluster, tuple(members), secret, authority, fields.get("local-access") == SOCKET)
         raise ConfigError("'sheep init' did not make that token; 'sheep init --show-token' on a member prints one")
 
 

@@ -25,9 +25,10 @@ class AccessPolicy:
 
     def __init__(self) -> None:
         self.revoked: frozenset[str] = frozenset()
-        """Certificates, names and authorities that are refused, spelled as ``revocation_keys`` spells them."""
-        self.certificate_files: dict[str, None] = {}
-        """The certificate files of the listeners. The sheep renews them when the authority is rotated."""
+        """Certificates, names and authorities that are refused, as ``certificate SERIAL of AUTHORITY``, ``name NAME``
+        and ``authority AUTHORITY``."""
+        self.certificate_files: dict[tuple[str, str, str], None] = {}
+        """The paths of certificate, key and authorities of each listener, which a rotation of the authority renews."""
         self.sockets_only = False
         """No TCP connection is trusted for where it comes from (``--local-access socket``)."""
         self.socket_path = ""

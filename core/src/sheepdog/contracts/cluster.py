@@ -136,6 +136,19 @@ class ClusterDriver(ABC):
     default_host: str | None = None
     """The address that a sheep announces without ``-y``; ``None`` means the first address that is not loopback."""
 
+    has_secret: bool = False
+    """Its members share a secret, and it implements ``rotate_secret`` (since API 1.2)."""
+
+    def rotate_secret(self, step: str, secret: str) -> None:
+        """One step towards a new secret, which survives a restart (since API 1.2). Called from a worker thread.
+
+        Every member takes a step before any member takes the next one. Repeating a step changes nothing.
+
+        :param step: ``accept`` the new secret beside the old one, ``use`` it for sending, ``retire`` all others.
+        :raises ConfigError: the step cannot be taken; the message says why.
+        """
+        raise ConfigError(f"the cluster driver {self.name} has no secret that a sheep can change")
+
     @abstractmethod
     def join(self, me: Node, greeting: bytes) -> AbstractAsyncContextManager[ClusterSession]:
         """A session, left in order when the context ends.

@@ -125,12 +125,18 @@ class Proof:
     :param due_s: from when on it should be renewed, in seconds since 1970.
     :param ends_s: when it runs out.
     :param needed: nobody from another host is served without one.
+    :param issuer: the name of the authority that issued it (since API 1.2, as what follows).
+    :param key: the entry of a revocation list that refuses it.
+    :param authority: path of the authority with which the sheep renews it; empty if it does not.
     """
 
     certificate: str
     due_s: float
     ends_s: float
     needed: bool = True
+    issuer: str = ""
+    key: str = ""
+    authority: str = ""
 
 
 class Transport(ABC):

@@ -116,6 +116,8 @@ class SheepConfig:
     :param others: further PATHs; each has a sheep of its own in another process.
     :param shares_ports: front ends listen where those of other sheep of this host do.
     :param resume_after_s: a waiting cluster continues after so long if the present hosts have all data; 0: never.
+    :param sockets_only: ``--local-access socket``.
+    :param nbd_socket: where NBD is served in place of a TCP port without certificates, with local access by socket.
     :param file: absolute path of the configuration file, None without one.
     :param store: name of the store plugin, None for what the cluster was formatted with (``plain`` before that).
     """
@@ -153,6 +155,8 @@ class SheepConfig:
     dog: tuple[str, ...] = ()
     others: tuple[str, ...] = ()
     shares_ports: bool = False
+    sockets_only: bool = False
+    nbd_socket: str = field(default="", compare=False)
     file: str | None = field(default=None, compare=False)
 
     def __post_init__(self) -> None:

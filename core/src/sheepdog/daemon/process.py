@@ -30,6 +30,7 @@ from sheepdog.daemon.storage.disk_watch import DiskWatch
 from sheepdog.encryption.passphrases import Passphrases
 from sheepdog.errors import SheepdogError
 from sheepdog.model.node import Node, NodeId, VnodeMode
+from sheepdog.toolkit.access_file import read_access
 
 logger = logging.getLogger(__name__)
 
@@ -151,6 +152,7 @@ async def _run_sheep(
     if config.vnode_mode is VnodeMode.DISK and store is not None:
         me = with_disks(me, store.weights())
     _log_pools(config)
+    _log_missing_extensions()
     workers = min(WORKERS_MAX, config.threads_max or WORKERS_MAX)
     async with ThreadExecutor(workers) as executor:
         services = Services(SystemClock(), SystemRandom(), executor, plugins.make_transport(config.transport))
@@ -169,6 +171,7 @@ async def _run_sheep(
             announcer=plugins.load_observers(),
             notes=notes,
             identity=directories,
+            access=read_access(config.base),
             supervisor=supervisor,
             scrub_notes=ScrubNotes(config.base),
             resting=give_back,
@@ -201,6 +204,17 @@ def _dog(config: SheepConfig, transport: Transport) -> Dog:
 
 def _no_store(name: str) -> ObjectStore:
     raise AssertionError(f"a gateway opens no store, and not {name!r}")
+
+
+def _log_missing_extensions() -> None:
+    """pip hides what a build prints unless it fails, so this is where an operator learns of a failed compile."""
+    from importlib.util import find_spec
+
+    names = ("daemon.storage._block_sums", "toolkit._open_files", "toolkit._stripes")
+    if missing := [name.rpartition("._")[2] for name in names if find_spec(f"sheepdog.{name}") is None]:
+        logger.info(
+            "not compiled at the installation, and slower in Python: %s; 'pip install -v' shows why", ", ".join(missing)
+        )
 
 
 def _log_pools(config: SheepConfig) -> None:

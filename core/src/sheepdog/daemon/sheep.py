@@ -21,6 +21,7 @@ from sheepdog.contracts.services import Services
 from sheepdog.contracts.store import ObjectStore
 from sheepdog.contracts.traces import Told
 from sheepdog.contracts.transport import Listener
+from sheepdog.daemon.admin.access import Access
 from sheepdog.daemon.admin.directories import Directories
 from sheepdog.daemon.admin.measuring import Measuring
 from sheepdog.daemon.admin.schedules import RunDog, Schedules
@@ -77,9 +78,11 @@ from sheepdog.daemon.volumes.volumes import GatewayVolumes
 from sheepdog.encryption.passphrases import Passphrases
 from sheepdog.errors import TransportError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
+from sheepdog.model.health import LOOPBACK_NOTICE
 from sheepdog.model.node import Node, NodeId
 from sheepdog.plugins import Announcer
-from sheepdog.wire.extensions import SCRUB, START_REFUSED
+from sheepdog.toolkit.access_file import LOOPBACK, AccessRecord
+from sheepdog.wire.extensions import ACCESS, SCRUB, START_REFUSED
 from sheepdog.wire.remote_volumes import OPEN_VOLUME
 from sheepdog.wire.results import Result
 
@@ -139,6 +142,7 @@ class SheepParts:
     passphrases: Passphrases | None = None  # of encrypted volumes
     run_dog: RunDog | None = None
     identity: Identity = field(default_factory=Identity)  # has to outlive the sheep, as ``storedir`` does
+    access: AccessRecord = field(default_factory=AccessRecord)  # as the base directory has it
 
 
 class Sheep:
@@ -152,7 +156,6 @@ class Sheep:
         self._reason = ""
         self.spawn = Spawner()
         services = parts.services
-        services.transport.enforce(services.access)
         clock = services.clock
         self.outbox = Outbox()
         self.state = SheepState(me, config.vnode_mode)
@@ -276,6 +279,9 @@ class Sheep:
         self.control.health.directories = self.directories.facts
         self.control.admin.before_shutdown = self.directories.generations.advance_all
         self.control.health.data_path = self._data_path
+        self.access = Access(self.state, self.control.settings, services, parts.driver, config, self, parts.access)
+        self.dispatcher.task(ACCESS, self.access.serve, force=True)
+        self.control.health.local_access = lambda: self.access.mode
         self._epoch_told = 0
         self._listens = self._ready_told = False
         self._standing_told = ""
@@ -351,6 +357,8 @@ class Sheep:
         if not state.joining and not self._ready_told:
             self._ready_told = True
             self.parts.supervisor.ready(awaited)
+            if self.access.mode == LOOPBACK:  # after ``ready``: a start in the background stops waiting at a warning
+                logger.warning("%s; %s", *LOOPBACK_NOTICE)
         standing = self._standing(awaited)
         if standing != self._standing_told:
             self._standing_told = standing
@@ -391,8 +399,10 @@ class Sheep:
                     raise
                 listeners.append(listener)
                 stack.push_async_callback(listener.aclose)
+            self.access.guard_socket()
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self.spawn.run)
+                tasks.start_soon(self.access.run)
                 tasks.start_soon(self._tick)
                 tasks.start_soon(self._rest)
                 tasks.start_soon(self.recovery.run)

@@ -20,6 +20,11 @@ SKEW_S_MAX = 2.0  # between two clocks
 STUCK_S = 5.0  # that a request has waited
 NAMED_MAX = 5  # volumes in one line
 
+LOOPBACK_NOTICE = (
+    "every local user, and every guest with user-mode networking, may use all volumes and administer the cluster",
+    "'dog cluster local-access socket' closes that; read docs/security.md first, because guests need another address",
+)
+
 WRONG = (
     "waiting", "unformatted", "outside", "unavailable", "lost", "silent", "copies", "recovery", "missing", "disk",
     "space", "voter", "certificate", "schedule", "clock", "network", "stuck", "replicas", "damaged",
@@ -86,7 +91,7 @@ def judge(facts: Facts) -> list[Problem]:
     """The worst first."""
     looks = (
         _status, _members, _data_path, _volumes, _recovery, _replicas, _disks, _refused, _voters, _certificates,
-        _schedules, _hosts,
+        _schedules, _hosts, _local_access,
     )  # fmt: skip
     found = [problem for look in looks for problem in look(facts)]
     assert all(problem.about in WRONG for problem in found if problem.severity), "an unknown kind of problem"
@@ -322,3 +327,8 @@ def _hosts(facts: Facts) -> Iterator[Problem]:
     if len(versions) > 1:
         text = ", ".join(f"{count} of {version}" for version, count in versions.most_common())
         yield Problem(HEALTHY, "versions", f"sheep of several versions run: {text}", "bring all to the same")
+
+
+def _local_access(facts: Facts) -> Iterator[Problem]:
+    if any(health["serving"] and health.get("local_access") == "loopback" for _, health in _answers(facts)):
+        yield Problem(HEALTHY, "local-access", *LOOPBACK_NOTICE)

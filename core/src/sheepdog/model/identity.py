@@ -77,7 +77,7 @@ def revocation_keys(certificate: Mapping[str, Any]) -> frozenset[str]:  # Any: a
 
     The certificate of a node has no key for its name, because several hosts may have the same host name.
     """
-    keys = {certificate_key(certificate), authority_key(_common_name(certificate, "issuer"))}
+    keys = {certificate_key(certificate), authority_key(issuer_name(certificate))}
     identity = Identity.of(certificate)
     if identity is None or identity.role is not Role.NODE:
         keys.add(name_key(_common_name(certificate)))
@@ -86,7 +86,12 @@ def revocation_keys(certificate: Mapping[str, Any]) -> frozenset[str]:  # Any: a
 
 def certificate_key(certificate: Mapping[str, Any]) -> str:  # Any: as above
     """The entry that revokes this one certificate. A serial number is unique only within its authority."""
-    return f"certificate {certificate.get('serialNumber', '')} of {_common_name(certificate, 'issuer')}"
+    return f"certificate {certificate.get('serialNumber', '')} of {issuer_name(certificate)}"
+
+
+def issuer_name(certificate: Mapping[str, Any]) -> str:  # Any: as above
+    """The common name of the authority that issued the certificate."""
+    return _common_name(certificate, "issuer")
 
 
 def authority_key(name: str) -> str:

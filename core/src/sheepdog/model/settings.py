@@ -23,6 +23,10 @@ RENAMING = "renaming"  # a volume's name -> the one that it is getting
 RENAMED = "renamed"  # a volume's name -> numbers that its hash does not lead to
 FORMER = "former"  # a name that no volume has any more -> the one that it was changed to
 
+REVOKED = "revoked"  # named by an entry of the revocation list
+LOCAL_ACCESS = "local-access"  # one setting with an empty name: the mode, and the group of the NBD socket
+HOST_CERTIFICATES = "host-certificates"  # a sheep's address -> the revocation keys of its last certificates, as lines
+
 OF_VOLUMES = (LABELS, LIMIT, SCHEDULE, SCHEDULE + RUN, INCOMPLETE)
 """Subjects whose names are volumes: they go with them."""
 

@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from sheepdog.errors import ConfigError
-from sheepdog.model.identity import SCHEME, Identity, Role
+from sheepdog.model.identity import SCHEME, Identity, Role, certificate_key
 from sheepdog.toolkit.textfiles import read_text, write_text
 
 CURVE = ec.SECP256R1()
@@ -39,6 +39,8 @@ DAYS_MAX = AUTHORITY_DAYS
 EARLIER = datetime.timedelta(days=1)  # clocks differ, and a certificate is used at once
 PRIVATE = 0o600
 NAME_MAX = 64  # characters; X.509 has no room for more
+NAME_PREFIX = "Sheepdog cluster "
+_REPLACED = "Replaced: "
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----\n?", re.DOTALL)
 
 
@@ -48,7 +50,10 @@ class Authority:
     def __init__(self, key: ec.EllipticCurvePrivateKey) -> None:
         self._key = key
         public = key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-        self._name = _name(f"Sheepdog cluster {hashlib.sha256(public).hexdigest()[:8]}")
+        self.name = f"{NAME_PREFIX}{hashlib.sha256(public).hexdigest()[:8]}"
+        self.replaced: tuple[str, ...] = ()
+        """The names of the authorities that it has replaced. ``renew`` removes their certificates from files."""
+        self._name = _name(self.name)
         usage = _usage(signs_certificates=True)
         builder = _begin(self._name, key.public_key(), AUTHORITY_DAYS).issuer_name(self._name)
         builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
@@ -90,7 +95,9 @@ class Authority:
             raise ConfigError(f"there is no key of an authority in {path}") from None
         if not isinstance(key, ec.EllipticCurvePrivateKey) or key.curve.name != CURVE.name or SCHEME in _uris(text):
             raise ConfigError(f"the key in {path} is not that of an authority")
-        return cls(key)
+        authority = cls(key)
+        authority.replaced = tuple(re.findall(f"^{_REPLACED}(.+)$", text, re.MULTILINE))
+        return authority
 
     @property
     def secret(self) -> bytes:
@@ -102,7 +109,8 @@ class Authority:
 
         :raises ConfigError: it cannot be written.
         """
-        write_text(path, _key_pem(self._key) + self.certificate, mode=PRIVATE)
+        replaced = "".join(f"{_REPLACED}{name}\n" for name in self.replaced)
+        write_text(path, _key_pem(self._key) + self.certificate + replaced, mode=PRIVATE)
 
     def issue(self, identity: Identity, days: int = DAYS, hosts: Sequence[str] = ()) -> str:
         """A new key with its certificate, and that of the authority: a whole file in PEM format.
@@ -130,7 +138,7 @@ class Authority:
     def renew(self, path: str, days: int | None = None) -> None:
         """The file has a new key and certificate for the same role, name, volumes and hosts, in one step.
 
-        Certificates of other authorities that are in it stay: while a cluster changes its authority, both are trusted.
+        Other authorities in the file stay unless this one has replaced them: during a rotation both are trusted.
 
         :param days: as long as before by default.
         :raises ConfigError: there is no certificate of a cluster in it, or it cannot be written.
@@ -154,8 +162,48 @@ class Authority:
         hosts = [*names.get_values_for_type(x509.DNSName), *map(str, names.get_values_for_type(x509.IPAddress))]
         before = former.not_valid_after_utc - former.not_valid_before_utc - EARLIER
         made = self.issue(identity, days or max(1, round(before / datetime.timedelta(days=1))), hosts)
-        others = [one for one in stored[1:] if _key_of(one) != _key_of(self.certificate)]
+        others = [one for one in stored[1:] if _common_names(one)[0] not in (self.name, *self.replaced)]
         write_text(path, made + "".join(others), mode=PRIVATE)
+
+
+def names_in(text: str) -> list[tuple[str, str]]:
+    """The common names of subject and issuer of each certificate in the text of a PEM file."""
+    return [_common_names(one) for one in _CERTIFICATE.findall(text)]
+
+
+def revocation_key(path: str) -> str:
+    """The entry of a revocation list for the first certificate in the file, which need not have its key.
+
+    :raises ConfigError: there is none, or it is that of an authority.
+    """
+    try:
+        found = _CERTIFICATE.search(read_text(path))
+    except ConfigError as error:
+        raise ConfigError(f"cannot read the certificate {path}: {error}") from None
+    certificate = _parse(found[0]) if found else None
+    if found is None or certificate is None:
+        raise ConfigError(f"there is no certificate in {path}")
+    if certificate.subject == certificate.issuer:
+        raise ConfigError(f"{path} is an authority; 'dog cluster rotate authority' replaces that")
+    digits = f"{certificate.serial_number:X}"
+    serial = digits.zfill(len(digits) + len(digits) % 2)  # whole bytes, as ssl shows it
+    return certificate_key({"serialNumber": serial, "issuer": [[("commonName", _common_names(found[0])[1])]]})
+
+
+def without(text: str, names: Sequence[str]) -> str:
+    """The text of a PEM file without the certificates of these authorities."""
+    return _CERTIFICATE.sub(lambda one: "" if _common_names(one[0])[0] in names else one[0], text)
+
+
+def _common_names(text: str) -> tuple[str, str]:
+    certificate = _parse(text)
+    if certificate is None:
+        return "", ""
+    subject, issuer = (
+        "".join(str(part.value) for part in name.get_attributes_for_oid(NameOID.COMMON_NAME))
+        for name in (certificate.subject, certificate.issuer)
+    )
+    return subject, issuer
 
 
 def _begin(subject: x509.Name, key: ec.EllipticCurvePublicKey, days: int) -> x509.CertificateBuilder:
@@ -208,11 +256,6 @@ def _parse(text: str) -> x509.Certificate | None:
         return x509.load_pem_x509_certificate(text.encode())
     except ValueError:
         return None
-
-
-def _key_of(text: str) -> object:
-    certificate = _parse(text)
-    return certificate and certificate.public_key()
 
 
 def _names(certificate: x509.Certificate) -> x509.SubjectAlternativeName | None:

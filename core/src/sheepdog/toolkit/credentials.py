@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from sheepdog.errors import ConfigError
-from sheepdog.model.identity import Identity
+from sheepdog.model.identity import Identity, certificate_key, issuer_name
 from sheepdog.toolkit import linux
 from sheepdog.toolkit.textfiles import read_text
 
@@ -47,6 +47,7 @@ class _Loaded:
     begins_s: float
     due_s: float
     ends_s: float
+    shown: dict[str, Any]  # Any: as ssl shows certificates
 
 
 class Credentials:
@@ -88,6 +89,26 @@ class Credentials:
     def identity(self) -> Identity | None:
         """Whom the certificate stands for; ``None`` if it names no role."""
         return self._loaded.identity
+
+    @property
+    def files(self) -> tuple[str, str, str]:
+        """The paths of certificate, key and authorities (since API 1.2)."""
+        return self._paths
+
+    @property
+    def issuer(self) -> str:
+        """The name of the authority that issued the certificate (since API 1.2)."""
+        return issuer_name(self._loaded.shown)
+
+    @property
+    def key(self) -> str:
+        """The entry of a revocation list that refuses this certificate (since API 1.2)."""
+        return certificate_key(self._loaded.shown)
+
+    @property
+    def authority_file(self) -> str | None:
+        """The authority with which the certificate is renewed, if there is one (since API 1.2)."""
+        return self._renew
 
     @property
     def due_s(self) -> float:
@@ -138,7 +159,10 @@ class Credentials:
         try:
             from sheepdog.toolkit.authority import Authority
 
-            Authority.read(path).renew(self.certificate)
+            authority = Authority.read(path)
+            if authority.name != self.issuer:  # it would bring back an authority that was withdrawn
+                raise ConfigError(f"{path} is not the authority that issued it; put the present authority there")
+            authority.renew(self.certificate)
         except (ConfigError, ImportError) as error:
             logger.warning("%s cannot be renewed: %s", self.certificate, error)
 
@@ -168,7 +192,7 @@ class Credentials:
         ends_s = min(ssl.cert_time_to_seconds(shown["notAfter"]), max(ends, default=float("inf")))
         begins_s = ssl.cert_time_to_seconds(shown["notBefore"])
         due_s = ends_s - min(SOON_S, (ends_s - begins_s) / 3)
-        return _Loaded(server, client, Identity.of(shown), begins_s, due_s, ends_s)
+        return _Loaded(server, client, Identity.of(shown), begins_s, due_s, ends_s, shown)
 
 
 def file_stamps(paths: Iterable[str]) -> tuple[object, ...]:

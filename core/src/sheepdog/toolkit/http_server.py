@@ -105,7 +105,7 @@ class HttpServer:
         :raises TransportError: the address cannot be bound.
         """
         if self._certificate is not None:
-            self._services.access.certificate_files[self._certificate.certificate] = None
+            self._services.access.certificate_files[self._certificate.files] = None
         self._set_date()
         self._listener = await self._services.transport.listen(address, self._accept)
         return self._listener.addresses

@@ -29,8 +29,9 @@ class ServerCertificate:
         self.certificate = os.path.abspath(certificate)
         self._key = os.path.abspath(key or certificate)
         self._authority = None if authority is None else os.path.abspath(authority)
-        self._paths = (self.certificate, self._key, self._authority or self.certificate)
-        self._stamps = file_stamps(self._paths)
+        self.files = (self.certificate, self._key, self._authority or self.certificate)
+        """The paths of certificate, key and authorities."""
+        self._stamps = file_stamps(self.files)
         self._context = self._load()
 
     @property
@@ -40,7 +41,7 @@ class ServerCertificate:
 
     def context(self) -> ssl.SSLContext:
         """The context for a new connection. If changed files cannot be used, the former certificate stays in use."""
-        stamps = file_stamps(self._paths)
+        stamps = file_stamps(self.files)
         if stamps != self._stamps:
             self._stamps = stamps
             try:
@@ -60,6 +61,6 @@ class ServerCertificate:
                 context.load_verify_locations(self._authority)
                 context.verify_mode = ssl.CERT_REQUIRED
         except OSError as error:
-            files = " and ".join(dict.fromkeys(self._paths))
+            files = " and ".join(dict.fromkeys(self.files))
             raise ConfigError(f"the certificate in {files} cannot be used: {error}") from error
         return context

@@ -20,8 +20,7 @@ import os
 import socket
 import stat
 import struct
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import anyio
@@ -30,6 +29,7 @@ import anyio.abc
 from sheepdog.contracts.transport import Accept, Address, Buffer, Channel, Listener, Receiver, Transport
 from sheepdog.errors import TransportError
 from sheepdog.toolkit.file_ranges import FileRange
+from sheepdog.toolkit.socket_paths import FD_DIRECTORY, within_reach
 from sheepdog.toolkit.splicing import Backlog, Pipe, Spliced, cut
 from sheepdog.toolkit.streams import (
     StreamListening,
@@ -45,8 +45,6 @@ logger = logging.getLogger(__name__)
 KiB = 1024
 HIGH_WATER_BYTES = 1024 * KiB  # queued beyond this, a channel is congested
 LOW_WATER_BYTES = 256 * KiB  # drained below this, it is writable again
-UNIX_PATH_BYTES_MAX = 107
-FD_DIRECTORY = "/proc/self/fd/"
 FLUSH_BYTES = 32 * KiB  # so much leaves before the end of the receive: the other side works on it meanwhile
 JOIN_BYTES = 64 * KiB  # up to this much is joined: a copy is cheaper than a long list of buffers
 BACKLOG = 1024
@@ -588,20 +586,6 @@ def bind_unix(path: str) -> socket.socket:
         sock.close()
         raise
     return sock
-
-
-@contextmanager
-def within_reach(path: str) -> Iterator[str]:
-    """A name for the socket at ``path`` that fits into a socket address, which holds 107 bytes; valid in the block."""
-    if len(os.fsencode(path)) <= UNIX_PATH_BYTES_MAX:
-        yield path
-        return
-    directory, name = os.path.split(path)
-    fd = os.open(directory, os.O_PATH | os.O_DIRECTORY)
-    try:
-        yield f"{FD_DIRECTORY}{fd}/{name}"
-    finally:
-        os.close(fd)
 
 
 def _unlink_stale(path: str) -> None:

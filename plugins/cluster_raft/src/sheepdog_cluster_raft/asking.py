@@ -20,6 +20,7 @@ import anyio.to_thread
 import pysyncobj.utility
 
 from sheepdog.api import ClusterUnavailable, ConfigError
+from sheepdog_cluster_raft.keyring import Keyring
 from sheepdog_cluster_raft.options import NONE, RaftOptions, is_at
 from sheepdog_cluster_raft.transport import WHO_VOTES, bound
 from sheepdog_cluster_raft.voters import Voters
@@ -46,42 +47,43 @@ class Answer:
     current: bool = True
 
 
-def _command(address: str, password: str, words: list[str]) -> Any:  # Any: whatever a member answers
+def _command(address: str, keys: Keyring, words: list[str]) -> Any:  # Any: whatever a member answers
     """What the member at this address answers; None if none does. Blocks for about ``ASK_S`` at most."""
-    utility = pysyncobj.utility.TcpUtility(password, timeout=ASK_S)
+    utility = pysyncobj.utility.TcpUtility(timeout=ASK_S)
     connection = utility._TcpUtility__connection
+    connection.encryptor = keys
     bound(connection, lambda: connection.sendRandKey is not None)
     with contextlib.suppress(pysyncobj.utility.UtilityException, OSError):
         return utility.executeCommand(address, words)
     return None
 
 
-def ask(address: str, password: str) -> Answer | None:
+def ask(address: str, keys: Keyring) -> Answer | None:
     """What the member at this address says of the voters; None if none answers. Blocks as ``_command``."""
-    listed = _command(address, password, [WHO_VOTES])
+    listed = _command(address, keys, [WHO_VOTES])
     if not isinstance(listed, list):
         return None
-    told = _command(address, password, [WHO_VOTES, "more"])
+    told = _command(address, keys, [WHO_VOTES, "more"])
     if isinstance(told, dict):
         voters = Voters(int(told["index"]), tuple(map(str, told["voters"])))
         return Answer(voters, told["leader"], bool(told["votes"]), bool(told["can_vote"]))
     return Answer(Voters(0, tuple(map(str, listed))), current=False)
 
 
-def ask_to_step_down(leader: str, password: str) -> None:
+def ask_to_step_down(leader: str, keys: Keyring) -> None:
     """Another voter, one that has all entries, is asked to take over soon. Blocks as ``_command``."""
-    _command(leader, password, ["transfer"])
+    _command(leader, keys, ["transfer"])
 
 
 async def ask_voters(
-    addresses: Iterable[str], options: RaftOptions, ask: Callable[[str, str], Answer | None] = ask
+    addresses: Iterable[str], options: RaftOptions, ask: Callable[[str, Keyring], Answer | None] = ask
 ) -> list[Answer]:
     """What voters say, of those that were found from these addresses. Takes little more than ``ASK_S``."""
     answers: list[Answer] = []
     asked = {options.answers_at}
 
     async def one(address: str) -> None:
-        answer = await anyio.to_thread.run_sync(ask, address, options.password, abandon_on_cancel=True)
+        answer = await anyio.to_thread.run_sync(ask, address, options.keys, abandon_on_cancel=True)
         if answer is None:
             return
         if address in answer.voters.addresses:

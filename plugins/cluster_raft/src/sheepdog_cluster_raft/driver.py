@@ -50,6 +50,7 @@ class RaftDriver(ServiceDriver):
 
     name = "raft"
     expels = True
+    has_secret = True
 
     def __init__(self, options: RaftOptions) -> None:
         super().__init__()
@@ -59,6 +60,9 @@ class RaftDriver(ServiceDriver):
 
     def session(self, me: Node) -> RaftSession:
         return RaftSession(self.options, me, self.ended, self._known)
+
+    def rotate_secret(self, step: str, secret: str) -> None:
+        self.options.keys.rotate(step, secret)
 
 
 def detection_s(timeout_s: float) -> float:
@@ -329,4 +333,4 @@ class RaftSession(ServiceSession):
         }
 
     async def replace_server(self, old: str | None, new: str) -> str:
-        return ", ".join(await replace_voter(self._running, self._options.password, old, new))
+        return ", ".join(await replace_voter(self._running, self._options.keys, old, new))

@@ -46,8 +46,9 @@ from sheepdog_cluster_raft.journal import (
     replace_durably,
     write_snapshot,
 )
+from sheepdog_cluster_raft.keyring import Keyring
 from sheepdog_cluster_raft.options import RaftOptions
-from sheepdog_cluster_raft.transport import WHO_VOTES, GuardedTransport, is_loopback
+from sheepdog_cluster_raft.transport import WHO_VOTES, GuardedTransport, bind_address
 from sheepdog_cluster_raft.voters import Voters, voters_fields
 from sheepdog_cluster_raft.voting import VotingLog
 
@@ -144,9 +145,9 @@ class ReplicatedLog(VotingLog):
             journal = self._journal = DurableJournal(directory, options.self_address, options.voters)
         self.lists, self.address, self.votes = journal.lists, options.answers_at, options.votes
         self._can_vote = options.directory is not None
+        self._keys = options.keys
         conf = SyncObjConf(
             autoTick=False,
-            password=options.password,
             raftMinTimeout=options.election_s,
             raftMaxTimeout=3.5 * options.election_s,
             appendEntriesPeriod=TICK_S,
@@ -160,7 +161,7 @@ class ReplicatedLog(VotingLog):
             serializer=self._save,
             deserializer=self._restore,
             useFork=False,
-            bindAddress=options.self_address if is_loopback(options.self_address) else None,
+            bindAddress=bind_address(options.self_address) if options.votes else None,
             maxBindRetries=3,
             bindRetryTime=0.3,
         )
@@ -172,6 +173,11 @@ class ReplicatedLog(VotingLog):
             transport.sync = self._journal.sync
         elif options.answers_at is not None:
             transport.listen(options.answers_at)
+
+    @property
+    def encryptor(self) -> Keyring:
+        """The library encrypts and verifies every message with this, in place of a fixed password."""
+        return self._keys
 
     def _tell_who_votes(self, words: list[str], answer: Callable[[Any, None], None]) -> None:
         """The voters; who says so much that it understands more gets more."""

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from sheepdog.api import ConfigError, read_secret
+from sheepdog_cluster_raft.keyring import Keyring
 
 DEFAULT_TIMEOUT_MS = 5000
 TIMEOUT_MS_MIN = 1000  # an election takes up to 1.4 s
@@ -47,6 +48,13 @@ class RaftOptions:
     """How long a join waits for a leader."""
     election_s: float = 0.4
     """A voter without a leader stands for election after this time to 3.5 times of it."""
+    keyring: Keyring | None = field(default=None, repr=False, compare=False)
+    """Takes the place of ``password`` where the secret can be rotated."""
+
+    @property
+    def keys(self) -> Keyring:
+        """What encrypts the connections."""
+        return self.keyring or Keyring(self.password)
 
     @property
     def voters(self) -> tuple[str, ...]:
@@ -150,6 +158,7 @@ class RaftOptions:
             timeout_ms / 1000,
             voters_max,
             listen,
+            keyring=Keyring(password, os.path.abspath(secret)),
         )
 
 

@@ -15,6 +15,7 @@ import anyio.to_thread
 
 from sheepdog.api import ClusterUnavailable, ConfigError
 from sheepdog_cluster_raft.asking import Answer, ask, ask_to_step_down
+from sheepdog_cluster_raft.keyring import Keyring
 from sheepdog_cluster_raft.options import VOTERS_MAX
 from sheepdog_cluster_raft.server import Server
 
@@ -25,7 +26,7 @@ LOOK_S = 0.1
 ROLE_S = 3.0  # longer than a server needs to change its role
 
 
-async def replace_voter(server: Server, password: str, old: str | None, new: str) -> tuple[str, ...]:
+async def replace_voter(server: Server, keys: Keyring, old: str | None, new: str) -> tuple[str, ...]:
     """``new`` votes and ``old`` does not; returns the voters.
 
     :param server: any one of the cluster.
@@ -36,7 +37,7 @@ async def replace_voter(server: Server, password: str, old: str | None, new: str
     say = partial(anyio.to_thread.run_sync, abandon_on_cancel=True)
 
     async def asked(address: str) -> Answer | None:
-        return await say(ask, address, password)
+        return await say(ask, address, keys)
 
     await _check(server.voters.addresses, old, new, asked)
     old_lives = old is None or await asked(old) is not None
@@ -55,7 +56,7 @@ async def replace_voter(server: Server, password: str, old: str | None, new: str
             elif old is not None and old in voters and (works or not old_lives):
                 leader = server.status()["leader"]
                 if leader == old:
-                    await say(ask_to_step_down, old, password)
+                    await say(ask_to_step_down, old, keys)
                 else:
                     server.propose(tuple(voter for voter in voters if voter != old), current)
             elif old not in voters and works and newcomer is not None and old not in newcomer.voters.addresses:

@@ -14,8 +14,9 @@ Private parts of the library are touched here and in ``server``; the version is 
 
 from __future__ import annotations
 
+import ipaddress
 import logging
-import re
+import socket
 import struct
 import time
 from collections.abc import Callable
@@ -65,9 +66,19 @@ def bound(conn: Any, known: Callable[[], bool]) -> None:  # Any: a connection of
     conn._TcpConnection__processRead = bounded
 
 
-def is_loopback(address: str) -> bool:
-    """Whether ``HOST:PORT`` is in 127.0.0.0/8. A server listens only there then, and on all addresses otherwise."""
-    return re.fullmatch(r"127(\.\d+){3}:\d+", address) is not None
+def bind_address(address: str) -> str:
+    """Where the server of ``HOST:PORT`` listens: only there if HOST is an IP address of this machine.
+
+    Behind a name or NAT it listens on all addresses. A host's own name often resolves to loopback on the host itself.
+    """
+    host, _, port = address.rpartition(":")
+    try:
+        ipaddress.ip_address(host)
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
+            probe.bind((host, 0))
+    except (ValueError, OSError):
+        return f"{'::' if ':' in host else '0.0.0.0'}:{port}"
+    return address
 
 
 class GuardedTransport(TCPTransport):  # type: ignore[misc]  # the library is not typed
@@ -87,10 +98,10 @@ class GuardedTransport(TCPTransport):  # type: ignore[misc]  # the library is no
         """A follower answers there as soon as it can. A voter does anyway."""
         self._answers_at = address
         conf = self._syncObj.conf
-        host, _, port = address.rpartition(":")
+        host, _, port = bind_address(address).rpartition(":")
         self._server = TcpServer(
             self._syncObj._poller,
-            host if is_loopback(address) else "::" if ":" in host else "0.0.0.0",  # as for voters
+            host,
             port,
             onNewConnection=self._onNewIncomingConnection,
             sendBufferSize=conf.sendBufferSize,

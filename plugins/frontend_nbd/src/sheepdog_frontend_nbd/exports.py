@@ -25,7 +25,11 @@ class OwnVolumes(Volumes):
         self, name: str, *, snapshot: str | int | None = None, read_only: bool = False, user: str = ""
     ) -> Volume:
         if not self._identity.may_use(name):
-            raise VdiNotFound(f"the certificate does not permit the volume {name!r}")
+            raise VdiNotFound(
+                f"the certificate does not permit the volume {name!r}"
+                if self._identity.name
+                else f"the volume {name!r} is not served here"
+            )
         return await self._volumes.open(name, snapshot=snapshot, read_only=read_only, user=user)
 
 

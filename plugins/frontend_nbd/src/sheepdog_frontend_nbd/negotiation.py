@@ -81,6 +81,7 @@ class Negotiation:
     :param start_tls: upgrades the connection; ``None`` when TLS is not offered or active already.
     :param tls_active: the connection was upgraded.
     :param tls_missing: nothing but STARTTLS is answered.
+    :param opened: called when the client has opened an export.
     """
 
     def __init__(
@@ -94,7 +95,9 @@ class Negotiation:
         tls_missing: bool,
         tls_active: bool = False,
         zeroes: bool = True,
+        opened: Callable[[], None] = lambda: None,
     ) -> None:
+        self._opened = opened
         self._connection = connection
         connection.negotiation = self
         self._volumes = volumes
@@ -230,7 +233,7 @@ class Negotiation:
         connection = self._connection
         connection.serve(volume, read_only=read_only, structured=self._structured, block_status=self._has_status(name))
         connection.send(protocol.export_name_reply(volume.info.size_bytes, flags, zeroes=self.zeroes))
-        self._log(volume)
+        self._announce(volume)
 
     async def _info(self, code: int, name: bytes, kinds: list[int]) -> None:
         connection = self._connection
@@ -253,7 +256,7 @@ class Negotiation:
             replies.append(protocol.text_info(code, Info.DESCRIPTION, encode(describe(info))))
         connection.send(b"".join(replies) + option_reply(code, Reply.ACK))
         if code == Option.GO:
-            self._log(volume)
+            self._announce(volume)
 
     async def _meta_context(self, code: int, name: bytes, queries: list[bytes]) -> None:
         await self._look(name)
@@ -273,5 +276,6 @@ class Negotiation:
     def _has_status(self, name: bytes) -> bool:
         return self._structured and self._block_status_of == name
 
-    def _log(self, volume: Volume) -> None:
+    def _announce(self, volume: Volume) -> None:
+        self._opened()
         logger.info("nbd client %s opened %s", self._connection.channel.remote, export_name(volume.info))

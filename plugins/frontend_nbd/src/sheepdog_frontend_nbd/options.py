@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import ssl
+import grp
 from dataclasses import dataclass
 
-from sheepdog.api import ConfigError
+from sheepdog.api import ConfigError, ServerCertificate
 
 CONNECTIONS_MAX = 256
 _USAGE = (
     "write [host:]port or unix:PATH, then any of tls-cert=FILE, tls-key=FILE, tls-ca=FILE, tls=require|on, "
-    "max-connections=N, read-only"
+    "max-connections=N, read-only, group=GROUP, volume=NAME"
 )
 
 
@@ -22,13 +22,22 @@ class Options:
     :param tls: certificates, ``None`` without TLS.
     :param tls_required: clients without TLS are refused.
     :param connections_max: at once; more are closed as soon as they come.
+    :param group: whose members may connect to the Unix socket; empty: the umask decides.
+    :param volume: the only one that is served, with its snapshots; empty for all.
     """
 
     address: str
-    tls: ssl.SSLContext | None = None
+    tls: ServerCertificate | None = None
     tls_required: bool = False
     connections_max: int = CONNECTIONS_MAX
     read_only: bool = False
+    group: str = ""
+    volume: str = ""
+
+    @property
+    def authenticates(self) -> bool:
+        """Every client must show a certificate."""
+        return self.tls is not None and self.tls_required and self.tls.verifies_clients
 
 
 def parse(text: str) -> Options:
@@ -40,7 +49,7 @@ def parse(text: str) -> Options:
     given: dict[str, str] = {}
     for setting in settings:
         key, equals, value = setting.partition("=")
-        if key not in ("tls-cert", "tls-key", "tls-ca", "tls", "max-connections", "read-only"):
+        if key not in ("tls-cert", "tls-key", "tls-ca", "tls", "max-connections", "read-only", "group", "volume"):
             raise ConfigError(f"nbd: unknown setting {setting!r}; {_USAGE}")
         if key in given:
             raise ConfigError(f"nbd: {key} is set twice")
@@ -53,13 +62,30 @@ def parse(text: str) -> Options:
     context = _tls_context(given) if mode != "off" else None
     if context is None and (unused := given.keys() & {"tls-key", "tls-ca"}):
         raise ConfigError(f"nbd: {min(unused)} needs tls-cert")
+    if "group" in given:
+        if not address.startswith("unix:"):
+            raise ConfigError("nbd: group= is for a Unix socket: write unix:PATH,group=GROUP")
+        group_id(given["group"])
     return Options(
         address=_address(address),
         tls=context,
         tls_required=mode == "require",
         connections_max=_connections(given.get("max-connections", str(CONNECTIONS_MAX))),
         read_only="read-only" in given,
+        group=given.get("group", ""),
+        volume=given.get("volume", ""),
     )
+
+
+def group_id(name: str) -> int:
+    """The number of a group.
+
+    :raises ConfigError: this host has no such group.
+    """
+    try:
+        return int(name) if name.isascii() and name.isdecimal() else grp.getgrnam(name).gr_gid
+    except KeyError:
+        raise ConfigError(f"nbd: there is no group {name}; make it with: groupadd --system {name}") from None
 
 
 def _address(text: str) -> str:
@@ -81,16 +107,10 @@ def _connections(text: str) -> int:
     return int(text)
 
 
-def _tls_context(given: dict[str, str]) -> ssl.SSLContext:
+def _tls_context(given: dict[str, str]) -> ServerCertificate:
     if "tls-cert" not in given or "tls-key" not in given:
         raise ConfigError("nbd: TLS needs tls-cert=FILE and tls-key=FILE")
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
     try:
-        context.load_cert_chain(given["tls-cert"], given["tls-key"])
-        if "tls-ca" in given:
-            context.load_verify_locations(given["tls-ca"])
-            context.verify_mode = ssl.CERT_REQUIRED
-    except (OSError, ssl.SSLError) as error:
-        raise ConfigError(f"nbd: the certificate files cannot be used: {error}") from error
-    return context
+        return ServerCertificate(given["tls-cert"], given["tls-key"], given.get("tls-ca"))
+    except ConfigError as error:
+        raise ConfigError(f"nbd: {error}") from error

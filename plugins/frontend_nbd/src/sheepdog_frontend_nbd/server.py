@@ -10,10 +10,11 @@ import anyio
 import anyio.abc
 
 from sheepdog import api
-from sheepdog.api import Channel, ConfigError, FrontEnd, FrontEndContext, Receiver, SheepdogError, Volume
+from sheepdog.api import Channel, FrontEnd, FrontEndContext, Handshakes, Identity, Receiver, Role, SheepdogError, Volume
 from sheepdog_frontend_nbd import protocol
 from sheepdog_frontend_nbd.connection import Connection
-from sheepdog_frontend_nbd.exports import OwnVolumes
+from sheepdog_frontend_nbd.exports import OwnVolumes, encode
+from sheepdog_frontend_nbd.listening import Listening
 from sheepdog_frontend_nbd.negotiation import Negotiation
 from sheepdog_frontend_nbd.options import Options
 
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 NEGOTIATION_S = 30.0  # then a client that has not chosen an export is disconnected
-SWEEP_S = 5.0
+NEGOTIATING_KEPT = 8  # a full server disconnects one of any more than these, to let a new client in
 STOP_S = 1.0  # for requests in flight when the front end ends: the sheep has let end what could
 
 
@@ -31,33 +32,32 @@ class NbdFrontEnd(FrontEnd):
     """Serves volumes as NBD exports."""
 
     def __init__(self, options: Options) -> None:
-        if options.tls is not None and not hasattr(api, "TlsChannel"):
-            raise ConfigError("nbd: this version of sheepdog-core offers no TLS")
         self._options = options
 
     @property
     def permits(self) -> str:
-        if self._options.tls_required:
+        options = self._options
+        if options.authenticates:
             return ""
-        return "read every volume" if self._options.read_only else "read and change every volume"
+        which = f"the volume {options.volume}" if options.volume else "every volume"
+        return f"read {which}" if options.read_only else f"read and change {which}"
 
     async def serve(self, context: FrontEndContext, *, task_status: TaskStatus[tuple[str, ...]]) -> None:
         refused: SheepdogError | None = None  # raised outside of the group, which would wrap it
+        if self._options.tls is not None:
+            context.services.access.certificate_files[self._options.tls.files] = None
         async with anyio.create_task_group() as group:
             server = _Server(self._options, context, group)
+            listening = Listening(self._options, context.services, server.accept)
             try:
-                listener = await context.services.transport.listen(self._options.address, server.accept)
+                task_status.started(await listening.open())
+                await listening.follow()
             except SheepdogError as error:
                 refused = error
-            else:
-                try:
-                    logger.info("nbd listens on %s", ", ".join(listener.addresses))
-                    task_status.started(tuple(listener.addresses))
-                    await server.sweep()
-                finally:
-                    with anyio.CancelScope(shield=True):
-                        await server.stop()  # first: from now on requests may fail because the sheep ends
-                        await listener.aclose()
+            finally:
+                with anyio.CancelScope(shield=True):
+                    await server.stop()  # first: from now on requests may fail because the sheep ends
+                    await listening.aclose()
         if refused is not None:
             raise refused
 
@@ -67,19 +67,31 @@ class _Server:
 
     def __init__(self, options: Options, context: FrontEndContext, group: anyio.abc.TaskGroup) -> None:
         self._options = options
-        self._clock = context.services.clock
+        self._policy = context.services.access
+        self._handshakes = Handshakes(options.connections_max + 1, NEGOTIATION_S)
         self._volumes = context.volumes
+        if options.volume:
+            self._volumes = OwnVolumes(
+                self._volumes, Identity(Role.CLIENT, volumes=frozenset({encode(options.volume)}))
+            )
         self._group = group
         # Dictionaries keep the order of arrival, so everything is closed in the same order each time.
         self._clients: dict[_Client, None] = {}
         self._all_gone: anyio.Event | None = None
 
     def accept(self, channel: Channel) -> Receiver:
-        if len(self._clients) >= self._options.connections_max or self._all_gone is not None:
+        full = len(self._clients) >= self._options.connections_max
+        if full and len(self._handshakes) > NEGOTIATING_KEPT:
+            self._handshakes.make_room()
+        elif full:
             logger.warning("nbd client %s is refused: %d are connected", channel.remote, len(self._clients))
             channel.abort()
             return _Nobody()
-        client = _Client(self, channel, self._clock.monotonic())
+        if self._all_gone is not None:
+            channel.abort()
+            return _Nobody()
+        client = _Client(self, channel)
+        self._handshakes.begin(channel)
         self._clients[client] = None
         offered = self._options.tls is not None
         client.connection = self._connection(client, channel, offered=offered)
@@ -106,6 +118,7 @@ class _Server:
             tls_missing=offered and self._options.tls_required,
             tls_active=upgraded,
             zeroes=zeroes,
+            opened=lambda: self._handshakes.end(client.channel),
         )
         return connection
 
@@ -127,13 +140,16 @@ class _Server:
             self.gone(client)
 
         assert self._options.tls is not None, "STARTTLS is offered only with a certificate"
-        client.receiver = api.TlsChannel(client.channel, self._options.tls, protected, server_side=True, failed=failed)
+        client.receiver = api.TlsChannel(
+            client.channel, self._options.tls.context(), protected, server_side=True, failed=failed, policy=self._policy
+        )
 
     def spawn(self, action: Callable[[], Coroutine[Any, Any, None]]) -> None:  # Any: types that nobody uses
         self._group.start_soon(action)
 
     def gone(self, client: _Client) -> None:
         """The client's connection has ended and none of its requests is in flight."""
+        self._handshakes.end(client.channel)
         if client not in self._clients:
             return
         volume = client.take_volume()
@@ -155,16 +171,6 @@ class _Server:
         self._clients.pop(client, None)
         if self._all_gone is not None and not self._clients:
             self._all_gone.set()
-
-    async def sweep(self) -> None:
-        """Disconnects clients that never come to the point."""
-        while True:
-            await anyio.sleep(SWEEP_S)
-            now = self._clock.monotonic()
-            for client in tuple(self._clients):
-                if client.negotiating and now - client.since > NEGOTIATION_S:
-                    logger.info("nbd client %s is disconnected: it chose no export in time", client.channel.remote)
-                    client.channel.abort()
 
     async def stop(self) -> None:
         """Every client is disconnected, its requests answered if that does not take too long, its volume closed."""
@@ -189,19 +195,14 @@ class _Server:
 class _Client:
     """One client, and (where TLS is offered) the receiver of its bytes, which changes when TLS begins."""
 
-    __slots__ = ("_server", "channel", "connection", "receiver", "since")
+    __slots__ = ("_server", "channel", "connection", "receiver")
 
     connection: Connection
     receiver: Connection | api.TlsChannel | _Nobody
 
-    def __init__(self, server: _Server, channel: Channel, since: float) -> None:
+    def __init__(self, server: _Server, channel: Channel) -> None:
         self._server = server
         self.channel = channel
-        self.since = since
-
-    @property
-    def negotiating(self) -> bool:
-        return not self.connection.decoder.transmission
 
     def take_volume(self) -> Volume | None:
         """The volume that is open for this client, which is not any more."""

@@ -68,13 +68,21 @@ class SecureTransport(Transport):
 
     def enforce(self, policy: AccessPolicy) -> None:
         self._policy = policy
-        policy.certificate_files[self._credentials.certificate] = None
+        policy.certificate_files[self._credentials.files] = None
 
     @property
     def proof(self) -> Proof:
         credentials = self._credentials
         credentials.refresh()
-        return Proof(credentials.certificate, credentials.due_s, credentials.ends_s, not self._plain_anywhere)
+        return Proof(
+            credentials.certificate,
+            credentials.due_s,
+            credentials.ends_s,
+            not self._plain_anywhere,
+            credentials.issuer,
+            credentials.key,
+            credentials.authority_file or "",
+        )
 
     @property
     def for_front_ends(self) -> Transport:

@@ -73,6 +73,7 @@ class Health:
         self.failing: Callable[[], Mapping[str, str]] = dict
         self.jobs: Callable[[], list[dict[str, Any]]] = list
         self.directories: Callable[[], Awaitable[dict[str, Any]]] | None = None  # see ``Directories.facts``
+        self.local_access: Callable[[], str] = str
         self.data_path: Callable[[], dict[str, Any]] = dict
 
     async def _disks(self) -> Sequence[DiskInfo]:
@@ -114,6 +115,7 @@ class Health:
         ``admitted``: it is a member, whether or not the cluster runs; ``excluded``: it has left because its data path
         is broken; ``unreachable``: the sheep that it cannot reach; ``stuck_s``: how long its oldest request has waited;
         ``divergent``: objects whose replicas may differ; ``damaged``: shards that the scrub cannot repair.
+        ``local_access``: ``socket`` or ``loopback``; empty for a sheep that does not ask for certificates.
 
         :param more: also ``loads``: kind -> counts, seconds, bytes, failed, as ``Measurements.loads``.
         """
@@ -132,6 +134,7 @@ class Health:
             "serving": state.serving,
             "admitted": self._membership.admitted,
             "excluded": state.excluded,
+            "local_access": self.local_access(),
             **self.data_path(),
             "awaited": [node.text for node in self._membership.awaited()],
             "recovery": {

@@ -29,7 +29,7 @@ AUDITED = frozenset(
         *(op for op, spec in OP_TABLE.items() if spec.admin),
         Op.CLEANUP, Op.SET_LOGLEVEL, Op.SET_RECOVERY, Op.SET_VNODES, Op.TRACE_ENABLE, Op.TRACE_DISABLE,
         Op.REPAIR_REPLICA, Op.NOTIFY_VDI_ADD, Op.NOTIFY_VDI_DEL, Op.GET_VDI_ATTR,
-        own.SCRUB, own.VOLUME_ORDER, own.DRIVER_REPLACE,
+        own.SCRUB, own.VOLUME_ORDER, own.DRIVER_REPLACE, own.ACCESS,
     }
 )  # fmt: skip
 
@@ -42,7 +42,7 @@ def record(channel: Channel, request: Request, response: Response) -> None:
     what, result = _what(request), describe(response.result) if response.result else "ok"
     if what is None:
         return
-    if request.opcode in (own.VOLUME_ORDER, own.DRIVER_REPLACE):  # a refusal is a part of their answer
+    if request.opcode in (own.VOLUME_ORDER, own.ACCESS, own.DRIVER_REPLACE):  # a refusal is a part of their answer
         answer = _decoded(response.body)
         result = str(answer.get("why") or answer.get("error") or result) if isinstance(answer, dict) else result
     audit(who(channel), channel.remote, what[:WHAT_CHARACTERS_MAX], result)
@@ -63,7 +63,7 @@ def who(channel: Channel) -> str:
 
 def _what(request: Request) -> str | None:
     opcode, name = request.opcode, op_name(request.opcode)
-    if opcode == own.VOLUME_ORDER:
+    if opcode in (own.VOLUME_ORDER, own.ACCESS):
         return _order(_decoded(request.body))
     if opcode == own.DRIVER_REPLACE:
         servers = _decoded(request.body)
