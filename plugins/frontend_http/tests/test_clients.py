@@ -316,3 +316,22 @@ def test_space_comes_back(service):
 
     wait_until(lambda: len(service.cluster.census()) <= before, "the space to be free", timeout_s=40)
     service.s3(0).delete_bucket(Bucket="space")
+
+
+def test_lifecycle_and_cors_on_real_sheep(service):
+    """Rules that are given through one sheep hold on the other, and an object whose date has passed goes."""
+    here, there = service.s3(0), service.s3(1)
+    here.create_bucket(Bucket="rules")
+    for key in ("keep", "tmp/" + "x" * 1020):
+        here.put_object(Bucket="rules", Key=key, Body=b"x")
+    cors = [{"AllowedOrigins": ["*"], "AllowedMethods": ["GET"]}]
+    rule = {"ID": "tmp", "Status": "Enabled", "Filter": {"Prefix": "tmp/"}, "Expiration": {"Date": "2020-01-01"}}
+
+    here.put_bucket_cors(Bucket="rules", CORSConfiguration={"CORSRules": cors})
+    here.put_bucket_lifecycle_configuration(Bucket="rules", LifecycleConfiguration={"Rules": [rule]})
+
+    assert there.get_bucket_cors(Bucket="rules")["CORSRules"] == cors
+    assert there.get_bucket_lifecycle_configuration(Bucket="rules")["Rules"][0]["Filter"] == rule["Filter"]
+    wait_until(lambda: there.list_objects_v2(Bucket="rules")["KeyCount"] == 1, "the object to expire")
+    there.delete_object(Bucket="rules", Key="keep")
+    here.delete_bucket(Bucket="rules")

@@ -287,6 +287,8 @@ def chunked(service, key, chunks, *, spoil="", trailer=None):
         body += (
             line.replace(b"\n", b"\r\n") + f"x-amz-trailer-signature:{signer.trailer(before, line)}\r\n\r\n".encode()
         )
+    if spoil in ("unsigned trailer", "no trailer"):
+        body = body[: body.rindex(b"x-amz-checksum" if spoil == "no trailer" else b"x-amz-trailer-signature")] + b"\r\n"
     if spoil == "cut":
         body = body[: len(body) // 2]
     sent = dict(request.headers.items())
@@ -309,7 +311,10 @@ def test_signed_chunks(service, s3):
     for options, code in (
         ({"spoil": "signature"}, b"SignatureDoesNotMatch"), ({"spoil": "cut"}, b"IncompleteBody"),
         ({"trailer": ("x-amz-checksum-crc32", "AAAAAA==")}, b"BadDigest"),
-        ({"trailer": ("x-amz-checksum-crc64nvme", "AAAAAAAAAAA=")}, b"NotImplemented"),
+        ({"trailer": ("x-amz-checksum-crc64nvme", "AAAAAAAAAAA=")}, b"BadDigest"),
+        ({"trailer": ("x-amz-checksum-xxhash64", "AAAAAAAAAAA=")}, b"NotImplemented"),
+        ({"trailer": ("x-amz-checksum-crc32", crc), "spoil": "unsigned trailer"}, b"SignatureDoesNotMatch"),
+        ({"trailer": ("x-amz-checksum-crc32", crc), "spoil": "no trailer"}, b"MalformedTrailerError"),
     ):  # fmt: skip
         status, _, body = chunked(service, "bad", chunks, **options)
         assert status >= 400 and code in body, body
@@ -356,6 +361,12 @@ BAD = [
     ("PUT", "/box/" + "x" * 1025, b"", 400, b"KeyTooLongError"),
     ("PUT", "/box/%FF%FE", b"", 400, b"InvalidArgument"),
     ("PUT", "/box/a%00b", b"", 400, b"InvalidArgument"),
+    ("GET", "/box/c%00", b"", 400, b"InvalidArgument"),
+    ("DELETE", "/box/%FFgarbage/1", b"", 400, b"InvalidArgument"),
+    ("PUT", "/10.0.0.1", b"", 400, b"InvalidBucketName"),
+    ("PUT", "/box/x?tagging", b"<Tagging><TagSet><Tag><Key/></Tag></TagSet></Tagging>", 400, b"InvalidTag"),
+    ("PUT", "/box/x?tagging", b"<Tagging>" + b"<a>" * 5000, 400, b"MalformedXML"),
+    ("PUT", "/box?cors", bytes(70_000), 400, b"MaxMessageLengthExceeded"),
     ("GET", "/box/x?versionId=7", b"", 404, b"NoSuchVersion"),
     ("PATCH", "/box/x", b"", 405, b"MethodNotAllowed"),
     ("DELETE", "/", b"", 405, b"MethodNotAllowed"),

@@ -191,3 +191,15 @@ def test_ending_a_complete_object_keeps_its_data(call):
     assert call("PUT", "/v1/eof/box/x", FLAG="eof")[0] == 201
 
     assert call("GET", "/v1/eof/box/x")[2] == data
+
+
+def test_promises_that_are_not_kept_are_refused(call):
+    """Expiry, access lists and versions get 501 and change nothing; If-None-Match is obeyed."""
+    call("PUT", "/v1/honest")
+    assert call("PUT", "/v1/honest/box", X_Container_Read=".r:*")[0] == 501
+    assert call("DELETE", "/v1/honest?bulk-delete")[0] == 501
+    assert call("PUT", "/v1/honest/box")[0] == 201
+    assert call("PUT", "/v1/honest/box/x", b"1", X_Delete_After="60")[0] == 501
+    assert [call("PUT", "/v1/honest/box/x", data, If_None_Match="*")[0] for data in (b"2", b"3")] == [201, 412]
+
+    assert call("GET", "/v1/honest/box/x")[2] == b"2"

@@ -164,7 +164,7 @@ class Sheep:
         self.accounts = Accounts(self.gateway, services)
         self.keeper = Keeper(self.accounts, services.clock)
         self.users = Users(MemoryVolumes(), services.clock)
-        self._application = Application(parse("s3,swift,anonymous"), self.accounts, self.users, services)
+        self.application = Application(parse("s3,swift,anonymous"), self.accounts, self.users, services)
         self.running = trio.CancelScope()
         world.nursery.start_soon(self._keep)
 
@@ -197,7 +197,7 @@ class Sheep:
                 await trio.sleep(reading_s)
 
         try:
-            await self._application(scope, receive, send)
+            await self.application(scope, receive, send)
         except ClientGone:
             reply.status = 0
         assert reply.status != 500, reply.body

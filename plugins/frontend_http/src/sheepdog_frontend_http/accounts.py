@@ -50,7 +50,7 @@ class Bucket:
         self.records = Records(container)
         self.index = Index(container, self.records)
         self.users = 0
-        self.used_at = 0.0
+        self.used_at = float("-inf")
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,9 +257,10 @@ class Accounts:
                 await self._close((account_name, name))
 
     @asynccontextmanager
-    async def bucket(self, account_name: str, name: str) -> AsyncIterator[Bucket]:
+    async def bucket(self, account_name: str, name: str, *, visit: bool = False) -> AsyncIterator[Bucket]:
         """The open container.
 
+        :param visit: it is not kept open for this use, unless the keeper has something to do there.
         :raises NoContainer: there is none, or it was deleted inside the block.
         :raises NoAccount: its account is not there.
         """
@@ -274,13 +275,15 @@ class Accounts:
         bucket.users += 1
         try:
             yield bucket
+            visit = visit and not (await bucket.container.page()).hidden
         except (Gone, VdiNotFound):
             if self._buckets.get(key) is bucket:
                 del self._buckets[key]
             raise NoContainer(name) from None
         finally:
             bucket.users -= 1
-            bucket.used_at = self._services.clock.monotonic()
+            if not visit:
+                bucket.used_at = self._services.clock.monotonic()
 
     async def _open(self, account_name: str, name: str) -> Bucket:
         try:

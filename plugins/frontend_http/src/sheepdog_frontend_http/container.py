@@ -568,15 +568,22 @@ class Container:
             if now is not None and same(now, onode):
                 await self._replace(map_, now.name, Found(slot, now), None, None)  # ``at`` gives no extents
 
-    async def rewrite(self, found: Found, onode: Onode) -> Found:
-        """A hidden onode without inline data has other extents or another time; its identity stays.
+    async def touch(self, found: Found, extents: tuple[Extent, ...] | None = None) -> Found:
+        """A hidden onode without inline data has the present time, and these extents if any are given.
+
+        All else is taken from the stored onode, which is newer than ``found`` after a write that only seemed to fail.
 
         :raises Changed: it is gone or condemned.
         """
         async with self._exclusive(found.onode.name) as map_:
-            await self._check(found)
-            await self._write(map_, found.slot, onode)
-        return Found(found.slot, onode)
+            now = await self.find(found.onode.name)
+            if now is None or not same(now.onode, found.onode) or condemned(now.onode):
+                raise Changed(f"an upload to {self.name} was given up")
+            onode = replace(now.onode, modified=self.now())
+            if extents is not None:
+                onode = replace(onode, extents=extents, size=sum(one.length for one in extents), inline=False)
+            await self._write(map_, now.slot, onode)
+        return Found(now.slot, onode)
 
     async def release(self, found: Found, *, untouched: bool = False) -> bool:
         """A hidden onode is gone, and its blocks are free. Returns false if it was gone before, or has to stay.

@@ -113,20 +113,6 @@ class Request:
                 return False
         return self._ended
 
-    async def document(self, limit: int = DOCUMENT_BYTES_MAX) -> bytes:
-        """The whole body.
-
-        :raises TooLarge: it is longer than ``limit``.
-        """
-        if (self.length or 0) > limit:
-            raise TooLarge(f"at most {limit} bytes can come here")
-        data = bytearray()
-        async for piece in self.body():
-            data += piece
-            if len(data) > limit:
-                raise TooLarge(f"at most {limit} bytes can come here")
-        return bytes(data)
-
 
 def _text(value: bytes) -> str:
     """A header's value: UTF-8 as today's clients send it, else Latin-1 as the standard had it."""
@@ -139,15 +125,19 @@ def _text(value: bytes) -> str:
 class Answer:
     """Sends the answer to one request."""
 
-    def __init__(self, send: Send, method: str, headers: Iterable[tuple[str, str]] = ()) -> None:
-        """:param headers: that every answer has."""
+    def __init__(self, send: Send, method: str, request_id: str) -> None:
+        self.request_id = request_id
         self._send = send
         self._method = method
-        self._common = list(headers)
+        self._common = [("X-Amz-Request-Id", request_id), ("X-Trans-Id", request_id)]
         self.started = False
         self.status = 0
         self.before_end: Callable[[], Awaitable[bool]] | None = None
         """Asked before the answer begins whether the connection can go on after it."""
+
+    def add(self, headers: Iterable[tuple[str, str]]) -> None:
+        """The answer has these headers, whatever its status will be."""
+        self._common += headers
 
     async def start(self, status: int, headers: Iterable[tuple[str, str]] = (), *, length: int | None) -> None:
         """Status and headers; ``length`` bytes follow, ``None`` for nobody knows how many."""

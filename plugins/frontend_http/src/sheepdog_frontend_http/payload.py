@@ -3,99 +3,85 @@
 from __future__ import annotations
 
 import binascii
+import hmac
 import re
-from base64 import b64decode, b64encode
-from collections.abc import AsyncIterator
-from hashlib import md5, sha1, sha256
-from typing import Any, Final, Protocol
-from zlib import crc32
+from base64 import b64decode
+from collections.abc import AsyncIterator, Mapping
+from hashlib import md5, sha256
+from typing import Final
 
 from sheepdog.api import Buffer
-from sheepdog_frontend_http.http import Request
+from sheepdog_frontend_http.checksums import KINDS, PREFIX, Checksum, checksum, encoded, kind_of
+from sheepdog_frontend_http.http import TooLarge
 from sheepdog_frontend_http.s3_errors import S3Error
 from sheepdog_frontend_http.signature import UNSIGNED, Signed
 
 LINE_BYTES_MAX: Final = 4096
 TRAILER_BYTES_MAX: Final = 16 * 1024
-STREAMING: Final = "STREAMING-"
-KINDS: Final = ("crc32", "crc32c", "sha1", "sha256")
-
-
-class Checksum(Protocol):
-    """As hashlib has them."""
-
-    def update(self, data: Buffer, /) -> None:
-        """More data."""
-
-    def digest(self) -> bytes:
-        """Of all data so far."""
-
-
-class _Crc:
-    def __init__(self, function: Any) -> None:  # Any: zlib's and crc32c's take (data, value) each in their own words
-        self._function = function
-        self._value = 0
-
-    def update(self, data: Buffer, /) -> None:
-        self._value = self._function(data, self._value)
-
-    def digest(self) -> bytes:
-        return self._value.to_bytes(4, "big")
-
-
-def checksum(kind: str) -> Checksum:
-    """An empty one. :param kind: of ``KINDS``."""
-    if kind == "crc32":
-        return _Crc(crc32)
-    if kind == "crc32c":
-        from crc32c import crc32c
-
-        return _Crc(crc32c)
-    return sha1(usedforsecurity=False) if kind == "sha1" else sha256()
+SIGNED_CHUNKS: Final = "STREAMING-AWS4-HMAC-SHA256-PAYLOAD"
+CHUNKED: Final = (SIGNED_CHUNKS, f"{SIGNED_CHUNKS}-TRAILER", "STREAMING-UNSIGNED-PAYLOAD-TRAILER")
 
 
 class Payload:
-    """The body of a request that stores something, and what it must turn out to be."""
+    """The body of a request, and what it must turn out to be."""
 
-    def __init__(self, request: Request, signed: Signed | None) -> None:
-        """:raises S3Error: what is announced makes no sense or is not known."""
-        headers = request.headers
-        self._request = request
+    def __init__(
+        self,
+        body: AsyncIterator[bytes],
+        length: int | None,
+        headers: Mapping[str, str],
+        signed: Signed | None,
+        *,
+        own_checksums: bool = True,
+    ) -> None:
+        """
+        :param own_checksums: the ``x-amz-checksum-`` headers describe this body.
+        :raises S3Error: what is announced makes no sense or is not known.
+        """
+        self._body = body
         self._signed = signed
         said = headers.get("x-amz-content-sha256", UNSIGNED)
-        self._chunked = said.startswith(STREAMING)
-        self._chunks_signed = said.startswith(f"{STREAMING}AWS4-HMAC-SHA256")
-        self._trailers = said.endswith("-TRAILER")
+        self._chunked = said in CHUNKED
+        self._chunks_signed = said.startswith(SIGNED_CHUNKS)
         self._expected: list[tuple[str, Checksum, bytes]] = []  # error code, checksum, what it must be
         self.checksums: dict[str, Checksum] = {}  # by kind
-        self._before: dict[str, bytes] = {}  # as the headers have them
+        self._stated: list[tuple[str, bytes]] = []  # (kind, value) of headers and trailers
+        self._trailers: set[str] = set()  # the kinds that are announced to follow the data
         if self._chunks_signed and (signed is None or not signed.key):
             raise S3Error("InvalidRequest", "Signed chunks need a signed request")
+        self.length = length
         if self._chunked:
-            length = headers.get("x-amz-decoded-content-length", "")
-            if not re.fullmatch("[0-9]{1,18}", length):
+            decoded = headers.get("x-amz-decoded-content-length", "")
+            if not re.fullmatch("[0-9]{1,18}", decoded):
                 raise S3Error("MissingContentLength", "X-Amz-Decoded-Content-Length is missing")
-            self.length: int | None = int(length)
-        else:
-            self.length = request.length
-            if said != UNSIGNED:
-                if not re.fullmatch("[0-9a-f]{64}", said):
-                    raise S3Error("InvalidArgument", "x-amz-content-sha256 is neither a SHA-256 nor a word of S3")
-                self._expected.append(("XAmzContentSHA256Mismatch", sha256(), bytes.fromhex(said)))
+            self.length = int(decoded)
+        elif said != UNSIGNED:
+            if not re.fullmatch("[0-9a-f]{64}", said):
+                raise S3Error("InvalidArgument", "x-amz-content-sha256 is neither a SHA-256 nor a word of S3")
+            self._expected.append(("XAmzContentSHA256Mismatch", sha256(), bytes.fromhex(said)))
         if "content-md5" in headers:
             wanted = _decoded(headers["content-md5"], 16, "Content-MD5")
             self._expected.append(("BadDigest", md5(usedforsecurity=False), wanted))
-        announced = headers.get("x-amz-trailer", "") if self._trailers else ""
-        for name in [*headers, *(part.strip().lower() for part in announced.split(","))]:
-            kind = name.removeprefix("x-amz-checksum-")
-            if kind == name or kind in ("algorithm", "type", "mode"):
-                continue
-            if kind not in KINDS:
-                raise S3Error("NotImplemented", f"Checksums of the kind {kind} are not known: use {', '.join(KINDS)}")
+        for name in filter(None, (part.strip().lower() for part in headers.get("x-amz-trailer", "").split(","))):
+            if not self._chunked:
+                raise S3Error("InvalidRequest", "x-amz-trailer needs a body in chunks (x-amz-content-sha256)")
+            self._trailers.add(kind := kind_of(name.removeprefix(PREFIX)))
+            self.compute(kind)
+        for kind in KINDS if own_checksums else ():
+            if PREFIX + kind in headers:
+                self._state(kind, headers[PREFIX + kind])
+        for name in ("x-amz-sdk-checksum-algorithm", "x-amz-checksum-algorithm"):
+            if headers.get(name):
+                self.compute(kind_of(headers[name]))
+
+    def compute(self, kind: str) -> None:
+        """``verify`` gives this checksum too. Call it before ``digests``."""
+        if kind not in self.checksums:
             self.checksums[kind] = checksum(kind)
-            if name in headers:
-                length_ = len(self.checksums[kind].digest())
-                self._before[kind] = _decoded(headers[name], length_, name)
+
+    def _state(self, kind: str, text: str) -> None:
+        self.compute(kind)
+        self._stated.append((kind, _decoded(text, len(self.checksums[kind].digest()), PREFIX + kind)))
 
     @property
     def digests(self) -> list[Checksum]:
@@ -108,7 +94,7 @@ class Payload:
         :raises S3Error: it is malformed, a signature is wrong, or it is not as long as announced.
         """
         count = 0
-        async for piece in self._unpacked() if self._chunked else self._request.body():
+        async for piece in self._unpacked() if self._chunked else self._body:
             count += len(piece)
             if self.length is not None and count > self.length:
                 break
@@ -124,15 +110,33 @@ class Payload:
         for code, one, wanted in self._expected:
             if one.digest() != wanted:
                 raise S3Error(code, "The data is not what its checksum says")
-        for kind, wanted in self._before.items():
+        for kind, wanted in self._stated:
             if self.checksums[kind].digest() != wanted:
                 raise S3Error("BadDigest", f"The data is not what its {kind} says")
-        return {kind: b64encode(one.digest()).decode() for kind, one in self.checksums.items()}
+        return encoded(self.checksums)
+
+    async def whole(self, limit: int) -> bytes:
+        """All data, verified.
+
+        :raises TooLarge: it is longer than ``limit``.
+        """
+        data = bytearray()
+        if (self.length or 0) <= limit:
+            async for piece in self.data():
+                data += piece
+                if len(data) > limit:
+                    break
+        if max(self.length or 0, len(data)) > limit:
+            raise TooLarge(f"The body of this request has at most {limit} bytes")
+        for digest in self.digests:
+            digest.update(data)
+        self.verify()
+        return bytes(data)
 
     # ---- chunks
 
     async def _unpacked(self) -> AsyncIterator[Buffer]:
-        source = _Pieces(self._request.body())
+        source = _Pieces(self._body)
         before = self._signed.seed if self._signed else ""
         while True:
             line = await source.line()
@@ -150,9 +154,9 @@ class Payload:
                 yield piece
             if self._chunks_signed:
                 assert self._signed is not None, "checked by the constructor"
-                signature = extension.strip().removeprefix(b"chunk-signature=").decode("latin-1")
+                signature = extension.strip().removeprefix(b"chunk-signature=")
                 before = self._signed.chunk(before, hashed.hexdigest())
-                if signature != before:
+                if not hmac.compare_digest(signature, before.encode()):
                     raise S3Error("SignatureDoesNotMatch", "The signature of a chunk is wrong")
             if last:
                 await self._read_trailers(source, before)
@@ -161,23 +165,35 @@ class Payload:
                 raise S3Error("IncompleteBody", "A chunk of the body does not end where it should")
 
     async def _read_trailers(self, source: _Pieces, before: str) -> None:
-        lines = b""
-        while line := await source.line(end_is_empty=True):
+        lines, signed_lines = b"", b""
+        missing = set(self._trailers)
+        left = TRAILER_BYTES_MAX
+        # Some clients put an empty line before the signature, so only the end of the body ends the trailer.
+        while not await source.ended():
+            line = await source.line(last=True)
+            left -= len(line) + 1
+            if left < 0:
+                raise S3Error("MalformedTrailerError", "The trailer is too long")
             name, _, value = line.partition(b":")
             key = name.strip().lower().decode("latin-1")
-            if key == "x-amz-trailer-signature":
-                if self._signed and self._signed.trailer(before, lines) != value.strip().decode("latin-1"):
+            if key == "x-amz-trailer-signature" and self._chunks_signed and self._signed:
+                if not hmac.compare_digest(self._signed.trailer(before, lines).encode(), value.strip()):
                     raise S3Error("SignatureDoesNotMatch", "The signature of the trailer is wrong")
-                continue
-            lines += key.encode("latin-1") + b":" + value.strip() + b"\n"
-            if len(lines) > TRAILER_BYTES_MAX:
-                raise S3Error("InvalidRequest", "The trailer is too long")
-            kind = key.removeprefix("x-amz-checksum-")
-            if kind in self.checksums:
-                length = len(self.checksums[kind].digest())
-                self._before[kind] = _decoded(value.decode("latin-1").strip(), length, key)
-        async for _ in source.rest():
-            raise S3Error("IncompleteBody", "Something follows the last chunk")
+                signed_lines = lines
+            elif key.removeprefix(PREFIX) in missing:
+                lines += key.encode("latin-1") + b":" + value.strip() + b"\n"
+                missing.remove(key.removeprefix(PREFIX))
+                self._state(key.removeprefix(PREFIX), value.decode("latin-1").strip())
+            elif line.strip():
+                raise S3Error(
+                    "MalformedTrailerError", "Something follows the last chunk that x-amz-trailer does not name"
+                )
+        if missing:
+            raise S3Error(
+                "MalformedTrailerError", f"The trailer {PREFIX}{min(missing)} was announced, and did not come"
+            )
+        if self._chunks_signed and signed_lines != lines:
+            raise S3Error("SignatureDoesNotMatch", "The trailer is not signed")
 
 
 def _decoded(text: str, length: int, name: str) -> bytes:
@@ -204,15 +220,19 @@ class _Pieces:
         self._buffer += piece
         return True
 
-    async def line(self, *, end_is_empty: bool = False) -> bytes:
-        """Up to the next line end, which is taken away."""
+    async def ended(self) -> bool:
+        """Whether nothing is left."""
+        return not self._buffer and not await self._more()
+
+    async def line(self, *, last: bool = False) -> bytes:
+        """Up to the next line end, which is taken away. :param last: the end of the body ends the line too."""
         while (at := self._buffer.find(b"\n")) < 0:
             if len(self._buffer) > LINE_BYTES_MAX:
                 raise S3Error("IncompleteBody", "The body has no chunks")
             if not await self._more():
-                if end_is_empty and not self._buffer.strip():
-                    return b""
-                raise S3Error("IncompleteBody", "The body ends in the middle of a chunk")
+                if not last:
+                    raise S3Error("IncompleteBody", "The body ends in the middle of a chunk")
+                self._buffer += b"\n"
         line, self._buffer = self._buffer[:at], self._buffer[at + 1 :]
         return line.removesuffix(b"\r")
 
@@ -223,11 +243,3 @@ class _Pieces:
                 raise S3Error("IncompleteBody", "The body ends in the middle of a chunk")
         piece, self._buffer = self._buffer[:most], self._buffer[most:]
         return piece
-
-    async def rest(self) -> AsyncIterator[bytes]:
-        """What is left."""
-        if self._buffer.strip():
-            yield self._buffer
-        async for piece in self._source:
-            if piece.strip():
-                yield piece

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import replace
 
 import anyio
 
@@ -103,7 +102,7 @@ async def keep(container: Container, onode: Onode) -> bool:
     if waste is None or waste.onode.metadata.get("of") != version(onode):  # also when it is about to go
         raise Vanished(f"an object of {container.name} was deleted while it was read")
     try:
-        await container.rewrite(waste, replace(waste.onode, modified=container.now()))
+        await container.touch(waste)
     except Changed:
         raise Vanished(f"an object of {container.name} was deleted while it was read") from None
     except SheepdogError:

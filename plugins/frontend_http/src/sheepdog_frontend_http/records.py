@@ -6,8 +6,10 @@ one only if the name of a new object hashes to its block.
 
 from __future__ import annotations
 
+import anyio
+
 from sheepdog.api import HeldMap
-from sheepdog_frontend_http.container import Container, insist
+from sheepdog_frontend_http.container import COMMIT_S, Container, insist
 from sheepdog_frontend_http.directory import named
 from sheepdog_frontend_http.layout import pack_record, record_bytes, unpack_record
 from sheepdog_frontend_http.tasks import NamedLocks
@@ -17,6 +19,7 @@ class Records:
     """The private records of one container, by names that begin with ``layout.PRIVATE``."""
 
     def __init__(self, container: Container) -> None:
+        self._container = container
         self._volume = container.volume
         self._directory = container.directory
         self._names = NamedLocks()
@@ -33,6 +36,12 @@ class Records:
             if named(data, name) and record_bytes(data) <= len(data):  # else it was replaced between the two reads
                 return unpack_record(data)
         return None
+
+    async def set(self, name: bytes, content: bytes | None) -> None:
+        """``write``, or ``remove`` for ``None``, by a task that does not hold the directory yet."""
+        with anyio.fail_after(COMMIT_S, shield=True):
+            async with self._container.holding() as map_:
+                await (self.remove(map_, name) if content is None else self.write(map_, name, content))
 
     async def write(self, map_: HeldMap, name: bytes, content: bytes) -> None:
         """The record has this content, or after a failure the old one."""

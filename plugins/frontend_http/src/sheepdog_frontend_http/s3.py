@@ -1,51 +1,48 @@
-"""S3: which request is which, and how refusals look."""
+"""S3: who asks for what, and how refusals look."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
-from typing import Final
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from urllib.parse import unquote
 
 from sheepdog.api import Clock, SheepdogError, StoreFull
-from sheepdog_frontend_http import s3_buckets, s3_multipart, s3_objects, signature
+from sheepdog_frontend_http import s3_cors, s3_form, signature
 from sheepdog_frontend_http.accounts import Accounts, BadName, NoAccount, NoContainer
 from sheepdog_frontend_http.container import Changed
 from sheepdog_frontend_http.http import Answer, ClientGone, Malformed, Request, TooLarge, segments
 from sheepdog_frontend_http.options import Options
 from sheepdog_frontend_http.reader import Vanished
+from sheepdog_frontend_http.s3_call import XML, Call, check_key, check_version
 from sheepdog_frontend_http.s3_errors import NotModified, S3Error
-from sheepdog_frontend_http.s3_objects import Call
-from sheepdog_frontend_http.users import Identity, Users, identity
+from sheepdog_frontend_http.s3_operations import BODY, READS, check_headers, check_parameters, choose
+from sheepdog_frontend_http.users import ACCOUNT, Identity, Users, identity
 from sheepdog_frontend_http.xmltext import document
 
 logger = logging.getLogger(__name__)
-
-ACCOUNT: Final = "s3"  # of those who give no name
-READS: Final = ("GET", "HEAD")
-Handler = Callable[[Call], Awaitable[None]]
-
-# Parts of objects that can be asked for and that we have not: everything else in a query is harmless.
-UNKNOWN: Final = ("torrent", "retention", "legal-hold", "restore", "select", "attributes", "renameObject")
 
 
 class S3:
     """The S3 side of the service."""
 
-    def __init__(self, accounts: Accounts, users: Users, options: Options, clock: Clock) -> None:
+    def __init__(
+        self, accounts: Accounts, users: Users, options: Options, clock: Clock, expire: Callable[[str, str], None]
+    ) -> None:
+        """:param expire: see ``Call``."""
         self._accounts = accounts
         self._users = users
         self._options = options
         self._clock = clock
+        self._expire = expire
 
     async def serve(self, request: Request, answer: Answer) -> None:
         """The request has its answer.
 
-        :raises ClientGone: nobody takes it, or it cannot be ended.
+        :raises ClientGone: the client does not take it, or it cannot be ended.
         """
         try:
-            call = await self._identify(request, answer)
-            await handler(call)(call)
+            await self._serve(request, answer)
         except NotModified as same:
             await answer.whole(304, b"", [("ETag", f'"{same.etag}"')])
         except Exception as error:
@@ -54,108 +51,106 @@ class S3:
             refusal = refusal_for(error, request)
             if answer.started:
                 raise ClientGone(f"the answer ended early: {error}") from None
-            await refuse(request, answer, *refusal)
+            await refuse(request, answer, refusal)
 
-    async def _identify(self, request: Request, answer: Answer) -> Call:
-        signed = await signature.check(request, self._users, self._clock.time())
-        if signed is not None:
-            who = identity(signed.user)
-        elif self._options.anonymous:
-            who = Identity("anonymous", ACCOUNT, self._options.anonymous == "write")
-        else:
-            raise S3Error("AccessDenied", "Requests must be signed: 'dog http user add' makes keys")
+    async def _serve(self, request: Request, answer: Answer) -> None:
+        hosted, bucket, key = self._target(request)
+        if request.method == "OPTIONS":
+            rules = await s3_cors.rules_of(self._accounts, await self._likely_owners(request), bucket)
+            await s3_cors.preflight(request, answer, rules)
+            return
+        form = None
+        headers: Mapping[str, str]
+        try:
+            if request.method == "POST" and bucket and not key and "delete" not in request.query:
+                form = await self._form(request)
+                who = identity(await signature.check_form(form.fields, self._users))
+                form.check_policy(bucket, self._clock.time())
+                signed, headers, key = None, form.headers, form.fields["key"].encode()
+            else:
+                signed = await signature.check(request, self._users, self._clock.time(), bucket if hosted else "")
+                who, headers = self._identity(signed), signature.all_headers(request)
+        except S3Error:
+            with suppress(SheepdogError, TimeoutError):  # a script in a browser may learn why it was refused
+                await self._allow_origin(request, answer, None, bucket)
+            raise
+        await self._allow_origin(request, answer, who.account, bucket)
         if not who.may_write and request.method not in READS:
             raise S3Error("AccessDenied", f"User {who.name} may read only")
-        bucket, key = self._target(request)
-        return Call(request, answer, who, signed, who.account, bucket, key, self._accounts)
+        call = Call(request, answer, headers, who, signed, bucket, key, self._accounts, self._expire)
+        if form is not None:
+            check_headers("POST", headers, "PostObject", (*BODY, "x-amz-tagging"))
+            check_key(key)
+            await s3_form.post(call, form)
+            return
+        operation = choose(request.method, "object" if key else "bucket" if bucket else "service", call.query, headers)
+        if key:
+            check_key(key)
+            check_version(call.query.get("versionId"))
+        await operation.run(call)
 
-    def _target(self, request: Request) -> tuple[str, bytes]:
+    @staticmethod
+    async def _form(request: Request) -> s3_form.Form:
+        check_parameters("POST", request.query, "PostObject", ())
+        check_headers("POST", signature.all_headers(request), "PostObject", ())
+        return await s3_form.Form.read(request)
+
+    def _identity(self, signed: signature.Signed | None) -> Identity:
+        if signed is not None:
+            return identity(signed.user)
+        if not self._options.anonymous:
+            raise S3Error("AccessDenied", "Requests must be signed: 'dog http user add' makes keys")
+        return Identity("anonymous", ACCOUNT, self._options.anonymous == "write")
+
+    def _target(self, request: Request) -> tuple[bool, str, bytes]:
+        """(whether the host names the bucket, the bucket, the key)"""
         host = request.headers.get("host", "").rpartition(":")[0] or request.headers.get("host", "")
         domain = self._options.domain
         if domain and host.lower().endswith(f".{domain}"):
-            return host[: -len(domain) - 1].lower(), segments(request.path, 1)[0]
+            return True, host[: -len(domain) - 1].lower(), segments(request.path, 1)[0]
         parts = [*segments(request.path, 2), b""]
-        return parts[0].decode("utf-8", "replace"), parts[1]
+        return False, parts[0].decode("utf-8", "replace"), parts[1]
+
+    async def _allow_origin(self, request: Request, answer: Answer, account: str | None, bucket: str) -> None:
+        """The answer to a cross-origin request has the headers that the rules of the bucket give it."""
+        if (origin := request.headers.get("origin")) and bucket:
+            owners = [account] if account else await self._likely_owners(request)
+            rules = await s3_cors.rules_of(self._accounts, owners, bucket)
+            answer.add(s3_cors.allowed(rules, origin, request.method) or ([s3_cors.VARY] if rules else []))
+
+    async def _likely_owners(self, request: Request) -> list[str]:
+        """The accounts whose bucket a request may mean that is not authenticated. Only a presigned URL names one."""
+        user = await self._users.by_access_key(_access_key(request.query))
+        return [user.account] if user else await self._users.accounts()
 
 
-def handler(call: Call) -> Handler:
-    """What does the request.
-
-    :raises S3Error: nothing does.
-    """
-    method, query = call.request.method, call.query
-    found: Handler | None
-    if not call.bucket:
-        found = {"GET": s3_buckets.list_all}.get(method)
-    elif not call.key:
-        found = _bucket_handler(method, call)
-    elif "acl" in query or unknown_part(call):
-        if method == "GET" and "acl" in query:
-            return _object_acl
-        raise S3Error("NotImplemented", f"Objects have no {unknown_part(call) or 'access lists of their own'}")
-    elif "tagging" in query:
-        found = s3_objects.tagging if method in ("GET", "PUT", "DELETE") else None
-    elif "uploadId" in query:
-        found = {
-            "PUT": s3_multipart.put_part, "POST": s3_multipart.complete, "DELETE": s3_multipart.abort,
-            "GET": s3_multipart.list_parts,
-        }.get(method)  # fmt: skip
-    elif method == "POST" and "uploads" in query:
-        found = s3_multipart.begin
-    else:
-        found = {
-            "GET": s3_objects.get, "HEAD": s3_objects.get, "PUT": s3_objects.put, "DELETE": s3_objects.delete,
-        }.get(method)  # fmt: skip
-    if found is None:
-        raise S3Error("MethodNotAllowed", f"{method} is not possible here")
-    return found
+def _access_key(query: Mapping[str, str]) -> str:
+    return query.get("AWSAccessKeyId") or query.get("X-Amz-Credential", "").rsplit("/", 4)[0]
 
 
-def unknown_part(call: Call) -> str:
-    """What the query asks for that we have not."""
-    return next((name for name in UNKNOWN if name in call.query), "")
-
-
-def _bucket_handler(method: str, call: Call) -> Handler | None:
-    if method == "GET" and "uploads" in call.query:
-        return s3_multipart.list_uploads
-    if method == "POST" and "delete" in call.query:
-        return s3_buckets.delete_many
-    if method in ("PUT", "DELETE") and call.query.keys() - {"x-id"} and "X-Amz-Signature" not in call.query:
-        raise S3Error("NotImplemented", f"Buckets have no {next(iter(call.query))} that could be changed")
-    handlers: dict[str, Handler] = {
-        "GET": s3_buckets.get, "HEAD": s3_buckets.head, "PUT": s3_buckets.create, "DELETE": s3_buckets.delete,
-    }  # fmt: skip
-    return handlers.get(method)
-
-
-async def _object_acl(call: Call) -> None:
-    async with call.accounts.bucket(call.account, call.bucket) as bucket:
-        await s3_objects.find(bucket.container, call.key)
-    await s3_buckets.acl(call)
-
-
-def refusal_for(error: Exception, request: Request) -> tuple[int, str, str]:
-    """(status, code, message) for what went wrong."""
+def refusal_for(error: Exception, request: Request) -> S3Error:
+    """What the client is told of an error."""
     if isinstance(error, S3Error):
-        return error.status, error.code, str(error)
+        return error
     if isinstance(error, (NoContainer, NoAccount)):
-        return 404, "NoSuchBucket", "The specified bucket does not exist"
-    if isinstance(error, (Malformed, TooLarge, BadName)):
-        return 400, "InvalidRequest", str(error)
+        return S3Error("NoSuchBucket", "The specified bucket does not exist")
+    if isinstance(error, TooLarge):
+        return S3Error("MaxMessageLengthExceeded", str(error))
+    if isinstance(error, (Malformed, BadName)):
+        return S3Error("InvalidRequest", str(error))
     if isinstance(error, StoreFull):
-        return 507, "StorageFull", "The cluster is full"
+        return S3Error("StorageFull", "The cluster is full")
     if isinstance(error, Changed):
-        return 409, "OperationAborted", str(error)
+        return S3Error("OperationAborted", str(error))
     if isinstance(error, (SheepdogError, TimeoutError, Vanished)):
         logger.warning("%s %s: %s", request.method, request.path.decode("latin-1"), str(error) or "it took too long")
-        return 503, "ServiceUnavailable", "The cluster cannot do that at the moment: please try again"
+        return S3Error("ServiceUnavailable", "The cluster cannot do that at the moment: please try again")
     logger.error("%s %s failed", request.method, request.path.decode("latin-1"), exc_info=error)
-    return 500, "InternalError", "Something went wrong that should not; the log of the sheep says more"
+    return S3Error("InternalError", "Something went wrong that should not; the log of the sheep says more")
 
 
-async def refuse(request: Request, answer: Answer, status: int, code: str, message: str) -> None:
+async def refuse(request: Request, answer: Answer, error: S3Error) -> None:
     """The client knows why not."""
     resource = unquote(request.path.decode("latin-1"), errors="replace")
-    text = document("Error", [("Code", code), ("Message", message), ("Resource", resource)], namespace=False)
-    await answer.whole(status, text, [], "application/xml")
+    about = [("Code", error.code), ("Message", str(error)), ("Resource", resource), ("RequestId", answer.request_id)]
+    await answer.whole(error.status, document("Error", about, namespace=False), error.headers, XML)

@@ -1,206 +1,324 @@
 """S3's uploads in parts: each part is stored as it comes, and the object is made of their blocks without copying.
 
-An upload is a hidden onode (``hidden.MULTIPART``) whose data says for which object it is; its parts are hidden
-onodes behind it. They can come through any sheep, in any order, and again.
+An upload is a hidden onode (``hidden.MULTIPART``) whose data says for which object it is; its parts are hidden onodes
+behind it. They can come through any sheep, in any order, and again.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
 from hashlib import md5
-from itertools import pairwise
-from typing import Any, Final
+from itertools import groupby, pairwise
+from typing import Final
+from xml.etree.ElementTree import Element
 
 from sheepdog.api import Buffer
+from sheepdog_frontend_http import checksums, s3_copy
 from sheepdog_frontend_http.accounts import Bucket
-from sheepdog_frontend_http.conditions import check_read, check_write
+from sheepdog_frontend_http.conditions import check_write
 from sheepdog_frontend_http.container import Changed, Container, Found
-from sheepdog_frontend_http.hidden import MULTIPART, part_name
-from sheepdog_frontend_http.http import Unsatisfiable, parse_range
+from sheepdog_frontend_http.hidden import MULTIPART, part_name, upload_of
 from sheepdog_frontend_http.layout import BLOCK_BYTES, EXTENTS_MAX, Extent, Onode
-from sheepdog_frontend_http.payload import Payload
-from sheepdog_frontend_http.reader import feed
+from sheepdog_frontend_http.reader import Vanished, feed
+from sheepdog_frontend_http.s3_call import Call, iso_date
 from sheepdog_frontend_http.s3_errors import S3Error
-from sheepdog_frontend_http.s3_objects import Call, check_key, find, iso_date, metadata_of, source, source_of
+from sheepdog_frontend_http.s3_metadata import Metadata, metadata_of, updated
+from sheepdog_frontend_http.s3_objects import PARTS_MAX, part_number
 from sheepdog_frontend_http.tasks import for_each
-from sheepdog_frontend_http.upload import discard, received, uploading
-from sheepdog_frontend_http.xmltext import Value, document, parse
+from sheepdog_frontend_http.upload import Content, discard, received
+from sheepdog_frontend_http.xmltext import Value, only
 
-PARTS_MAX: Final = 10_000
 PART_BYTES_MIN: Final = 5 * 1024 * 1024  # but for the last one
+ATTEMPTS_MAX: Final = 3  # to complete an upload whose parts are being replaced
+CHECKSUM_ELEMENTS: Final = {f"Checksum{kind.upper()}": kind for kind in checksums.KINDS}
 
 
-def head_name(upload_id: str) -> bytes:
-    """Of the hidden onode of an upload.
+@dataclass(frozen=True, slots=True)
+class Multipart:
+    """An upload that has begun.
 
-    :raises S3Error: nobody gave out such an id.
+    :param kind: of the checksum that the object will have, empty for none; ``type_`` says how it is computed.
     """
-    if not re.fullmatch("[0-9a-f]{16}", upload_id):
-        raise _no_upload()
-    return MULTIPART + upload_id.encode()
+
+    head: Found
+    key: str
+    metadata: Metadata
+    kind: str
+    type_: str
+
+    @property
+    def id(self) -> str:
+        """As clients know it."""
+        return self.head.onode.name.removeprefix(MULTIPART).decode()
+
+    @property
+    def checksum_elements(self) -> list[tuple[str, Value]]:
+        """What listings say of its checksum."""
+        return [("ChecksumAlgorithm", self.kind.upper()), ("ChecksumType", self.type_)] if self.kind else []
+
+    @classmethod
+    async def load(cls, container: Container, name: bytes) -> Multipart | None:
+        """The upload with that hidden onode, if it still exists."""
+        head = await container.load(name)
+        if head is None:
+            return None
+        about = json.loads(bytes(head.data[: head.onode.size]))
+        return cls(head, about["key"], about["metadata"], *about.get("checksum", ("", "")))
+
+
+@dataclass(frozen=True, slots=True)
+class Listed:
+    """A part as CompleteMultipartUpload lists it."""
+
+    number: int
+    etag: str
+    sums: Mapping[str, str] = field(default_factory=dict)
 
 
 def _no_upload() -> S3Error:
     return S3Error("NoSuchUpload", "The specified upload does not exist: it may have been completed or aborted")
 
 
-async def head_of(container: Container, call: Call) -> tuple[Found, dict[str, Any]]:  # Any: what JSON carries
-    """(hidden onode, what it says) of the upload that the request names.
+async def _upload(container: Container, call: Call) -> Multipart:
+    """The upload that the request names.
 
     :raises S3Error: there is none for that object.
     """
-    found = await container.find(head_name(call.query["uploadId"]))
-    found = await container.whole(found) if found else None
-    if found is None:
+    upload_id = call.query["uploadId"]
+    valid = re.fullmatch("[0-9a-f]{16}", upload_id)
+    upload = await Multipart.load(container, MULTIPART + upload_id.encode()) if valid else None
+    if upload is None or upload.key.encode() != call.key:
         raise _no_upload()
-    upload: dict[str, Any] = json.loads(bytes(found.data[: found.onode.size]))
-    if upload["key"].encode() != call.key:
-        raise _no_upload()
-    return found, upload
+    return upload
+
+
+async def uploads_of(bucket: Bucket) -> list[Multipart]:
+    """All uploads of the bucket, by key and id."""
+    await bucket.index.refresh()
+    uploads: list[Multipart] = []
+
+    async def load(name: bytes) -> None:
+        if (upload := await Multipart.load(bucket.container, name)) is not None:
+            uploads.append(upload)
+
+    await for_each(
+        [entry.name for entry in await bucket.index.hidden(MULTIPART) if upload_of(entry.name) == entry.name], load
+    )
+    return sorted(uploads, key=lambda upload: (upload.key, upload.id))
 
 
 async def begin(call: Call) -> None:
-    """POST ?uploads."""
-    check_key(call.key)
+    """CreateMultipartUpload."""
     metadata = metadata_of(call.headers)
-    async with call.accounts.bucket(call.account, call.bucket) as bucket:
+    about: dict[str, object] = {"key": call.key.decode(), "metadata": metadata}
+    shown, sums = [], {}
+    type_ = call.headers.get("x-amz-checksum-type", "")
+    if algorithm := call.headers.get("x-amz-checksum-algorithm"):
+        kind = checksums.kind_of(algorithm)
+        type_ = checksums.type_for(kind, type_)
+        about["checksum"] = (kind, type_)
+        shown = [("x-amz-checksum-algorithm", kind.upper()), ("x-amz-checksum-type", type_)]
+        sums = {kind: "=" * 50}
+    elif type_:
+        raise S3Error("InvalidRequest", "x-amz-checksum-type needs x-amz-checksum-algorithm")
+    updated(metadata, upload="0" * 16, sums=sums)  # refused now rather than after all parts
+    async with call.open() as bucket:
         container = bucket.container
         upload_id = f"{container.new_number():016x}"
-        data = json.dumps({"key": call.key.decode(), "metadata": metadata}).encode()
+        data = json.dumps(about).encode()
         now = container.now()
-        made = Onode(head_name(upload_id), len(data), now // 10**9, now, complete=False)
+        made = Onode(MULTIPART + upload_id.encode(), len(data), now // 10**9, now, complete=False)
         await container.change(made.name, lambda old: (made, data))
     result = [("Bucket", call.bucket), ("Key", call.key.decode()), ("UploadId", upload_id)]
-    await call.answer.whole(200, document("InitiateMultipartUploadResult", result), content_type="application/xml")
-
-
-def _number(call: Call) -> int:
-    text = call.query.get("partNumber", "")
-    if not re.fullmatch("[0-9]{1,5}", text) or not 1 <= int(text) <= PARTS_MAX:
-        raise S3Error("InvalidArgument", f"A part has a number from 1 to {PARTS_MAX}")
-    return int(text)
+    await call.reply("InitiateMultipartUploadResult", result, shown)
 
 
 async def put_part(call: Call) -> None:
-    """PUT ?partNumber&uploadId, also as a copy of a range of another object."""
-    number = _number(call)
-    async with call.accounts.bucket(call.account, call.bucket) as bucket:
+    """UploadPart."""
+    number = part_number(call)
+    payload = call.payload()
+    async with call.open() as bucket:
         container = bucket.container
-        head, _ = await head_of(container, call)
-        name = part_name(head.onode.name, number)
-        if "x-amz-copy-source" in call.headers:
-            made = await _copy_part(call, container, head, name)
-            result = [("LastModified", iso_date(made.modified)), ("ETag", f'"{made.etag}"')]
-            await call.answer.whole(200, document("CopyPartResult", result), content_type="application/xml")
-            return
-        payload = Payload(call.request, call.signed)
+        upload = await _upload(container, call)
+        if upload.kind:
+            payload.compute(upload.kind)
         data = payload.data()
         async with received(container, data, payload.digests, inline=False, expected=payload.length) as content:
             sums = payload.verify()
-            made = content.onode(container, name)
-            await container.change(name, lambda old: (made, content.data), sources=content.sources, needs=[head])
-    shown = [("ETag", f'"{made.etag}"'), *((f"x-amz-checksum-{kind}", value) for kind, value in sums.items())]
-    await call.answer.whole(200, b"", shown)
+            made = await _commit_part(container, upload, number, content, sums)
+    await call.answer.whole(200, b"", [("ETag", f'"{made.etag}"'), *checksums.as_headers(sums, typed=False)])
 
 
-async def _copy_part(call: Call, container: Container, head: Found, name: bytes) -> Onode:
-    source_bucket, source_key = source_of(call)
-    async with source(call, source_bucket) as other:
-        found = await find(other.container, source_key)
-        with other.container.reads(found.onode):
-            check_read(call.headers, found.onode, "x-amz-copy-source-")
-            start, length = 0, found.onode.size
-            wanted = call.headers.get("x-amz-copy-source-range")
-            if wanted:
-                try:
-                    part = parse_range(wanted, length)
-                except Unsatisfiable:
-                    part = None
-                if part is None:
-                    raise S3Error("InvalidArgument", "x-amz-copy-source-range is no range of the source")
-                start, length = part
-            async with uploading(container, inline=False, expected=length) as upload:
-                await feed(other.container, found, start, length, upload.write)
-                content = await upload.finish()
-                made = content.onode(container, name)
-                await container.change(name, lambda old: (made, content.data), sources=content.sources, needs=[head])
+async def copy_part(call: Call) -> None:
+    """UploadPartCopy."""
+    number = part_number(call)
+    async with call.open() as bucket:
+        container = bucket.container
+        upload = await _upload(container, call)
+        async with s3_copy.source(call) as (other, found):
+            span, kinds = s3_copy.source_range(call, found.onode.size), [upload.kind] if upload.kind else []
+            async with s3_copy.copied(other, found, span, container, kinds, inline=False) as (content, sums):
+                made = await _commit_part(container, upload, number, content, sums)
+    result = [("LastModified", iso_date(made.modified)), ("ETag", f'"{made.etag}"')]
+    await call.reply("CopyPartResult", [*result, *checksums.as_elements(sums, typed=False)])
+
+
+async def _commit_part(
+    container: Container, upload: Multipart, number: int, content: Content, sums: Mapping[str, str]
+) -> Onode:
+    made = content.onode(container, part_name(upload.head.onode.name, number), metadata=updated({}, sums=sums))
+    try:
+        await container.change(made.name, lambda old: (made, b""), sources=content.sources, needs=[upload.head])
+    except Changed:
+        if await container.find(upload.head.onode.name) is None:
+            raise _no_upload() from None
+        raise
     return made
 
 
+# ---- completing
+
+
 async def complete(call: Call) -> None:
-    """POST ?uploadId: the parts are one object, and the upload is over."""
-    root = parse(await call.request.document(), "CompleteMultipartUpload")
-    wanted: list[tuple[int, str]] = []
-    for part in root.iter("Part"):
-        text, etag = part.findtext("PartNumber", "").strip(), part.findtext("ETag", "").strip().strip('"')
-        if not re.fullmatch("[0-9]{1,5}", text):
-            raise S3Error("MalformedXML", "A part has no number")
-        wanted.append((int(text), etag))
-    if not wanted:
-        raise S3Error("MalformedXML", "An upload is completed with at least one part")
-    if any(one[0] >= next_[0] for one, next_ in pairwise(wanted)):
+    """CompleteMultipartUpload: the parts are one object, and the upload is over."""
+    root = only(await call.document("CompleteMultipartUpload", own_checksums=False), "Part")
+    wanted = [_listed(part) for part in root]
+    if not 0 < len(wanted) <= PARTS_MAX:
+        raise S3Error("MalformedXML", f"An upload is completed with 1 to {PARTS_MAX} parts")
+    if any(one.number >= following.number for one, following in pairwise(wanted)):
         raise S3Error("InvalidPartOrder", "The parts must be listed in ascending order")
-    async with call.accounts.bucket(call.account, call.bucket) as bucket:
-        made = await _complete(call, bucket.container, wanted)
+    made = None
+    async with call.open() as bucket:
+        for _ in range(ATTEMPTS_MAX - 1):
+            with suppress(Changed, Vanished):  # the next attempt says what has become of the upload or of a part
+                made = await _complete(call, bucket.container, wanted)
+                break
+        made = made or await _complete(call, bucket.container, wanted)
     scheme, host = call.request.scheme, call.headers.get("host", "")
     result = [
         ("Location", f"{scheme}://{host}{call.request.path.decode('latin-1')}"), ("Bucket", call.bucket),
-        ("Key", call.key.decode()), ("ETag", f'"{made.etag}"'),
+        ("Key", call.key.decode()), ("ETag", f'"{made.etag}"'), *checksums.as_elements(made.metadata.get("sums", {})),
     ]  # fmt: skip
-    await call.answer.whole(200, document("CompleteMultipartUploadResult", result), content_type="application/xml")
+    await call.reply("CompleteMultipartUploadResult", result)
 
 
-async def _complete(call: Call, container: Container, wanted: Sequence[tuple[int, str]]) -> Onode:
+def _listed(part: Element) -> Listed:
+    number = only(part, "PartNumber", "ETag", *CHECKSUM_ELEMENTS).findtext("PartNumber", "").strip()
+    if not re.fullmatch("[0-9]{1,5}", number):
+        raise S3Error("MalformedXML", "A part has no number")
+    sums = {kind: text for name, kind in CHECKSUM_ELEMENTS.items() if (text := part.findtext(name, "").strip())}
+    return Listed(int(number), part.findtext("ETag", "").strip().strip('"'), sums)
+
+
+async def _complete(call: Call, container: Container, wanted: Sequence[Listed]) -> Onode:
     try:
-        head, upload = await head_of(container, call)
+        upload = await _upload(container, call)
     except S3Error:
         # A client that heard no answer asks again.
         there = await container.find(call.key)
-        if there is not None and there.onode.metadata.get("upload") == call.query["uploadId"]:
-            with suppress(ValueError):
-                if there.onode.md5 == md5(bytes.fromhex("".join(etag for _, etag in wanted))).digest():
-                    return there.onode
-        raise
-    parts = await _parts(container, head, wanted)
+        if there is None or there.onode.metadata.get("upload") != call.query["uploadId"]:
+            raise
+        if there.onode.md5 != _md5_of([one.etag for one in wanted]):
+            raise
+        _check_whole(call, there.onode)
+        return there.onode
+    parts = await _parts(container, upload, wanted)
     if any(part.onode.size < PART_BYTES_MIN for part in parts[:-1]):
         raise S3Error("EntityTooSmall", f"Every part but the last one has at least {PART_BYTES_MIN} bytes")
     extents = joined([part.onode for part in parts])
     if len(extents) > EXTENTS_MAX:
         raise S3Error("EntityTooLarge", "The object would lie in too many pieces")
+    sizes = [part.onode.size for part in parts]
+    runs = [(size, len(list(same))) for size, same in groupby(sizes)]
+    sums = await _whole_sums(call, container, upload, parts)
     now = container.now()
     made = Onode(
-        call.key, sum(part.onode.size for part in parts), now // 10**9, now, container.data.vid, extents,
-        inline=not extents, md5=md5(b"".join(part.onode.md5 for part in parts), usedforsecurity=False).digest(),
-        parts=len(parts), metadata={**upload["metadata"], "upload": call.query["uploadId"]},
+        call.key, sum(sizes), now // 10**9, now, container.data.vid, extents, inline=not extents,
+        md5=_md5_of([one.etag for one in wanted]), parts=len(parts),
+        metadata=updated(upload.metadata, upload=upload.id, sums=sums, parts=runs),
     )  # fmt: skip
+    _check_whole(call, made)
 
     def decide(old: Found | None) -> tuple[Onode, Buffer]:
         check_write(call.headers, old)
         return made, b""
 
-    try:
-        await container.change(call.key, decide, sources=[head, *parts])
-    except Changed:
-        raise _no_upload() from None
+    await container.change(call.key, decide, sources=[upload.head, *parts])
     return made
 
 
-async def _parts(container: Container, head: Found, wanted: Sequence[tuple[int, str]]) -> list[Found]:
+def _md5_of(etags: Sequence[str]) -> bytes:
+    """The MD5 of an object whose parts have these ETags; empty if they are no MD5s."""
+    try:
+        return md5(bytes.fromhex("".join(etags)), usedforsecurity=False).digest()
+    except ValueError:
+        return b""
+
+
+async def _parts(container: Container, upload: Multipart, wanted: Sequence[Listed]) -> list[Found]:
     """:raises S3Error: one of them did not come, or is another one."""
     found: dict[int, Found] = {}
 
-    async def look(one: tuple[int, str]) -> None:
-        part = await container.find(part_name(head.onode.name, one[0]))
-        if part is not None and part.onode.etag == one[1]:
-            found[one[0]] = part
+    async def look(listed: Listed) -> None:
+        part = await container.find(part_name(upload.head.onode.name, listed.number))
+        if part is None or part.onode.etag != listed.etag:
+            if await container.find(upload.head.onode.name) is None:
+                raise Changed("the upload has ended meanwhile")
+            raise S3Error("InvalidPart", f"Part {listed.number} did not come, or has another ETag")
+        for kind, value in listed.sums.items():
+            if await _sum_of(container, part, kind) != value:
+                raise S3Error("InvalidPart", f"Part {listed.number} has another {kind.upper()}")
+        found[listed.number] = part
 
     await for_each(wanted, look)
-    if missing := [number for number, _ in wanted if number not in found]:
-        raise S3Error("InvalidPart", f"Part {missing[0]} did not come, or has another ETag")
-    return [found[number] for number, _ in wanted]
+    return [found[listed.number] for listed in wanted]
+
+
+async def _sum_of(container: Container, part: Found, kind: str) -> str:
+    """A checksum of a part. One that was not computed when the part came is computed from its blocks, once."""
+    sums: dict[str, str] = part.onode.metadata.setdefault("sums", {})
+    if kind not in sums:
+        one = checksums.checksum(kind)
+
+        async def update(data: Buffer) -> None:
+            await container.services.executor.run(partial(one.update, data))
+
+        await feed(container, part, 0, part.onode.size, update)
+        sums |= checksums.encoded({kind: one})
+    return sums[kind]
+
+
+async def _whole_sums(call: Call, container: Container, upload: Multipart, parts: Sequence[Found]) -> dict[str, str]:
+    """The checksums of the object: the one that the upload began with, and those that the request states."""
+    type_ = call.headers.get("x-amz-checksum-type", "").upper()
+    if type_ and upload.type_ and type_ != upload.type_:
+        raise S3Error("BadDigest", f"The upload was created with the checksum type {upload.type_}")
+    types = {upload.kind: upload.type_} if upload.kind else {}
+    for kind in checksums.KINDS:
+        if (stated := call.headers.get(checksums.PREFIX + kind)) is not None and kind not in types:
+            guess = checksums.FULL_OBJECT if kind in checksums.CRCS and "-" not in stated else ""
+            types[kind] = checksums.type_for(kind, type_ or guess)
+    sums = {}
+    for kind, how in types.items():
+        values = [(await _sum_of(container, part, kind), part.onode.size) for part in parts]
+        sums[kind] = checksums.of_parts(kind, how, values)
+    return sums
+
+
+def _check_whole(call: Call, onode: Onode) -> None:
+    """:raises S3Error: the object does not have the size or a checksum that the request states."""
+    size = call.headers.get("x-amz-mp-object-size")
+    if size is not None and size != str(onode.size):
+        raise S3Error("InvalidRequest", f"x-amz-mp-object-size is {size}, and the parts have {onode.size} bytes")
+    for kind in checksums.KINDS:
+        stated, value = call.headers.get(checksums.PREFIX + kind), onode.metadata.get("sums", {}).get(kind, "")
+        if stated is not None and stated not in (value, value.partition("-")[0]):
+            raise S3Error("BadDigest", f"The parts do not have the {kind.upper()} that the request states")
 
 
 def joined(onodes: Sequence[Onode]) -> tuple[Extent, ...]:
@@ -216,85 +334,46 @@ def joined(onodes: Sequence[Onode]) -> tuple[Extent, ...]:
     return tuple(made)
 
 
+# ---- aborting and listing
+
+
 async def abort(call: Call) -> None:
-    """DELETE ?uploadId: the upload is over, and its space is free soon."""
-    async with call.accounts.bucket(call.account, call.bucket) as bucket:
-        head, _ = await head_of(bucket.container, call)
-        if not await bucket.container.release(head):  # from now on the keeper takes its parts for orphans
+    """AbortMultipartUpload: the upload is over, and its space is free soon."""
+    async with call.open() as bucket:
+        upload = await _upload(bucket.container, call)
+        if not await bucket.container.release(upload.head):  # from now on the keeper takes its parts for orphans
             raise _no_upload()
         await bucket.index.refresh()
-        for entry in await bucket.index.hidden(head.onode.name + b"/"):
+        for entry in await bucket.index.hidden(upload.head.onode.name + b"/"):
             if (part := await bucket.container.find(entry.name)) is not None:
                 await discard(bucket.container, part)
     await call.answer.whole(204)
 
 
 async def list_parts(call: Call) -> None:
-    """GET ?uploadId."""
-    limit = limit_of(call, "max-parts")
-    marker = limit_of(call, "part-number-marker", 0, PARTS_MAX)
-    async with call.accounts.bucket(call.account, call.bucket) as bucket:
-        head, _ = await head_of(bucket.container, call)
+    """ListParts."""
+    limit, marker = call.number("max-parts"), call.number("part-number-marker", 0, PARTS_MAX)
+    parts: dict[int, Onode] = {}
+
+    async def read(name: bytes) -> None:
+        if (part := await bucket.container.find(name)) is not None:
+            parts[int(name[-5:])] = part.onode
+
+    async with call.open() as bucket:
+        upload = await _upload(bucket.container, call)
         await bucket.index.refresh()
-        parts = [(int(part.name[-5:]), part) for part in await bucket.index.hidden(head.onode.name + b"/")]
-    behind = [one for one in parts if one[0] > marker]
-    shown = behind[:limit]
+        entries = await bucket.index.hidden(upload.head.onode.name + b"/")
+        names = [entry.name for entry in entries if int(entry.name[-5:]) > marker]
+        await for_each(names[:limit], read)
     rows: list[tuple[str, Value]] = [
         ("Part", [("PartNumber", number), ("LastModified", iso_date(part.modified)), ("ETag", f'"{part.etag}"'),
-                  ("Size", part.size)])
-        for number, part in shown
+                  ("Size", part.size), *checksums.as_elements(part.metadata.get("sums", {}), typed=False)])
+        for number, part in sorted(parts.items())
     ]  # fmt: skip
     result: list[tuple[str, Value]] = [
-        ("Bucket", call.bucket), ("Key", call.key.decode()), ("UploadId", call.query["uploadId"]),
-        ("StorageClass", "STANDARD"), ("PartNumberMarker", marker),
-        ("NextPartNumberMarker", shown[-1][0] if shown else marker), ("MaxParts", limit),
-        ("IsTruncated", len(behind) > len(shown)), *rows,
+        ("Bucket", call.bucket), ("Key", upload.key), ("UploadId", upload.id), ("Initiator", call.owner),
+        ("Owner", call.owner), ("StorageClass", "STANDARD"), ("PartNumberMarker", marker),
+        ("NextPartNumberMarker", max(parts, default=marker)), ("MaxParts", limit),
+        ("IsTruncated", len(names) > limit > 0), *upload.checksum_elements, *rows,
     ]  # fmt: skip
-    await call.answer.whole(200, document("ListPartsResult", result), content_type="application/xml")
-
-
-async def list_uploads(call: Call) -> None:
-    """GET ?uploads of a bucket."""
-    limit = limit_of(call, "max-uploads")
-    prefix = call.query.get("prefix", "")
-    marker = (call.query.get("key-marker", ""), call.query.get("upload-id-marker", ""))
-    async with call.accounts.bucket(call.account, call.bucket) as bucket:
-        uploads = [one for one in await _uploads(bucket) if one[0].startswith(prefix)]
-    behind = [one for one in uploads if (one[0] > marker[0] if not marker[1] else one[:2] > marker)]
-    shown = behind[:limit]
-    rows: list[tuple[str, Value]] = [
-        ("Upload", [("Key", key), ("UploadId", upload_id), ("StorageClass", "STANDARD"), ("Initiated", iso_date(when))])
-        for key, upload_id, when in shown
-    ]
-    more = len(behind) > len(shown)
-    following = [("NextKeyMarker", shown[-1][0]), ("NextUploadIdMarker", shown[-1][1])] if more and shown else []
-    result: list[tuple[str, Value]] = [
-        ("Bucket", call.bucket), ("KeyMarker", marker[0]), ("UploadIdMarker", marker[1]), ("Prefix", prefix),
-        *following, ("MaxUploads", limit), ("IsTruncated", more), *rows,
-    ]  # fmt: skip
-    await call.answer.whole(200, document("ListMultipartUploadsResult", result), content_type="application/xml")
-
-
-async def _uploads(bucket: Bucket) -> list[tuple[str, str, int]]:
-    """(key, id, when it began) of all uploads in parts, in order."""
-    await bucket.index.refresh()
-    uploads = []
-    for entry in await bucket.index.hidden(MULTIPART):
-        if entry.name.count(b"/") == 1:
-            found = await bucket.container.find(entry.name)
-            found = await bucket.container.whole(found) if found else None
-            if found is not None:
-                about = json.loads(bytes(found.data[: found.onode.size]))
-                uploads.append((str(about["key"]), entry.name.rpartition(b"/")[2].decode(), found.onode.modified))
-    return sorted(uploads)
-
-
-def limit_of(call: Call, name: str, default: int = 1000, most: int = 1000) -> int:
-    """A number of the query.
-
-    :raises S3Error: it is none.
-    """
-    text = call.query.get(name, "") or str(default)
-    if not re.fullmatch("[0-9]{1,10}", text):
-        raise S3Error("InvalidArgument", f"{name} must be a number from 0 to {most}")
-    return min(int(text), most)
+    await call.reply("ListPartsResult", result)

@@ -1,360 +1,213 @@
-"""S3's requests for one object."""
+"""S3's requests that read, write, tag and delete objects."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
-from typing import Any, Final
-from urllib.parse import parse_qsl, unquote_to_bytes
+from dataclasses import replace
+from typing import Final
+from xml.etree.ElementTree import Element
 
-from sheepdog.api import Buffer
-from sheepdog_frontend_http.accounts import Accounts, Bucket, NoAccount, NoContainer
+from sheepdog.api import Buffer, SheepdogError, VdiNotFound
+from sheepdog_frontend_http import checksums
 from sheepdog_frontend_http.conditions import check_read, check_write
 from sheepdog_frontend_http.container import Container, Found
-from sheepdog_frontend_http.http import Answer, Request, Unsatisfiable, http_date, parse_range
-from sheepdog_frontend_http.layout import (
-    METADATA_BYTES_MAX,
-    OBJECT_NAME_BYTES_MAX,
-    Onode,
-    pack_metadata,
-)
+from sheepdog_frontend_http.http import Unsatisfiable, http_date, parse_http_date, parse_range
+from sheepdog_frontend_http.layout import Onode
 from sheepdog_frontend_http.payload import Payload
 from sheepdog_frontend_http.reader import feed
+from sheepdog_frontend_http.s3_call import Call, check_key, check_version, find, parse_iso_date, present
 from sheepdog_frontend_http.s3_errors import S3Error
-from sheepdog_frontend_http.signature import Signed
-from sheepdog_frontend_http.upload import received, uploading
-from sheepdog_frontend_http.users import Identity
-from sheepdog_frontend_http.xmltext import document, parse
+from sheepdog_frontend_http.s3_metadata import Metadata, headers_of, metadata_of, tags_of, updated
+from sheepdog_frontend_http.tasks import for_each
+from sheepdog_frontend_http.upload import Content, received
+from sheepdog_frontend_http.xmltext import Value, only
 
-STORED: Final = (
-    "content-type",
-    "cache-control",
-    "content-disposition",
-    "content-encoding",
-    "content-language",
-    "expires",
-)
-USER: Final = "x-amz-meta-"
-TYPE_DEFAULT: Final = "binary/octet-stream"
-
-
-@dataclass(frozen=True, slots=True)
-class Call:
-    """One request for S3, with who asks for what."""
-
-    request: Request
-    answer: Answer
-    identity: Identity
-    signed: Signed | None
-    account: str
-    bucket: str
-    key: bytes
-    accounts: Accounts
-
-    @property
-    def headers(self) -> Mapping[str, str]:
-        """Of the request."""
-        return self.request.headers
-
-    @property
-    def query(self) -> Mapping[str, str]:
-        """Of the request."""
-        return self.request.query
-
-
-async def find(container: Container, key: bytes) -> Found:
-    """The object, with its data if it is small.
-
-    :raises S3Error: there is none.
-    """
-    while True:
-        found = await container.find(key)
-        if found is None or not found.onode.complete or found.onode.hidden:
-            raise S3Error("NoSuchKey", "The specified key does not exist")
-        whole = await container.whole(found)
-        if whole is not None:
-            return whole
-
-
-def metadata_of(headers: Mapping[str, str]) -> dict[str, Any]:  # Any: what JSON carries
-    """What an object keeps of the headers that it came with.
-
-    :raises S3Error: it is too much.
-    """
-    kept: dict[str, Any] = {name: headers[name] for name in STORED if headers.get(name)}
-    encodings = [part.strip() for part in kept.pop("content-encoding", "").split(",")]
-    if left := ", ".join(part for part in encodings if part and part.lower() != "aws-chunked"):
-        kept["content-encoding"] = left
-    if own := {name.removeprefix(USER): value for name, value in headers.items() if name.startswith(USER)}:
-        kept["user"] = own
-    if tags := headers.get("x-amz-tagging"):
-        kept["tags"] = dict(parse_qsl(tags, keep_blank_values=True))
-    return checked(kept)
-
-
-def checked(metadata: dict[str, Any]) -> dict[str, Any]:  # Any: what JSON carries
-    """:raises S3Error: there is no room for it."""
-    if len(pack_metadata(metadata)) > METADATA_BYTES_MAX:
-        raise S3Error("MetadataTooLarge", f"Headers and tags of an object may take {METADATA_BYTES_MAX} bytes")
-    return metadata
-
-
-def headers_of(onode: Onode, query: Mapping[str, str], *, checksums: bool) -> list[tuple[str, str]]:
-    """What is told with an object."""
-    metadata = onode.metadata
-    shown = [("ETag", f'"{onode.etag}"'), ("Last-Modified", http_date(onode.modified // 10**9)),
-             ("Accept-Ranges", "bytes")]  # fmt: skip
-    for name in STORED:
-        value = query.get(f"response-{name}") or metadata.get(name) or (TYPE_DEFAULT if name == "content-type" else "")
-        if value:
-            shown.append((name, str(value)))
-    shown += [(f"{USER}{name}", str(value)) for name, value in metadata.get("user", {}).items()]
-    if metadata.get("tags"):
-        shown.append(("x-amz-tagging-count", str(len(metadata["tags"]))))
-    if checksums:
-        shown += [(f"x-amz-checksum-{kind}", str(value)) for kind, value in metadata.get("sums", {}).items()]
-    return shown
+DELETES_MAX: Final = 1000
+PARTS_MAX: Final = 10_000
+DELETE_CONDITIONS: Final = {
+    "ETag": "if-match", "Size": "x-amz-if-match-size", "LastModifiedTime": "x-amz-if-match-last-modified-time",
+}  # fmt: skip
 
 
 async def get(call: Call) -> None:
-    """GET and HEAD."""
-    check_version(call.query)
-    async with call.accounts.bucket(call.account, call.bucket) as bucket:
+    """GetObject and HeadObject."""
+    async with call.open() as bucket:
         found = await find(bucket.container, call.key)
         onode = found.onode
         with bucket.container.reads(onode):
             check_read(call.headers, onode)
-            status, start, length = 200, 0, onode.size
-            more = []
-            if call.query.get("partNumber", "1") != "1":
-                raise S3Error("NotImplemented", "Parts of an object cannot be read by their number: use a range")
-            wanted = call.headers.get("range")
-            if wanted and _same(call.headers.get("if-range"), onode):
-                try:
-                    part = parse_range(wanted, onode.size)
-                except Unsatisfiable:
-                    raise S3Error("InvalidRange", "The requested range is not satisfiable") from None
-                if part is not None:
-                    start, length = part
-                    status = 206
-                    more.append(("Content-Range", f"bytes {start}-{start + length - 1}/{onode.size}"))
-            told = status == 200 and call.headers.get("x-amz-checksum-mode", "").upper() == "ENABLED"
-            shown = headers_of(onode, call.query, checksums=told)
-            await call.answer.start(status, [*shown, *more], length=length)
+            shown = headers_of(onode, call.query)
+            part = _part(call, onode) if "partNumber" in call.query else _range(call, onode)
+            start, length = part or (0, onode.size)
+            if part:
+                shown.append(("Content-Range", f"bytes {start}-{start + length - 1}/{onode.size}"))
+            if "partNumber" in call.query and onode.parts:
+                shown.append(("x-amz-mp-parts-count", str(onode.parts)))
+            if length == onode.size and call.headers.get("x-amz-checksum-mode", "").upper() == "ENABLED":
+                shown += checksums.as_headers(onode.metadata.get("sums", {}))
+            await call.answer.start(206 if part else 200, shown, length=length)
             if call.request.method != "HEAD":
                 await feed(bucket.container, found, start, length, call.answer.write)
             await call.answer.end()
 
 
-def _same(text: str | None, onode: Onode) -> bool:
-    """Whether If-Range names this version, or nothing."""
-    return text is None or text.strip('"') == onode.etag or text == http_date(onode.modified // 10**9)
+def _range(call: Call, onode: Onode) -> tuple[int, int] | None:
+    """(first byte, length) of the range that is asked for; ``None`` for the whole object."""
+    version = call.headers.get("if-range")
+    if version is not None and version.strip('"') != onode.etag and version != http_date(onode.modified // 10**9):
+        return None
+    try:
+        return parse_range(call.headers.get("range"), onode.size)
+    except Unsatisfiable:
+        size = ("Content-Range", f"bytes */{onode.size}")
+        raise S3Error("InvalidRange", "The requested range is not satisfiable", size) from None
+
+
+def part_number(call: Call) -> int:
+    """:raises S3Error: the query has no valid one."""
+    text = call.query.get("partNumber", "")
+    if not re.fullmatch("[0-9]{1,5}", text) or not 1 <= int(text) <= PARTS_MAX:
+        raise S3Error("InvalidArgument", f"A part has a number from 1 to {PARTS_MAX}")
+    return int(text)
+
+
+def _part(call: Call, onode: Onode) -> tuple[int, int] | None:
+    """(first byte, length) of the part that is asked for. An object that came in one piece is its only part."""
+    number = part_number(call)
+    if "range" in call.headers:
+        raise S3Error("InvalidRequest", "A request has either Range or partNumber")
+    if number > max(onode.parts, 1):
+        raise S3Error("InvalidPartNumber", f"The object has {max(onode.parts, 1)} parts")
+    runs = onode.metadata.get("parts") if onode.parts > 1 else [(onode.size, 1)]
+    if not runs:
+        raise S3Error("NotImplemented", "The sizes of this object's parts were not kept: use Range")
+    sizes = [size for size, count in runs for _ in range(count)]
+    if onode.size and not sizes[number - 1]:
+        raise S3Error("InvalidPartNumber", "That part is empty")
+    return (sum(sizes[: number - 1]), sizes[number - 1]) if onode.size else None
 
 
 async def put(call: Call) -> None:
-    """PUT: a new version."""
-    if "x-amz-copy-source" in call.headers:
-        await copy(call)
-        return
-    check_key(call.key)
-    payload = Payload(call.request, call.signed)
-    metadata = metadata_of(call.headers)
-    async with call.accounts.bucket(call.account, call.bucket) as bucket:
+    """PutObject."""
+    made = await store(call, call.payload(), metadata_of(call.headers))
+    await call.answer.whole(
+        200, b"", [("ETag", f'"{made.etag}"'), *checksums.as_headers(made.metadata.get("sums", {}))]
+    )
+
+
+async def store(call: Call, payload: Payload, metadata: Metadata) -> Onode:
+    """The payload is the new version of the object."""
+    async with call.open() as bucket:
         container = bucket.container
         if "if-match" in call.headers or "if-none-match" in call.headers:
             check_write(call.headers, await container.find(call.key))  # before all the data comes
         async with received(container, payload.data(), payload.digests, expected=payload.length) as content:
-            if sums := payload.verify():
-                metadata = checked({**metadata, "sums": sums})
-            made = content.onode(container, call.key, metadata=metadata)
-
-            def decide(old: Found | None) -> tuple[Onode, Buffer]:
-                check_write(call.headers, old)
-                return made, content.data
-
-            await container.change(call.key, decide, sources=content.sources)
-    shown = [("ETag", f'"{made.etag}"'), *((f"x-amz-checksum-{kind}", value) for kind, value in sums.items())]
-    await call.answer.whole(200, b"", shown)
+            return await commit(call, container, content, updated(metadata, sums=payload.verify()))
 
 
-async def delete(call: Call) -> None:
-    """DELETE: there is no such object, whether or not there was."""
-    check_version(call.query)
-    async with call.accounts.bucket(call.account, call.bucket) as bucket:
-        await remove(bucket, call.key, call.headers)
-    await call.answer.whole(204)
+async def commit(call: Call, container: Container, content: Content, metadata: Metadata) -> Onode:
+    """The content is the new version of the object, if the conditions of the request allow it."""
+    made = content.onode(container, call.key, metadata=metadata)
 
+    def decide(old: Found | None) -> tuple[Onode, Buffer]:
+        check_write(call.headers, old)
+        return made, content.data
 
-async def remove(bucket: Bucket, key: bytes, headers: Mapping[str, str]) -> None:
-    """There is no such object."""
-
-    def decide(old: Found | None) -> None:
-        if "if-match" in headers:
-            check_write({"if-match": headers["if-match"]}, old)
-
-    if 0 < len(key) <= OBJECT_NAME_BYTES_MAX:
-        await bucket.container.change(key, decide)
-
-
-# ---- copies
-
-
-def source_of(call: Call) -> tuple[str, bytes]:
-    """(bucket, key) that x-amz-copy-source names."""
-    path, _, version = call.headers["x-amz-copy-source"].partition("?")
-    check_version(dict(parse_qsl(version)))
-    bucket, _, key = unquote_to_bytes(path).lstrip(b"/").partition(b"/")
-    if not bucket or not key:
-        raise S3Error("InvalidArgument", "x-amz-copy-source must be BUCKET/KEY")
-    return bucket.decode("utf-8", "replace"), key
-
-
-async def copy(call: Call) -> None:
-    """PUT with x-amz-copy-source: the data of another object, or of this one with other headers."""
-    check_key(call.key)
-    source_bucket, source_key = source_of(call)
-    anew = call.headers.get("x-amz-metadata-directive", "COPY").upper() == "REPLACE"
-    same = (source_bucket, source_key) == (call.bucket, call.key)
-    if same and not anew:
-        raise S3Error("InvalidRequest", "An object can be copied onto itself only with other metadata (REPLACE)")
-    async with call.accounts.bucket(call.account, call.bucket) as bucket:
-        if same:
-            made = await _rewrite(call, bucket.container)
-        else:
-            async with source(call, source_bucket) as other:
-                found = await find(other.container, source_key)
-                with other.container.reads(found.onode):
-                    check_read(call.headers, found.onode, "x-amz-copy-source-")
-                    metadata = metadata_of(call.headers) if anew else found.onode.metadata
-                    made = await _copy_data(call, other.container, found, bucket.container, metadata)
-    result = [("LastModified", iso_date(made.modified)), ("ETag", f'"{made.etag}"')]
-    await call.answer.whole(200, document("CopyObjectResult", result), content_type="application/xml")
-
-
-async def _copy_data(
-    call: Call, source_: Container, found: Found, container: Container, metadata: dict[str, Any]
-) -> Onode:
-    size = found.onode.size
-    async with uploading(container, expected=size) as upload:
-        await feed(source_, found, 0, size, upload.write)
-        content = await upload.finish()
-        made = content.onode(container, call.key, metadata=metadata)
-
-        def decide(old: Found | None) -> tuple[Onode, Buffer]:
-            check_write(call.headers, old)
-            return made, content.data
-
-        await container.change(call.key, decide, sources=content.sources)
+    await container.change(call.key, decide, sources=content.sources)
     return made
 
 
-async def _rewrite(call: Call, container: Container) -> Onode:
-    metadata = metadata_of(call.headers)
-    made: list[Onode] = []
-    while not made:
-        seen = await find(container, call.key)
+# ---- deleting
 
-        def decide(old: Found | None, seen: Found = seen) -> tuple[Onode, Buffer] | None:
-            if old is None or not old.onode.complete:
-                raise S3Error("NoSuchKey", "The specified key does not exist")
-            check_read(call.headers, old.onode, "x-amz-copy-source-")
-            if old.onode == seen.onode:
-                sums = {"sums": seen.onode.metadata["sums"]} if "sums" in seen.onode.metadata else {}
-                made.append(replace(old.onode, modified=container.now(), metadata=checked({**metadata, **sums})))
-                return made[0], seen.data[: old.onode.size]
-            raise _Again
 
+async def delete(call: Call) -> None:
+    """DeleteObject: there is no such object, whether or not there was."""
+    async with call.open() as bucket:
+        await _remove(bucket.container, call.key, call.headers)
+    await call.answer.whole(204)
+
+
+async def _remove(container: Container, key: bytes, conditions: Mapping[str, str]) -> None:
+    """:param conditions: by the headers of ``DELETE_CONDITIONS``."""
+    etag, size, time = (conditions.get(name) for name in DELETE_CONDITIONS.values())
+    seconds = None if time is None else parse_iso_date(time) or parse_http_date(time)
+    if (time is not None and seconds is None) or (size is not None and not re.fullmatch("[0-9]{1,19}", size)):
+        raise S3Error("InvalidArgument", "The size or the time that the object must have is not valid")
+
+    def decide(old: Found | None) -> None:
+        if etag is not None:
+            check_write({"if-match": etag}, old)
+        if old is not None and size is not None and int(size) != old.onode.size:
+            raise S3Error("PreconditionFailed", "The object has another size")
+        if old is not None and seconds is not None and int(seconds) != old.onode.modified // 10**9:
+            raise S3Error("PreconditionFailed", "The object was last modified at another time")
+
+    await container.change(key, decide)
+
+
+async def delete_many(call: Call) -> None:
+    """DeleteObjects."""
+    root = only(await call.document("Delete"), "Object", "Quiet")
+    objects = [only(one, "Key", "VersionId", *DELETE_CONDITIONS) for one in root.findall("Object")]
+    if not 0 < len(objects) <= DELETES_MAX:
+        raise S3Error("MalformedXML", f"1 to {DELETES_MAX} objects can be deleted at once")
+    errors: dict[Element, S3Error] = {}
+
+    async def remove(one: Element) -> None:
+        key = one.findtext("Key", "").encode()
+        given = {header: text for name, header in DELETE_CONDITIONS.items() if (text := one.findtext(name)) is not None}
         try:
-            await container.change(call.key, decide)
-        except _Again:
-            continue
-    return made[0]
+            check_key(key)
+            check_version(one.findtext("VersionId"))
+            await _remove(bucket.container, key, given)
+        except S3Error as error:
+            errors[one] = error
+        except VdiNotFound:
+            raise  # the bucket is gone
+        except (SheepdogError, TimeoutError):
+            errors[one] = S3Error("InternalError", "The cluster cannot do that at the moment: please try again")
 
-
-class _Again(Exception):
-    """The object was replaced since it was read."""
-
-
-def source(call: Call, name: str) -> _Source:
-    """The bucket that a copy is made from."""
-    return _Source(call, name)
-
-
-class _Source:
-    """As ``Accounts.bucket``; that it is missing is told of the source."""
-
-    def __init__(self, call: Call, name: str) -> None:
-        self._bucket = call.accounts.bucket(call.account, name)
-
-    async def __aenter__(self) -> Bucket:
-        try:
-            return await self._bucket.__aenter__()
-        except (NoContainer, NoAccount):
-            raise S3Error("NoSuchBucket", "The bucket of the copy's source does not exist") from None
-
-    async def __aexit__(self, *error: Any) -> bool | None:  # Any: as context managers have them
-        return await self._bucket.__aexit__(*error)
+    async with call.open() as bucket:
+        await for_each(objects, remove)
+    quiet = root.findtext("Quiet", "").strip().lower() == "true"
+    rows: list[tuple[str, Value]] = []
+    for one in objects:
+        named = [(name, text) for name in ("Key", "VersionId") if (text := one.findtext(name)) is not None]
+        if one in errors:
+            rows.append(("Error", [*named, ("Code", errors[one].code), ("Message", str(errors[one]))]))
+        elif not quiet:
+            rows.append(("Deleted", named))
+    await call.reply("DeleteResult", rows)
 
 
 # ---- tags
 
 
-async def tagging(call: Call) -> None:
-    """GET, PUT and DELETE of ?tagging."""
-    method = call.request.method
-    async with call.accounts.bucket(call.account, call.bucket) as bucket:
-        if method == "GET":
-            tags = (await find(bucket.container, call.key)).onode.metadata.get("tags", {})
-            rows = [("Tag", [("Key", str(key)), ("Value", str(value))]) for key, value in tags.items()]
-            await call.answer.whole(200, document("Tagging", [("TagSet", rows)]), content_type="application/xml")
-            return
-        tags = {}
-        if method == "PUT":
-            root = parse(await call.request.document(), "Tagging")
-            tags = {tag.findtext("Key", ""): tag.findtext("Value", "") for tag in root.iter("Tag")}
-        while True:
-            seen = await find(bucket.container, call.key)
-
-            def decide(old: Found | None, seen: Found = seen) -> tuple[Onode, Buffer]:
-                if old is None or old.onode != seen.onode:
-                    raise _Again
-                metadata = {key: value for key, value in old.onode.metadata.items() if key != "tags"}
-                if tags:
-                    metadata["tags"] = tags
-                return replace(old.onode, metadata=checked(metadata)), seen.data[: old.onode.size]
-
-            try:
-                await bucket.container.change(call.key, decide)
-                break
-            except _Again:
-                continue
-    await call.answer.whole(200 if method == "PUT" else 204)
+async def get_tags(call: Call) -> None:
+    """GetObjectTagging."""
+    async with call.open() as bucket:
+        tags = present(await bucket.container.find(call.key)).onode.metadata.get("tags", {})
+    rows = [("Tag", [("Key", str(key)), ("Value", str(value))]) for key, value in sorted(tags.items())]
+    await call.reply("Tagging", [("TagSet", rows)])
 
 
-# ---- what all have in common
+async def put_tags(call: Call) -> None:
+    """PutObjectTagging."""
+    await _set_tags(call, tags_of(await call.document("Tagging")))
+    await call.answer.whole(200)
 
 
-def check_key(key: bytes) -> None:
-    """:raises S3Error: no object can be called so."""
-    if len(key) > OBJECT_NAME_BYTES_MAX:
-        raise S3Error("KeyTooLongError", f"A key has at most {OBJECT_NAME_BYTES_MAX} bytes")
-    try:
-        bad = "\0" in key.decode()
-    except UnicodeDecodeError:
-        bad = True
-    if bad:
-        raise S3Error("InvalidArgument", "A key is UTF-8 without NUL")
+async def delete_tags(call: Call) -> None:
+    """DeleteObjectTagging."""
+    await _set_tags(call, {})
+    await call.answer.whole(204)
 
 
-def check_version(query: Mapping[str, str]) -> None:
-    """:raises S3Error: another version than the present one is meant."""
-    if query.get("versionId", "null") not in ("null", ""):
-        raise S3Error("NoSuchVersion", "Buckets keep no versions")
+async def _set_tags(call: Call, tags: Mapping[str, str]) -> None:
+    def decide(old: Found | None) -> tuple[Onode, Buffer]:
+        old = present(old)
+        return replace(old.onode, metadata=updated(old.onode.metadata, tags=tags)), old.data[: old.onode.size]
 
-
-def iso_date(modified: int) -> str:
-    """:param modified: nanoseconds since 1970."""
-    from datetime import UTC, datetime
-
-    when = datetime.fromtimestamp(modified // 10**9, UTC)
-    return f"{when:%Y-%m-%dT%H:%M:%S}.{modified // 10**6 % 1000:03d}Z"
+    async with call.open() as bucket:
+        await bucket.container.change(call.key, decide, whole=True)

@@ -10,6 +10,7 @@ import anyio
 
 from sheepdog.api import ConfigError, FrontEnd, FrontEndContext, HttpLimits, HttpServer, Services, TransportError
 from sheepdog_frontend_http.accounts import Accounts
+from sheepdog_frontend_http.expiry import Expiry
 from sheepdog_frontend_http.http import SILENCE_S, Answer, ClientGone, Malformed, Receive, Request, Scope, Send
 from sheepdog_frontend_http.keeper import Keeper
 from sheepdog_frontend_http.options import Options, load_certificate
@@ -50,6 +51,8 @@ class HttpFrontEnd(FrontEnd):
             logger.info("http service listen at %s (%s)", ", ".join(addresses), ", ".join(options.drivers))
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(keeper.run)
+                if "s3" in options.drivers:
+                    tasks.start_soon(application.expiry.run)
                 task_status.started(addresses)
                 await server.run()
         finally:
@@ -72,14 +75,15 @@ class Application:
 
     def __init__(self, options: Options, accounts: Accounts, users: Users, services: Services) -> None:
         self._swift = Swift(accounts, users, options) if "swift" in options.drivers else None
-        self._s3 = S3(accounts, users, options, services.clock) if "s3" in options.drivers else None
+        self.expiry = Expiry(accounts, users, services)
+        self._s3 = S3(accounts, users, options, services.clock, self.expiry.soon) if "s3" in options.drivers else None
         self._new_id: Callable[[], int] = lambda: services.random.getrandbits(64)
         self._clock = services.clock
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """One request."""
         request_id = f"{self._new_id():016X}"
-        answer = Answer(send, str(scope["method"]), [("X-Amz-Request-Id", request_id), ("X-Trans-Id", request_id)])
+        answer = Answer(send, str(scope["method"]), request_id)
         began = self._clock.monotonic()
         request: Request | None = None
         try:

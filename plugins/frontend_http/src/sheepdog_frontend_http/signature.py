@@ -24,6 +24,16 @@ SKEW_S = 15 * 60
 EXPIRES_S_MAX = 7 * 24 * 3600
 EMPTY_SHA256 = sha256(b"").hexdigest()
 UNSIGNED = "UNSIGNED-PAYLOAD"
+MAY_BE_UNSIGNED = ("x-amz-content-sha256", "x-amz-cf-id")  # signed as the payload's hash; added by CloudFront
+PRESIGNING = (
+    "x-amz-algorithm",
+    "x-amz-credential",
+    "x-amz-date",
+    "x-amz-expires",
+    "x-amz-signedheaders",
+    "x-amz-signature",
+)
+EMPTY_CRC32 = ("x-amz-checksum-crc32", "AAAAAA==")
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,21 +62,65 @@ class Signed:
         return _mac(self.key, text).hex()
 
 
-async def check(request: Request, users: Users, now: float) -> Signed | None:
-    """Who has signed the request; ``None``: nobody.
+def all_headers(request: Request) -> Mapping[str, str]:
+    """The headers of the request, and those that its query carries, as that of a presigned URL does.
 
+    :raises S3Error: the two contradict each other.
+    """
+    headers = dict(request.headers)
+    for parameter, value in request.query.items():
+        name = parameter.lower()
+        # The SDK for JavaScript presigns uploads with the checksum of an empty body, which S3 ignores.
+        if not name.startswith(("x-amz-", "content-md5")) or name in PRESIGNING or (name, value) == EMPTY_CRC32:
+            continue
+        if not re.fullmatch(r"[-!#$%&'*+.^_`|~0-9a-z]+", name):
+            raise S3Error("InvalidArgument", f"The parameter {parameter} cannot be the name of a header")
+        if headers.setdefault(name, value) != value:
+            raise S3Error("InvalidArgument", f"The header {name} differs from the parameter of that name")
+    return headers
+
+
+async def check(request: Request, users: Users, now: float, hosted: str = "") -> Signed | None:
+    """The user who has signed the request, with everything that ``all_headers`` gives; ``None`` if it is not signed.
+
+    :param hosted: the bucket, if the host names it.
     :raises S3Error: the signature is wrong, too old or malformed.
     """
     header = request.headers.get("authorization", "")
     if header.startswith("AWS "):
-        return _plain(await signature2.check_header(request, users, now))
+        return _plain(await signature2.check_header(request, all_headers(request), hosted, users, now))
     if header:
         return await _check_header(request, header, users, now)
     if "X-Amz-Signature" in request.query:
         return await _check_query(request, users, now)
     if "Signature" in request.query and "AWSAccessKeyId" in request.query:
-        return _plain(await signature2.check_query(request, users, now))
+        return _plain(await signature2.check_query(request, all_headers(request), hosted, users, now))
     return None
+
+
+async def check_form(fields: Mapping[str, str], users: Users) -> HttpUser:
+    """The user who has signed the policy of a form.
+
+    :raises S3Error: the signature is wrong or missing.
+    """
+    new = "x-amz-signature" in fields or "x-amz-credential" in fields
+    names = (
+        ("x-amz-algorithm", "x-amz-credential", "x-amz-date", "x-amz-signature")
+        if new
+        else ("awsaccesskeyid", "signature")
+    )
+    missing = [name for name in ("policy", *names) if name not in fields]
+    if len(missing) > len(names):
+        raise S3Error("AccessDenied", "A form needs a signed policy")
+    if missing:
+        raise S3Error("InvalidArgument", f"The form has no field {missing[0]}")
+    if not new:
+        return await signature2.verify(users, fields["awsaccesskeyid"], fields["signature"], [fields["policy"]])
+    if fields["x-amz-algorithm"] != ALGORITHM:
+        raise S3Error("InvalidArgument", f"x-amz-algorithm must be {ALGORITHM}")
+    user, scope = await _signer(users, fields["x-amz-credential"], fields["x-amz-date"], "InvalidArgument")
+    _compare(signing_key(user.secret, scope), fields["policy"], fields["x-amz-signature"])
+    return user
 
 
 def _plain(user: HttpUser) -> Signed:
@@ -120,22 +174,36 @@ async def _check_query(request: Request, users: Users, now: float) -> Signed:
 async def _verify(
     request: Request, users: Users, credential: str, names: str, signature: str, date: str, payload: str, malformed: str
 ) -> Signed:
-    key_id, *scope = credential.rsplit("/", 4)
-    if len(scope) != 4 or scope[3] != "aws4_request" or scope[2] != "s3" or scope[0] != date[:8]:
-        raise S3Error(malformed, "The credential must be KEY/DATE/REGION/s3/aws4_request")
     signed = names.lower().split(";")
     if "host" not in signed:
         raise S3Error(malformed, "The header Host must be signed")
-    user = await users.by_access_key(key_id)
-    if user is None:
-        raise S3Error("InvalidAccessKeyId", "There is no user with this access key")
+    user, scope = await _signer(users, credential, date, malformed)
+    in_query = {(name.lower(), value) for name, value in request.query.items()}  # the query is signed
+    covered = {*signed, *MAY_BE_UNSIGNED, *(name for name, _ in request.headers.items() & in_query)}
+    if unsigned := [name for name in request.headers if name.startswith("x-amz-") and name not in covered]:
+        raise S3Error("AccessDenied", f"These headers of the request are not signed: {', '.join(unsigned)}")
     key = signing_key(user.secret, scope)
     said = payload if "X-Amz-Signature" not in request.query else request.query.get("X-Amz-Content-Sha256", payload)
     text = string_to_sign(date, scope, canonical(request.method, request.path, request.query_string,
                                                  request.headers, signed, said))  # fmt: skip
+    _compare(key, text, signature)
+    return Signed(user, payload, date, "/".join(scope), key, signature)
+
+
+async def _signer(users: Users, credential: str, date: str, malformed: str) -> tuple[HttpUser, list[str]]:
+    """(user, scope) of a credential."""
+    key_id, *scope = credential.rsplit("/", 4)
+    if len(scope) != 4 or scope[3] != "aws4_request" or scope[2] != "s3" or scope[0] != date[:8]:
+        raise S3Error(malformed, "The credential must be KEY/DATE/REGION/s3/aws4_request")
+    user = await users.by_access_key(key_id)
+    if user is None:
+        raise S3Error("InvalidAccessKeyId", "There is no user with this access key")
+    return user, scope
+
+
+def _compare(key: bytes, text: str, signature: str) -> None:
     if not hmac.compare_digest(_mac(key, text).hex().encode(), signature.encode("utf-8", "surrogatepass")):
         raise S3Error("SignatureDoesNotMatch", "The signature is not that of this request with the user's secret key")
-    return Signed(user, payload, date, "/".join(scope), key, signature)
 
 
 def canonical(

@@ -8,7 +8,7 @@ from __future__ import annotations
 import hmac
 import re
 from base64 import b64encode
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from hashlib import sha1
 from typing import Final
 from urllib.parse import parse_qsl
@@ -19,38 +19,16 @@ from sheepdog_frontend_http.s3_errors import S3Error
 from sheepdog_frontend_http.users import Users
 
 SKEW_S: Final = 15 * 60
-SIGNED: Final = frozenset(
-    [
-        "acl",
-        "cors",
-        "delete",
-        "lifecycle",
-        "location",
-        "logging",
-        "notification",
-        "partNumber",
-        "policy",
-        "requestPayment",
-        "restore",
-        "tagging",
-        "torrent",
-        "uploadId",
-        "uploads",
-        "versionId",
-        "versioning",
-        "versions",
-        "website",
-        "response-cache-control",
-        "response-content-disposition",
-        "response-content-encoding",
-        "response-content-language",
-        "response-content-type",
-        "response-expires",
-    ]
-)
+SIGNED: Final = frozenset((
+    "accelerate", "acl", "analytics", "cors", "delete", "inventory", "lifecycle", "location", "logging", "metrics",
+    "notification", "object-lock", "partNumber", "policy", "replication", "requestPayment", "restore", "select",
+    "select-type", "tagging", "torrent", "uploadId", "uploads", "versionId", "versioning", "versions", "website",
+    "response-cache-control", "response-content-disposition", "response-content-encoding",
+    "response-content-language", "response-content-type", "response-expires",
+))  # fmt: skip
 
 
-async def check_query(request: Request, users: Users, now: float) -> HttpUser:
+async def check_query(request: Request, headers: Mapping[str, str], hosted: str, users: Users, now: float) -> HttpUser:
     """Who has made the presigned URL.
 
     :raises S3Error: the signature is wrong or too old.
@@ -61,10 +39,10 @@ async def check_query(request: Request, users: Users, now: float) -> HttpUser:
         raise S3Error("AccessDenied", "A presigned URL has Expires, in seconds since 1970")
     if int(expires) < now:
         raise S3Error("AccessDenied", "Request has expired")
-    return await _verify(request, users, query["AWSAccessKeyId"], query["Signature"], expires)
+    return await verify(users, query["AWSAccessKeyId"], query["Signature"], _texts(request, headers, hosted, expires))
 
 
-async def check_header(request: Request, users: Users, now: float) -> HttpUser:
+async def check_header(request: Request, headers: Mapping[str, str], hosted: str, users: Users, now: float) -> HttpUser:
     """Who has signed the request.
 
     :raises S3Error: the signature is wrong or too old.
@@ -76,27 +54,33 @@ async def check_header(request: Request, users: Users, now: float) -> HttpUser:
         raise S3Error("AccessDenied", "The request needs a date: X-Amz-Date, or Date")
     if abs(now - signed_at) > SKEW_S:
         raise S3Error("RequestTimeTooSkewed", "The clocks of client and server differ by more than 15 minutes")
-    return await _verify(request, users, key, signature, "" if "x-amz-date" in request.headers else date)
+    return await verify(
+        users, key, signature, _texts(request, headers, hosted, "" if "x-amz-date" in headers else date)
+    )
 
 
-async def _verify(request: Request, users: Users, key: str, signature: str, date: str) -> HttpUser:
+async def verify(users: Users, key: str, signature: str, texts: Sequence[str]) -> HttpUser:
+    """The user with that key, who has signed one of the texts.
+
+    :raises S3Error: there is no such user, or the signature is wrong.
+    """
     user = await users.by_access_key(key)
     if user is None:
         raise S3Error("InvalidAccessKeyId", "There is no user with this access key")
-    text = string_to_sign(request.method, request.path, request.query_string, request.headers, date)
-    wanted = b64encode(hmac.new(user.secret.encode(), text.encode("utf-8", "surrogateescape"), sha1).digest())
-    if not hmac.compare_digest(wanted, signature.encode("utf-8", "surrogatepass")):
-        raise S3Error("SignatureDoesNotMatch", "The signature is not that of this request with the user's secret key")
-    return user
+    for text in texts:
+        wanted = b64encode(hmac.new(user.secret.encode(), text.encode("utf-8", "surrogateescape"), sha1).digest())
+        if hmac.compare_digest(wanted, signature.encode("utf-8", "surrogatepass")):
+            return user
+    raise S3Error("SignatureDoesNotMatch", "The signature is not that of this request with the user's secret key")
 
 
-def string_to_sign(method: str, path: bytes, query: bytes, headers: Mapping[str, str], date: str) -> str:
-    """What is signed of a request. :param date: or when a presigned URL expires."""
-    pairs = parse_qsl(query.decode("latin-1"), keep_blank_values=True, errors="surrogateescape")
-    parts = sorted((name, value) for name, value in pairs if name in SIGNED)
-    resource = path.decode("latin-1")
-    if parts:
-        resource += "?" + "&".join(f"{name}={value}" if value else name for name, value in parts)
+def _texts(request: Request, headers: Mapping[str, str], hosted: str, date: str) -> list[str]:
+    """What a client may have signed for this request. :param date: or when a presigned URL expires."""
+    pairs = parse_qsl(request.query_string.decode("latin-1"), keep_blank_values=True, errors="surrogateescape")
+    parts = "&".join(f"{name}={value}" if value else name for name, value in sorted(pairs) if name in SIGNED)
+    path = (f"/{hosted}" if hosted else "") + request.path.decode("latin-1")
+    # The SDK for Python signs a bucket with a slash at its end, also where it sends none.
+    paths = [path, f"{path}/"] if re.fullmatch("/[^/]+", path) else [path]
     own = "".join(f"{name}:{headers[name].strip()}\n" for name in sorted(headers) if name.startswith("x-amz-"))
-    lines = [method, headers.get("content-md5", ""), headers.get("content-type", ""), date]
-    return "\n".join(lines) + "\n" + own + resource
+    head = "\n".join([request.method, headers.get("content-md5", ""), headers.get("content-type", ""), date, own])
+    return [head + one + (f"?{parts}" if parts else "") for one in paths]

@@ -39,6 +39,11 @@ VERSION: Final = re.compile(rb"/+v[0-9]+(\.[0-9]+)?(/|$)")
 METHODS: Final = ("GET", "PUT", "POST", "DELETE", "HEAD")
 LISTED_MAX: Final = 10_000
 USER: Final = "x-object-meta-"
+UNKEPT_PROMISES: Final = (  # headers and parameters of Swift that would be accepted, and have no effect
+    "x-delete-at", "x-delete-after", "x-container-read", "x-container-write", "x-versions-location",
+    "x-history-location", "x-versions-enabled", "x-symlink-target", "x-container-sync-to", "bulk-delete",
+    "extract-archive",
+)  # fmt: skip
 KEPT: Final = ("content-type", "content-encoding", "content-disposition")
 
 
@@ -92,6 +97,9 @@ class Swift:
             raise Refused(403, "You may read only")
         if request.method == "POST":
             raise Refused(501, "Metadata can only be given together with the data")
+        for word in UNKEPT_PROMISES if request.method in ("PUT", "DELETE") else ():
+            if request.headers.get(word) or word in request.query:
+                raise Refused(501, f"{word} is not implemented; nothing was done")
         if not container:
             await self._account(request, answer, account)
         elif not name:
@@ -385,6 +393,8 @@ async def _put(request: Request, container: Container, name: bytes) -> Onode:
 
         def decide(old: Found | None) -> tuple[Onode, Buffer]:
             _refuse_incomplete(old)
+            if old is not None and request.headers.get("if-none-match") == "*":
+                raise Refused(412, "There is an object of that name")
             return made, content.data
 
         await container.change(name, decide, sources=content.sources)

@@ -139,7 +139,7 @@ class Upload:
             both.start_soon(self._hash, block)
             while self._container.services.clock.monotonic() - self._touched > LEASE_S:
                 async with self._owning:
-                    await self._rewrite()
+                    await self._renew()
             # If the upload ends early its blocks go to others: nothing may be on its way to them then.
             with anyio.fail_after(STORE_S, shield=True):
                 await insist(lambda: self._container.data.create(number, block))
@@ -181,14 +181,13 @@ class Upload:
             extents[-1] = Extent(last.start, last.count + count, (last.count + count) * BLOCK_BYTES)
         else:
             extents.append(Extent(first, count, count * BLOCK_BYTES))
-        await self._rewrite(extents=tuple(extents), size=sum(one.length for one in extents), inline=False)
+        await self._renew(tuple(extents))
         self._extents = extents
 
-    async def _rewrite(self, **changes: Any) -> None:  # Any: fields of an onode
+    async def _renew(self, extents: tuple[Extent, ...] | None = None) -> None:
         assert self.source is not None, "blocks belong to an onode"
-        onode = replace(self.source.onode, modified=self._container.now(), **changes)
         began = self._container.services.clock.monotonic()
-        self.source = await self._container.rewrite(self.source, onode)
+        self.source = await self._container.touch(self.source, extents)
         self._touched = began
 
     async def touch(self) -> None:
@@ -203,7 +202,7 @@ class Upload:
                     return
                 if self.source is not None:
                     with suppress(SheepdogError, TimeoutError):  # the next write notices if the lease has run out
-                        await self._rewrite()
+                        await self._renew()
 
 
 @asynccontextmanager

@@ -14,6 +14,7 @@ from sheepdog.api import Clock, HttpUser, SheepdogError, Volumes, read_http_user
 
 logger = logging.getLogger(__name__)
 
+ACCOUNT = "s3"  # of anonymous S3 clients
 FRESH_S = 2.0  # a user who was removed is refused after so long at the latest
 STALE_S = 300.0  # the list is used for so long while it cannot be read
 TOKEN_S = 24 * 3600
@@ -55,6 +56,10 @@ class Users:
                             raise
                         logger.warning("the list of http users cannot be read: %s", error)
         return self._users
+
+    async def accounts(self) -> list[str]:
+        """The accounts that S3 clients can reach, the default one first."""
+        return [ACCOUNT, *sorted({user.account for user in await self.all()} - {ACCOUNT})]
 
     async def by_access_key(self, key: str) -> HttpUser | None:
         """For S3."""

@@ -13,6 +13,7 @@ from sheepdog_frontend_http.s3_errors import S3Error
 Value: TypeAlias = "str | int | bool | Sequence[tuple[str, Value]]"
 
 NAMESPACE: Final = "http://s3.amazonaws.com/doc/2006-03-01/"
+DEPTH_MAX: Final = 16
 _SPECIAL = re.compile('[&<>"\x00-\x08\x0b-\x1f\x7f-\x9f\ufffe\uffff]')
 
 
@@ -51,8 +52,22 @@ def parse(data: bytes, name: str) -> Element:
     builder = TreeBuilder()
     parser = ParserCreate()
     parser.buffer_text = True
-    parser.StartElementHandler = builder.start
-    parser.EndElementHandler = builder.end
+    depth = 0
+
+    def start(tag: str, attributes: dict[str, str]) -> None:
+        nonlocal depth
+        depth += 1
+        if depth > DEPTH_MAX:
+            raise S3Error("MalformedXML", f"The document is nested more than {DEPTH_MAX} deep")
+        builder.start(tag, attributes)
+
+    def end(tag: str) -> None:
+        nonlocal depth
+        depth -= 1
+        builder.end(tag)
+
+    parser.StartElementHandler = start
+    parser.EndElementHandler = end
     parser.CharacterDataHandler = builder.data
     parser.StartDoctypeDeclHandler = _refuse
     try:
@@ -65,3 +80,19 @@ def parse(data: bytes, name: str) -> Element:
     if root.tag != name:
         raise S3Error("MalformedXML", f"The body must be a {name}")
     return root
+
+
+def only(element: Element, *names: str) -> Element:
+    """The element, which has no other children than these.
+
+    :raises S3Error: it has one that would be ignored.
+    """
+    for child in element:
+        if child.tag not in names:
+            raise S3Error("NotImplemented", f"The element {child.tag} of {element.tag} is not implemented")
+    return element
+
+
+def children(element: Element) -> list[tuple[str, Value]]:
+    """What is inside a parsed element, for ``document``."""
+    return [(child.tag, children(child) if len(child) else child.text or "") for child in element]
