@@ -8,6 +8,7 @@ import stat
 import pytest
 
 from sheepdog.api import InvalidParameters, OutsideContext, StoreFull, VdiLocked
+from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX
 from sheepdog.testing.memory_remote_volumes import MemoryRemoteVolumes
 from sheepdog_frontend_fuse.errnos import errno_of
 from sheepdog_frontend_fuse.handles import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE
@@ -55,6 +56,21 @@ def test_what_there_is(tree):
     assert read(tree.open("config/sheep_info", os.O_RDONLY)) == b"127.0.0.1:7000\n"
     refused(errno.ENOENT, tree.attributes, "volume/alpha/x")
     refused(errno.EACCES, tree.open, "cluster/info", os.O_WRONLY)
+
+
+@pytest.mark.parametrize("name", ["s3", "s3/box", "s3/box/allocator", "http-users"])
+def test_volumes_of_the_http_service_are_no_files(tree, volumes, name):
+    """They can be neither listed, opened nor removed, unless vdi/mount is told their name."""
+    volumes.create(name, 4 * MiB if name == "http-users" else HYPERVOLUME_BYTES_MAX)
+    path = f"volume/{file_name(name)}"
+
+    assert list(tree.names("volume")) == ["alpha"]
+    refused(errno.ENOENT, tree.open, path, os.O_WRONLY)
+    refused(errno.ENOENT, tree.remove, path)
+    order = tree.open("vdi/mount", os.O_WRONLY)
+    order.write(memoryview(f"{name}\n".encode()), 0)
+    order.close()
+    assert file_name(name) in tree.names("volume")
 
 
 @pytest.mark.parametrize("name", ["a/b", "..", ".", "100%25", "%2F", "grün 1", "\udcff", "a%2fb", "%"])

@@ -21,12 +21,14 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from sheepdog.api import OutsideContext, VdiNotFound, VolumeSummary
+from sheepdog.api import OutsideContext, VdiNotFound, VolumeInfo, VolumeSummary
 from sheepdog_frontend_fuse.handles import Handle, Text, VolumeFile
 from sheepdog_frontend_fuse.names import file_name, find_snapshot, snapshot_file, volume_name
 from sheepdog_frontend_fuse.options import Options
 
 FRESH_S = 1.0  # for so long a text or a listing serves the questions that follow it
+HTTP_VOLUME_BYTES = 1 << 54  # accounts and buckets of the HTTP service are hyper volumes of the largest size
+HTTP_USERS = "http-users"
 DIRECTORIES = ("cluster", "config", "node", "snapshot", "vdi", "volume")
 REPORTS = {
     "cluster/info": ("cluster", "info"),
@@ -60,7 +62,7 @@ class Tree:
         self._options = options
         self._page_cache = options.page_cache
         self._object_cache = False
-        self._hidden: set[str] = set()
+        self._shown: dict[str, bool] = {}  # by name: what vdi/mount and vdi/unmount were told
         self._since = time.time()
         self._texts: dict[str, tuple[float, bytes]] = {}
         self._listed: dict[str, tuple[float, VolumeSummary]] = {}  # by path
@@ -90,7 +92,7 @@ class Tree:
         found: dict[str, tuple[float, VolumeSummary]] = {}
         for summary in self._volumes.list():
             info = summary.info
-            if info.snapshot == (directory == "snapshot") and (info.snapshot or info.name not in self._hidden):
+            if info.snapshot == (directory == "snapshot") and (info.snapshot or self._visible(info)):
                 name = snapshot_file(info) if info.snapshot else file_name(info.name)
                 found[f"{directory}/{name}"] = (now, summary)
         self._listed = found
@@ -117,9 +119,14 @@ class Tree:
             return find_snapshot(self._volumes, name)
         if directory != "volume" or "/" in name:
             raise refusal(errno.ENOENT)
-        if volume_name(name) in self._hidden:
+        summary = self._volumes.find(volume_name(name))
+        if not self._visible(summary.info):
             raise refusal(errno.ENOENT)
-        return self._volumes.find(volume_name(name))
+        return summary
+
+    def _visible(self, info: VolumeInfo) -> bool:
+        """The volumes of the HTTP service are no disks, and a write or an ``rm`` would destroy its objects."""
+        return self._shown.get(info.name, info.size_bytes != HTTP_VOLUME_BYTES and info.name != HTTP_USERS)
 
     def _text(self, path: str) -> bytes:
         at, text = self._texts.get(path, (0.0, b""))
@@ -158,7 +165,7 @@ class Tree:
             raise refusal(errno.EPERM)
         self._volumes.create(volume_name(name), 0)
         self._forget(path)
-        self._hidden.discard(volume_name(name))
+        self._shown[volume_name(name)] = True
         info = self._volumes.find(volume_name(name)).info
         return VolumeFile(self._volumes, info, read_only=False, new=True, emptied=False, cached=self._page_cache)
 
@@ -178,6 +185,8 @@ class Tree:
         info = self._find(path).info
         self._volumes.delete(info.name, snapshot=info.snap_id if info.snapshot else None)
         self._forget(path)
+        if not info.snapshot:
+            self._shown.pop(info.name, None)
 
     def _forget(self, path: str) -> None:
         self._listed.pop(path, None)
@@ -186,17 +195,16 @@ class Tree:
 
     def _show(self, name: str) -> None:
         self._known(name)
-        self._hidden.discard(name)
+        self._shown[name] = True
 
     def _hide(self, name: str) -> None:
-        if name in self._hidden:
+        if not self._visible(self._known(name)):
             raise refusal(errno.EINVAL)
-        self._known(name)
-        self._hidden.add(name)
+        self._shown[name] = False
 
-    def _known(self, name: str) -> None:
+    def _known(self, name: str) -> VolumeInfo:
         try:
-            self._volumes.find(name)
+            return self._volumes.find(name).info
         except VdiNotFound:
             raise refusal(errno.EINVAL) from None
 
