@@ -112,6 +112,8 @@ Example:
 """,
     "http": """\
 -r host=HOST,port=PORT,buffer=SIZE,swift,s3   in any order, all optional
+anonymous, anonymous=read: clients without keys may change, or only read, every object
+The port speaks HTTP, and FastCGI to a web server.
 Example:
 \t$ sheep -r host=localhost,port=8000,buffer=32M,swift /srv/sheep
 """,

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from collections.abc import Awaitable, Callable, MutableMapping, Sequence
 from dataclasses import dataclass
 from email.utils import formatdate
@@ -29,6 +30,8 @@ from uvicorn.server import ServerState
 
 from sheepdog.contracts.services import Services
 from sheepdog.contracts.transport import Address, Channel, Listener, Receiver
+from sheepdog.errors import ProtocolError
+from sheepdog.toolkit import fastcgi
 from sheepdog.toolkit.server_certificate import ServerCertificate
 from sheepdog.toolkit.tls import TlsChannel
 
@@ -61,6 +64,8 @@ class HttpLimits:
     :param idle_s: between two requests.
     :param stalled_s: for a client that does not read its answer.
     :param stop_s: for requests in progress when the server stops.
+    :param fastcgi: a web server may speak FastCGI on the same port. The application must state the length of each
+        answer. A request has the header ``x-fastcgi-no-query`` if the web server does not pass queries on.
     """
 
     connections_max: int = 256
@@ -69,6 +74,7 @@ class HttpLimits:
     idle_s: int = 60
     stalled_s: float = 30.0
     stop_s: float = 0.0
+    fastcgi: bool = False
 
 
 class HttpServer:
@@ -262,6 +268,8 @@ class _Connection(asyncio.Transport):
         self._closing = False
         self._congested = False
         self._linger_bytes = 0
+        self._undecided = limits.fastcgi  # the first byte tells FastCGI from HTTP
+        self._fastcgi: fastcgi.FastCgi | None = None
         self._since = now()
 
     def begin(self, channel: Channel, protocol: _Protocol) -> None:
@@ -305,8 +313,18 @@ class _Connection(asyncio.Transport):
             if self._linger_bytes < 0:
                 self._channel.close()
             return
+        data = bytes(self._buffer[:count])
+        if self._undecided and data:
+            self._undecided = False
+            self._fastcgi = fastcgi.FastCgi(self.limits.head_bytes_max) if data[0] == fastcgi.VERSION else None
         try:
-            self._protocol.data_received(bytes(self._buffer[:count]))
+            self._protocol.data_received(self._fastcgi.received(data) if self._fastcgi else data)
+        except ProtocolError as error:
+            logger.info("FastCGI client %s is disconnected: %s", self.remote, error)
+            if self.busy:
+                self.abort()
+            else:
+                self._protocol.send_400_response(str(error))
         except Exception:  # a receiver never raises
             logger.exception("http client %s is disconnected", self.remote)
             self.abort()
@@ -330,7 +348,7 @@ class _Connection(asyncio.Transport):
 
     def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
         if data and not self._closing:
-            self._channel.write([bytes(data)])
+            self._channel.write([self._fastcgi.answer(bytes(data)) if self._fastcgi else bytes(data)])
             if self._channel.congested and not self._congested and self._protocol is not None:
                 self._congested = True
                 self.progress()
@@ -338,6 +356,11 @@ class _Connection(asyncio.Transport):
 
     def close(self) -> None:
         if not self._closing:
+            if self._fastcgi:
+                self._channel.write([self._fastcgi.end()])
+                # The web server waits for the close, and loses the answer if that leaves its records unread.
+                self._linger_bytes = 0 if self._fastcgi.complete else sys.maxsize
+                self._channel.resume_reading()
             self._closing = True
             self.progress()
             if self._linger_bytes:

@@ -54,6 +54,8 @@ class S3:
             await refuse(request, answer, refusal)
 
     async def _serve(self, request: Request, answer: Answer) -> None:
+        if "x-fastcgi-no-query" in request.headers:  # DELETE ?tagging would delete the object
+            raise S3Error("NotImplemented", "The web server must pass the query on: add fastcgi_param REQUEST_URI")
         hosted, bucket, key = self._target(request)
         if request.method == "OPTIONS":
             rules = await s3_cors.rules_of(self._accounts, await self._likely_owners(request), bucket)

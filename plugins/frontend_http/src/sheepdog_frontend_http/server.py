@@ -23,7 +23,9 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-LIMITS: Final = HttpLimits(connections_max=1000, head_bytes_max=64 * 1024, idle_s=75, stalled_s=SILENCE_S, stop_s=3)
+LIMITS: Final = HttpLimits(
+    connections_max=1000, head_bytes_max=64 * 1024, idle_s=75, stalled_s=SILENCE_S, stop_s=3, fastcgi=True
+)
 
 
 class HttpFrontEnd(FrontEnd):
