@@ -24,7 +24,13 @@ from sheepdog_frontend_http.s3_objects import store
 from sheepdog_frontend_http.xmltext import document, parse
 
 FIELDS_BYTES_MAX: Final = 64 * 1024  # before the file, which is before the client is authenticated
-UNCONDITIONAL: Final = ("policy", "signature", "x-amz-signature", "awsaccesskeyid")
+UNCONDITIONAL: Final = (
+    "policy",
+    "signature",
+    "x-amz-signature",
+    "awsaccesskeyid",
+    *(checksums.PREFIX + kind for kind in checksums.KINDS),
+)
 AUTHENTICATION: Final = ("x-amz-algorithm", "x-amz-credential", "x-amz-signature")
 
 

@@ -161,11 +161,11 @@ def choose(method: str, target: str, query: Mapping[str, str], headers: Mapping[
         if (operation.chosen_by in query or not operation.chosen_by) and (
             COPY in headers or COPY not in operation.headers
         ):
-            check_parameters(method, query, operation.name, (operation.chosen_by, *operation.parameters))
+            check_parameters(method, query, f"{method} of this {target}", (operation.chosen_by, *operation.parameters))
             check_headers(method, headers, operation.name, operation.headers)
             return operation
     if method in ("GET", "HEAD", "PUT", "POST", "DELETE"):
-        check_parameters(method, query, f"{method} of a {target}", ())
+        check_parameters(method, query, f"{method} of this {target}", ())
     raise S3Error("MethodNotAllowed", f"{method} is not possible here")
 
 
