@@ -34,12 +34,15 @@ from sheepdog.daemon.volumes.header_writes import HeaderWrites
 from sheepdog.daemon.volumes.locks import Locks
 from sheepdog.daemon.volumes.map_right import Party
 from sheepdog.daemon.volumes.needs import ListedVdi, OpenVolumes
+from sheepdog.daemon.volumes.object_search import ObjectSearch
 from sheepdog.daemon.volumes.orders import How, Orders, Which
 from sheepdog.daemon.volumes.presence import Absence
 from sheepdog.daemon.volumes.renames import Renames
+from sheepdog.daemon.volumes.unmapped_objects import UnmappedObjects
 from sheepdog.daemon.volumes.vdi import Vdis
 from sheepdog.errors import ClusterUnavailable, SheepdogError
 from sheepdog.model.clusterinfo import ClusterStatus
+from sheepdog.model.ids import is_attribute, is_data
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, HYPERVOLUME_SHIFT
 from sheepdog.model.ring import Ring
@@ -98,9 +101,11 @@ class Control:
             state, self.membership, self.sections, self.barrier, objects, backend, peers, clock, spawn,
             self.codings.bind, self.settings,
         )  # fmt: skip
-        self.renames = Renames(self.vdis, backend, peers)
+        attributes = ObjectSearch("attributes", is_attribute, self.membership, backend, peers)
+        self.renames = Renames(self.vdis, attributes)
+        unmapped = UnmappedObjects(self.vdis, ObjectSearch("objects", is_data, self.membership, backend, peers), spawn)
         self.jobs = Jobs(clock)
-        self.orders = Orders(self.vdis, self.codings, self.renames, self.jobs.order)
+        self.orders = Orders(self.vdis, self.codings, self.renames, unmapped, self.jobs.order)
         self.header_writes = HeaderWrites(self.vdis, objects, spawn)
         self.locks = Locks(self.vdis, self.membership, spawn)
         self.attributes = Attributes(self.vdis)

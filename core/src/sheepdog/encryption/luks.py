@@ -139,6 +139,11 @@ class Header:
         self.mark = hashlib.sha256(f"{self._digest['salt']} {self._digest['digest']}".encode()).digest()
         """The same for all volumes that have the same key: snapshots and clones have that of the original."""
 
+    @property
+    def revision(self) -> str:
+        """Another one after each change of the keys."""
+        return json.dumps([self.uuid, self._number, self._settings], sort_keys=True)
+
     def payload_bytes(self, volume_bytes: int) -> int:
         """The size that guests see of a volume of ``volume_bytes``: whole sectors."""
         return payload_bytes(volume_bytes, self.payload_offset)

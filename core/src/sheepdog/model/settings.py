@@ -27,8 +27,16 @@ REVOKED = "revoked"  # named by an entry of the revocation list
 LOCAL_ACCESS = "local-access"  # one setting with an empty name: the mode, and the group of the NBD socket
 HOST_CERTIFICATES = "host-certificates"  # a sheep's address -> the revocation keys of its last certificates, as lines
 
-OF_VOLUMES = (LABELS, LIMIT, SCHEDULE, SCHEDULE + RUN, INCOMPLETE)
+IDENTITY = "identity"  # the id of a volume, which it gets when a program first needs one
+BACKED_UP = "backed-up"  # its last good backup, as ``model.protection`` packs it
+MIRRORED = "mirrored"  # its last complete mirror state, likewise
+REPOSITORY = "repository"  # a digest of a location for backups -> the id of the repository that was there last
+
+SINCE_1_2 = (IDENTITY, BACKED_UP, MIRRORED)
+OF_VOLUMES = (LABELS, LIMIT, SCHEDULE, SCHEDULE + RUN, INCOMPLETE, *SINCE_1_2)
 """Subjects whose names are volumes: they go with them."""
+
+ANY_VOLUME = -1  # in place of an expected vid: some working volume has the name
 
 
 class Change(NamedTuple):

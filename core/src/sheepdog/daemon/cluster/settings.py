@@ -33,6 +33,7 @@ from sheepdog.model.settings import (
     OF_VOLUMES,
     RENAMED,
     RENAMING,
+    SINCE_1_2,
     TEXT_BYTES_MAX,
     TOTAL_BYTES_MAX,
     Change,
@@ -75,7 +76,8 @@ class Settings:
         self._bytes = 0
         self._newest = 0  # version
         self._saving = anyio.Lock()
-        self._saved = (0, 0)  # cluster and version that the file is about
+        self._changes = 0
+        self._saved = (0, 0)  # cluster and count of changes that the file is about
         self._brought = 0  # the cluster that knows what our file says, or is about to
         self._followers: dict[str, Callable[[bytes | None], None]] = {}
         membership.extra("settings", lambda: list(self._settings.items()), self._restore)
@@ -116,7 +118,13 @@ class Settings:
         text = decode_name(name)
         former = [old for old, setting in self.of(FORMER).items() if setting.text == text]
         subjects = [subject for subject in OF_VOLUMES if name in self.of(subject)]
-        self._put([(FORMER, old, None) for old in former] + [(subject, name, None) for subject in subjects])
+        if former or set(subjects) - set(SINCE_1_2):
+            self._put([(FORMER, old, None) for old in former] + [(subject, name, None) for subject in subjects])
+        elif subjects:
+            # Sheep of release 1.1 change nothing here, and all members must go on counting versions alike.
+            for subject in subjects:
+                self._take((subject, name), Setting(self.of(subject)[name].version, None))
+            self._spawn(self._save_later)
 
     def volume_made(self, name: bytes) -> None:
         """As ``volume_gone``: there is one."""
@@ -182,7 +190,7 @@ class Settings:
 
     def _is_news(self, key: Key, setting: Setting) -> bool:
         known = self._settings.get(key)
-        return known is None or known.version < setting.version
+        return known is None or (known.version, known.text is None) < (setting.version, setting.text is None)
 
     def _take(self, key: Key, setting: Setting) -> None:
         self._keep(key, setting)
@@ -194,6 +202,7 @@ class Settings:
         before = self._settings.pop(key, None)  # so that the newest are the last
         self._settings[key] = setting
         self._newest = max(self._newest, setting.version)
+        self._changes += 1
         self._bytes += _size(name, setting.text) - (_size(name, before.text) if before else 0)
         live = self._by_subject.setdefault(subject, {})
         if setting.text is None:
@@ -249,7 +258,7 @@ class Settings:
         """The file has what is set now. Who comes while it is being written shares the next time."""
         async with self._saving:
             state = self._state
-            now = (state.ctime, self._newest)
+            now = (state.ctime, self._changes)
             if self._saved == now or self._brought != state.ctime:
                 return
             self._forget_old()

@@ -87,6 +87,9 @@ class ClassicMaps(MapParty):
             answer(Result.READONLY, None)  # what is cleared now would be missing in the snapshot's child
             return
         vid = vid_of(oid)
+        if vid in self._vdis().deleted:
+            answer(Result.NO_VDI, None)  # an entry that came back would lose its reference a second time
+            return
         first = (offset - MAP_OFFSET) // MAP_ENTRY_BYTES
         indexes = range(first, first + length // MAP_ENTRY_BYTES)
         snapshot = self._vdis().readonly(vid)
@@ -150,6 +153,9 @@ class ClassicMaps(MapParty):
 
     def create(self, oid: int, cow_oid: int, create: Create, write: Callable[[Answer], None], answer: Answer) -> None:
         """``create(cow_oid, answer)`` makes the data object, or ``write(answer)`` if the volume has it already."""
+        if vid_of(oid) in self._vdis().deleted:
+            answer(Result.NO_VDI, None)  # the object would never be freed
+            return
         self._begin(vid_of(oid), partial(self._create, oid, cow_oid, create, write, answer), more=True)
 
     def _create(self, oid: int, cow_oid: int, create: Create, write: Callable[[Answer], None], answer: Answer) -> None:

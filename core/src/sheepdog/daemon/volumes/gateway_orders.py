@@ -10,11 +10,10 @@ from sheepdog.contracts.services import VolumeInfo
 from sheepdog.daemon.volumes import orders
 from sheepdog.daemon.volumes.header_writes import HeaderWrites
 from sheepdog.daemon.volumes.orders import How, Which
-from sheepdog.daemon.volumes.vdi import Vdis
+from sheepdog.daemon.volumes.vdi import Vdis, child_of
 from sheepdog.daemon.volumes.volumes import encode_name, info_of
 from sheepdog.errors import ConfigError, InvalidParameters, SheepdogError, VdiLocked
 from sheepdog.model.clusterinfo import ClusterStatus
-from sheepdog.model.inode import InodeHeader
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, flat_bytes_max
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.sizes import format_size
@@ -68,14 +67,14 @@ class GatewayOrders(Orders):
             _, working = await self._vdis.find(_name(name), b"", 0)
             if working.is_hypervolume:
                 raise InvalidParameters("creating a snapshot of hypervolume is not supported")
-            made, _ = await self._vdis.make(working.name, _child_of(working, snapid=1), encoded)
+            made, _ = await self._vdis.make(working.name, child_of(working, snapid=1), encoded)
             return info_of(await self._vdis.header(made.parent_vdi_id))
 
     async def snapshot_together(self, names: Sequence[str], tag: str) -> Sequence[VolumeInfo]:
         with self._taken():
             for name in names:
                 self._vdis.refuse_incomplete(_name(name), b"", 0)
-            twins = await self._orders.together.make([_name(name) for name in names], _tag(tag))
+            twins = await self._orders.together.make([_name(name) for name in names], [_tag(tag)] * len(names))
             return [info_of(await self._vdis.header(twin.frozen.vdi_id)) for twin in twins]
 
     async def clone(self, name: str, snapshot: str | int, target: str) -> VolumeInfo:
@@ -83,7 +82,7 @@ class GatewayOrders(Orders):
             _, base = await self._vdis.find(*_which(name, snapshot))
             if not base.is_snapshot:
                 raise InvalidParameters("Only snapshot VDIs can be cloned")
-            header, _ = await self._vdis.make(_name(target), _child_of(base))
+            header, _ = await self._vdis.make(_name(target), child_of(base))
             return info_of(header, 0)
 
     async def resize(self, name: str, size_bytes: int) -> VolumeInfo:
@@ -105,8 +104,8 @@ class GatewayOrders(Orders):
 
     async def roll_back(self, name: str, snapshot: str | int, *, vid: int = 0, force: bool = False) -> VolumeInfo:
         with self._taken():
-            header, _ = await self._orders.roll_back(_which(name, snapshot), How(force, vid=vid))
-            return info_of(header)
+            self._vdis.refuse_incomplete(_name(name), b"", 0)
+            return info_of((await self._orders.roll_back(_which(name, snapshot), How(force, vid=vid))).header)
 
     async def delete(self, name: str, snapshot: str | int | None = None, *, vid: int = 0, force: bool = False) -> None:
         with self._taken():
@@ -134,15 +133,3 @@ class GatewayOrders(Orders):
             if error.result == Result.AGAIN or str(error) == describe(error.result):
                 raise
             raise error_for(error.result) from error
-
-
-def _child_of(base: InodeHeader, *, snapid: int = 0) -> VdiRequest:
-    return VdiRequest(
-        vdi_size=base.vdi_size,
-        base_vdi_id=base.vdi_id,
-        copies=base.nr_copies,
-        copy_policy=base.copy_policy,
-        store_policy=base.store_policy,
-        block_size_shift=base.block_size_shift,
-        snapid=snapid,
-    )

@@ -11,7 +11,8 @@ do       more fields                         what is true with the answer
 users                                        ``users`` have the volume open
 delete   force, batch, pause                 ``vid`` does not exist any more, and its name is free
 rollback force, batch, pause                 ``vid`` is the working volume, on top of the snapshot named;
-                                             ``gone`` was it before, and is deleted
+                                             ``gone`` was it before, and is deleted; ``keys``: whose passphrases
+                                             open it, ``current`` or ``snapshot``, if it is encrypted
 wait     vid                                 ``left``: that deleted volume still holds something
 coding   policy, plugin                      volumes with that policy byte are made by ``plugin``, for good;
                                              without a plugin in the request by the one that knows the byte
@@ -19,7 +20,11 @@ key      mark, key                           this sheep, and no other, opens enc
                                              ``key``; it ``had`` one before. An empty key: it has none any more;
                                              no key: nothing changes
 rename   new                                 the volume and its snapshots are called ``new``
-attributes number, after                     between sheep: ``oids`` of attributes that are stored there
+attributes number or numbers, after          between sheep: ``oids`` of attributes that are stored there
+objects  numbers, after                      likewise, of data objects
+find-attributes numbers, after               ``oids`` of attributes in the whole cluster; ``more``: not all
+if       expect, unused, changes, then       a step that is done only if the volumes are as expected
+                                             (``conditional_orders``)
 snapshot names, tag, incomplete              each of the volumes has a snapshot ``tag`` of the same moment; ``vids``:
                                              [new number of the volume, number of the snapshot] in their order.
                                              ``incomplete``: also of volumes that are being filled
@@ -30,6 +35,7 @@ job      id, what, who, unit, done, total,   work outside of the sheep is that f
 set      changes                             [subject, name, text, version] each stands, on this sheep's disk too
 ======== =================================== ==========================================================
 
+``vid`` with ``delete`` and ``rollback``: only if the volume has that number.
 ``force``: also if somebody has the volume open. ``batch``, ``pause``: map entries cleared at once, and milliseconds
 between two such writes, while what the volume held is freed.
 """
@@ -45,13 +51,17 @@ import cbor2
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.codings import Codings
 from sheepdog.daemon.cluster.settings import unpack_changes
+from sheepdog.daemon.volumes.conditional_orders import ConditionalOrders
 from sheepdog.daemon.volumes.deletions import to_delete
 from sheepdog.daemon.volumes.renames import Renames
+from sheepdog.daemon.volumes.rollback_keys import Keys, keep_keys
 from sheepdog.daemon.volumes.together import SnapshotsTogether
+from sheepdog.daemon.volumes.unmapped_objects import UnmappedObjects
 from sheepdog.daemon.volumes.vdi import Vdis
 from sheepdog.daemon.volumes.volume_keys import VolumeKeys
 from sheepdog.errors import InvalidParameters, ProtocolError, RequestError, SheepdogError, TagNotFound
 from sheepdog.model.inode import InodeHeader
+from sheepdog.model.settings import INCOMPLETE
 from sheepdog.model.vdi_lookup import Outcome
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result
@@ -88,17 +98,31 @@ class How(NamedTuple):
             raise RequestError("it has changed meanwhile: look at it again", result=Result.AGAIN)
 
 
+class RolledBack(NamedTuple):
+    """The new working volume. ``gone`` is the number of the former one, which is deleted; 0 if there was none."""
+
+    header: InodeHeader
+    gone: int
+    keys: Keys
+
+
 class Orders:
     """What dog asks for."""
 
     def __init__(
-        self, vdis: Vdis, codings: Codings, renames: Renames, report: Callable[[Fields], Awaitable[Fields]]
+        self,
+        vdis: Vdis,
+        codings: Codings,
+        renames: Renames,
+        unmapped: UnmappedObjects,
+        report: Callable[[Fields], Awaitable[Fields]],
     ) -> None:
         """:param report: does ``job``."""
         self._vdis = vdis
         self.together = SnapshotsTogether(vdis)
         self._codings = codings
         self.renames = renames
+        self._unmapped = unmapped
         self.keys: VolumeKeys | None = None
         self._known: dict[str, Callable[[Fields], Awaitable[Fields]]] = {
             "users": self._users,
@@ -108,7 +132,10 @@ class Orders:
             "coding": self._coding,
             "key": self._key,
             "rename": self._rename,
-            "attributes": renames.attributes,
+            "attributes": renames.attributes.serve_member,
+            "objects": unmapped.search.serve_member,
+            "find-attributes": renames.attributes.serve_cluster,
+            "if": ConditionalOrders(vdis, self.together, unmapped).serve,
             "snapshot": self._snapshot,
             "job": report,
             "settings": self._settings,
@@ -150,12 +177,14 @@ class Orders:
             how.check(vid)
             if not how.force:
                 await self._vdis.users.refuse(vid)
+            incomplete = not (which.tag or which.snap_id) and which.name in self._vdis.settings.of(INCOMPLETE)
             await self._vdis.deletions.begin(section, found, batch=how.batch, pause_ms=how.pause_ms)
+            if incomplete:
+                await self._unmapped.free(vid)
         return vid
 
-    async def roll_back(self, which: Which, how: How) -> tuple[InodeHeader, int]:
-        """The name has a new working volume on top of that snapshot. Returns its header, and the number of the one
-        before, which is deleted; 0 if there was none.
+    async def roll_back(self, which: Which, how: How) -> RolledBack:
+        """The name has a new working volume on top of that snapshot.
 
         :raises VdiLocked: somebody has it open.
         """
@@ -171,9 +200,13 @@ class Orders:
                 if not how.force:
                     await vdis.users.refuse(now.vid)
             header, gone = await vdis.roll_back(section, snapshot.name, snapshot)
+            keys = Keys.NONE
+            # The mirror of release 1.1 rolls its incomplete copies back, and needs the snapshot's exact bytes.
+            if vdis.settings.text(INCOMPLETE, snapshot.name) is None:
+                keys = await keep_keys(vdis.objects, now.header if gone else None, header)
             if gone:
                 await vdis.deletions.begin(section, now, batch=how.batch, pause_ms=how.pause_ms, heir=True)
-        return header, gone
+        return RolledBack(header, gone, keys)
 
     # ---- as fields
 
@@ -185,8 +218,8 @@ class Orders:
         return {"vid": await self.delete(_which(fields), _how(fields))}
 
     async def _rollback(self, fields: Fields) -> Fields:
-        header, gone = await self.roll_back(_which(fields), _how(fields))
-        return {"vid": header.vdi_id, "gone": gone}
+        header, gone, keys = await self.roll_back(_which(fields), _how(fields))
+        return {"vid": header.vdi_id, "gone": gone} | ({"keys": str(keys)} if keys else {})
 
     async def _coding(self, fields: Fields) -> Fields:
         coding = await self._codings.bind(_number(fields, "policy"), messages.text(fields, "plugin"))
@@ -218,7 +251,7 @@ class Orders:
         if not fields.get("incomplete"):
             for name in names:
                 self._vdis.refuse_incomplete(name, b"", 0)
-        twins = await self.together.make(names, messages.octets(fields, "tag"))
+        twins = await self.together.make(names, [messages.octets(fields, "tag")] * len(names))
         return {"vids": [[twin.child.vdi_id, twin.frozen.vdi_id] for twin in twins]}
 
     async def _settings(self, fields: Fields) -> Fields:
@@ -244,7 +277,7 @@ def _which(fields: Fields) -> Which:
 
 
 def _how(fields: Fields) -> How:
-    return How(bool(fields.get("force")), _number(fields, "batch"), _number(fields, "pause"))
+    return How(bool(fields.get("force")), _number(fields, "batch"), _number(fields, "pause"), _number(fields, "vid"))
 
 
 def _number(fields: Fields, key: str) -> int:

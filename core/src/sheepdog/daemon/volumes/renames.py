@@ -12,42 +12,34 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 from dataclasses import replace
-from itertools import chain
-
-import cbor2
 
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section
-from sheepdog.daemon.interfaces import Backend, PeerCaller
+from sheepdog.daemon.volumes.object_search import ObjectSearch
 from sheepdog.daemon.volumes.vdi import Vdis
-from sheepdog.errors import InvalidParameters, ObjectNotFound, ProtocolError, RequestError, SheepdogError, VdiExists
+from sheepdog.errors import InvalidParameters, ObjectNotFound, SheepdogError, VdiExists
 from sheepdog.model.attribute import ATTRIBUTE_BYTES, Attribute
 from sheepdog.model.hashing import vdi_hash
-from sheepdog.model.ids import INDEX_MASK, inode_oid, is_attribute, vid_of
+from sheepdog.model.ids import INDEX_MASK, inode_oid
 from sheepdog.model.inode import NAME_BYTES
 from sheepdog.model.node import NodeId
 from sheepdog.model.settings import RENAMED, RENAMING, Change
 from sheepdog.model.vid_lists import pack_numbers, unpack_numbers
 from sheepdog.toolkit.volume_info import decode_name, encode_name
-from sheepdog.wire.extensions import VOLUME_ORDER
-from sheepdog.wire.header import FLAG_WRITE, Request
-from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
 RENAME = "vdi.renamed"
-ATTRIBUTES_AT_ONCE = 1000
 
 
 class Renames:
     """Of one sheep."""
 
-    def __init__(self, vdis: Vdis, backend: Backend, peers: PeerCaller) -> None:
+    def __init__(self, vdis: Vdis, attributes: ObjectSearch) -> None:
         self._vdis = vdis
         self._state = vdis.state
-        self._backend = backend
-        self._peers = peers
+        self.attributes = attributes
         vdis.sections.register(RENAME, self._apply)
         vdis.settings.follow(RENAMED, self._strayed)
         vdis.settle_names = self._settle
@@ -102,9 +94,7 @@ class Renames:
 
     async def _move_attributes(self, name: bytes, target: bytes) -> None:
         objects = self._vdis.objects
-        here = await self._attributes(vdi_hash(name))
-        others = [await self._ask(node, vdi_hash(name)) for node in self._vdis.membership.other_members()]
-        for oid in sorted({*here, *chain.from_iterable(others)}):
+        for oid in await self.attributes.find([vdi_hash(name)]):
             attribute = Attribute.unpack(bytes(await objects.read(oid, 0, ATTRIBUTE_BYTES)))
             if attribute.name != name:
                 continue
@@ -123,44 +113,6 @@ class Renames:
             return True
         there = Attribute.unpack(bytes(data))
         return there.is_tombstone or there.same_slot(wanted)
-
-    async def _attributes(self, number: int) -> list[int]:
-        """Those that this sheep stores."""
-
-        def find() -> list[int]:
-            store = self._backend.store
-            keys = () if store is None else store.keys()
-            return sorted({key.oid for key in keys if is_attribute(key.oid) and vid_of(key.oid) == number})
-
-        return await self._backend.executor.run(find)
-
-    async def _ask(self, node: NodeId, number: int) -> list[int]:
-        """Those that another one stores."""
-        found: list[int] = []
-        while True:
-            after = found[-1] if found else 0
-            order = {"do": "attributes", "number": number, "after": after, "room": bytes(16 * ATTRIBUTES_AT_ONCE)}
-            response = await self._peers.call(
-                node, Request(VOLUME_ORDER, proto=0x0A, flags=FLAG_WRITE, body=cbor2.dumps(order))
-            )
-            if response.result == Result.INVALID_PARMS:
-                raise RequestError(
-                    f"{node.text} runs an older release, which knows no renamed volumes", result=Result.AGAIN
-                )
-            if response.result:
-                raise RequestError(f"{node.text} does not tell its attributes", result=response.result)
-            told = cbor2.loads(response.body).get("oids")
-            if not isinstance(told, list) or not all(isinstance(oid, int) for oid in told):
-                raise ProtocolError(f"{node.text} tells no list of attributes")
-            found += told
-            if len(told) < ATTRIBUTES_AT_ONCE:
-                return found
-
-    async def attributes(self, fields: Fields) -> Fields:
-        """The order ``attributes``, of another sheep."""
-        after = messages.integer(fields, "after")
-        found = [oid for oid in await self._attributes(messages.integer(fields, "number")) if oid > after]
-        return {"oids": found[:ATTRIBUTES_AT_ONCE]}
 
     # ---- on every member
 

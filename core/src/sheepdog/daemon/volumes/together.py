@@ -17,12 +17,11 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.local_volumes import state_of
 from sheepdog.daemon.cluster.sections import Section
 from sheepdog.daemon.volumes.half_done import CREATED, PREPARE
-from sheepdog.daemon.volumes.vdi import Vdis
+from sheepdog.daemon.volumes.vdi import Vdis, child_of
 from sheepdog.daemon.volumes.vdi_child import PendingChild
 from sheepdog.errors import InvalidParameters, RequestError, SheepdogError, VdiExists
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.vdi_lookup import Outcome
-from sheepdog.wire.payloads import VdiRequest
 from sheepdog.wire.results import Result
 
 VOLUMES_MAX = 256
@@ -42,9 +41,16 @@ class SnapshotsTogether:
     def __init__(self, vdis: Vdis) -> None:
         self._vdis = vdis
 
-    async def make(self, names: Sequence[bytes], tag: bytes) -> list[Twin]:
-        """Each of the volumes has a snapshot with that tag, all of the same moment.
+    async def make(
+        self,
+        names: Sequence[bytes],
+        tags: Sequence[bytes],
+        *,
+        prepare: Callable[[Section], Awaitable[None]] | None = None,
+    ) -> list[Twin]:
+        """Each of the volumes has a snapshot with its tag, all of the same moment.
 
+        :param prepare: runs first in the section, and may refuse by raising.
         :raises VdiExists: one has such a snapshot already.
         :raises SheepdogError: no snapshot was made.
         """
@@ -53,9 +59,11 @@ class SnapshotsTogether:
         if len(set(names)) < len(names):
             raise InvalidParameters("a volume is named twice")
         async with self._vdis.sections.exclusive() as section:
-            twins = [await self._plan(section, name, tag) for name in names]
+            if prepare is not None:
+                await prepare(section)
+            twins = [await self._plan(section, name, tag) for name, tag in zip(names, tags, strict=True)]
             twins = self._numbered(twins)
-            for twin in twins:
+            for twin, tag in zip(twins, tags, strict=True):
                 await self._vdis.set_tag(section, twin.frozen, tag)
             await self._make(section, twins)
         await self._vdis.barrier.wait()
@@ -73,15 +81,7 @@ class SnapshotsTogether:
             raise RequestError("every vdi number is in use", result=Result.FULL_VDI)
         if tag and (await vdis.lookup(section, name, tag)).outcome is Outcome.FOUND:
             raise VdiExists(f"{text}: a snapshot of the volume has that tag")
-        wanted = VdiRequest(
-            vdi_size=now.vdi_size,
-            base_vdi_id=now.vdi_id,
-            copies=now.nr_copies,
-            copy_policy=now.copy_policy,
-            store_policy=now.store_policy,
-            block_size_shift=now.block_size_shift,
-        )
-        return Twin(now, vdis.children.new_header(wanted, name, result, now))
+        return Twin(now, vdis.children.new_header(child_of(now), name, result, now))
 
     def _numbered(self, twins: Iterable[Twin]) -> list[Twin]:
         """No two children have one number: names whose numbers lie side by side would get the same free one."""

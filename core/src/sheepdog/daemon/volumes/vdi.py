@@ -281,14 +281,24 @@ class Vdis:
         header, snapshot = await self.make(unpack_new_vdi_name(request.body), _variant(request))
         return self.reply(header.vdi_id, header, snapshot)
 
-    async def make(self, name: bytes, wanted: VdiRequest, tag: bytes | None = None) -> tuple[InodeHeader, int]:
+    async def make(
+        self,
+        name: bytes,
+        wanted: VdiRequest,
+        tag: bytes | None = None,
+        *,
+        prepare: Callable[[Section], Awaitable[None]] | None = None,
+    ) -> tuple[InodeHeader, int]:
         """The volume that is wanted exists. Returns its header, and the number of the snapshot that was made on the way
         if the client cannot know it.
 
         :param tag: of the snapshot, if not the one that a client has set.
+        :param prepare: runs first in the section, and may refuse by raising.
         """
         snapshot = 0
         async with self.sections.exclusive() as section:
+            if prepare is not None:
+                await prepare(section)
             result = await self.lookup(section, name)
             if result.outcome is Outcome.FULL or not result.free:
                 raise RequestError("every vdi number is in use", result=Result.FULL_VDI)
@@ -397,17 +407,20 @@ class Vdis:
             result = await self.lookup(section, name, without=working)
             # A client may have left a tag there, for a snapshot that never came about.
             await self.objects.write(inode_oid(working), TAG_OFFSET, bytes(NAME_BYTES))
+        return await self._continue(section, snapshot, result, working), working
+
+    async def renew(self, section: Section, found: LookupResult) -> InodeHeader:
+        """The working volume goes on under a new number, which fences every writer of the old one.
+
+        The old one is a snapshot, and the caller's to delete.
+        """
+        vid, header = found.found()
+        return await self._continue(section, header, found, vid)
+
+    async def _continue(self, section: Section, base: InodeHeader, result: LookupResult, working: int) -> InodeHeader:
         if result.outcome is Outcome.FULL or not result.free:
             raise RequestError("every vdi number is in use", result=Result.FULL_VDI)
-        wanted = VdiRequest(
-            vdi_size=snapshot.vdi_size,
-            base_vdi_id=snapshot.vdi_id,
-            copies=snapshot.nr_copies,
-            copy_policy=snapshot.copy_policy,
-            store_policy=snapshot.store_policy,
-            block_size_shift=snapshot.block_size_shift,
-        )
-        return await self._new_child(section, wanted, name, result, working, last=False), working
+        return await self._new_child(section, child_of(base), base.name, result, working, last=False)
 
     async def alter_copies(self, vid: int, copies: int, shift: int) -> None:
         """Placement and recovery use another number of copies from now on, and the inode says so.
@@ -618,6 +631,19 @@ class Vdis:
         self.map_rights.reset()
         self.opened.formatted()
         self.settings.reset()
+
+
+def child_of(base: InodeHeader, *, snapid: int = 0) -> VdiRequest:
+    """The request for a volume like ``base``, on top of it."""
+    return VdiRequest(
+        vdi_size=base.vdi_size,
+        base_vdi_id=base.vdi_id,
+        copies=base.nr_copies,
+        copy_policy=base.copy_policy,
+        store_policy=base.store_policy,
+        block_size_shift=base.block_size_shift,
+        snapid=snapid,
+    )
 
 
 def _vid(fields: Fields, key: str) -> int:

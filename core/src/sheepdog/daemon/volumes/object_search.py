@@ -1,0 +1,126 @@
+"""Finds objects of volumes that no map or index names: every member searches its store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+import anyio
+import cbor2
+
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.interfaces import Backend, PeerCaller
+from sheepdog.errors import ProtocolError, RequestError, TransportError
+from sheepdog.model.ids import vid_of
+from sheepdog.model.node import NodeId
+from sheepdog.wire.extensions import VOLUME_ORDER
+from sheepdog.wire.header import FLAG_WRITE, Request
+from sheepdog.wire.results import Result
+
+AT_ONCE = 1000  # object ids in one answer
+RETRY_S = 0.5
+RETRIES = 40  # by then a member that has died has left the cluster
+
+
+class ObjectSearch:
+    """Both sides of the search for one kind of object, by the number in their ids.
+
+    That of an attribute is the hash of its volume's name, and that of a data object is the vid.
+    """
+
+    def __init__(
+        self, order: str, is_kind: Callable[[int], bool], membership: Membership, backend: Backend, peers: PeerCaller
+    ) -> None:
+        """:param order: by which sheep ask each other."""
+        self._order = order
+        self._is_kind = is_kind
+        self._membership = membership
+        self._backend = backend
+        self._peers = peers
+
+    async def find(self, numbers: Collection[int]) -> list[int]:
+        """The ids of all objects with these numbers, in order.
+
+        :raises SheepdogError: a member does not answer.
+        """
+        found = set(await self._stored(numbers))
+        for node in self._membership.other_members():
+            found.update(await self._insist(node, sorted(numbers)))
+        return sorted(found)
+
+    async def serve_cluster(self, fields: Fields) -> Fields:
+        """Answers a client."""
+        return _page(await self.find(_numbers(fields)), fields)
+
+    async def serve_member(self, fields: Fields) -> Fields:
+        """Answers another sheep. Release 1.1 asks and answers for one ``number`` only."""
+        numbers = _numbers(fields) if "numbers" in fields else [messages.integer(fields, "number")]
+        return {**_page(await self._stored(numbers), fields), "all": True}
+
+    async def _stored(self, numbers: Collection[int]) -> list[int]:
+        wanted = frozenset(numbers)
+
+        def find() -> list[int]:
+            store = self._backend.store
+            keys = () if store is None else store.keys()
+            return sorted({key.oid for key in keys if self._is_kind(key.oid) and vid_of(key.oid) in wanted})
+
+        return await self._backend.executor.run(find)
+
+    async def _insist(self, node: NodeId, numbers: list[int]) -> list[int]:
+        """As ``_ask``; nothing if the member leaves, since the others have its replicas."""
+        for _ in range(RETRIES):
+            try:
+                return await self._ask(node, numbers)
+            except TransportError:
+                await anyio.sleep(RETRY_S)
+                if node not in self._membership.other_members():
+                    return []
+        return await self._ask(node, numbers)
+
+    async def _ask(self, node: NodeId, numbers: list[int]) -> list[int]:
+        found: list[int] = []
+        while numbers:
+            some, complete = await self._pages(node, numbers)
+            found += some
+            numbers = [] if complete else numbers[1:]
+        return found
+
+    async def _pages(self, node: NodeId, numbers: list[int]) -> tuple[list[int], bool]:
+        """The member's objects, and whether they are those of all numbers or only of the first."""
+        found: list[int] = []
+        while True:
+            order = {
+                "do": self._order, "number": numbers[0], "numbers": numbers, "after": found[-1] if found else 0,
+                "room": bytes(16 * AT_ONCE),
+            }  # fmt: skip
+            response = await self._peers.call(
+                node, Request(VOLUME_ORDER, proto=0x0A, flags=FLAG_WRITE, body=cbor2.dumps(order))
+            )
+            if response.result == Result.INVALID_PARMS:
+                raise RequestError(
+                    f"{node.text} runs an older release, which cannot list {self._order}", result=Result.AGAIN
+                )
+            if response.result:
+                raise RequestError(f"{node.text} does not tell its {self._order}", result=response.result)
+            answer = cbor2.loads(response.body)
+            told = answer.get("oids")
+            if not isinstance(told, list) or not all(isinstance(oid, int) for oid in told):
+                raise ProtocolError(f"{node.text} tells no list of {self._order}")
+            found += told
+            if len(told) < AT_ONCE:
+                return found, bool(answer.get("all"))
+
+
+def _numbers(fields: Fields) -> list[int]:
+    numbers = fields.get("numbers")
+    if not isinstance(numbers, list) or not all(isinstance(number, int) for number in numbers):
+        raise ProtocolError("the numbers of the volumes are missing")
+    return numbers
+
+
+def _page(oids: list[int], fields: Fields) -> Fields:
+    after = messages.integer(fields, "after")
+    rest = [oid for oid in oids if oid > after]
+    return {"oids": rest[:AT_ONCE], "more": len(rest) > AT_ONCE}
