@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Collection
+from typing import NoReturn
 
 from sheepdog.client.connection import DEFAULT_PORT, format_address
-from sheepdog.client.mirrors import Mirror, copies, promote
+from sheepdog.client.mirrors import Mirror, copies, promote_all
 from sheepdog.client.states import VolumeStates
-from sheepdog.errors import ConfigError, SheepdogError, VdiExists, VdiNotFound
+from sheepdog.errors import ConfigError, RequestError, SheepdogError, VdiExists, VdiNotFound
+from sheepdog.model.protection import format_age
 from sheepdog_cli.dog_commands.labels import chosen
 from sheepdog_cli.output import Progress, print_json
 from sheepdog_cli.reach import opener
@@ -17,8 +20,10 @@ from sheepdog_cli.session import (
     EXIT_FAILURE,
     EXIT_MISSING,
     EXIT_USAGE,
+    Quit,
     Session,
     Usage,
+    complain,
     fail,
     misuse,
     pad,
@@ -26,16 +31,16 @@ from sheepdog_cli.session import (
 from sheepdog_cli.sizes import format_size
 from sheepdog_cli.values import format_redundancy, resolve, split_address
 
+CODES: dict[type, int] = {VdiExists: EXIT_EXISTS, VdiNotFound: EXIT_MISSING}
+
 
 def run(session: Session) -> None:
     if not session.nested:
         raise Usage
     try:
         {"run": _run, "list": _list, "promote": _promote}[session.nested[0]](session)
-    except VdiExists as error:
-        fail(str(error), EXIT_EXISTS)
-    except VdiNotFound as error:
-        fail(str(error), EXIT_MISSING)
+    except RequestError as error:
+        _quit([error])
     except ConfigError as error:
         fail(str(error), EXIT_USAGE)
     except SheepdogError as error:
@@ -69,18 +74,32 @@ def _run(session: Session) -> None:
     progress = Progress(0)
     what = names[0] if len(names) == 1 else f"{len(names)} volumes"
     with here.job(f"copy of {what} to {session.options.get('to')}") as job:
+        mirror = Mirror(here, there, progress=progress.shared_with(job))
         try:
-            sent = Mirror(here, there, progress=progress.shared_with(job)).run(
-                names, redundancy=redundancy, replace="replace" in session.options
-            )
+            sent = mirror.run(names, redundancy=redundancy, replace="replace" in session.options)
+        except RequestError as error:
+            if error not in mirror.failed.values():
+                raise
         finally:
             progress.end()
             here.close()
             there.close()
+    if mirror.failed:
+        if done := [name for name in names if name not in mirror.failed]:
+            complain(f"These copies are up to date: {', '.join(done)}")
+        _quit(mirror.failed.values())
     if session.options.json:
         print_json({"vdis": names, "objects": sent.objects, "sent": sent.sent_bytes})
     else:
         sys.stdout.write(f"{what}: {format_size(sent.sent_bytes)} sent\n")
+
+
+def _quit(errors: Collection[RequestError]) -> NoReturn:
+    """Says all of them, and ends with the exit code that they share, or else with 1."""
+    for error in errors:
+        complain(str(error))
+    codes = {CODES.get(type(error), EXIT_FAILURE) for error in errors}
+    raise Quit(codes.pop() if len(codes) == 1 else EXIT_FAILURE)
 
 
 def _list(session: Session) -> None:
@@ -105,22 +124,17 @@ def _list(session: Session) -> None:
     sys.stdout.write("Name                         Size  As it was          Lag\n")
     for copy in found:
         since = time.strftime("%Y-%m-%d %H:%M", time.localtime(copy.since)) if copy.since else "incomplete"
-        lag = _lag(now - copy.since) if copy.since else ""
+        lag = format_age(now - copy.since) if copy.since else ""
         more = "  a newer state is on its way" if copy.arriving else ""
         size = format_size(copy.size_bytes)
         sys.stdout.write(f"{pad(copy.name, 24)}  {size:>7}  {since:<16}  {lag:>6}{more}\n")
 
 
-def _lag(seconds: float) -> str:
-    for unit, length in (("d", 86400), ("h", 3600), ("min", 60)):
-        if seconds >= 2 * length:
-            return f"{seconds / length:.0f} {unit}"
-    return f"{max(seconds, 0):.0f} s"
-
-
 def _promote(session: Session) -> None:
-    cluster = _here(session)
-    for name in session.arguments:
-        copy = promote(cluster, name)
-        when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(copy.since))
-        sys.stdout.write(f"{name} is a volume of this cluster now, as it was {when}\n")
+    results = promote_all(_here(session), list(dict.fromkeys(session.arguments)))
+    for name, copy in results.items():
+        if not isinstance(copy, RequestError):
+            when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(copy.since))
+            sys.stdout.write(f"{name} is a volume of this cluster now, as it was {when}\n")
+    if errors := [error for error in results.values() if isinstance(error, RequestError)]:
+        _quit(errors)

@@ -5,17 +5,19 @@ A sheep of the original, or of release 0.1.0, knows no orders. Then the protocol
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from typing import Any
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from sheepdog.client.admin import Call, refused
 from sheepdog.client.volume import unwritten
-from sheepdog.errors import ProtocolError, RequestError
-from sheepdog.model.settings import CHANGE_BYTES_MAX, Change
+from sheepdog.errors import ConfigError, ProtocolError, RequestError, VdiNotFound
+from sheepdog.model.settings import ANY_VOLUME, CHANGE_BYTES_MAX, Change
 
 OP_VOLUME_ORDER = 0xD8
 RESULT_SUCCESS = 0x00
 RESULT_INVALID_PARMS = 0x05
+RESULT_AGAIN = 0x8F
+OLDER = "the sheep is older than this program; update it first"
 
 ANSWER_BYTES_MAX = 4096
 SETTINGS_BYTES_MAX = 80 * 1024  # of one answer
@@ -68,6 +70,7 @@ def delete(
     force: bool = False,
     batch: int = 0,
     pause_s: float = 0,
+    vid: int = 0,
 ) -> int | None:
     """The volume or snapshot does not exist any more; what it held is being freed.
 
@@ -76,11 +79,11 @@ def delete(
     :param force: also if somebody has it open.
     :param batch: map entries cleared at once, 0 for as many as is usual.
     :param pause_s: between two such steps.
+    :param vid: only if it has this number; else the order is refused with AGAIN.
     :raises RequestError: as ``order``; nothing has changed.
     """
-    answer = order(
-        call, "delete", name=name, id=snap_id, tag=tag, force=force, batch=batch, pause=round(1000 * pause_s)
-    )
+    fields = {"force": force, "batch": batch, "pause": round(1000 * pause_s)} | ({"vid": vid} if vid else {})
+    answer = order(call, "delete", name=name, id=snap_id, tag=tag, room=ANSWER_BYTES_MAX, **fields)
     return None if answer is None else int(answer["vid"])
 
 
@@ -139,7 +142,7 @@ def change_settings(call: Call, changes: Iterable[Change]) -> None:
     piece: list[Change] = []
     size = 0
     for change in changes:
-        length = len(change.subject) + len(change.name) + len((change.text or "").encode()) + 32
+        length = _length(change)
         if piece and size + length > CHANGE_BYTES_MAX:
             _change(call, piece)
             piece, size = [], 0
@@ -149,6 +152,110 @@ def change_settings(call: Call, changes: Iterable[Change]) -> None:
         _change(call, piece)
 
 
+def _length(change: Change) -> int:
+    return len(change.subject) + len(change.name) + len((change.text or "").encode()) + 32
+
+
 def _change(call: Call, changes: Sequence[Change]) -> None:
     if order(call, "set", changes=[list(change) for change in changes]) is None:
         raise SettingsUnknown("the sheep is older than this program and keeps no settings", result=RESULT_INVALID_PARMS)
+
+
+# ---- compare-and-swap
+
+
+class SheepTooOld(ConfigError):
+    """The sheep is of a release that does not know what this program needs. Nothing was done."""
+
+    def __init__(self) -> None:
+        super().__init__(OLDER)
+
+
+class Expected(NamedTuple):
+    """What must be true of a name for a step to be done. ``None`` stands for whatever there is.
+
+    :param vid: of its working volume; 0 if there must be none, ``ANY_VOLUME`` if there must be one.
+    :param note: the text of its setting ``INCOMPLETE``; empty if there must be none.
+    """
+
+    name: bytes
+    vid: int | None = None
+    note: str | None = None
+
+
+class Superseded(RequestError):
+    """The volumes in ``names`` are not as expected any more, so nothing was done."""
+
+    def __init__(self, names: Sequence[bytes]) -> None:
+        shown = ", ".join(name.decode(errors="replace") for name in names)
+        text = f"another command has renamed, deleted, promoted or taken over {shown} meanwhile"
+        super().__init__(text, result=RESULT_AGAIN)
+        self.names = list(names)
+
+
+def conditional(
+    call: Call, expected: Sequence[Expected], changes: Sequence[Change] = (), **step: Any
+) -> dict[str, Any]:  # Any: as of ``order``
+    """If the volumes are as expected, the settings are changed and the step is done, with no other order in between.
+
+    :param changes: up to ``CHANGE_BYTES_MAX``.
+    :param step: ``then`` and its fields, as ``sheepdog.daemon.volumes.conditional_orders`` lists them.
+    :raises Superseded: they are not.
+    :raises SheepTooOld: the sheep knows no such order.
+    :raises RequestError: as ``order``.
+    """
+    answer = order(call, "if", expect=[list(one) for one in expected], changes=[list(one) for one in changes], **step)
+    if answer is None:
+        raise SheepTooOld
+    if "differ" in answer:
+        raise Superseded(answer["differ"])
+    return answer
+
+
+def change_each(call: Call, wanted: Mapping[Expected, Sequence[Change]]) -> list[bytes]:
+    """The changes are made for each volume that is as expected. Returns the names of the others.
+
+    :raises SheepTooOld: the sheep knows no such order.
+    :raises RequestError: as ``order``.
+    """
+    differ: list[bytes] = []
+    for batch in _batches(wanted):
+        while batch:
+            try:
+                conditional(call, batch, [change for one in batch for change in wanted[one]])
+                break
+            except Superseded as error:
+                differ += error.names
+                batch[:] = [one for one in batch if one.name not in error.names]
+    return differ
+
+
+def _batches(wanted: Mapping[Expected, Sequence[Change]]) -> Iterator[list[Expected]]:
+    batch: list[Expected] = []
+    size = 0
+    for expected, changes in wanted.items():
+        length = sum(map(_length, changes))
+        if batch and size + length > CHANGE_BYTES_MAX:
+            yield batch
+            batch, size = [], 0
+        batch.append(expected)
+        size += length
+    if batch:
+        yield batch
+
+
+def change_volume_settings(call: Call, changes: Sequence[Change]) -> None:
+    """As ``change_settings``, for names that must have a volume: a later one with the name would inherit the setting.
+
+    :raises VdiNotFound: some were renamed or deleted meanwhile; the others have their settings.
+    """
+    wanted: dict[Expected, list[Change]] = {}
+    for change in changes:
+        wanted.setdefault(Expected(change.name, ANY_VOLUME), []).append(change)
+    try:
+        gone = change_each(call, wanted)
+    except SheepTooOld:
+        change_settings(call, changes)
+        return
+    if gone:
+        raise VdiNotFound(f"{b', '.join(gone).decode(errors='replace')} was renamed or deleted meanwhile")

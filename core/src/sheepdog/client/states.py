@@ -7,58 +7,38 @@ volumes stay encrypted. All of it survives the sheep that it talks to (``gateway
 from __future__ import annotations
 
 import socket
-import threading
-from array import array
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from shlex import quote
-from typing import NamedTuple
 
 from sheepdog.client import admin, orders, volume
 from sheepdog.client.absence import absent_vdis
-from sheepdog.client.connection import Buffer, open_socket
+from sheepdog.client.attributes import attribute_objects, read_attributes
+from sheepdog.client.claims import Claim, new_note
+from sheepdog.client.connection import open_socket
+from sheepdog.client.filling import BY_OPERATORS, Filling, NewVolume
 from sheepdog.client.gateways import Gateways
 from sheepdog.client.headers import VolumeHeader, volume_headers
 from sheepdog.client.jobs import Job
-from sheepdog.errors import ConfigError, RequestError, VdiExists
-from sheepdog.model.ids import data_oid, inode_oid
-from sheepdog.model.inode import MAP_ENTRIES, MAP_ENTRY_BYTES, MAP_OFFSET, InodeHeader, map_offset
-from sheepdog.model.policy import CopyPolicy, redundancy_text
-from sheepdog.model.settings import DETAILS, INCOMPLETE, LABELS, LIMIT, SCHEDULE, Change
+from sheepdog.client.orders import OLDER, Expected, Superseded
+from sheepdog.client.volume_state import VolumeState, is_temporary, state_of
+from sheepdog.errors import RequestError, VdiExists
+from sheepdog.model.hashing import vdi_hash
+from sheepdog.model.ids import data_oid, inode_oid, vid_of
+from sheepdog.model.inode import MAP_ENTRIES, MAP_ENTRY_BYTES, MAP_OFFSET
+from sheepdog.model.policy import CopyPolicy
+from sheepdog.model.protection import LastGood
+from sheepdog.model.settings import ANY_VOLUME, DETAILS, IDENTITY, INCOMPLETE, Change
 from sheepdog.toolkit.volume_info import decode_name, encode_name
 from sheepdog.wire.results import Result
+
+__all__ = ["BY_OPERATORS", "OLDER", "Filling", "VolumeState", "VolumeStates"]
 
 TOGETHER_MAX = 256  # volumes that are frozen at one moment
 HEADERS_AT_ONCE = 4096
 CALLS = 32  # threads that ask at once
-ENTRIES_AT_ONCE = 16  # of a map, written after so many objects
-SECTOR_BYTES = 512
-BY_OPERATORS = (LABELS, LIMIT, SCHEDULE)
-OLDER = "the sheep is older than this program; update it first"
 NOT_THERE = (Result.NO_VDI, Result.NO_TAG)
-
-
-class VolumeState(NamedTuple):
-    """A working volume, whose ``tag`` is empty, or a snapshot.
-
-    :param parent: what it began as, 0 for nothing.
-    :param redundancy: ``2``, or ``4:2`` for an erasure code.
-    :param objects: so many have data; ``own`` of them are no ancestor's.
-    :param hyper: it cannot have snapshots.
-    """
-
-    name: str
-    tag: str
-    snapshot: bool
-    snap_id: int
-    vid: int
-    parent: int
-    size_bytes: int
-    object_bytes: int
-    redundancy: str
-    objects: int
-    own: int
-    hyper: bool
 
 
 class VolumeStates:
@@ -112,19 +92,24 @@ class VolumeStates:
             told = self._headers(some[0], some[-1], len(some) + HEADERS_AT_ONCE)
             for vid in some:
                 try:
-                    state = _state(told.get(vid) or self._read(vid))
+                    state = state_of(told.get(vid) or self._read(vid))
                 except volume.ObjectReadError:
                     unread.append(vid)
                 else:
                     if state.name:  # it was not deleted meanwhile
                         found.append(state)
-        absent = absent_vdis(self.call, unread).values()
-        return found, sorted({decode_name(vdi.name) for vdi in absent if vdi.name})
+        absent = {decode_name(vdi.name) for vdi in absent_vdis(self.call, unread).values() if vdi.name}
+        if unread or admin.used_vids(self.call) != vids:
+            # A snapshot that was made meanwhile has turned a listed volume into a snapshot, without its successor.
+            for name in sorted(_without_volume(found)):
+                with suppress(RequestError):
+                    found.append(self.state(self.vid_of(name))._replace(name=name, tag="", snapshot=False))
+        return found, sorted(absent)
 
     def _headers(self, first: int, last: int, room: int) -> dict[int, VolumeHeader]:
         told = volume_headers(self.call, first, last, room=room)
         if told is None:
-            raise ConfigError(OLDER)
+            raise orders.SheepTooOld
         return told
 
     def _read(self, vid: int) -> VolumeHeader:
@@ -144,7 +129,60 @@ class VolumeStates:
 
         :raises ObjectReadError: it cannot be read.
         """
-        return _state(self._headers(vid, vid, 1).get(vid) or self._read(vid))
+        return state_of(self._headers(vid, vid, 1).get(vid) or self._read(vid))
+
+    def exists(self, state: VolumeState) -> bool:
+        """Whether the state has not been deleted. A deletion clears the map, so a reader asks this after its reads.
+
+        :raises ObjectReadError: its inode cannot be read at present.
+        """
+        if state.vid not in self._headers(state.vid, state.vid, 1) and state.vid not in admin.used_vids(self.call):
+            return False
+        header = volume.Inode.read(self.call, state.vid, header_only=True).header
+        return bool(header.name) and header.create_time == state.created
+
+    def identities(self, volumes: Iterable[VolumeState]) -> dict[str, str]:
+        """The id of each of these working volumes, by name; one that has just been deleted is left out.
+
+        A volume keeps its id through snapshots, rollbacks and renames, and no other volume ever gets it.
+        """
+        working = {encode_name(state.name): state for state in volumes}
+        known = orders.settings(self.call, IDENTITY)
+        # Two programs that do this at once see the same working volume, and so choose the same id.
+        while missing := [name for name in working if name not in known]:
+            wanted = {
+                Expected(name, working[name].vid): [Change(IDENTITY, name, working[name].identity)] for name in missing
+            }
+            for name in orders.change_each(self.call, wanted):
+                try:
+                    working[name] = self.state(self.vid_of(decode_name(name)))
+                except RequestError:
+                    del working[name]
+            known = orders.settings(self.call, IDENTITY)
+        return {decode_name(name): known[name][1] for name in working}
+
+    def record(self, subject: str, last: Mapping[str, LastGood]) -> None:
+        """The cluster knows the last good backup or mirror state of the volumes with these ids."""
+        wanted = {
+            Expected(name, ANY_VOLUME): [Change(subject, name, last[identity].pack())]
+            for name, (_, identity) in orders.settings(self.call, IDENTITY).items()
+            if identity in last
+        }
+        orders.change_each(self.call, wanted)
+
+    def attributes(self, names: Sequence[str]) -> tuple[dict[str, dict[bytes, bytes]], dict[str, str]]:
+        """The attributes of each volume. The second part has the volumes where that fails, with the reason."""
+        oids: dict[int, list[int]] = {}
+        for oid in attribute_objects(self.call, map(encode_name, names)):
+            oids.setdefault(vid_of(oid), []).append(oid)
+        found, failed = {}, {}
+        for name in names:
+            encoded = encode_name(name)
+            try:
+                found[name] = read_attributes(self.call, encoded, oids.get(vdi_hash(encoded), ()))
+            except RequestError as error:
+                failed[name] = f"one of its attributes cannot be read: {error}"
+        return found, failed
 
     def settings(self) -> dict[str, dict[str, str]]:
         """What operators have set for each volume, by subject."""
@@ -164,11 +202,12 @@ class VolumeStates:
     # ---- frozen states
 
     def freeze(
-        self, names: Sequence[str], tag: str, unless: Mapping[str, VolumeState] | None = None
+        self, names: Sequence[str], tag: str | Mapping[str, str], unless: Mapping[str, VolumeState] | None = None
     ) -> tuple[list[VolumeState], dict[str, str]]:
         """Each volume has a snapshot with that tag; up to ``TOGETHER_MAX`` are of one moment. Those that can have none
         are in the second part, with the reason.
 
+        :param tag: one for all, or one for each name.
         :param unless: snapshots of volumes that need no new one if they are still as in that: each takes a number that
             is never given again. Such volumes are in neither part.
         :raises RequestError: the cluster makes none.
@@ -181,7 +220,7 @@ class VolumeStates:
                 return frozen, refused
             # What was written to them meanwhile may belong to what the others have: all are frozen anew.
             for state in frozen:
-                self.remove(state.name, tag)
+                self.remove(state.name, state.tag)
             idle = {name: state for name, state in idle.items() if name not in woken}
 
     def _idle(self, states: Mapping[str, VolumeState]) -> dict[str, VolumeState]:
@@ -195,7 +234,7 @@ class VolumeStates:
         }
 
     def freeze_all(
-        self, names: Sequence[str], tag: str, *, incomplete: bool = False
+        self, names: Sequence[str], tag: str | Mapping[str, str], *, incomplete: bool = False
     ) -> tuple[list[VolumeState], dict[str, str]]:
         """As ``freeze``, whatever was written.
 
@@ -207,39 +246,50 @@ class VolumeStates:
             some = list(names[start : start + TOGETHER_MAX])
             while some:
                 try:
-                    frozen += [self.state(vid) for vid in self._freeze(some, tag, incomplete)]
-                    break
+                    vids = self._freeze(some, tag, incomplete)
                 except RequestError:
-                    bad = self._without_state(some)
+                    bad = self._without_state(some, incomplete)
                     if not bad:
                         raise
                     refused.update(bad)
                     some = [name for name in some if name not in bad]
+                else:
+                    # Under the names that were asked for, even if an operator has renamed a volume just now.
+                    frozen += [self.state(vid)._replace(name=name) for name, vid in zip(some, vids, strict=True)]
+                    break
         return frozen, refused
 
-    def _freeze(self, names: Sequence[str], tag: str, incomplete: bool) -> list[int]:
+    def _freeze(self, names: Sequence[str], tag: str | Mapping[str, str], incomplete: bool) -> list[int]:
         encoded = [encode_name(name) for name in names]
+        tags = [encode_name(tag if isinstance(tag, str) else tag[name]) for name in names]
         turn = self._gateways.turn
         try:
-            answer = orders.order(
-                self.call, "snapshot", names=encoded, tag=encode_name(tag), incomplete=incomplete, room=16 * 1024
-            )
+            if isinstance(tag, str):
+                answer = orders.order(
+                    self.call, "snapshot", names=encoded, tag=tags[0], incomplete=incomplete, room=16 * 1024
+                )
+            else:
+                expected = [Expected(name, note=None if incomplete else "") for name in encoded]
+                answer = orders.conditional(self.call, expected, then="snapshot", tags=tags)
         except RequestError as error:
             if error.result != Result.VDI_EXIST or turn == self._gateways.turn:
                 raise
             # Asked again, because the answer did not come: these are the snapshots that were made then.
-            return [volume.find_vdi(self.call, name, tag=encode_name(tag)).vid for name in encoded]
+            return [volume.find_vdi(self.call, name, tag=its).vid for name, its in zip(encoded, tags, strict=True)]
         if answer is None:
-            raise ConfigError(OLDER)
+            raise orders.SheepTooOld
         return [int(frozen) for _, frozen in answer["vids"]]
 
-    def _without_state(self, names: Iterable[str]) -> dict[str, str]:
-        """Those of the volumes that are not there or cannot be read, and why."""
+    def _without_state(self, names: Iterable[str], incomplete: bool) -> dict[str, str]:
+        """Those of the volumes that cannot have a snapshot now, and why."""
+        filling = {} if incomplete else self.incomplete()
         found = {}
         for name in names:
             try:
-                vid = self.vid_of(name)
-                volume.read_object(self.call, inode_oid(vid), MAP_ENTRY_BYTES)
+                if name in filling:
+                    found[name] = f"it {filling[name]}"
+                elif volume.Inode.read(self.call, self.vid_of(name), header_only=True).header.is_hypervolume:
+                    found[name] = "it is a hyper volume, which cannot have snapshots"
             except RequestError as error:
                 found[name] = str(error)
         return found
@@ -251,7 +301,7 @@ class VolumeStates:
         """
         answer = orders.order(self.call, "users", name=encode_name(name), id=0, tag=b"")
         if answer is None:
-            raise ConfigError(OLDER)
+            raise orders.SheepTooOld
         return int(answer["vid"])
 
     def owners(self, vid: int, objects: int) -> bytes:
@@ -276,7 +326,7 @@ class VolumeStates:
         """
         answer = orders.order(self.call, "rollback", name=encode_name(name), tag=encode_name(tag), id=0, force=True)
         if answer is None:
-            raise ConfigError(OLDER)
+            raise orders.SheepTooOld
         return int(answer["vid"])
 
     def remove(self, name: str, tag: str) -> None:
@@ -290,36 +340,63 @@ class VolumeStates:
             if error.result not in NOT_THERE:
                 raise
 
+    def remove_orphans(self, listed: Sequence[VolumeState]) -> None:
+        """The snapshots that backups, mirrors and exports have left of deleted volumes are gone.
+
+        :param listed: all volumes and snapshots.
+        """
+        gone = _without_volume(listed)
+        for state in listed:
+            if state.name in gone and is_temporary(state.tag):
+                with suppress(RequestError):  # a client reads it; the next run tries again
+                    if Claim.look(self.call, encode_name(state.name)).expected[1:] == (0, ""):
+                        self.remove(state.name, state.tag)
+
     # ---- new volumes
 
     def make(
-        self, name: str, size_bytes: int, object_bytes: int, redundancy: str, settings: Mapping[str, str], origin: str
-    ) -> Filling:
-        """A new volume that nobody can open until ``Filling.complete``; or the one that was begun from ``origin``.
+        self,
+        name: str,
+        size_bytes: int,
+        object_bytes: int,
+        redundancy: str,
+        settings: Mapping[str, str],
+        origin: str,
+        snapshots: Sequence[str] = (),
+    ) -> NewVolume:
+        """A new volume that clients cannot open until it is complete; or the one that was begun from ``origin``.
+
+        A program that still fills that one fails from now on.
 
         :param settings: of the volume once it is complete, by subject.
         :param origin: as people are told.
-        :raises VdiExists: another one has the name.
+        :param snapshots: tags of the snapshots that the volume is going to get, in order.
+        :raises VdiExists: another volume has the name, or snapshots of one do and ``snapshots`` are wanted.
         :raises InvalidParameters: no volume can be so large.
         """
-        encoded = encode_name(name)
-        text = f"is being restored from {origin}; until that has ended nobody can open it"
-        begun = orders.settings(self.call, INCOMPLETE).get(encoded)
-        if begun is not None and begun[1] != text:
-            why = begun[1].partition(DETAILS)[0]
-            raise VdiExists(f"{name} {why}. Go on with that, or remove what is there: dog vdi delete {quote(name)}")
+        note = new_note(f"is being restored from {origin}; until that has ended nobody can open it")
+        claim = Claim.look(self.call, encode_name(name))
+        if claim.note and claim.why != note.partition(DETAILS)[0]:
+            raise VdiExists(
+                f"{name} {claim.why}. Go on with that, or remove what is there: dog vdi delete {quote(name)}"
+            )
+        if claim.vid and not claim.note:
+            raise VdiExists(f"{name} exists, and is not replaced")
         try:
-            vid = self.vid_of(name)
-        except RequestError as error:
-            if error.result != Result.NO_VDI:
-                raise
-        else:
-            if begun is None:
-                raise VdiExists(f"{name} exists, and is not replaced")
-            return Filling(self, self.state(vid), settings)
-        if begun is None:
-            orders.change_settings(self.call, [Change(INCOMPLETE, encoded, text, 0)])
-        return Filling(self, self.create(name, size_bytes, object_bytes, redundancy), settings)
+            if claim.vid:
+                claim.step(note, then="renew")
+            done = self._snapshots_of(name) if snapshots else []
+            if [state.tag for state in done] != list(snapshots[: len(done) if claim.vid else 0]):
+                raise VdiExists(f"there are other snapshots with the name {name}: delete them, or choose another name")
+            if not claim.vid:
+                claim.create(note, size_bytes, object_bytes, redundancy)
+        except Superseded as error:
+            raise VdiExists(str(error)) from None
+        return NewVolume(self, claim, settings, done)
+
+    def _snapshots_of(self, name: str) -> list[VolumeState]:
+        found = (state for state in self.listed()[0] if state.name == name and state.snapshot)
+        return sorted((state for state in found if not is_temporary(state.tag)), key=lambda state: state.snap_id)
 
     def create(self, name: str, size_bytes: int, object_bytes: int, redundancy: str) -> VolumeState:
         """A new volume, of which ``INCOMPLETE`` says something already.
@@ -355,97 +432,9 @@ class VolumeStates:
         return self.state(state.vid)
 
 
-class Filling:
-    """A working volume that gets its content object by object. Threads may write different ones at once.
-
-    An object is written first, then the entry of the map that names it. So what the map names is there as a whole.
-    """
-
-    def __init__(self, states: VolumeStates, state: VolumeState, settings: Mapping[str, str] | None = None) -> None:
-        self._states = states
-        self._state = state
-        self._settings = settings or {}
-        self._map = array("I", states.owners(state.vid, -(-state.size_bytes // state.object_bytes)))
-        self._unmapped: list[int] = []
-        self._lock = threading.Lock()
-        self._writing = threading.Lock()
-        policy = CopyPolicy.parse(state.redundancy)
-        self._copies, self._policy = policy.copies, policy.policy
-        self.object_bytes = state.object_bytes
-
-    @property
-    def present(self) -> bytes:
-        """One byte for each object, 0 for what has not been written into this volume."""
-        return bytes(owner == self._state.vid for owner in self._map)
-
-    def below(self, index: int) -> int:
-        """Who owns the object; 0 if there is none."""
-        return self._map[index]
-
-    def write(self, index: int, parts: Iterable[tuple[int, Buffer]]) -> None:
-        """The object has these bytes at these offsets. Elsewhere it is as it was: zeros, if there was none.
-
-        :param parts: are taken one by one. Without any nothing changes.
-        :raises ObjectWriteError: refused.
-        """
-        below = self._map[index]
-        create = True
-        for offset, data in parts:
-            volume.write_object(
-                self._states.call,
-                data_oid(self._state.vid, index),
-                data if below else _without_end(data),
-                offset=offset,
-                create=create,
-                cow_oid=data_oid(below, index) if create and below else 0,
-                flags=volume.FLAG_DIRECT,
-                copies=self._copies,
-                policy=self._policy,
-            )
-            create = False
-        if not create:
-            self._name(index, self._state.vid)
-
-    def clear(self, index: int) -> None:
-        """There is no such object any more."""
-        self._name(index, 0)
-
-    def _name(self, index: int, owner: int) -> None:
-        with self._lock:
-            self._map[index] = owner
-            self._unmapped.append(index)
-            enough = len(self._unmapped) >= ENTRIES_AT_ONCE
-        if enough:
-            self.flush()
-
-    def flush(self) -> None:
-        """The volume's map names all that is written.
-
-        :raises ObjectWriteError: refused.
-        """
-        with self._writing:  # of two stretches that overlap the later one is written last
-            with self._lock:
-                if not self._unmapped:
-                    return
-                first, last = min(self._unmapped), max(self._unmapped)
-                entries = self._map[first : last + 1].tobytes()
-                self._unmapped = []
-            volume.write_object(
-                self._states.call,
-                inode_oid(self._state.vid),
-                entries,
-                offset=map_offset(first),
-                flags=volume.FLAG_DIRECT,
-                copies=self._copies,
-                policy=self._policy,
-            )
-
-    def complete(self) -> None:
-        """Everything is written: whoever wants to can open the volume, and its settings are in force."""
-        self.flush()
-        name = encode_name(self._state.name)
-        wanted = [Change(subject, name, text) for subject, text in self._settings.items() if subject in BY_OPERATORS]
-        orders.change_settings(self._states.call, [*wanted, Change(INCOMPLETE, name, None)])
+def _without_volume(states: Sequence[VolumeState]) -> set[str]:
+    """The names that have snapshots only."""
+    return {state.name for state in states} - {state.name for state in states if not state.snapshot}
 
 
 def _is_same(state: VolumeState, before: VolumeState) -> bool:
@@ -455,29 +444,4 @@ def _is_same(state: VolumeState, before: VolumeState) -> bool:
         and not state.own
         and state.objects == before.objects
         and state.size_bytes == before.size_bytes
-    )
-
-
-def _without_end(data: Buffer) -> memoryview:
-    """Without the zeros at the end, which a new object has anyway. They would take space on the disks."""
-    used = len(bytes(data).rstrip(b"\0"))
-    return memoryview(data)[: max(-(-used // SECTOR_BYTES) * SECTOR_BYTES, SECTOR_BYTES)]
-
-
-def _state(told: VolumeHeader) -> VolumeState:
-    header: InodeHeader = told.header
-    own, shared = told.counts or (0, 0)
-    return VolumeState(
-        decode_name(header.name),
-        decode_name(header.tag) if header.is_snapshot else "",
-        header.is_snapshot,
-        header.snap_id,
-        header.vdi_id,
-        header.parent_vdi_id,
-        header.vdi_size,
-        1 << header.block_size_shift,
-        redundancy_text(header.nr_copies, header.copy_policy),
-        own + shared,
-        own,
-        header.is_hypervolume,
     )

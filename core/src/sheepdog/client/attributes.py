@@ -1,0 +1,53 @@
+"""All attributes of volumes at once, for programs that save and restore them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+
+from sheepdog.client import admin, orders, volume
+from sheepdog.model.attribute import ATTRIBUTE_BYTES, Attribute
+from sheepdog.model.hashing import vdi_hash
+
+OP_GET_VDI_ATTR = 0x89
+FLAG_CREAT = 0x0100
+FLAG_DEL = 0x0400
+ANSWER_BYTES_MAX = 16 * 1024
+
+
+def attribute_objects(call: admin.Call, names: Iterable[bytes]) -> Iterator[int]:
+    """The ids of the objects that may hold attributes of these volumes. Every sheep searches its store for them.
+
+    :raises SheepTooOld: the sheep is older than this program.
+    :raises RequestError: a member of the cluster does not answer.
+    """
+    numbers, after = sorted({vdi_hash(name) for name in names}), 0
+    while numbers:
+        answer = orders.order(call, "find-attributes", room=ANSWER_BYTES_MAX, numbers=numbers, after=after)
+        if answer is None:
+            raise orders.SheepTooOld
+        yield from answer["oids"]
+        if not answer["more"]:
+            return
+        after = answer["oids"][-1]
+
+
+def read_attributes(call: admin.Call, name: bytes, oids: Iterable[int]) -> dict[bytes, bytes]:
+    """The attributes of the working volume that these objects hold, by key.
+
+    :raises ObjectReadError: one of the objects cannot be read.
+    """
+    found = (Attribute.unpack(volume.read_object(call, oid, ATTRIBUTE_BYTES)) for oid in oids)
+    return {one.key: one.value for one in found if one.name == name and not one.tag and not one.snap_id}
+
+
+def replace_attributes(call: admin.Call, name: bytes, wanted: Mapping[bytes, bytes]) -> None:
+    """The volume has exactly these attributes. Those of a deleted volume stay under its name, so others are removed.
+
+    :raises RequestError: the sheep refuses one.
+    """
+    before = read_attributes(call, name, attribute_objects(call, [name]))
+    for key in sorted(before.keys() | wanted.keys()):
+        if before.get(key) != wanted.get(key):
+            body = Attribute(name=name, key=key, value=wanted.get(key, b"")).pack()
+            flags = FLAG_CREAT if key in wanted else FLAG_DEL
+            admin.expect(call(OP_GET_VDI_ATTR, flags=flags, variant=bytes(32), body=body))

@@ -1,0 +1,220 @@
+"""Writes volumes object by object, as restores and mirrors do."""
+
+from __future__ import annotations
+
+import threading
+from array import array
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
+from typing import Protocol
+
+from sheepdog.client import orders, volume
+from sheepdog.client.admin import Call
+from sheepdog.client.attributes import replace_attributes
+from sheepdog.client.claims import Claim, new_note
+from sheepdog.client.connection import Buffer
+from sheepdog.client.volume_state import VolumeState
+from sheepdog.model.ids import data_oid, inode_oid
+from sheepdog.model.inode import map_offset
+from sheepdog.model.policy import CopyPolicy
+from sheepdog.model.settings import INCOMPLETE, LABELS, LIMIT, SCHEDULE, Change
+from sheepdog.toolkit.volume_info import encode_name
+
+ENTRIES_AT_ONCE = 16  # of a map, written after so many objects
+SECTOR_BYTES = 512
+PART_BYTES = 4 << 20
+BY_OPERATORS = (LABELS, LIMIT, SCHEDULE)
+
+
+class Cluster(Protocol):
+    """The part of ``VolumeStates`` that is needed here."""
+
+    @property
+    def call(self) -> Call: ...
+    def owners(self, vid: int, objects: int) -> bytes: ...
+    def state(self, vid: int) -> VolumeState: ...
+
+
+class Filling:
+    """A working volume that gets its content object by object. Threads may write different ones at once.
+
+    An object is written first, then the entry of the map that names it. So what the map names is there as a whole.
+    """
+
+    def __init__(self, states: Cluster, state: VolumeState, settings: Mapping[str, str] | None = None) -> None:
+        self._states = states
+        self._settings = settings or {}
+        self._load(state)
+        self._unmapped: list[int] = []
+        self._lock = threading.Lock()
+        self._writing = threading.Lock()
+        policy = CopyPolicy.parse(state.redundancy)
+        self._copies, self._policy = policy.copies, policy.policy
+        self.object_bytes = state.object_bytes
+
+    def _load(self, state: VolumeState) -> None:
+        self._state = state
+        self._map = array("I", self._states.owners(state.vid, state.span))
+
+    @property
+    def present(self) -> bytes:
+        """One byte for each object, 0 for what has not been written into this volume."""
+        return bytes(owner == self._state.vid for owner in self._map)
+
+    def below(self, index: int) -> int:
+        """Who owns the object; 0 if there is none."""
+        return self._map[index]
+
+    def write(self, index: int, parts: Iterable[tuple[int, Buffer]]) -> None:
+        """The object has these bytes at these offsets. Elsewhere it is as it was: zeros, if there was none.
+
+        :param parts: are taken one by one. Without any nothing changes.
+        :raises ObjectWriteError: refused.
+        """
+        below = self._map[index]
+        create = True
+        for offset, data in parts:
+            volume.write_object(
+                self._states.call,
+                data_oid(self._state.vid, index),
+                data if below else _without_end(data),
+                offset=offset,
+                create=create,
+                cow_oid=data_oid(below, index) if create and below else 0,
+                flags=volume.FLAG_DIRECT,
+                copies=self._copies,
+                policy=self._policy,
+            )
+            create = False
+        if not create:
+            self._name(index, self._state.vid)
+
+    def clear(self, index: int) -> None:
+        """There is no such object any more."""
+        self._name(index, 0)
+
+    def clear_from(self, first: int) -> None:
+        """The volume has no object from that index on, and its map says so."""
+        for index in range(first, len(self._map)):
+            if self._map[index]:
+                self.clear(index)
+        self.flush()
+
+    def _name(self, index: int, owner: int) -> None:
+        with self._lock:
+            self._map[index] = owner
+            self._unmapped.append(index)
+            enough = len(self._unmapped) >= ENTRIES_AT_ONCE
+        if enough:
+            self.flush()
+
+    def flush(self) -> None:
+        """The volume's map names all that is written.
+
+        :raises ObjectWriteError: refused.
+        """
+        with self._writing:  # of two stretches that overlap the later one is written last
+            with self._lock:
+                if not self._unmapped:
+                    return
+                first, last = min(self._unmapped), max(self._unmapped)
+                entries = self._map[first : last + 1].tobytes()
+                self._unmapped = []
+            volume.write_object(
+                self._states.call,
+                inode_oid(self._state.vid),
+                entries,
+                offset=map_offset(first),
+                flags=volume.FLAG_DIRECT,
+                copies=self._copies,
+                policy=self._policy,
+            )
+
+    def complete(self) -> None:
+        """Everything is written: clients can open the volume, and its settings are in force."""
+        self.flush()
+        opened = Change(INCOMPLETE, encode_name(self._state.name), None)
+        orders.change_settings(self._states.call, [*self._wanted_settings(), opened])
+
+    def _wanted_settings(self) -> list[Change]:
+        name = encode_name(self._state.name)
+        return [Change(subject, name, text) for subject, text in self._settings.items() if subject in BY_OPERATORS]
+
+
+class NewVolume(Filling):
+    """A volume that is being restored: first its snapshots, if it is to have any, and then its own content."""
+
+    def __init__(
+        self, states: Cluster, claim: Claim, settings: Mapping[str, str], snapshots: Sequence[VolumeState] = ()
+    ) -> None:
+        """:param snapshots: that an interrupted attempt has restored, the oldest first."""
+        super().__init__(states, states.state(claim.vid), settings)
+        self._claim = claim
+        self.snapshots = [state.tag for state in snapshots]
+        last = snapshots[-1] if snapshots else None
+        self._base = array("I", states.owners(last.vid, last.span) if last else b"")
+
+    @property
+    def present(self) -> bytes:
+        """One byte for each object, 0 for what has not been written since the last snapshot."""
+        base = self._base
+        return bytes(owner not in (0, base[at] if at < len(base) else 0) for at, owner in enumerate(self._map))
+
+    def write(self, index: int, parts: Iterable[tuple[int, Buffer]]) -> None:
+        """The object has these bytes at these ascending offsets, and zeros elsewhere; without parts it is a hole."""
+        if not self._map[index]:
+            super().write(index, parts)
+            return
+        rest = iter(parts)
+        first = next(rest, None)
+        if first is None:
+            self.clear(index)
+        else:
+            super().write(index, self._with_zeros(first, rest))
+
+    def _with_zeros(
+        self, first: tuple[int, Buffer], rest: Iterable[tuple[int, Buffer]]
+    ) -> Iterator[tuple[int, Buffer]]:
+        end = 0
+        for offset, data in chain([first], rest, [(self.object_bytes, b"")]):
+            for at in range(end, offset, PART_BYTES):
+                yield at, bytes(min(PART_BYTES, offset - at))
+            if data:
+                yield offset, data
+            end = offset + len(data)
+
+    def resize(self, size_bytes: int) -> None:
+        """The volume has that size, and no object behind it."""
+        if size_bytes != self._state.size_bytes:
+            self.clear_from(-(-size_bytes // self.object_bytes))
+            self._claim.step(self._claim.note, then="size", size=size_bytes)
+            self._load(self._states.state(self._claim.vid))
+
+    def snapshot(self, tag: str) -> None:
+        """What is written so far is a snapshot with that tag."""
+        self.flush()
+        claim = self._claim
+        answer = orders.conditional(self._states.call, [claim.expected], then="snapshot", tags=[encode_name(tag)])
+        claim.vid = int(answer["vids"][0][0])
+        self.snapshots.append(tag)
+        self._base = self._map
+        self._load(self._states.state(claim.vid))
+
+    def set_attributes(self, attributes: Mapping[bytes, bytes]) -> None:
+        """The volume has exactly these attributes."""
+        self._claim.step(new_note(self._claim.why))  # they are set by name, which must still be this volume's
+        replace_attributes(self._states.call, self._claim.name, attributes)
+
+    def complete(self) -> None:
+        """Everything is written: clients can open the volume, and its settings are in force.
+
+        :raises Superseded: another command has changed the volume meanwhile; it stays incomplete.
+        """
+        self.flush()
+        self._claim.release(self._wanted_settings())
+
+
+def _without_end(data: Buffer) -> memoryview:
+    """Without the zeros at the end, which a new object has anyway. They would take space on the disks."""
+    used = len(bytes(data).rstrip(b"\0"))
+    return memoryview(data)[: max(-(-used // SECTOR_BYTES) * SECTOR_BYTES, SECTOR_BYTES)]

@@ -1,0 +1,110 @@
+"""The copies that a cluster keeps of another one's volumes: lists them, and promotes them to ordinary volumes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from sheepdog.client import orders
+from sheepdog.client.claims import Claim
+from sheepdog.client.mirror_notes import newest, time_of, unpack_note
+from sheepdog.client.states import VolumeState, VolumeStates
+from sheepdog.errors import RequestError, VdiNotFound
+from sheepdog.model.settings import INCOMPLETE, MIRRORED, Change
+from sheepdog.toolkit.volume_info import decode_name, encode_name
+
+
+class Copy(NamedTuple):
+    """A copy as operators see it.
+
+    :param since: the last time that its volume is known to have been as its newest complete state, in seconds since
+        1970; 0 if none has arrived.
+    :param tag: of the snapshot that is this state.
+    :param arriving: a newer state is on its way, or was when its run was interrupted.
+    """
+
+    name: str
+    size_bytes: int
+    since: float
+    tag: str
+    arriving: bool
+
+
+def copies(cluster: VolumeStates) -> list[Copy]:
+    """Those that a cluster has, by name."""
+    notes = {
+        decode_name(name): note
+        for name, (_, text) in orders.settings(cluster.call, INCOMPLETE).items()
+        if (note := unpack_note(text)) is not None
+    }
+    states: dict[str, list[VolumeState]] = {name: [] for name in notes}
+    for state in cluster.listed()[0]:
+        if state.name in notes:
+            states[state.name].append(state)
+    found = []
+    for name, its in sorted(states.items()):
+        note, sizes = notes[name], {state.tag: state.size_bytes for state in its}
+        tag = newest(tag for tag in sizes if time_of(tag))
+        since = note.until if tag and note.until and note.arriving != tag else time_of(tag)
+        found.append(Copy(name, sizes.get(tag, 0), since, tag, note.arriving not in ("", *sizes)))
+    return found
+
+
+def promote(cluster: VolumeStates, name: str) -> Copy:
+    """The copy is a volume like any other, with the content of its newest complete state, which is returned.
+
+    :raises VdiNotFound: there is no such copy, or nothing has arrived as a whole.
+    """
+    (result,) = promote_all(cluster, [name]).values()
+    if isinstance(result, RequestError):
+        raise result
+    return result
+
+
+def promote_all(cluster: VolumeStates, names: Sequence[str]) -> dict[str, Copy | RequestError]:
+    """As ``promote`` for each copy. One that fails has its error in the result, and does not keep the others.
+
+    All copies are closed to runs in one step, so those that a run has sent together show the same moment.
+    """
+    results: dict[str, Copy | RequestError] = {}
+    before = {copy.name: copy for copy in copies(cluster)}
+    for name in names:
+        if name not in before:
+            results[name] = VdiNotFound(f"{name} is no copy of a volume in another cluster")
+        elif not before[name].tag:
+            results[name] = VdiNotFound(f"no state of {name} has arrived as a whole")
+    notes = _close(cluster, [name for name in names if name not in results])
+    closed = {copy.name: copy for copy in copies(cluster)}
+    for name in names:
+        if name in results:
+            continue
+        try:
+            claim = Claim.look(cluster.call, encode_name(name))
+            note = unpack_note(claim.note)
+            if name not in closed or note is None or claim.note != notes.get(name):
+                raise orders.Superseded([claim.name])
+            claim.step(note.pack(), then="rollback", tag=encode_name(closed[name].tag))
+            claim.release([Change(MIRRORED, claim.name, None)])
+            results[name] = closed[name]
+        except RequestError as error:
+            results[name] = error
+    return {name: results[name] for name in names}
+
+
+def _close(cluster: VolumeStates, names: Sequence[str]) -> dict[str, str]:
+    """No run changes these copies any more. Returns their new notes; what is no copy by now is left out."""
+    closed: dict[str, str] = {}
+    waiting = [encode_name(name) for name in dict.fromkeys(names)]
+    while waiting:
+        known = orders.settings(cluster.call, INCOMPLETE)
+        wanted = {}
+        for name in waiting:
+            _, text = known.get(name, (0, ""))
+            note = unpack_note(text)
+            if note is None:
+                closed.pop(decode_name(name), None)
+                continue
+            closed[decode_name(name)] = new = note._replace(promoting=True).pack()
+            wanted[orders.Expected(name, note=text)] = [Change(INCOMPLETE, name, new)]
+        waiting = orders.change_each(cluster.call, wanted)
+    return closed

@@ -1,0 +1,73 @@
+"""What backups and mirrors know of one working volume or snapshot."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from sheepdog.client.headers import VolumeHeader
+from sheepdog.model.policy import redundancy_text
+from sheepdog.toolkit.volume_info import decode_name
+
+_TEMPORARY = re.compile(r"(backup|mirror)\.[0-9a-f]{16}\.(.*\.)?[0-9]{8}T[0-9]{6}-\w{6}|dog-vdi-export-[0-9a-f]{16}")
+
+
+class VolumeState(NamedTuple):
+    """A working volume, whose ``tag`` is empty, or a snapshot.
+
+    :param parent: what it began as, 0 for nothing.
+    :param redundancy: ``2``, or ``4:2`` for an erasure code.
+    :param objects: so many have data; ``own`` of them are no ancestor's.
+    :param hyper: it cannot have snapshots.
+    :param created: the creation time in its inode.
+    """
+
+    name: str
+    tag: str
+    snapshot: bool
+    snap_id: int
+    vid: int
+    parent: int
+    size_bytes: int
+    object_bytes: int
+    redundancy: str
+    objects: int
+    own: int
+    hyper: bool
+    created: int = 0
+
+    @property
+    def identity(self) -> str:
+        """Survives renames, and no other state of the cluster ever has it, even where vids are recycled."""
+        return f"{self.vid:06x}{self.created:016x}"
+
+    @property
+    def span(self) -> int:
+        """How many objects its size covers."""
+        return -(-self.size_bytes // self.object_bytes)
+
+
+def state_of(told: VolumeHeader) -> VolumeState:
+    """The state with that header."""
+    header = told.header
+    own, shared = told.counts or (0, 0)
+    return VolumeState(
+        decode_name(header.name),
+        decode_name(header.tag) if header.is_snapshot else "",
+        header.is_snapshot,
+        header.snap_id,
+        header.vdi_id,
+        header.parent_vdi_id,
+        header.vdi_size,
+        1 << header.block_size_shift,
+        redundancy_text(header.nr_copies, header.copy_policy),
+        own + shared,
+        own,
+        header.is_hypervolume,
+        header.create_time,
+    )
+
+
+def is_temporary(tag: str) -> bool:
+    """Whether a backup, a mirror or an export has made the snapshot with that tag for its own use."""
+    return _TEMPORARY.fullmatch(tag) is not None
