@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, fields
 
 _PERIODS: dict[str, Callable[[time.struct_time], tuple[int, ...]]] = {
-    "hourly": lambda when: when[:4],
+    "hourly": lambda when: (*when[:4], when.tm_gmtoff),  # an hour comes twice when summer time ends
     "daily": lambda when: when[:3],
     "weekly": lambda when: _week(when),
     "monthly": lambda when: when[:2],
@@ -42,20 +42,20 @@ class Retention:
     def kept(self, times: Iterable[float]) -> set[float]:
         """Those of the times (seconds since 1970) whose snapshots stay.
 
+        The times come in the order in which the snapshots were made, which a wrong clock does not change. So the last
+        one stays with any rule.
+
         Periods are those of the time zone of this host, and do not count if there is nothing in them.
         """
-        newest = sorted(set(times), reverse=True)
+        newest = list(dict.fromkeys(reversed(list(times))))
         found = set(newest[: self.last])
         local = [(when, time.localtime(when)) for when in newest]
         for name, period in _PERIODS.items():
-            left = getattr(self, name)
-            before: tuple[int, ...] | None = None
+            count = getattr(self, name)
+            last: dict[tuple[int, ...], float] = {}
             for when, parts in local:
-                if not left:
+                if len(last) == count:
                     break
-                now = period(parts)
-                if now != before:
-                    found.add(when)
-                    before = now
-                    left -= 1
+                last.setdefault(period(parts), when)
+            found.update(last.values())
         return found

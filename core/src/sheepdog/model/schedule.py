@@ -10,6 +10,7 @@ import re
 import shlex
 import time
 from dataclasses import asdict, dataclass, field
+from datetime import datetime, timedelta
 from fnmatch import translate
 
 from sheepdog.errors import ProtocolError
@@ -109,10 +110,12 @@ class Schedule:
             elif self.every == "weekly":
                 day += at.day - here.tm_wday + 7 * shift
             elif self.every == "monthly":
-                month, day = month + shift, at.day or 1
+                year, month = divmod(12 * year + month - 1 + shift, 12)
+                month, day = month + 1, at.day or 1
             else:
                 year, month, day = year + shift, 1, 1
-            found.append(time.mktime((year, month, day, at.hour, at.minute, 0, 0, 0, -1)))
+            # Of a time that comes twice when summer time ends this is always the first. mktime may give either.
+            found.append((datetime(year, month, 1, at.hour, at.minute) + timedelta(days=day - 1)).timestamp())
         return found
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
+from itertools import count
 from typing import TypeAlias
 
 import anyio
@@ -41,6 +42,7 @@ LOOK_S = 5.0
 RETRY_S = 60.0  # after snapshots that could not be made
 COMMAND_RETRY_S = 600.0
 SKIP_S = 900.0  # later than that, it was missed
+STEP_S = 60.0  # a clock that is set back by less does not make anything due twice
 AT_ONCE = 256  # schedules or volumes that are looked at without a break
 TOGETHER_MAX = 256
 COMMANDS_MAX = 4  # that run at the same time
@@ -82,6 +84,7 @@ class Schedules:
         self._run_dog = run_dog or _no_dog
         self._schedules: dict[Key, Schedule] | None = None  # as they were set when we last looked
         self._due: dict[Key, float] = {}  # when to look at each again
+        self._looked = 0.0
         self._running: set[Key] = set()
         self._failing: dict[Key, str] = {}
         for subject in (SCHEDULE, TASK):
@@ -127,8 +130,9 @@ class Schedules:
             return
         now = self._clock.time()
         schedules = self._schedules
-        if schedules is None:
+        if schedules is None or now < self._looked:  # after the clock was set back, what is due lies too far ahead
             schedules = self._schedules = await self._learn(now)
+        self._looked = now
         snapshots: list[bytes] = []
         for key in [key for key, when in self._due.items() if when <= now and key not in self._running]:
             schedule = schedules[key]
@@ -148,7 +152,7 @@ class Schedules:
         schedules: dict[Key, Schedule] = {}
         self._due = {}
         settings = [(subject, name) for subject in (SCHEDULE, TASK) for name in self._settings.of(subject)]
-        for count, (subject, name) in enumerate(settings, 1):
+        for number, (subject, name) in enumerate(settings, 1):
             try:
                 schedule = unpack_schedule(self._settings.text(subject, name) or "")
             except ProtocolError as error:
@@ -157,8 +161,10 @@ class Schedules:
             schedules[subject, name] = schedule
             done = max(unpack_run(self._settings.text(subject + RUN, name)).due, schedule.since)
             last = schedule.last(now)
-            self._due[subject, name] = last if last > done else schedule.next(now)
-            if count % AT_ONCE == 0:
+            self._due[subject, name] = (
+                last if last > done else schedule.next(done if now < done < now + STEP_S else now)
+            )
+            if number % AT_ONCE == 0:
                 await anyio.lowlevel.checkpoint()
         return schedules
 
@@ -169,6 +175,7 @@ class Schedules:
         if name not in self._settings.of(subject):
             return  # it was taken back meanwhile
         due = before.due if error else schedule.last(now)
+        now = min(now, self._clock.time())  # the clock may have been set back while a command ran
         self._due[key] = now + retry_s if error else schedule.next(now)
         run = Run(due, self._clock.time(), error[:ERROR_MAX])
         await self._settings.change([Change(subject + RUN, name, run.pack())])
@@ -233,8 +240,9 @@ class Schedules:
                     return
                 if all(_is_idle(volumes[one], listed) for one in group):
                     continue  # each snapshot takes one of 16 million numbers, for good unless they are used again
+                tag = _free_tag(schedule.last(now), [kept.get(one, []) for one in group])
                 try:
-                    for made in await self._make(group, tag_of(schedule.last(now))):
+                    for made in await self._make(group, tag) if tag else ():
                         kept.setdefault(made.name, []).append(made)
                 except SheepdogError as error:
                     errors.append(f"{', '.join(group)[:100]}: {error}")
@@ -270,7 +278,8 @@ class Schedules:
 
     async def _thin_out(self, name: str, snapshots: Sequence[VolumeInfo], keepers: Sequence[Schedule]) -> None:
         """Of the volume's snapshots by schedules those are left that one of its schedules keeps."""
-        times = {when: volume for volume in snapshots if (when := time_of(volume.tag)) is not None}
+        ordered = sorted(snapshots, key=lambda volume: volume.snap_id)
+        times = {when: volume for volume in ordered if (when := time_of(volume.tag)) is not None}
         if not all(schedule.retention for schedule in keepers):
             return  # one keeps all
         kept = {when for schedule in keepers for when in schedule.retention.kept(times)}
@@ -282,6 +291,18 @@ class Schedules:
                 logger.info("the snapshot %s of %s stays for now: %s", snapshot.tag, name, error)
             except SheepdogError as error:
                 logger.warning("the snapshot %s of %s cannot be deleted: %s", snapshot.tag, name, error)
+
+
+def _free_tag(due: float, snapshots: Sequence[Sequence[VolumeInfo]]) -> str:
+    """The tag for a group of volumes that have these snapshots; empty if all have that of ``due`` as their newest.
+
+    An older snapshot has the tag if the clock was ahead when it was made. Then a later second stands in.
+    """
+    tag = tag_of(due)
+    if all(its and max(its, key=lambda volume: volume.snap_id).tag == tag for its in snapshots):
+        return ""
+    taken = {volume.tag for its in snapshots for volume in its}
+    return next(tag for second in count() if (tag := tag_of(due + second)) not in taken)
 
 
 def _is_ours(vdi: ListedVdi) -> bool:
