@@ -112,6 +112,8 @@ EVERY = (
     Option("", "skip-missed", "", "what was due while nothing ran is not made up for"),
 )
 TOGETHER = Option("", "together", "", "the snapshots of all these vdis are of one moment")
+OF_CLUSTER = Option("", "cluster", "id", "only the backups of this cluster, where several share the place")
+REPLACED = Option("", "replaced", "", "let the last backup of an earlier volume with the same name expire too")
 ENDPOINT = Option("", "endpoint", "url", "the S3 server; else as AWS_ENDPOINT_URL or the files of AWS tools say")
 DRY_RUN = Option("", "dry-run", "", "say what is wrong and repair nothing")
 
@@ -345,7 +347,7 @@ COMMANDS: tuple[Command, ...] = (
     Command("cluster", "check", "check and repair all vdis", "aphT", "cluster_check", nodes=True,
             long=(DRY_RUN,)),
     Command("cluster", "alter-copy", "change the default number of copies", "aphTcf", "cluster_alter_copy", nodes=True),
-    Command("cluster", "health", "say what is wrong and what to do; exit code 0, 1 degraded, 2 broken", "aprhTw",
+    Command("cluster", "health", "say what is wrong and what to do; exit code 0, 1 degraded, 2 broken", "aprhvTw",
             "cluster_health", nodes=True, json=True),
     Command("cluster", "schedule", "let the cluster run a command of dog again and again; or list what is scheduled",
             "aprhvT", "schedules", "<name|list|remove> ...", False, True, json=True, long=EVERY),
@@ -386,26 +388,33 @@ COMMANDS: tuple[Command, ...] = (
             "aphT", "backup_run", "<place> [vdiname] ...", False, True, json=True, long=(
                 LABEL, PASSPHRASE, ENDPOINT, *RETENTION,
                 Option("", "read-all", "", "read also what has not changed, and store what is missing there"),
+                Option("", "snapshots", "", "save the snapshots of each volume too"),
+                Option("", "new-repository", "", "begin anew in an empty place that had backups of this cluster"),
+                REPLACED,
             )),
     Command("backup", "list", "show which volumes have backups, or all backups of one", "rhT", "backup_list",
-            "<place> [vdiname]", False, True, json=True, long=(PASSPHRASE, ENDPOINT)),
+            "<place> [vdiname]", False, True, json=True, long=(OF_CLUSTER, PASSPHRASE, ENDPOINT)),
     Command("backup", "restore", "make volumes from backups; existing ones stay as they are", "aphT", "backup_restore",
             "<place> [vdiname] ...", False, True, long=(
                 Option("", "at", "time", "as it was then, or the id of a backup"),
                 Option("", "as", "vdiname", "give the volume this name"),
                 Option("", "all", "", "every volume that has a backup"),
                 Option("", "damaged-as-zeros", "", "restore what is left of a damaged backup"),
+                Option("", "snapshots", "", "restore the snapshots that the backup has too"),
+                OF_CLUSTER,
                 PASSPHRASE, ENDPOINT,
             )),
-    Command("backup", "check", "see whether backups are complete, and what a damage costs", "hT", "backup_check",
+    Command("backup", "check", "see whether backups are complete, and what a damage costs", "aphT", "backup_check",
             "<place>", False, True, json=True, long=(
                 Option("", "read-all", "", "read the content, too"),
                 Option("", "remove-damaged", "", "remove files that are of no use any more"),
+                Option("", "against-cluster", "", "compare the newest backups with their snapshots in the cluster"),
                 PASSPHRASE, ENDPOINT,
             )),
     Command("backup", "forget", "keep some backups of each period, and free what no other needs", "hT", "backup_forget",
             "<place> [vdiname] ...", False, True, long=(
-                *RETENTION, Option("", "all", "", "forget all backups of the named volumes"), PASSPHRASE, ENDPOINT,
+                *RETENTION, Option("", "all", "", "forget all backups of the named volumes"), REPLACED, OF_CLUSTER,
+                PASSPHRASE, ENDPOINT,
             )),
     Command("backup", "passphrase", "give encrypted backups another passphrase", "hT", "backup_passphrase",
             "<place>", False, True, long=(PASSPHRASE, NEW_PASSPHRASE, ENDPOINT)),

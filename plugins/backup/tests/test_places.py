@@ -105,7 +105,7 @@ def test_other_places(place):
     open_vault(place, None, create=True)
     with pytest.raises(ConfigError, match="is not encrypted, and stays so"):
         open_vault(place, lambda: b"passphrase")
-    place.write("config", b'{"format": "sheepdog-backup", "version": 2, "id": "x"}')
+    place.write("config", b'{"format": "sheepdog-backup", "version": 3, "id": "x"}')
     with pytest.raises(ConfigError, match="another release"):
         open_vault(place, None)
 

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from sheepdog_cli.dog_commands.backup_compare import Comparison, against_cluster
 from sheepdog_cli.dog_commands.backup_place import failing, open_backups
 from sheepdog_cli.output import Progress, print_json
 from sheepdog_cli.session import EXIT_FAILURE, Quit, Session, complain
 from sheepdog_cli.sizes import format_size
 
 if TYPE_CHECKING:
-    from sheepdog_backup import Cost, Findings
+    from sheepdog_backup import Cost, Findings, Vault
 
 
 def run(session: Session) -> None:
@@ -29,14 +31,30 @@ def run(session: Session) -> None:
             found = check(vault, read_all="read-all" in session.options, progress=tell)
         finally:
             progress.end()
-        if "remove-damaged" in session.options:
-            vault.place.delete(found.damaged)
+        comparison = against_cluster(session, vault) if "against-cluster" in session.options else None
+        removed = "remove-damaged" in session.options and _remove(vault, found)
     if session.options.json:
-        _print_json(found)
+        print_json(_document(found) | ({} if comparison is None else _compared(comparison)))
     else:
-        _print(found, read="read-all" in session.options, removed="remove-damaged" in session.options)
-    if found.damaged or found.unreadable:
+        _print(found, read="read-all" in session.options, removed=removed)
+        if comparison is not None:
+            _print_comparison(comparison)
+    if found.damaged or found.unreadable or (comparison and (comparison.different or comparison.failed)):
         raise Quit(EXIT_FAILURE)
+
+
+def _remove(vault: Vault, found: Findings) -> bool:
+    """Whether damaged files were removed."""
+    from sheepdog_backup import Busy, remove_damaged
+
+    if not (found.damaged or found.unreadable):
+        return False
+    try:
+        remove_damaged(vault, found)
+    except Busy as error:
+        complain(f"The damaged files are not removed: {error}. Repeat the command when that has ended")
+        return False
+    return True
 
 
 def _print(found: Findings, *, read: bool, removed: bool) -> None:
@@ -47,10 +65,11 @@ def _print(found: Findings, *, read: bool, removed: bool) -> None:
     for costs in _alike(found):
         first, last = costs[0], costs[-1]
         which = first.run if len(costs) == 1 else f"{len(costs)} backups from {first.run} to {last.run}"
-        where = ", ".join(f"{one.begin} to {one.end - 1}" for one in first.ranges)
-        complain(f"{first.name}, {which}: lost are bytes {where}")
-    if found.damaged and removed:
-        complain("The damaged files are removed. 'dog backup run --read-all' stores what volumes still have of them.")
+        complain(f"{first.name}, {which}: lost are bytes {_ranges(first)}")
+    if removed:
+        complain("The damaged files are removed. The next 'dog backup run' stores what volumes still have of them.")
+    elif found.damaged:
+        complain("Later backups may share the damage until --remove-damaged has removed it.")
     looked = "" if read else "; --read-all looks at the content, too"
     sound = "damaged" if found.damaged or found.unreadable else "sound"
     sys.stdout.write(
@@ -66,17 +85,42 @@ def _alike(found: Findings) -> list[list[Cost]]:
     return list(groups.values())
 
 
-def _print_json(found: Findings) -> None:
-    print_json(
-        {
-            "backups": found.backups,
-            "pieces": found.pieces,
-            "stored": found.stored_bytes,
-            "damaged": found.damaged,
-            "unreadable": found.unreadable,
-            "costs": [
-                {"name": cost.name, "id": cost.run, "ranges": [list(one) for one in cost.ranges]}
-                for cost in found.costs
-            ],
-        }
-    )
+def _print_comparison(comparison: Comparison) -> None:
+    for cost in comparison.different:
+        complain(f"{cost.name}, {cost.run}: the backup differs from its snapshot in bytes {_ranges(cost)}")
+    if comparison.different:
+        complain("'dog backup run --read-all' makes new backups that do not depend on these.")
+    for name, why in comparison.failed.items():
+        complain(f"{name} is not compared: {why}")
+    count = len(comparison.equal)
+    line = "1 backup equals its snapshot" if count == 1 else f"{count} backups equal their snapshots"
+    gone = f"; not in the cluster any more: {', '.join(comparison.gone)}" if comparison.gone else ""
+    sys.stdout.write(f"{line} in the cluster{gone}\n")
+
+
+def _ranges(cost: Cost) -> str:
+    return ", ".join(f"{one.begin} to {one.end - 1}" for one in cost.ranges)
+
+
+def _costs(costs: Iterable[Cost]) -> list[dict[str, object]]:
+    return [{"name": cost.name, "id": cost.run, "ranges": [list(one) for one in cost.ranges]} for cost in costs]
+
+
+def _document(found: Findings) -> dict[str, object]:
+    return {
+        "backups": found.backups,
+        "pieces": found.pieces,
+        "stored": found.stored_bytes,
+        "damaged": found.damaged,
+        "unreadable": found.unreadable,
+        "costs": _costs(found.costs),
+    }
+
+
+def _compared(comparison: Comparison) -> dict[str, object]:
+    return {
+        "equal": comparison.equal,
+        "different": _costs(comparison.different),
+        "gone": comparison.gone,
+        "not_compared": comparison.failed,
+    }

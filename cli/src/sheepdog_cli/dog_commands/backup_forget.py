@@ -3,12 +3,28 @@
 from __future__ import annotations
 
 import sys
+from typing import TYPE_CHECKING, NamedTuple
 
-from sheepdog_cli.dog_commands.backup_place import failing, open_backups
+from sheepdog_cli.dog_commands.backup_place import cluster_option, failing, open_backups
 from sheepdog_cli.dog_commands.retention import retention
-from sheepdog_cli.session import EXIT_MISSING, Session, fail, misuse
+from sheepdog_cli.session import EXIT_FAILURE, EXIT_MISSING, Quit, Session, complain, fail, misuse
 from sheepdog_cli.sizes import format_size
 from sheepdog_cli.table import RETENTION
+
+if TYPE_CHECKING:
+    from sheepdog_backup import Vault
+
+
+class Freed(NamedTuple):
+    """
+    :param size: in bytes; ``None`` if no space could be freed now.
+    :param line: for stdout.
+    :param failed: damage is the reason, which was said on stderr.
+    """
+
+    size: int | None
+    line: str
+    failed: bool = False
 
 
 def run(session: Session) -> None:
@@ -20,24 +36,39 @@ def run(session: Session) -> None:
         misuse(f"Say what to keep, with {options}, or --all to forget all backups of the named vdis")
     if everything and not names:
         misuse("With --all, name the vdis whose backups are to be forgotten")
+    cluster = cluster_option(session)
     vault = open_backups(session)
-    from sheepdog_backup import forget as forget_backups
-    from sheepdog_backup import free, known
+    from sheepdog_backup import forget
+    from sheepdog_backup.forgetting import forget_unfinished
+    from sheepdog_backup.history import ambiguous, by_cluster, histories, of_cluster
 
     with failing():
-        for name in names:
-            if not known(vault, name):
+        for name, entries in histories(vault, names).items():
+            series = by_cluster(of_cluster(vault, entries, cluster))
+            if not series:
                 fail(f"There are no backups of {name}; nothing was forgotten", EXIT_MISSING)
-        count = forget_backups(vault, names or None, (lambda times: set()) if everything else keep.kept)
-        sys.stdout.write(told(count, *free(vault)))
+            if everything and len(series) > 1:
+                fail(f"Nothing was forgotten: {ambiguous(vault, entries)}")
+        kept = (lambda times: set()) if everything else keep.kept
+        count = forget(vault, names or None, kept, cluster=cluster, replaced="replaced" in session.options)
+        for name in names if everything else ():
+            forget_unfinished(vault, name)
+        freed = free_space(vault, count)
+    sys.stdout.write(freed.line)
+    if freed.failed:
+        raise Quit(EXIT_FAILURE)
 
 
-def told(count: int, freed: int | None, who: str) -> str:
-    """A line about so many backups that were forgotten.
+def free_space(vault: Vault, count: int) -> Freed:
+    """Frees what no backup needs, after so many were forgotten."""
+    from sheepdog_backup import Damaged, free
 
-    :param freed: bytes; ``None`` if ``who`` is at work there, so that none could be freed.
-    """
     line = f"{count} backup{'' if count == 1 else 's'} forgotten"
-    if freed is None:
-        return f"{line}; {who} is at work there, so the next one who forgets something frees their space\n"
-    return f"{line}, {format_size(freed)} freed\n"
+    try:
+        size, who = free(vault)
+    except Damaged as error:
+        complain(str(error))
+        return Freed(None, f"{line}\n", failed=True)
+    if size is None:
+        return Freed(None, f"{line}; {who} is at work there, so the next one who forgets something frees their space\n")
+    return Freed(size, f"{line}, {format_size(size)} freed\n")

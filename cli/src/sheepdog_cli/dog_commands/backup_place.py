@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -28,7 +29,7 @@ def failing() -> Iterator[None]:
         fail(str(error), EXIT_USAGE if isinstance(error, ConfigError) else EXIT_FAILURE)
 
 
-def place_of(session: Session, *, create: bool = False) -> Place:
+def place_of(session: Session, *, create: bool = False, absent: str = "") -> Place:
     """The first argument.
 
     :raises Quit: it cannot be a place for backups; said on stderr.
@@ -38,29 +39,56 @@ def place_of(session: Session, *, create: bool = False) -> Place:
     except ImportError as error:
         missing = getattr(error, "name", None) or ""
         fail(WANTED if missing.startswith("sheepdog") else f"{WANTED} ({error})")
-    with failing():
+    with failing(), _said_if_absent(absent):
         return open_place(session.arguments[0], endpoint=session.options.get("endpoint"), create=create)
 
 
-def open_backups(session: Session, *, create: bool = False) -> Vault:
+@contextmanager
+def _said_if_absent(absent: str) -> Iterator[None]:
+    from sheepdog_backup import NoRepository
+
+    try:
+        yield
+    except NoRepository:
+        if absent:
+            fail(absent)
+        raise
+
+
+def open_backups(session: Session, *, create: bool = False, absent: str = "") -> Vault:
     """The place, opened. Of an encrypted one the passphrase is asked for.
 
     :param create: it may be an empty one.
+    :param absent: what to say if there are no backups, and ``create`` is off.
     :raises Quit: it cannot be used; said on stderr.
     """
-    place = place_of(session, create=create)
+    place = place_of(session, create=create, absent=absent)
     from sheepdog_backup import Locked, open_vault
 
     def ask() -> bytes:
         return passphrase(session, f"Passphrase of the backups in {session.arguments[0]}")
 
-    with failing():
+    with failing(), _said_if_absent(absent):
         try:
             return open_vault(place, ask if PASSPHRASE_OPTION in session.options else None, create=create)
         except Locked:
             if PASSPHRASE_OPTION in session.options:
                 raise
             return open_vault(place, ask)
+
+
+def cluster_option(session: Session) -> str | None:
+    """The id that ``--cluster`` names.
+
+    :raises Usage: it is none; said on stderr.
+    """
+    text = session.options.get("cluster")
+    if text is None:
+        return None
+    identity = str(text).strip().lower()
+    if not re.fullmatch(r"[0-9a-f]{16}", identity):
+        misuse(f"--cluster takes the 16 hex digits that 'dog backup list' shows for a cluster, not {text!r}")
+    return identity
 
 
 def shown_time(moment: float) -> str:

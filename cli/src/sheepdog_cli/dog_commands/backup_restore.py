@@ -9,10 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from sheepdog.client.orders import Superseded
 from sheepdog.client.states import VolumeStates
 from sheepdog.errors import SheepdogError, VdiExists
 from sheepdog.model.settings import SCHEDULE
-from sheepdog_cli.dog_commands.backup_place import at_option, failing, open_backups, shown_time
+from sheepdog_cli.dog_commands.backup_place import at_option, cluster_option, failing, open_backups, shown_time
 from sheepdog_cli.output import Progress
 from sheepdog_cli.session import EXIT_EXISTS, EXIT_FAILURE, EXIT_MISSING, Quit, Session, complain, fail, misuse
 
@@ -24,20 +25,25 @@ TRANSFERS = 8  # of all of them
 
 
 def run(session: Session) -> None:
-    names = [name for name in session.arguments[1:] if name]
+    names = list(dict.fromkeys(name for name in session.arguments[1:] if name))
     everything = "all" in session.options
     target = session.options.get("as")
     if everything == bool(names):
         misuse("Name the VDIs to restore, or say --all")
     if target is not None and len(names) != 1:
         misuse("--as gives one VDI another name")
-    fits = at_option(session)
+    if "snapshots" in session.options and "damaged-as-zeros" in session.options:
+        misuse("A damaged backup is restored without its snapshots: leave --snapshots out")
     vault = open_backups(session)
     with failing():
-        found = _all(vault, fits) if everything else _named(vault, names, fits)
-        total = sum(backup.used_bytes for backup in found)
         states = VolumeStates(session.address, connect=session.connect)
         states.reach()
+        found, errors = _choose(session, vault, names, states.identity())
+        for error in errors:
+            complain(error)
+        total = sum(backup.used_bytes for backup in found)
+        if "snapshots" in session.options:
+            total += sum(snapshot.used_bytes for backup in found for snapshot in backup.snapshots)
         what = found[0].name if len(found) == 1 else f"{len(found)} volumes"
         with states.job(f"restoration of {what} from {vault.place.shown}", total=total) as job:
             work = _Work(session, vault, states, total, lambda done: setattr(job, "done", done))
@@ -51,33 +57,47 @@ def run(session: Session) -> None:
         sys.stdout.write(line + "\n")
     for line in work.complaints:
         complain(line)
+    if errors:
+        raise Quit(EXIT_FAILURE)
     if codes - {0}:
         raise Quit(max(codes, key=(0, EXIT_EXISTS, EXIT_FAILURE).index))
 
 
-def _named(vault: Vault, names: Sequence[str], fits: Callable[[str], bool]) -> list[Backup]:
-    from sheepdog_backup import find, known
+def _choose(session: Session, vault: Vault, names: Sequence[str], own: str) -> tuple[list[Backup], list[str]]:
+    """The backups that are meant: of these volumes, or of all. And why there is none of some.
 
-    found = []
+    :param own: id of the cluster, whose backups come before those of others with the same name.
+    """
+    from sheepdog_backup import Ambiguous, Backup, Damaged, find, find_all, known
+    from sheepdog_backup.manifests import is_run
+
+    fits, cluster = at_option(session), cluster_option(session)
+    prefer = "" if cluster or is_run(str(session.options.get("at", "")).strip()) else own
+    if not names:
+        every = list(find_all(vault, fits, cluster=cluster, prefer=prefer))
+        if not every:
+            fail("There are no backups of that time", EXIT_MISSING)
+        errors = [f"A volume cannot be restored: {one}" for one in every if not isinstance(one, Backup)]
+        return [one for one in every if isinstance(one, Backup)], errors
+    found, errors = [], []
     for name in names:
-        backup = find(vault, name, fits)
-        if backup is None:
-            then = " of that time" if known(vault, name) else ""
-            fail(f"There is no backup of {name}{then}; nothing was restored", EXIT_MISSING)
-        found.append(backup)
-    return found
-
-
-def _all(vault: Vault, fits: Callable[[str], bool]) -> list[Backup]:
-    from sheepdog_backup import Damaged, newest
-
-    unread: list[Damaged] = []
-    found = [backup for backup, _ in newest(vault, unread, fits)]
-    for error in unread:
-        complain(f"A volume cannot be restored: {error}")
-    if not found:
-        fail("There are no backups of that time", EXIT_MISSING)
-    return found
+        try:
+            backup = find(vault, name, fits, cluster=cluster, prefer=prefer)
+        except Ambiguous as error:
+            errors.append(f"{name} is not restored: {error}")
+        except Damaged as error:
+            errors.append(
+                f"{name} is not restored: {error}. --at chooses another of those that 'dog backup list' shows"
+            )
+        else:
+            if backup is None:
+                then = " of that time" if "at" in session.options else " by that cluster"
+                fail(
+                    f"There is no backup of {name}{then if known(vault, name) else ''}; nothing was restored",
+                    EXIT_MISSING,
+                )
+            found.append(backup)
+    return found, errors
 
 
 class _Work:
@@ -115,10 +135,13 @@ class _Work:
             restoration = Restoration(
                 self._vault, self._states, damaged_as_zeros=zeros, progress=tell, transfers=TRANSFERS
             )
-            lost = restoration.run(backup, name)
+            lost = restoration.run(backup, name, snapshots="snapshots" in self._session.options)
         except VdiExists as error:
             self.complaints.append(f"{error}")
             return EXIT_EXISTS
+        except Superseded as error:
+            self.complaints.append(f"{name} is not restored: {error}")
+            return EXIT_FAILURE
         except Lost as error:
             self.complaints.append(f"{error}. With --damaged-as-zeros the rest of {name} is restored")
             return EXIT_FAILURE

@@ -4,32 +4,42 @@ The engine works for any program. It gets a place (``open_place``, ``open_vault`
 ``cluster`` says; ``sheepdog.client.states.VolumeStates`` is one. docs/backup.md describes commands and format.
 """
 
-from sheepdog_backup.checking import Cost, Findings, check
+from sheepdog_backup.checking import Cost, Findings, check, remove_damaged
+from sheepdog_backup.comparing import compare, snapshot_of
 from sheepdog_backup.forgetting import forget, free
-from sheepdog_backup.listing import newest, of_volume
-from sheepdog_backup.manifests import Backup, known, time_of
-from sheepdog_backup.places import Place, PlaceError, open_place
-from sheepdog_backup.restoring import Lost, Range, Restoration, find, not_later
-from sheepdog_backup.saving import Saved, Saving
+from sheepdog_backup.history import Ambiguous
+from sheepdog_backup.listing import find, find_all, newest, of_volume
+from sheepdog_backup.manifests import Backup, Snapshot, known, time_of
+from sheepdog_backup.places import NoRepository, Place, PlaceError, open_place
+from sheepdog_backup.restoring import Lost, Range, Restoration, not_later
+from sheepdog_backup.saving import Details, Saved, Saving
 from sheepdog_backup.vault import Damaged, Locked, Vault, change_passphrase, open_vault
+from sheepdog_backup.visits import Busy
 
 __all__ = [
+    "Ambiguous",
     "Backup",
+    "Busy",
     "Cost",
     "Damaged",
+    "Details",
     "Findings",
     "Locked",
     "Lost",
+    "NoRepository",
     "Place",
     "PlaceError",
     "Range",
     "Restoration",
     "Saved",
     "Saving",
+    "Snapshot",
     "Vault",
     "change_passphrase",
     "check",
+    "compare",
     "find",
+    "find_all",
     "forget",
     "free",
     "known",
@@ -38,5 +48,7 @@ __all__ = [
     "of_volume",
     "open_place",
     "open_vault",
+    "remove_damaged",
+    "snapshot_of",
     "time_of",
 ]

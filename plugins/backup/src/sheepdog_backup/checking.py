@@ -8,11 +8,14 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from sheepdog_backup.forgetting import pieces
-from sheepdog_backup.listing import AT_ONCE, files_of, read_many
-from sheepdog_backup.manifests import GROUP, unpack_list
+from sheepdog_backup.listing import files_of
+from sheepdog_backup.manifests import AT_ONCE, GROUP, UNFINISHED, Backup, read_many, unpack_list
 from sheepdog_backup.names import Names
+from sheepdog_backup.places import Missing
+from sheepdog_backup.repairs import note_repair
 from sheepdog_backup.restoring import Range, joined
-from sheepdog_backup.vault import HOLE, Damaged, Vault, piece_name
+from sheepdog_backup.vault import HOLE, PIECES, Damaged, Vault, piece_name
+from sheepdog_backup.visits import alone
 
 Progress = Callable[[int, int], None]
 
@@ -29,9 +32,9 @@ class Cost(NamedTuple):
 class Findings:
     """Of a whole place.
 
-    :param damaged: files that are missing or not what was written.
-    :param unreadable: those of them that say what a backup is; the backup is lost.
-    :param costs: of the others.
+    :param damaged: pieces that are missing or not what was written; ``lost_lists`` are among them.
+    :param unreadable: records that are damaged; their backups are lost.
+    :param costs: of the pieces.
     """
 
     backups: int = 0
@@ -40,15 +43,18 @@ class Findings:
     damaged: list[str] = field(default_factory=list)
     unreadable: list[str] = field(default_factory=list)
     costs: list[Cost] = field(default_factory=list)
+    lost_lists: set[bytes] = field(default_factory=set)
 
 
 def check(vault: Vault, *, read_all: bool = False, progress: Progress = lambda done, total: None) -> Findings:
-    """Reads what says what backups are, and looks whether all that it names is there.
+    """Reads what says what backups are, and looks whether all that it names is there. Runs may go on meanwhile.
 
     :param read_all: reads the content, too.
     :param progress: of that, in bytes.
     """
     found = Findings()
+    # Records first: a run writes its record last, so all pieces of these are in the listing that follows.
+    files = files_of(vault)
     there = Names()
     for number in range(256):
         for name, _, size in pieces(vault, number):
@@ -56,44 +62,77 @@ def check(vault: Vault, *, read_all: bool = False, progress: Progress = lambda d
             found.pieces += 1
             found.stored_bytes += size
     there.settle()
-    files = files_of(vault)
-    lists: dict[bytes, list[tuple[int, int]]] = {}  # of each: blocks that are lost, the end excluded
+    lists: set[bytes] = set()
     for file, backup in read_many(vault, files):
         found.backups += 1
         if isinstance(backup, Damaged):
             found.unreadable.append(file)
-            continue
-        lists.update({name: [] for name in backup.lists.values()})
+        else:
+            lists.update(backup.all_lists())
     bad: set[bytes] = set()
-    needed = Names()
     for name, names in _lists(vault, lists):
         if names is None:
             bad.add(name)
             continue
-        for piece in names:
-            if piece not in there and piece != HOLE:
-                bad.add(piece)
-            needed.add(piece)
-    if read_all:
-        bad |= _damaged(vault, needed.settle(), found.stored_bytes, progress)
-    if bad:
-        for name, names in _lists(vault, lists):
-            lists[name] = [(0, GROUP)] if names is None else _runs(names, bad)
-        for _, backup in read_many(vault, files):
-            if isinstance(backup, Damaged):
-                continue
-            ranges = joined(
-                Range(
-                    (group * GROUP + first) * backup.block_bytes,
-                    min((group * GROUP + end) * backup.block_bytes, backup.size_bytes),
-                )
-                for group, name in backup.lists.items()
-                for first, end in lists.get(name, ())
-            )
-            if ranges:
-                found.costs.append(Cost(backup.name, backup.run, ranges))
-    found.damaged += sorted(piece_name(name) for name in bad)
+        bad.update(piece for piece in names if piece not in there and piece != HOLE)
+    damaged = _damaged(vault, found.stored_bytes, progress) if read_all else set()
+    if bad or damaged:
+        damaged |= _find_costs(vault, found, files, lists, bad | damaged)
+    found.damaged = sorted(map(piece_name, damaged))
     return found
+
+
+def _find_costs(vault: Vault, found: Findings, files: Sequence[str], lists: set[bytes], bad: set[bytes]) -> set[bytes]:
+    """The findings have what the bad pieces cost. Returns those that backups need which are not forgotten by now."""
+    lost: dict[bytes, dict[int, bytes] | None] = {}  # of each list: its bad pieces by block; None if it is lost itself
+    for name, names in _lists(vault, lists):
+        lost[name] = None if names is None else {number: piece for number, piece in enumerate(names) if piece in bad}
+    damaged: set[bytes] = set()
+    for _, backup in read_many(vault, files):
+        if isinstance(backup, Damaged):
+            continue
+        for tag, one in [("", backup), *((snapshot.tag, backup.showing(snapshot)) for snapshot in backup.snapshots)]:
+            blocks: list[tuple[int, int]] = []
+            for group, name in one.lists.items():
+                its = lost.get(name, {})
+                damaged.update([name] if its is None else its.values())
+                if its is None:
+                    found.lost_lists.add(name)
+                    blocks.append((group * GROUP, (group + 1) * GROUP))
+                else:
+                    blocks += [(group * GROUP + number, group * GROUP + number + 1) for number in its]
+            if blocks:
+                size = one.block_bytes
+                ranges = joined(Range(first * size, min(end * size, one.size_bytes)) for first, end in blocks)
+                found.costs.append(Cost(f"{backup.name}, snapshot {tag}" if tag else backup.name, backup.run, ranges))
+    return damaged
+
+
+def remove_damaged(vault: Vault, found: Findings) -> None:
+    """Those of the files that are still damaged are gone, and the next run reads every volume in full.
+
+    :raises Busy: another program is at work in the place; nothing is removed.
+    """
+
+    def is_damaged(file: str) -> bool:
+        try:
+            if file.startswith(PIECES):
+                vault.load(bytes.fromhex(file.rpartition("/")[2]))
+            else:
+                Backup.read(vault, file)
+        except Missing:
+            return False
+        except Damaged:
+            return True
+        return False
+
+    with alone(vault) as visit, ThreadPoolExecutor(AT_ONCE) as pool:
+        files = [*found.unreadable, *found.damaged]
+        still = [file for file, damaged in zip(files, pool.map(is_damaged, files), strict=True) if damaged]
+        if found.damaged:
+            note_repair(vault, found.lost_lists)
+            vault.place.delete(files_of(vault, UNFINISHED))  # no run goes on from them now
+        visit.remove(still)
 
 
 def _lists(vault: Vault, names: Iterable[bytes]) -> Iterable[tuple[bytes, list[bytes] | None]]:
@@ -112,16 +151,15 @@ def _lists(vault: Vault, names: Iterable[bytes]) -> Iterable[tuple[bytes, list[b
             yield from zip(some, pool.map(load, some), strict=True)
 
 
-def _damaged(vault: Vault, needed: Names, total: int, progress: Progress) -> set[bytes]:
-    """Pieces that are there, and not what was written."""
+def _damaged(vault: Vault, total: int, progress: Progress) -> set[bytes]:
+    """Pieces that are there, and not what was written. Also those that no backup needs: the next one may use them."""
 
     def look(piece: tuple[bytes, str, int]) -> tuple[int, bytes | None]:
-        name, _, size = piece
+        name, file, size = piece
         try:
-            if name in needed:
-                vault.load(name)
+            vault.load(name)
         except Damaged:
-            return size, name
+            return size, name if vault.place.has(file) else None  # else it was freed meanwhile
         return size, None
 
     bad = set()
@@ -134,8 +172,3 @@ def _damaged(vault: Vault, needed: Names, total: int, progress: Progress) -> set
                 if name is not None:
                     bad.add(name)
     return bad
-
-
-def _runs(names: Sequence[bytes], bad: set[bytes]) -> list[tuple[int, int]]:
-    """Where bad ones stand, side by side as one."""
-    return [(number, number + 1) for number, name in enumerate(names) if name in bad]

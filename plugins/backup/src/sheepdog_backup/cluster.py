@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 
 class State(Protocol):
@@ -53,6 +53,38 @@ class Source(Protocol):
         """The snapshot is gone. That it was gone before is no error."""
 
 
+@runtime_checkable
+class IdentifiedSource(Protocol):
+    """A ``Source`` that has ids. Its states have an ``identity`` that no other state ever gets.
+
+    The engine also works without: it takes the ``vid`` for the id, and all such sources for one cluster.
+    """
+
+    def identity(self) -> str:
+        """Tells the cluster from all others."""
+
+    def exists(self, state: Any) -> bool:  # Any: the source's own kind of ``State``
+        """Whether the state has not been deleted."""
+
+
+def cluster_id(source: Source) -> str:
+    """Empty if the source has none."""
+    return source.identity() if isinstance(source, IdentifiedSource) else ""
+
+
+def state_id(state: State) -> str:
+    return str(getattr(state, "identity", state.vid))
+
+
+def exists(source: Source, state: State) -> bool:
+    return source.exists(state) if isinstance(source, IdentifiedSource) else True
+
+
+def span(state: State) -> int:
+    """How many objects the size of the state covers."""
+    return -(-state.size_bytes // state.object_bytes)
+
+
 class Made(Protocol):
     """A volume that is being filled. Threads may write different objects at once."""
 
@@ -65,7 +97,25 @@ class Made(Protocol):
         any there is no object."""
 
     def complete(self) -> None:
-        """Everything is written: whoever wants to can open the volume."""
+        """Everything is written: clients can open the volume."""
+
+
+@runtime_checkable
+class MadeInFull(Made, Protocol):
+    """A ``Made`` that can also get attributes and snapshots. After a snapshot, ``present`` begins anew."""
+
+    @property
+    def snapshots(self) -> Sequence[str]:
+        """The tags of those that it has, from an earlier attempt too."""
+
+    def resize(self, size_bytes: int) -> None:
+        """The volume has that size, and no object behind it."""
+
+    def snapshot(self, tag: str) -> None:
+        """What is written so far is a snapshot."""
+
+    def set_attributes(self, attributes: Mapping[bytes, bytes]) -> None:
+        """The volume has exactly these."""
 
 
 class Target(Protocol):
@@ -75,6 +125,8 @@ class Target(Protocol):
         self, name: str, size_bytes: int, object_bytes: int, redundancy: str, settings: Mapping[str, str], origin: str
     ) -> Made:
         """A new volume of that name that nobody can open yet; or the one that was begun from the same ``origin``.
+
+        A target whose volumes are ``MadeInFull`` also takes ``snapshots``, the tags that the volume is going to get.
 
         :raises VdiExists: another one has the name.
         """

@@ -1,65 +1,102 @@
 """Forgets backups, and frees what no other needs.
 
-Backups are forgotten at any time. Space is freed only while nobody else is at work in the place: a run relies on pieces
-that no backup names yet. If somebody is, the next one who forgets something frees it.
+Backups are forgotten at any time. Space is freed only while no other program is at work in the place: a run relies on
+pieces that no backup names yet. If one is, the next program that forgets something frees the space.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from sheepdog_backup.listing import AHEAD, AT_ONCE, files_of, read_many
-from sheepdog_backup.manifests import BACKUPS, UNFINISHED, known, new_run, time_of, unpack_list
+from sheepdog_backup.history import Entry, by_cluster, histories, history, indexed, of_cluster
+from sheepdog_backup.listing import files_of
+from sheepdog_backup.manifests import (
+    AHEAD,
+    AT_ONCE,
+    BACKUPS,
+    UNFINISHED,
+    Backup,
+    read_many,
+    time_of,
+    unpack_list,
+)
 from sheepdog_backup.names import Names
+from sheepdog_backup.repairs import lost_lists
 from sheepdog_backup.vault import HOLE, NAME_BYTES, PIECES, Damaged, Vault
-from sheepdog_backup.visits import Visit, living, others
+from sheepdog_backup.visits import Busy, alone
 
 Kept = Callable[[Iterable[float]], Collection[float]]
-"""Those of the times whose backups stay."""
+"""Those of the times whose backups stay. It gets them in the order in which the backups were made."""
+
+REPAIR = "no space is freed until 'dog backup check --read-all --remove-damaged' has removed it"
+_PIECE = re.compile(f"[0-9a-f]{{{2 * NAME_BYTES}}}")
 
 
-def forget(vault: Vault, names: Iterable[str] | None, kept: Kept) -> int:
+def forget(
+    vault: Vault,
+    names: Iterable[str] | None,
+    kept: Kept,
+    *,
+    cluster: str | None = None,
+    replaced: bool = False,
+    spare: str = "",
+) -> int:
     """Of each of the volumes only those backups are left that ``kept`` names. Returns how many are gone.
 
+    The rule is applied to each cluster's backups apart. A backup whose record is damaged does not count for the rule,
+    and goes only if the rule keeps none.
+
     :param names: of volumes, ``None`` for all.
+    :param cluster: only the backups of this one.
+    :param replaced: also the last backup of each earlier volume with the same name, which otherwise stays.
+    :param spare: a run whose backups stay in any case.
     """
-    if names is None:
-        found = known(vault)
-    else:
-        found = {hidden: runs for name in names for hidden, runs in known(vault, name).items()}
-    files = []
-    for hidden, runs in found.items():
-        times = {run: time_of(run) for run in runs}
-        stay = kept(times.values())
-        files += [f"{BACKUPS}/{hidden}/{run}" for run in runs if times[run] not in stay]
-    vault.place.delete(files)
-    return len(files)
+    found = history(vault) if names is None else histories(vault, list(names))
+    gone: list[Entry] = []
+    for entries in found.values():
+        for series in by_cluster(of_cluster(vault, entries, cluster)):
+            gone += [entry for entry in _surplus(vault, series, kept, replaced) if entry.run != spare]
+    vault.place.delete(entry.file for entry in gone)
+    vault.place.delete(entry.index_file for entry in gone if entry.sequence)
+    return len(gone)
+
+
+def _surplus(vault: Vault, series: Sequence[Entry], kept: Kept, replaced: bool) -> list[Entry]:
+    def surplus(entries: Sequence[Entry]) -> list[Entry]:
+        stay = kept([time_of(entry.run) for entry in entries])
+        last = {} if replaced or not stay else {entry.volume: entry for entry in entries if entry.volume}
+        return [entry for entry in entries if time_of(entry.run) not in stay and last.get(entry.volume) != entry]
+
+    first = surplus(series)
+    if len(first) in (0, len(series)):
+        return first
+    sound = {file for file, found in read_many(vault, [entry.file for entry in series]) if isinstance(found, Backup)}
+    return surplus([entry for entry in series if entry.file in sound]) if sound else []
 
 
 def free(vault: Vault) -> tuple[int | None, str]:
-    """The bytes of pieces that nobody needed and that are gone; or ``None``, and who is at work in the place.
+    """The bytes of pieces that no backup needed and that are gone; or ``None``, and who is at work in the place.
 
-    :raises Damaged: the list of a backup is damaged, so that nobody knows what it needs. Nothing is freed.
+    :raises Damaged: a record or a list is damaged, so that it is unknown what its backup needs. Nothing is freed.
     """
-    own = new_run()
-    with Visit(vault, own, freeing=True) as visit:
-        for run in others(vault, own):
-            mark = living(vault, run)
-            if mark is not None:
-                return None, mark.who
-        _drop_unfinished(vault)
-        needed = _needed(vault)
-        visit.check()
+    try:
+        with alone(vault) as visit:
+            needed = _needed(vault)
 
-        def sweep(number: int) -> int:
-            surplus = [(file, size) for name, file, size in pieces(vault, number) if name not in needed]
-            vault.place.delete(file for file, _ in surplus)
-            return sum(size for _, size in surplus)
+            def sweep(number: int) -> int:
+                surplus = [(file, size) for name, file, size in pieces(vault, number) if name not in needed]
+                visit.remove([file for file, _ in surplus])
+                return sum(size for _, size in surplus)
 
-        with ThreadPoolExecutor(AT_ONCE) as pool:
-            freed = sum(pool.map(sweep, range(256)))
-        vault.place.clean()
+            with ThreadPoolExecutor(AT_ONCE) as pool:
+                freed = sum(pool.map(sweep, range(256)))
+            index, records = indexed(vault), set(files_of(vault))
+            visit.remove([file for record, (file, _) in index.items() if record not in records])
+            vault.place.clean()
+    except Busy as busy:
+        return None, busy.who
     return freed, ""
 
 
@@ -67,32 +104,41 @@ def pieces(vault: Vault, number: int) -> Iterator[tuple[bytes, str, int]]:
     """Name, file and size of the pieces that are there, of one of 256 parts."""
     for file, size in vault.place.names(f"{PIECES}/{number:02x}"):
         text = file.rpartition("/")[2]
-        if len(text) == 2 * NAME_BYTES and text.isalnum():
+        if _PIECE.fullmatch(text):
             yield bytes.fromhex(text), file, size
 
 
-def _drop_unfinished(vault: Vault) -> None:
-    """Notes of interrupted runs are of use until the volume has a newer backup."""
-    complete = known(vault)
-    for hidden, runs in known(vault, kind=UNFINISHED).items():
-        newest = complete.get(hidden, [""])[-1]
-        vault.place.delete(f"{UNFINISHED}/{hidden}/{run}" for run in runs if run < newest)
+def forget_unfinished(vault: Vault, name: str) -> None:
+    """What interrupted runs have stored of the volume is not needed any more."""
+    vault.place.delete([file for file, _ in vault.place.names(f"{UNFINISHED}/{vault.hidden(name)}")])
 
 
 def _needed(vault: Vault) -> Names:
     """All pieces that are named by a backup, or by the note of an interrupted run."""
-    needed = Names()
     lists: set[bytes] = set()
-    for kind in (BACKUPS, UNFINISHED):
-        for _, backup in read_many(vault, files_of(vault, kind)):
-            if isinstance(backup, Damaged):
-                raise backup
-            lists.update(backup.lists.values())
+    for _, backup in read_many(vault, files_of(vault, BACKUPS)):
+        if isinstance(backup, Damaged):
+            raise Damaged(f"{backup}; {REPAIR}")
+        lists.update(backup.all_lists())
+    for _, note in read_many(vault, files_of(vault, UNFINISHED)):
+        if isinstance(note, Backup):  # no run goes on from a damaged one
+            lists.update(note.all_lists())
+    lost = lost_lists(vault)
+
+    def load(name: bytes) -> bytes:
+        try:
+            return vault.load(name)
+        except Damaged as error:
+            if name in lost:
+                return b""
+            raise Damaged(f"{error}; {REPAIR}") from None
+
+    needed = Names()
     with ThreadPoolExecutor(AT_ONCE) as pool:
         waiting = sorted(lists)
         for start in range(0, len(waiting), AHEAD):
             some = waiting[start : start + AHEAD]
-            for name, data in zip(some, pool.map(vault.load, some), strict=True):
+            for name, data in zip(some, pool.map(load, some), strict=True):
                 needed.add(name)
                 for piece in unpack_list(data):
                     if piece != HOLE:

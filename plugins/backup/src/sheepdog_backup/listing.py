@@ -1,36 +1,13 @@
-"""Reads many backups' descriptions, several at a time."""
+"""Finds backups: the newest of each volume, or all of one."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
 
-from sheepdog_backup.manifests import BACKUPS, Backup, known
-from sheepdog_backup.places import Missing
+from sheepdog_backup.history import Ambiguous, by_cluster, choose, history, of_cluster
+from sheepdog_backup.manifests import BACKUPS, Backup, known, read_many
+from sheepdog_backup.places import PlaceError
 from sheepdog_backup.vault import Damaged, Vault
-
-AT_ONCE = 16
-AHEAD = 1000  # that are in memory
-
-
-def read_many(vault: Vault, files: Iterable[str]) -> Iterator[tuple[str, Backup | Damaged]]:
-    """Each file with what is in it, in their order. One that was forgotten meanwhile is left out."""
-
-    def read(file: str) -> Backup | Damaged | None:
-        try:
-            return Backup.read(vault, file)
-        except Missing:
-            return None
-        except Damaged as error:
-            return error
-
-    waiting = list(files)
-    with ThreadPoolExecutor(AT_ONCE) as pool:
-        for start in range(0, len(waiting), AHEAD):
-            some = waiting[start : start + AHEAD]
-            for file, found in zip(some, pool.map(read, some), strict=True):
-                if found is not None:
-                    yield file, found
 
 
 def files_of(vault: Vault, kind: str = BACKUPS) -> list[str]:
@@ -39,18 +16,19 @@ def files_of(vault: Vault, kind: str = BACKUPS) -> list[str]:
 
 
 def newest(
-    vault: Vault, unread: list[Damaged], fits: Callable[[str], bool] = lambda run: True
+    vault: Vault, unread: list[Damaged], fits: Callable[[str], bool] = lambda run: True, *, cluster: str | None = None
 ) -> Iterator[tuple[Backup, int]]:
-    """The newest backup of each volume, and how many it has.
+    """The newest backup of each volume of each cluster, and how many it has.
 
     :param unread: gets those that are damaged.
     :param fits: backups of other runs do not count.
+    :param cluster: only the backups of this one.
     """
-    counts = {}
-    for hidden, runs in known(vault).items():
-        fitting = [run for run in runs if fits(run)]
-        if fitting:
-            counts[f"{BACKUPS}/{hidden}/{fitting[-1]}"] = len(fitting)
+    counts = {
+        series[-1].file: len(series)
+        for entries in history(vault).values()
+        for series in by_cluster(entry for entry in of_cluster(vault, entries, cluster) if fits(entry.run))
+    }
     for file, found in read_many(vault, counts):
         if isinstance(found, Backup):
             yield found, counts[file]
@@ -58,14 +36,52 @@ def newest(
             unread.append(found)
 
 
-def of_volume(vault: Vault, name: str, unread: list[Damaged]) -> Iterator[Backup]:
+def of_volume(vault: Vault, name: str, unread: list[Damaged], *, cluster: str | None = None) -> Iterator[Backup]:
     """All backups of one volume, the oldest first.
 
     :param unread: gets those that are damaged.
+    :param cluster: only the backups of this one.
     """
-    for hidden, runs in known(vault, name).items():
-        for _, found in read_many(vault, (f"{BACKUPS}/{hidden}/{run}" for run in runs)):
+    for entries in history(vault, name).values():
+        for _, found in read_many(vault, (entry.file for entry in of_cluster(vault, entries, cluster))):
             if isinstance(found, Backup):
                 yield found
             else:
                 unread.append(found)
+
+
+def find(
+    vault: Vault,
+    name: str,
+    at: Callable[[str], bool] = lambda run: True,
+    *,
+    cluster: str | None = None,
+    prefer: str = "",
+) -> Backup | None:
+    """The newest backup of the volume by a run that fits.
+
+    :param cluster: only a backup of this one.
+    :param prefer: the cluster whose backups are meant, if it has any of that name.
+    :raises Damaged: it cannot be read.
+    :raises Ambiguous: several clusters have one.
+    """
+    for entries in history(vault, name).values():
+        entry = choose(vault, of_cluster(vault, entries, cluster), at, prefer)
+        if entry is not None:
+            return Backup.read(vault, entry.file)
+    return None
+
+
+def find_all(
+    vault: Vault, at: Callable[[str], bool] = lambda run: True, *, cluster: str | None = None, prefer: str = ""
+) -> Iterator[Backup | PlaceError]:
+    """As ``find`` for every volume; its error where that fails."""
+    files = []
+    for entries in history(vault).values():
+        try:
+            entry = choose(vault, of_cluster(vault, entries, cluster), at, prefer)
+        except Ambiguous as error:
+            yield error
+        else:
+            files += [entry.file] if entry else []
+    yield from (found for _, found in read_many(vault, files))

@@ -9,9 +9,12 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from base64 import b64decode, b64encode
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from typing import Any, NamedTuple
 
 from sheepdog_backup.places import Missing
 from sheepdog_backup.vault import HOLE, NAME_BYTES, Damaged, Vault
@@ -21,12 +24,16 @@ UNFINISHED = "unfinished"  # as far as an interrupted run has come; of the same 
 
 BLOCK_BYTES_MAX = 4 << 20
 GROUP = 1024
+AT_ONCE = 16  # records that are being read
+AHEAD = 1000  # that are in memory
 _RUN = "%Y%m%dT%H%M%S"
 
 
 def new_run(now: float | None = None) -> str:
-    """The id of a run that begins now, such as ``20260801T020000-417a3f``: UTC and milliseconds, so that ids sort by
-    time, and something that no other run of that moment has."""
+    """The id of a run that begins now, such as ``20260801T020000-417a3f``: UTC with milliseconds, and a random end.
+
+    The clock may be wrong, so ids give no order (``history``).
+    """
     now = time.time() if now is None else now
     return f"{datetime.fromtimestamp(now, UTC):{_RUN}}-{int(now * 1000) % 1000:03d}{secrets.token_hex(2)[:3]}"
 
@@ -42,6 +49,17 @@ def time_of(run: str) -> float:
     return datetime.strptime(when, _RUN).replace(tzinfo=UTC).timestamp() + int(rest[:3]) / 1000
 
 
+class Snapshot(NamedTuple):
+    """A snapshot that was saved with its volume. The fields are those of ``Backup``."""
+
+    tag: str
+    state: str
+    size_bytes: int
+    used_bytes: int
+    groups: int
+    lists: Mapping[int, bytes]
+
+
 @dataclass(frozen=True, slots=True)
 class Backup:
     """A volume as it was.
@@ -53,6 +71,12 @@ class Backup:
     :param settings: texts that the cluster keeps for the volume, such as its labels.
     :param groups: so many were looked at: all, unless it is unfinished.
     :param lists: names of the lists, by the number of the group; none for a group of holes.
+    :param cluster: id of the cluster, ``volume`` that of the volume and ``state`` that of the snapshot that was read.
+        They are empty in backups of release 1.1.
+    :param sequence: higher for a later backup under the same name; 0 in unfinished ones and those of release 1.1.
+    :param repairs: what ``repairs.repairs`` said when it was made.
+    :param attributes: ``None`` if they were not saved.
+    :param snapshots: the oldest first.
     """
 
     name: str
@@ -66,10 +90,28 @@ class Backup:
     settings: Mapping[str, str]
     groups: int
     lists: Mapping[int, bytes]
+    cluster: str = ""
+    volume: str = ""
+    state: str = ""
+    sequence: int = 0
+    repairs: str = ""
+    attributes: Mapping[bytes, bytes] | None = None
+    snapshots: Sequence[Snapshot] = ()
 
     @property
     def block_bytes(self) -> int:
         return min(self.object_bytes, BLOCK_BYTES_MAX)
+
+    def showing(self, snapshot: Snapshot) -> Backup:
+        """The same with the content of that snapshot."""
+        return replace(
+            self, state=snapshot.state, size_bytes=snapshot.size_bytes, used_bytes=snapshot.used_bytes,
+            groups=snapshot.groups, lists=snapshot.lists, snapshots=(),
+        )  # fmt: skip
+
+    def all_lists(self) -> set[bytes]:
+        """The lists of the volume and of its snapshots."""
+        return {name for lists in (self.lists, *(one.lists for one in self.snapshots)) for name in lists.values()}
 
     def write(self, vault: Vault, kind: str = BACKUPS) -> None:
         """It is in the place."""
@@ -86,7 +128,14 @@ class Backup:
                 "used": self.used_bytes,
                 "settings": dict(self.settings),
                 "groups": self.groups,
-                "lists": {str(group): name.hex() for group, name in self.lists.items()},
+                "lists": _pack_lists(self.lists),
+                "cluster": self.cluster,
+                "volume": self.volume,
+                "state": self.state,
+                "sequence": self.sequence,
+                "repairs": self.repairs,
+                "attributes": _pack_attributes(self.attributes),
+                "snapshots": [[*one[:-1], _pack_lists(one.lists)] for one in self.snapshots],
             },
         )
 
@@ -108,7 +157,17 @@ class Backup:
                 int(fields["used"]),
                 {str(key): str(text) for key, text in fields["settings"].items()},
                 int(fields["groups"]),
-                {int(group): bytes.fromhex(name) for group, name in sorted(fields["lists"].items())},
+                _unpack_lists(fields["lists"]),
+                str(fields.get("cluster", "")),
+                str(fields.get("volume", "")),
+                str(fields.get("state", "")),
+                int(fields.get("sequence", 0)),
+                str(fields.get("repairs", "")),
+                _unpack_attributes(fields.get("attributes")),
+                [
+                    Snapshot(str(tag), str(state), int(size), int(used), int(groups), _unpack_lists(lists))
+                    for tag, state, size, used, groups, lists in fields.get("snapshots", ())
+                ],
             )
         except (KeyError, TypeError, ValueError, AttributeError):
             raise Damaged(f"{file} is damaged") from None
@@ -122,25 +181,64 @@ class Backup:
             return None
 
 
+def _pack_lists(lists: Mapping[int, bytes]) -> dict[str, str]:
+    return {str(group): name.hex() for group, name in lists.items()}
+
+
+def _unpack_lists(fields: Any) -> dict[int, bytes]:  # Any: what JSON carries, as in what follows
+    return dict(sorted((int(group), bytes.fromhex(name)) for group, name in fields.items()))
+
+
+def _pack_attributes(attributes: Mapping[bytes, bytes] | None) -> dict[str, str] | None:
+    if attributes is None:
+        return None
+    return {b64encode(key).decode(): b64encode(value).decode() for key, value in attributes.items()}
+
+
+def _unpack_attributes(fields: Any) -> dict[bytes, bytes] | None:
+    return None if fields is None else {b64decode(key): b64decode(value) for key, value in fields.items()}
+
+
+def read_many(vault: Vault, files: Iterable[str]) -> Iterator[tuple[str, Backup | Damaged]]:
+    """Each file with what is in it, in their order. One that was forgotten meanwhile is left out."""
+
+    def read(file: str) -> Backup | Damaged | None:
+        try:
+            return Backup.read(vault, file)
+        except Missing:
+            return None
+        except Damaged as error:
+            return error
+
+    waiting = list(files)
+    with ThreadPoolExecutor(AT_ONCE) as pool:
+        for start in range(0, len(waiting), AHEAD):
+            some = waiting[start : start + AHEAD]
+            for file, found in zip(some, pool.map(read, some), strict=True):
+                if found is not None:
+                    yield file, found
+
+
 def file_name(vault: Vault, name: str, run: str, kind: str = BACKUPS) -> str:
     """The file of a backup."""
     return f"{kind}/{vault.hidden(name)}/{run}"
 
 
 def known(vault: Vault, volume: str | None = None, kind: str = BACKUPS) -> dict[str, list[str]]:
-    """The runs that have made backups, in order, for each volume as ``Vault.hidden`` names it.
+    """The ids of the runs that have made backups, sorted, for each volume as ``Vault.hidden`` names it.
 
     :param volume: this one alone.
     """
     found: dict[str, list[str]] = {}
     for file, _ in vault.place.names(kind if volume is None else f"{kind}/{vault.hidden(volume)}"):
         parts = file.split("/")
-        if len(parts) == 3 and _is_run(parts[2]):
+        if len(parts) == 3 and is_run(parts[2]):
             found.setdefault(parts[1], []).append(parts[2])
     return {hidden: sorted(runs) for hidden, runs in found.items()}
 
 
-def _is_run(text: str) -> bool:
+def is_run(text: str) -> bool:
+    """Whether this is the id of a run."""
     try:
         time_of(text)
     except ValueError:

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import errno
-import os
 import re
-import secrets
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import timedelta
 from html import unescape
 from pathlib import Path
@@ -19,6 +16,7 @@ from obstore.store import LocalStore, S3Store
 
 from sheepdog.api import ConfigError, StoreError
 from sheepdog_backup.credentials import s3_settings
+from sheepdog_backup.directories import Directory, make_directory
 
 if TYPE_CHECKING:
     from obstore.store import ObjectStore
@@ -29,11 +27,15 @@ RETRIES = 8  # within a few seconds
 RETRY_S = 60
 LISTED_AT_ONCE = 1000
 DELETED_AT_ONCE = 500
-INCOMING = "incoming"  # files of a directory that are being written
+_REFUSED_CONDITION = re.compile(r"not ?implemented|\b501 ", re.IGNORECASE)
 
 
 class PlaceError(StoreError):
     """The place cannot be used as it has to be."""
+
+
+class NoRepository(ConfigError):
+    """The location has no backups, and none are to be begun there."""
 
 
 class Missing(PlaceError):
@@ -58,7 +60,7 @@ class Place:
         """
         self.shown = shown
         self._store = store
-        self._directory = directory
+        self._directory = None if directory is None else Directory(directory)
 
     def read(self, name: str) -> bytes:
         """:raises Missing: there is none."""
@@ -71,31 +73,50 @@ class Place:
             if self._directory is None:
                 obstore.put(self._store, name, data, use_multipart=False)
             else:
-                _write(self._directory, name, data)
+                self._directory.write(name, data)
 
     def create(self, name: str, data: bytes) -> bool:
         """As ``write``; False if there is such a file, which stays as it is.
 
-        Some S3 servers know no such condition: there, the one that stands is told by reading it again.
+        Some S3 servers ignore that condition and others refuse it. There the file is looked for before and read
+        afterwards, so of two programs that write at the same moment both may get True.
         """
         try:
             with self._errors(name):
                 if self._directory is None:
-                    obstore.put(self._store, name, data, mode="create")
+                    self._put_new(name, data)
                 else:
-                    _write(self._directory, name, data, only=True)
+                    self._directory.write(name, data, only=True)
         except AlreadyThere:
             return False
         return self.read(name) == data
 
+    def _put_new(self, name: str, data: bytes) -> None:
+        if self.has(name):
+            raise FileExistsError(name)
+        try:
+            obstore.put(self._store, name, data, mode="create")
+        except exceptions.BaseError as error:
+            if not _REFUSED_CONDITION.search(str(error)):
+                raise
+            obstore.put(self._store, name, data, use_multipart=False)
+
     def has(self, name: str) -> bool:
-        """Whether there is such a file."""
+        """Whether there is such a file. After ``sync`` it survives a power cut, even if its writer was killed."""
         try:
             with self._errors(name):
                 obstore.head(self._store, name)
         except Missing:
             return False
+        if self._directory is not None:
+            self._directory.rely_on(name)
         return True
+
+    def sync(self) -> None:
+        """All files that ``has`` has found are on the disk."""
+        if self._directory is not None:
+            with self._errors(""):
+                self._directory.sync()
 
     def names(self, prefix: str) -> Iterator[tuple[str, int]]:
         """Names and sizes of all files below a directory, in no order."""
@@ -104,7 +125,7 @@ class Place:
                 yield from ((file["path"], file["size"]) for file in some)
 
     def delete(self, names: Iterable[str]) -> None:
-        """None of the files is there."""
+        """None of the files is there, also after a power cut."""
         batch: list[str] = []
         for name in names:
             batch.append(name)
@@ -121,13 +142,16 @@ class Place:
         except Missing:
             for name in names if len(names) > 1 else ():
                 self._delete([name])
+            if len(names) == 1:
+                return
+        if self._directory is not None:
+            with self._errors(names[0]):
+                self._directory.removed(names)
 
     def clean(self) -> None:
-        """What interrupted writers left is gone. Nobody writes meanwhile."""
+        """What interrupted writers left is gone. No other program writes meanwhile."""
         if self._directory is not None:
-            for path in (self._directory / INCOMING).glob("*"):
-                with suppress(OSError):
-                    path.unlink()
+            self._directory.clean()
 
     @contextmanager
     def _errors(self, name: str) -> Iterator[None]:
@@ -153,50 +177,6 @@ def _reason(error: Exception) -> str:
     return f"{unescape(said[2])} ({said[1]})" if said else " ".join(text.split())[:400]
 
 
-def _write(directory: Path, name: str, data: bytes, *, only: bool = False) -> None:
-    """The library writes files of a directory without flushing them: after a power cut an empty one could have a name
-    that promises content.
-
-    :param only: if there is none.
-    """
-    target = directory / name
-    new = directory / INCOMING / secrets.token_hex(8)
-    for parent in (new.parent, target.parent):
-        parent.mkdir(parents=True, exist_ok=True)
-    try:
-        with new.open("wb") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
-        if only and not _link(new, target):
-            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(target))
-        if not only:
-            new.rename(target)
-    finally:
-        with suppress(OSError):
-            new.unlink()
-    handle = os.open(target.parent, os.O_RDONLY)
-    try:
-        os.fsync(handle)
-    except OSError:
-        pass  # shares of other systems know no such thing
-    finally:
-        os.close(handle)
-
-
-def _link(new: Path, target: Path) -> bool:
-    """The file has its name, unless there is one of that name."""
-    try:
-        os.link(new, target)
-    except FileExistsError:
-        return False
-    except OSError:  # a file system without links
-        if target.exists():
-            return False
-        new.rename(target)
-    return True
-
-
 def open_place(text: str, *, endpoint: str | None = None, create: bool = False) -> Place:
     """The directory, or what is below ``s3://BUCKET/PREFIX``. No server is asked yet.
 
@@ -213,11 +193,11 @@ def open_place(text: str, *, endpoint: str | None = None, create: bool = False) 
         directory = Path(text).absolute()
         try:
             if create:
-                directory.mkdir(0o700, parents=True, exist_ok=True)
+                make_directory(directory, 0o700)
         except OSError as error:
             raise ConfigError(f"{text} cannot be a directory for backups: {error.strerror}") from None
         if not directory.is_dir():
-            raise ConfigError(f"there is no directory {text}")
+            raise NoRepository(f"there is no directory {text}")
         return Place(LocalStore(directory), text, directory)
     if kind.lower() != "s3":
         raise ConfigError(f"{text} is no place for backups: name a directory or s3://BUCKET/PREFIX")

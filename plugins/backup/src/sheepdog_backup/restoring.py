@@ -7,8 +7,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from typing import NamedTuple
 
-from sheepdog_backup.cluster import Made, Target
-from sheepdog_backup.manifests import GROUP, Backup, file_name, known, time_of, unpack_list
+from sheepdog.api import ConfigError
+from sheepdog_backup.cluster import Made, MadeInFull, Target
+from sheepdog_backup.manifests import GROUP, Backup, time_of, unpack_list
 from sheepdog_backup.places import PlaceError
 from sheepdog_backup.vault import HOLE, Damaged, Vault
 
@@ -30,15 +31,6 @@ class Lost(PlaceError):
 
     def __init__(self, backup: Backup, lost: Range, reason: str) -> None:
         super().__init__(f"bytes {lost.begin} to {lost.end - 1} of {backup.name} are lost: {reason}")
-
-
-def find(vault: Vault, name: str, at: Callable[[str], bool] = lambda run: True) -> Backup | None:
-    """The newest backup of the volume by a run that fits.
-
-    :raises Damaged: it cannot be read.
-    """
-    runs = [run for runs in known(vault, name).values() for run in runs if at(run)]
-    return Backup.read(vault, file_name(vault, name, runs[-1])) if runs else None
 
 
 def not_later(moment: float) -> Callable[[str], bool]:
@@ -65,29 +57,52 @@ class Restoration:
         self._transfers = transfers
         self._lock = threading.Lock()
         self._lost: list[Range] = []
-        self._done = 0
+        self._done = self._total = 0
 
-    def run(self, backup: Backup, name: str) -> Sequence[Range]:
+    def run(self, backup: Backup, name: str, *, snapshots: bool = False) -> Sequence[Range]:
         """The volume exists under that name with the content of the backup. Returns what is zeros because of damage.
 
+        :param snapshots: with those that the backup has.
         :raises Lost: something is damaged, and zeros are not wanted. The volume is not complete.
         :raises VdiExists: another one has the name.
         :raises PlaceError: of the place; the volume is not complete.
         """
+        tags = [snapshot.tag for snapshot in backup.snapshots] if snapshots else []
+        if tags and self._damaged_as_zeros:
+            raise ConfigError("a damaged backup is restored without its snapshots")
+        stages = [*map(backup.showing, backup.snapshots[: len(tags)]), backup]
+        origin = f"backup {backup.run} of {backup.name} in the place {self._vault.identity}"
+        more = {"snapshots": tags} if tags else {}
         made = self._target.make(
-            name,
-            backup.size_bytes,
-            backup.object_bytes,
-            backup.redundancy,
-            backup.settings,
-            f"backup {backup.run} of {backup.name} in the place {self._vault.identity}",
-        )
+            name, stages[0].size_bytes, backup.object_bytes, backup.redundancy, backup.settings,
+            f"{origin}, with its snapshots" if tags else origin, **more,
+        )  # fmt: skip
+        self._total = sum(stage.used_bytes for stage in stages)
+        if not isinstance(made, MadeInFull):
+            self._fill(made, backup, None)
+        else:
+            for number in range(len(made.snapshots), len(stages)):
+                made.resize(stages[number].size_bytes)
+                self._done = sum(stage.used_bytes for stage in stages[:number])
+                self._fill(made, stages[number], stages[number - 1] if number else None)
+                if number < len(tags):
+                    made.snapshot(tags[number])
+            if backup.attributes is not None:
+                made.set_attributes(backup.attributes)
+        made.complete()
+        return joined(self._lost)
+
+    def _fill(self, made: Made, backup: Backup, before: Backup | None) -> None:
+        """The volume, which has the content of ``before``, gets that of ``backup``."""
         present = made.present
         with ThreadPoolExecutor(self._transfers, "transfer") as pool:
             waiting: set[Future[None]] = set()
             try:
-                for index, names in self._objects(backup):
-                    if present[index]:
+                for index, names in self._objects(backup, before):
+                    if index >= len(present):
+                        continue  # release 1.1 kept blocks behind the end of a volume that a rollback made smaller
+                    # An object of several blocks may be there with zeros for a damaged one, which has to be told.
+                    if present[index] and len(names) == 1:
                         self._advance(backup)
                         continue
                     waiting.add(pool.submit(self._restore, backup, made, index, names))
@@ -97,23 +112,29 @@ class Restoration:
                 _raise(waiting)
             finally:
                 pool.shutdown(cancel_futures=True)
-        made.complete()
-        return joined(self._lost)
 
-    def _objects(self, backup: Backup) -> Iterable[tuple[int, Sequence[bytes]]]:
-        """Number and pieces of each object that has data."""
+    def _objects(self, backup: Backup, before: Backup | None) -> Iterable[tuple[int, Sequence[bytes]]]:
+        """Number and pieces of each object that differs from ``before``, or that has data if there is none."""
         blocks = backup.object_bytes // backup.block_bytes
-        for group, list_name in backup.lists.items():
+        earlier = before.lists if before else {}
+        for group in sorted({*backup.lists, *earlier}):
+            if backup.lists.get(group) == earlier.get(group):
+                continue
+            names, old = self._list(backup, group), self._list(before, group)
+            for at in range(0, GROUP, blocks):
+                if names[at : at + blocks] != old[at : at + blocks]:
+                    yield (group * GROUP + at) // blocks, names[at : at + blocks]
+
+    def _list(self, backup: Backup | None, group: int) -> list[bytes]:
+        """All names of the group, holes included."""
+        names: list[bytes] = []
+        if backup is not None and group in backup.lists:
             try:
-                names = list(unpack_list(self._vault.load(list_name)))
+                names += unpack_list(self._vault.load(backup.lists[group]))
             except Damaged as error:
                 begin = group * GROUP * backup.block_bytes
                 self._lose(backup, Range(begin, begin + GROUP * backup.block_bytes), error)
-                continue
-            for at in range(0, len(names), blocks):
-                some = names[at : at + blocks]
-                if some.count(HOLE) < len(some):
-                    yield (group * GROUP + at) // blocks, some
+        return names + [HOLE] * (GROUP - len(names))
 
     def _restore(self, backup: Backup, made: Made, index: int, names: Sequence[bytes]) -> None:
         made.write(index, self._parts(backup, index, names))
@@ -139,8 +160,8 @@ class Restoration:
 
     def _advance(self, backup: Backup) -> None:
         with self._lock:
-            self._done = min(self._done + backup.object_bytes, backup.used_bytes)
-            self._progress(self._done, backup.used_bytes)
+            self._done = min(self._done + backup.object_bytes, self._total)
+            self._progress(self._done, self._total)
 
 
 def _raise(ended: Iterable[Future[None]]) -> None:

@@ -1,8 +1,8 @@
 """Saves volumes: freezes them, compares each with what was saved last, and stores what differs.
 
-The snapshot that was saved last stays in the cluster. An object with the same owner in both has the same content, so it
-is neither read nor sent. An interrupted run leaves a snapshot, too, and a note how far it had come; what it had stored
-by then counts like an earlier backup.
+The snapshot that was saved last stays in the cluster. A backup records the ids of its cluster and of that snapshot, and
+is a base for the next one only while exactly that snapshot exists. An interrupted run leaves a snapshot, too, and a
+note how far it had come; what it had stored by then counts like an earlier backup.
 """
 
 from __future__ import annotations
@@ -10,40 +10,30 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import CancelledError, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from sheepdog.api import RequestError, SheepdogError
-from sheepdog_backup.cluster import Source, State
-from sheepdog_backup.manifests import (
-    BLOCK_BYTES_MAX,
-    GROUP,
-    UNFINISHED,
-    Backup,
-    file_name,
-    known,
-    new_run,
-    pack_list,
-    unpack_list,
-)
-from sheepdog_backup.places import PlaceError
-from sheepdog_backup.vault import HOLE, Damaged, Vault
-from sheepdog_backup.visits import TakenForDead, Visit, living, wait_for_freeing
+from sheepdog_backup.cluster import Source, State, cluster_id, exists, state_id
+from sheepdog_backup.history import Entry, adopt, entry_of, histories, of_cluster
+from sheepdog_backup.listing import files_of
+from sheepdog_backup.manifests import UNFINISHED, Backup, Snapshot, file_name, new_run, read_many
+from sheepdog_backup.places import Missing, PlaceError
+from sheepdog_backup.repairs import repairs
+from sheepdog_backup.storing import Base, Progress, Storing
+from sheepdog_backup.vault import VERSION_SNAPSHOTS, Damaged, Vault, require_version
+from sheepdog_backup.visits import Visit, living, wait_for_freeing
 
 logger = logging.getLogger(__name__)
 
 TAG = "backup"
-ZEROS = bytes(BLOCK_BYTES_MAX)
-OWNER_BYTES = 4
 TRANSFERS = 8  # at once
 VOLUMES = 8
-FEW = 50  # volumes for each of which one asks what there is; else for all in the place
 NOTE_S = 30.0  # of work that an interrupted run may lose
-
-Progress = Callable[[int, int], None]
-"""Bytes of the volumes that are done with, and all of them."""
+ATTRIBUTE_BYTES_MAX = 32 << 20  # of one volume: its record has them, and must not grow past what can be read
 
 
 @dataclass
@@ -56,34 +46,33 @@ class Saved:
     failed: dict[str, str] = field(default_factory=dict)  # why
     read_bytes: int = 0
     sent_bytes: int = 0
+    time: float = 0.0  # when the volumes were frozen
+    damaged: list[str] = field(default_factory=list)  # records of earlier backups that the run could not read
 
 
-class _Stopped(Exception):
-    """Something else has gone wrong; that is what is told."""
+class Details(NamedTuple):
+    """What else is saved of a volume.
 
+    :param identity: its id in the cluster.
+    :param snapshots: that are saved with it, the oldest first; each has a tag that no other has.
+    """
 
-class _Base(NamedTuple):
-    """What was saved before, whole or in part."""
-
-    state: State
-    backup: Backup
-
-
-class _Map(NamedTuple):
-    backup: Backup
-    owners: bytes
+    identity: str = ""
+    attributes: Mapping[bytes, bytes] | None = None
+    snapshots: Sequence[State] = ()
 
 
 class _Plan(NamedTuple):
     """
-    :param bases: the best first.
-    :param saved: the last backup, if its state is still there.
-    :param old: snapshots that nobody needs after the next one.
+    :param last: the volume's last backup, if new ones may share its pieces.
+    :param saved: the same, if its snapshot is still there.
+    :param bases: the best first. Their snapshots are not needed after the next backup.
     """
 
-    bases: Sequence[_Base] = ()
-    saved: _Base | None = None
-    old: Sequence[State] = ()
+    sequence: int = 0
+    last: Backup | None = None
+    saved: Base | None = None
+    bases: Sequence[Base] = ()
 
 
 def tag_of(vault: Vault, run: str = "") -> str:
@@ -107,15 +96,21 @@ class Saving:
         self._vault = vault
         self._source = source
         self._read_all = read_all
-        self._progress = progress
-        self._blocks = ThreadPoolExecutor(transfers, "transfer")
+        self._storing = Storing(vault, source, progress, transfers)
         self._lock = threading.Lock()
         self._living: dict[str, str | None] = {}
-        self._stopped = False
-        self._done = self._total = 0
+        self._cluster = self._repairs = ""
+        self._settings: Mapping[str, Mapping[str, str]] = {}
+        self._details: dict[str, Details] = {}
         self.result = Saved(new_run())
 
-    def run(self, names: Sequence[str], states: Iterable[State], settings: Mapping[str, Mapping[str, str]]) -> Saved:
+    def run(
+        self,
+        names: Sequence[str],
+        states: Iterable[State],
+        settings: Mapping[str, Mapping[str, str]],
+        details: Mapping[str, Details] | None = None,
+    ) -> Saved:
         """The volumes are saved as they are now; ``Saved`` tells which are not.
 
         :param states: of the cluster: at least all snapshots of these volumes.
@@ -124,88 +119,101 @@ class Saving:
         :raises RequestError: the volumes cannot be frozen.
         :raises TransportError: the cluster does not answer.
         """
-        run = self.result.run
-        own = tag_of(self._vault)
-        with Visit(self._vault, run) as visit:
-            wait_for_freeing(self._vault, run)
-            before: dict[str, list[State]] = {name: [] for name in names}
-            for state in states:
-                if state.name in before and state.tag.startswith(own):
-                    before[state.name].append(state)
-            with ThreadPoolExecutor(VOLUMES, "volume") as volumes:
-                try:
-                    newest = self._newest(before)
-                    plans = volumes.map(lambda name: self._plan(name, before[name], newest(name)), before)
-                    self._save_all(visit, volumes, dict(zip(before, plans, strict=True)), settings)
-                finally:
-                    self._stopped = True
-                    volumes.shutdown(cancel_futures=True)
-                    self._blocks.shutdown(cancel_futures=True)
+        own = [state for state in states if state.tag.startswith(tag_of(self._vault))]
+        self._cluster, self._settings = cluster_id(self._source), settings
+        self._details = {name: (details or {}).get(name, Details()) for name in names}
+        before: dict[str, list[State]] = {name: [] for name in names}
+        for state in own:
+            before.get(state.name, []).append(state)
+        with Visit(self._vault, self.result.run) as visit, ThreadPoolExecutor(VOLUMES, "volume") as volumes:
+            try:
+                wait_for_freeing(self._vault, self.result.run)
+                self._repairs = repairs(self._vault)
+                notes, earlier = self._notes(own), histories(self._vault, list(before))
+                plans = volumes.map(lambda name: self._plan(name, before[name], earlier[name], notes), before)
+                self._save_all(visit, volumes, dict(zip(before, plans, strict=True)))
+            finally:
+                self._storing.stopped = True
+                volumes.shutdown(cancel_futures=True)
+                self._storing.close()
+        self.result.read_bytes, self.result.sent_bytes = self._storing.read_bytes, self._storing.sent_bytes
         return self.result
 
-    def _newest(self, names: Collection[str]) -> Callable[[str], str]:
-        """Tells which run has saved a volume last; empty for none."""
-        everything = known(self._vault) if len(names) > FEW else None
-
-        def newest(name: str) -> str:
-            runs = known(self._vault, name) if everything is None else everything
-            return runs.get(self._vault.hidden(name), [""])[-1]
-
-        return newest
-
-    def _save_all(
-        self,
-        visit: Visit,
-        volumes: ThreadPoolExecutor,
-        plans: Mapping[str, _Plan],
-        settings: Mapping[str, Mapping[str, str]],
-    ) -> None:
+    def _save_all(self, visit: Visit, volumes: ThreadPoolExecutor, plans: Mapping[str, _Plan]) -> None:
         wanted = [name for name in plans if name not in self.result.left]
         saved = {name: plan.saved.state for name, plan in plans.items() if plan.saved is not None}
-        tag = tag_of(self._vault, self.result.run)
-        frozen, refused = self._source.freeze(wanted, tag, {} if self._read_all else saved)
+        frozen, refused = self._source.freeze(wanted, tag_of(self._vault, self.result.run), saved)
         self.result.failed.update(refused)
-        self._total = sum(state.objects * state.object_bytes for state in frozen)
-        now = time.time()
+        self.result.time = time.time()
+        snapshots = [state for name in wanted for state in self._details[name].snapshots]
+        self._storing.total = sum(state.objects * state.object_bytes for state in [*frozen, *snapshots])
         states = {state.name: state for state in frozen}
 
         def save(name: str) -> None:
-            if name in states:
-                self._save(visit, plans[name], states[name], now, settings.get(name, {}))
-            else:
-                self._repeat(visit, plans[name], now, settings.get(name, {}))
+            """What is wrong with one volume does not keep the others."""
+            try:
+                self._save(visit, name, plans[name], states.get(name))
+            except CancelledError:
+                pass  # something else has gone wrong, and that is what is told
+            except PlaceError:
+                self._storing.stopped = True
+                raise
+            except SheepdogError as error:
+                self.result.failed[name] = str(error)
 
         list(volumes.map(save, [name for name in wanted if name not in refused]))
 
     # ---- what there is
 
-    def _plan(self, name: str, before: Sequence[State], newest: str) -> _Plan:
-        """Snapshots of earlier runs that are of no use are removed.
+    def _is_base(self, backup: Backup) -> bool:
+        """Whether a new backup may take over its lists unread. One of release 1.1 does not name its snapshot's id."""
+        same = (backup.cluster, backup.repairs) == (self._cluster, self._repairs)
+        return same and bool(backup.state) and not self._read_all
 
-        :param newest: run that has saved the volume; empty if there is none.
-        """
-        backup = Backup.find(self._vault, name, newest) if newest else None
-        unfinished: list[_Base] = []
-        saved: _Base | None = None
-        for state in sorted(before, key=lambda state: state.tag, reverse=True):
-            run = state.tag.removeprefix(tag_of(self._vault))
-            if backup is not None and run == backup.snapshot:
-                saved = _Base(state, backup)
-                continue
-            note = None
-            if backup is None or run > backup.snapshot:
-                who = self._who(run)
-                if who is not None:
-                    self.result.left[name] = who
-                    return _Plan()
-                if not unfinished:  # of several that were interrupted the last had come farthest
-                    note = Backup.find(self._vault, name, run, UNFINISHED)
-            if note is None:
+    def _notes(self, snapshots: Iterable[State]) -> dict[str, Backup]:
+        """The notes of interrupted runs, by the id of their snapshots. Those that are of no use are removed."""
+        there = {state_id(state) for state in snapshots}
+        found, useless = {}, []
+        for file, note in read_many(self._vault, files_of(self._vault, UNFINISHED)):
+            if (
+                isinstance(note, Damaged)
+                or not note.state
+                or (note.cluster == self._cluster and note.state not in there)
+            ):
+                useless.append(file)
+            elif self._is_base(note):
+                found[note.state] = note
+        self._vault.place.delete(useless)
+        return found
+
+    def _plan(self, name: str, before: Sequence[State], entries: Sequence[Entry], notes: Mapping[str, Backup]) -> _Plan:
+        """Snapshots of earlier runs that are of no use are removed."""
+        entries = adopt(self._vault, entries, self._cluster, self._details[name].identity)
+        last = self._last(of_cluster(self._vault, entries, self._cluster))
+        saved = next((Base(state, last) for state in before if last and state_id(state) == last.state), None)
+        others = [state for state in before if saved is None or state != saved.state]
+        for state in others:
+            who = self._who(state.tag.removeprefix(tag_of(self._vault)))
+            if who is not None:
+                self.result.left[name] = who
+                return _Plan()
+        begun = [Base(state, notes[state_id(state)]) for state in others if state_id(state) in notes]
+        farthest = sorted(begun, key=lambda base: base.backup.groups)[-1:]
+        for state in others:
+            if not farthest or state != farthest[0].state:
                 self._remove(state)
-            else:
-                unfinished.append(_Base(state, note))
-        bases = [*unfinished, *([saved] if saved else [])]
-        return _Plan([] if self._read_all else bases, saved, [base.state for base in bases])
+        sequence = entries[-1].sequence + 1 if entries else 1
+        return _Plan(sequence, last, saved, [*farthest, *filter(None, [saved])])
+
+    def _last(self, entries: Sequence[Entry]) -> Backup | None:
+        try:
+            last = Backup.read(self._vault, entries[-1].file) if entries else None
+        except Missing:
+            return None
+        except Damaged:
+            self.result.damaged.append(entries[-1].file)
+            return None
+        return last if last is not None and self._is_base(last) else None
 
     def _who(self, run: str) -> str | None:
         """Who is at work on a run."""
@@ -221,146 +229,99 @@ class Saving:
         except RequestError as error:
             logger.info("snapshot %s of %s stays until the next run: %s", state.tag, state.name, error)
             return
-        run = state.tag.removeprefix(tag_of(self._vault))
-        self._vault.place.delete([file_name(self._vault, state.name, run, UNFINISHED)])
+        self._drop_note(state.name, state.tag.removeprefix(tag_of(self._vault)))
 
-    # ---- volumes
+    def _drop_note(self, name: str, run: str) -> None:
+        self._vault.place.delete([file_name(self._vault, name, run, UNFINISHED)])
 
-    def _save(self, visit: Visit, plan: _Plan, state: State, now: float, settings: Mapping[str, str]) -> None:
-        """One volume. What is wrong with it does not keep the others."""
-        run = self.result.run
-        begun = Backup(
-            state.name, run, run, now, state.size_bytes, state.object_bytes, state.redundancy,
-            state.objects * state.object_bytes, settings, 0, {},
+    # ---- one volume
+
+    def _save(self, visit: Visit, name: str, plan: _Plan, frozen: State | None) -> None:
+        """:param frozen: ``None`` if the volume has not changed since it was saved last."""
+        run, details = self.result.run, self._details[name]
+        if sum(len(key) + len(value) for key, value in (details.attributes or {}).items()) > ATTRIBUTE_BYTES_MAX:
+            raise SheepdogError(f"its attributes have more than {ATTRIBUTE_BYTES_MAX >> 20} MiB; delete some")
+        if frozen is not None:
+            current = Base(frozen, self._fill(self._begun(name, frozen), frozen, plan.bases))
+        else:
+            assert plan.saved is not None, "a volume that needs no new snapshot has one"
+            current = plan.saved
+        backup = replace(
+            current.backup, run=run, time=self.result.time, settings=self._settings.get(name, {}),
+            sequence=plan.sequence, volume=details.identity, attributes=details.attributes,
+            snapshots=self._snapshots(details.snapshots, current, plan.last),
         )  # fmt: skip
-        try:
-            self._keep(visit, self._fill(begun, state, plan.bases))
-            for old in plan.old:
-                self._remove(old)
-            self._vault.place.delete([file_name(self._vault, state.name, run, UNFINISHED)])
-        except _Stopped:
-            pass
-        except SheepdogError as error:
-            if isinstance(error, PlaceError):
-                self._stopped = True
-                raise
-            self.result.failed[state.name] = str(error)
+        self._keep(visit, backup)
+        for base in plan.bases:
+            if base.state != current.state:
+                self._remove(base.state)
+        if frozen is not None:
+            self._drop_note(name, run)
 
-    def _repeat(self, visit: Visit, plan: _Plan, now: float, settings: Mapping[str, str]) -> None:
-        """A volume to which nothing was written since it was saved last."""
-        assert plan.saved is not None, "a volume that needs no new snapshot has one"
-        if not self._stopped:
-            self._keep(visit, replace(plan.saved.backup, run=self.result.run, time=now, settings=settings))
-            for old in plan.old:
-                if old != plan.saved.state:
-                    self._remove(old)
+    def _begun(self, name: str, state: State) -> Backup:
+        """The record of a state, without lists."""
+        run = self.result.run
+        return Backup(
+            name, run, run, self.result.time, state.size_bytes, state.object_bytes, state.redundancy,
+            state.objects * state.object_bytes, {}, 0, {}, self._cluster, state=state_id(state), repairs=self._repairs,
+        )  # fmt: skip
 
-    def _keep(self, visit: Visit, backup: Backup) -> None:
-        backup.write(self._vault)
-        try:
-            visit.check()
-        except TakenForDead:
-            self._vault.place.delete([file_name(self._vault, backup.name, backup.run)])
-            raise
-        self.result.volumes.append(backup.name)
-
-    def _fill(self, begun: Backup, state: State, bases: Sequence[_Base]) -> Backup:
-        """The backup with all lists; what they name is in the place."""
-        objects = GROUP * begun.block_bytes // begun.object_bytes  # of one group
-        groups = -(-state.size_bytes // (objects * begun.object_bytes))
-        bases = [base for base in bases if base.backup.object_bytes == begun.object_bytes]
-        maps = [
-            _Map(base.backup, self._source.owners(base.state.vid, -(-base.state.size_bytes // begun.object_bytes)))
-            for base in bases
-        ]
-        owners = self._source.owners(state.vid, -(-state.size_bytes // begun.object_bytes))
+    def _fill(self, begun: Backup, state: State, bases: Sequence[Base], *, notes: bool = True) -> Backup:
+        """The record with all lists; what they name is in the place."""
         lists: dict[int, bytes] = {}
-        noted = time.monotonic()
-        for group in range(groups):
-            part = slice(group * objects * OWNER_BYTES, (group + 1) * objects * OWNER_BYTES)
-            before = next((known for known in maps if group < known.backup.groups), None)
-            name = self._group(begun, group * objects, owners[part], group, before, part)
+        noted, groups = time.monotonic(), 0
+        # A note replaces that of an earlier run, so it must have come as far.
+        earlier = max((base.backup.groups for base in bases if base.backup.sequence == 0), default=0)
+        for group, name in self._storing.groups(state, bases):
+            groups = group + 1
             if name is not None:
                 lists[group] = name
-            self._advance(_count(owners[part]) * begun.object_bytes)
-            if time.monotonic() > noted + NOTE_S and all(
-                known.backup.groups in range(group + 2) for known in maps if known.backup.groups < groups
-            ):
-                replace(begun, groups=group + 1, lists=lists).write(self._vault, UNFINISHED)
+            if notes and time.monotonic() > noted + NOTE_S and groups >= earlier:
+                self._vault.place.sync()
+                replace(begun, groups=groups, lists=lists).write(self._vault, UNFINISHED)
                 noted = time.monotonic()
         return replace(begun, groups=groups, lists=lists)
 
-    def _group(
-        self, backup: Backup, first: int, owners: bytes, group: int, before: _Map | None, part: slice
-    ) -> bytes | None:
-        """The name of the list; ``None`` if there are only holes.
+    def _snapshots(self, states: Sequence[State], newest: Base, last: Backup | None) -> list[Snapshot]:
+        """The snapshots are in the place. Each is compared with the one after it, unless the last backup has it."""
+        stored = {snapshot.state: snapshot for snapshot in last.snapshots} if last else {}
+        found = []
+        after = newest
+        for state in reversed(states):
+            begun = self._begun(newest.backup.name, state)
+            if state.object_bytes != newest.state.object_bytes:
+                continue  # of an earlier volume with this name
+            if state_id(state) in stored:
+                record = begun.showing(stored[state_id(state)])
+                self._storing.advance(record.used_bytes)
+            else:
+                try:
+                    record = self._fill(begun, state, [after], notes=False)
+                except RequestError:
+                    if exists(self._source, state):
+                        raise
+                    continue  # a schedule or an operator has deleted it meanwhile
+            found.append(
+                Snapshot(state.tag, record.state, record.size_bytes, record.used_bytes, record.groups, record.lists)
+            )
+            after = Base(state, record)
+        return found[::-1]
 
-        :param first: number of the first object.
-        """
-        if not _count(owners):
-            return None
-        known, names = b"", []
-        if before is not None:
-            known = before.owners[part].ljust(len(owners), b"\0")
-            if known == owners:
-                return before.backup.lists.get(group)
-            try:
-                names = self._names(before.backup.lists.get(group))
-            except Damaged as error:
-                logger.warning("%s: everything that it names is stored again", error)
-                known = b""
-        names += [HOLE] * (GROUP - len(names))
-        blocks = backup.object_bytes // backup.block_bytes
-        waiting: dict[int, Future[bytes]] = {}
+    def _keep(self, visit: Visit, backup: Backup) -> None:
+        """The backup counts. A run that has lost its right to the pieces leaves none."""
+        if self._storing.stopped:
+            raise CancelledError
+        entry = entry_of(self._vault, backup)
+        self._vault.place.sync()
+        visit.check()
+        if backup.snapshots:
+            require_version(self._vault, VERSION_SNAPSHOTS)
         try:
-            for at in range(0, len(owners), OWNER_BYTES):
-                owner = owners[at : at + OWNER_BYTES]
-                if owner == known[at : at + OWNER_BYTES]:
-                    continue
-                index = at // OWNER_BYTES
-                for number in range(index * blocks, (index + 1) * blocks):
-                    names[number] = HOLE
-                    if any(owner):
-                        offset = number % blocks * backup.block_bytes
-                        vid = int.from_bytes(owner, "little")
-                        waiting[number] = self._blocks.submit(
-                            self._store, vid, first + index, offset, backup.block_bytes
-                        )
-            for number, future in waiting.items():
-                names[number] = future.result()
-        except CancelledError:
-            raise _Stopped from None
-        finally:
-            for future in waiting.values():
-                future.cancel()
-        packed = pack_list(names)
-        return self._stored(packed) if packed else None
-
-    def _names(self, name: bytes | None) -> list[bytes]:
-        return [] if name is None else list(unpack_list(self._vault.load(name)))
-
-    def _store(self, owner: int, index: int, offset: int, length: int) -> bytes:
-        """The name of the piece that a block is."""
-        if self._stopped:
-            raise _Stopped
-        data = self._source.read(owner, index, offset, length)
-        with self._lock:
-            self.result.read_bytes += len(data)
-        return HOLE if data == ZEROS[: len(data)] else self._stored(data)
-
-    def _stored(self, data: bytes | bytearray | memoryview) -> bytes:
-        name, sent = self._vault.store(data)
-        with self._lock:
-            self.result.sent_bytes += sent
-        return name
-
-    def _advance(self, amount: int) -> None:
-        with self._lock:
-            self._done += amount
-            self._progress(self._done, self._total)
-
-
-def _count(owners: bytes) -> int:
-    """So many objects have data."""
-    numbers = memoryview(owners).cast("I").tolist()
-    return len(numbers) - numbers.count(0)
+            self._vault.place.write(entry.index_file, b"")
+            backup.write(self._vault)
+            visit.check()
+        except PlaceError:
+            with suppress(PlaceError):
+                self._vault.place.delete([entry.file, entry.index_file])
+            raise
+        self.result.volumes.append(backup.name)

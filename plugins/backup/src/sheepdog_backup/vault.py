@@ -21,10 +21,12 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
 from sheepdog.api import ConfigError
-from sheepdog_backup.places import Missing, Place, PlaceError
+from sheepdog_backup.directories import INCOMING
+from sheepdog_backup.places import Missing, NoRepository, Place, PlaceError
 
 FORMAT = "sheepdog-backup"
 VERSION = 1
+VERSION_SNAPSHOTS = 2  # release 1.1 would free the pieces of saved snapshots, so it must not open such a place
 CONFIG = "config"
 KEYS = "keys"
 PIECES = "pieces"
@@ -113,11 +115,14 @@ class Vault:
         """The name of the piece with that content, which only who has the secret can tell."""
         return hashlib.blake2b(data, key=self._names, digest_size=NAME_BYTES).digest()
 
-    def store(self, data: bytes | bytearray | memoryview) -> tuple[bytes, int]:
-        """The name of a piece with that content, which is there now, and the bytes that were sent for it."""
+    def store(self, data: bytes | bytearray | memoryview, *, again: bool = False) -> tuple[bytes, int]:
+        """The name of a piece with that content, which is there now, and the bytes that were sent for it.
+
+        :param again: also if there is a file of that name, which may be damaged.
+        """
         digest = self.digest(data)
         name = piece_name(digest)
-        if self.place.has(name):
+        if not again and self.place.has(name):
             return digest, 0
         sealed = self.seal(name, data)
         self.place.write(name, sealed)
@@ -169,11 +174,11 @@ def open_vault(place: Place, ask: Ask | None, *, create: bool = False) -> Vault:
         config = _fields(place.read(CONFIG))
     except Missing:
         if not create:
-            raise ConfigError(f"there are no backups in {place.shown}") from None
+            raise NoRepository(f"there are no backups in {place.shown}") from None
         return _create(place, ask)
     if config is None or config.get("format") != FORMAT or not isinstance(config.get("id"), str):
         raise ConfigError(f"{place.shown} is no place for backups: its file {CONFIG!r} is another one, or damaged")
-    if config.get("version") != VERSION:
+    if config.get("version") not in (VERSION, VERSION_SNAPSHOTS):
         raise ConfigError(f"{place.shown} was written by another release (format {config.get('version')}); use that")
     identity = config["id"]
     if config.get("secret"):
@@ -183,6 +188,27 @@ def open_vault(place: Place, ask: Ask | None, *, create: bool = False) -> Vault:
     if ask is None:
         raise Locked(f"the backups in {place.shown} are encrypted: name the file that has the passphrase")
     return Vault(place, identity, _unlock(place, identity, ask())[1])
+
+
+def current_config(vault: Vault) -> dict[str, Any]:
+    """The file ``config``, read anew.
+
+    :raises PlaceError: the place is not the one that was opened, as when its file system was unmounted.
+    """
+    try:
+        config = _fields(vault.place.read(CONFIG))
+    except Missing:
+        config = None
+    if config is None or config.get("id") != vault.identity:
+        raise PlaceError(f"{vault.place.shown} is not the repository that it was when this command began")
+    return config
+
+
+def require_version(vault: Vault, version: int) -> None:
+    """Releases that do not know that format refuse the place from now on."""
+    config = current_config(vault)
+    if config["version"] < version:
+        vault.place.write(CONFIG, json.dumps(config | {"version": version}).encode())
 
 
 def change_passphrase(place: Place, ask: Ask, new: Ask) -> None:
@@ -197,7 +223,10 @@ def change_passphrase(place: Place, ask: Ask, new: Ask) -> None:
 
 
 def _create(place: Place, ask: Ask | None) -> Vault:
-    if next(place.names(""), None) is not None:
+    # A first run that failed may have left a key, or a file that it was writing.
+    if any(not name.startswith((f"{KEYS}/", f"{INCOMING}/")) for name, _ in place.names("")):
+        if place.has(CONFIG):
+            return open_vault(place, ask)  # another run was quicker
         raise ConfigError(f"{place.shown} has files in it that are no backups: choose an empty place")
     identity, secret = secrets.token_hex(8), secrets.token_bytes(SECRET_BYTES)
     config = {"format": FORMAT, "version": VERSION, "id": identity}
@@ -210,7 +239,7 @@ def _create(place: Place, ask: Ask | None) -> Vault:
         return Vault(place, identity, secret)
     if key is not None:
         place.delete([key])
-    return open_vault(place, ask)  # somebody else was quicker
+    return open_vault(place, ask)  # another run was quicker
 
 
 def _lock(place: Place, identity: str, secret: bytes, passphrase: bytes) -> str:

@@ -1,11 +1,11 @@
-"""Who is at work in a place, so that runs do not harm each other.
+"""Which programs are at work in a place, so that they do not harm each other.
 
-Whoever works there has a file in ``runs/`` that he writes anew every few seconds. One that stays as it is for longer
-belongs to somebody who has died. Clocks are not compared.
+Each has a file in ``runs/`` that it writes anew every few seconds. A file that stays as it is for longer belongs to a
+program that has died. Clocks are not compared.
 
-Runs of backups go side by side. Who frees space is alone: he says so first and then looks who is there, as everybody
-does who comes, so that of two who come at once each sees the other. A run that was taken for dead, because its host
-slept, finds that out before its backups count: pieces that it relies on may be gone.
+Runs of backups go side by side. A program that removes pieces is alone: it announces that first and then looks for
+others, as every run does, so that of two that start at once each sees the other. A run that was taken for dead, because
+its host slept, finds that out before its backups count: pieces that it relies on may be gone.
 """
 
 from __future__ import annotations
@@ -15,18 +15,20 @@ import os
 import socket
 import threading
 import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import NamedTuple
 
-from sheepdog_backup.manifests import time_of
-from sheepdog_backup.places import Missing, PlaceError
-from sheepdog_backup.vault import Damaged, Vault
+from sheepdog_backup.manifests import is_run, new_run
+from sheepdog_backup.places import DELETED_AT_ONCE, Missing, PlaceError
+from sheepdog_backup.repairs import note_repair
+from sheepdog_backup.vault import Damaged, Vault, current_config
 
 RUNS = "runs"
 ENDED = ".ended"  # behind the name of a run that was taken for dead
 BEAT_S = 10.0
 DEAD_S = 45.0  # without a beat
 LOOK_S = 1.0
-REMEMBERED_S = 30 * 24 * 3600
 
 
 class Mark(NamedTuple):
@@ -41,6 +43,14 @@ class Mark(NamedTuple):
 
 class TakenForDead(PlaceError):
     """Others have gone on as if this run had died."""
+
+
+class Busy(PlaceError):
+    """Another program is at work in the place."""
+
+    def __init__(self, who: str) -> None:
+        super().__init__(f"{who} is at work there")
+        self.who = who
 
 
 class Visit:
@@ -62,14 +72,29 @@ class Visit:
         self._over.set()
         self._thread.join()
         try:
-            self._vault.place.delete([_file(self._run)])
+            self._vault.place.delete([_file(self._run), _file(self._run) + ENDED])
         except PlaceError:
             pass  # it is taken for dead in a while
 
     def check(self) -> None:
-        """:raises TakenForDead: what was found in the place before this moment may be gone."""
+        """:raises PlaceError: what was found in the place before this moment may be gone."""
+        current_config(self._vault)
         if self._vault.place.has(_file(self._run) + ENDED):
             raise TakenForDead(f"{self._vault.place.shown}: others took this run for dead; begin it again")
+
+    def remove(self, files: Sequence[str]) -> None:
+        """The files are gone. For a program that is alone in the place.
+
+        :raises TakenForDead: it is not alone any more.
+        """
+        for start in range(0, len(files), DELETED_AT_ONCE):
+            self.check()
+            self._vault.place.delete(files[start : start + DELETED_AT_ONCE])
+            try:
+                self.check()
+            except TakenForDead as error:
+                note_repair(self._vault)  # a run may have counted on these files meanwhile
+                raise TakenForDead(f"{error}, and then check the newest backups with 'dog backup check'") from None
 
     def _write(self) -> None:
         self._vault.write_fields(_file(self._run), self._mark._asdict())
@@ -89,31 +114,40 @@ def living(vault: Vault, run: str) -> Mark | None:
     if first is None:
         return None
     deadline = time.monotonic() + DEAD_S
-    while not _has_died(first) and time.monotonic() < deadline:
+    while not (died := _has_died(first)) and time.monotonic() < deadline:
         time.sleep(LOOK_S)
         now = _read(vault, run)
         if now is None or now != first:
             return now
-    vault.write_fields(_file(run) + ENDED, {})
+    if not died:
+        vault.write_fields(_file(run) + ENDED, {})
     vault.place.delete([_file(run)])
     return None
 
 
 def others(vault: Vault, own: str) -> list[str]:
-    """Runs that have a file, be they dead or alive; what is remembered of long dead ones is forgotten."""
-    found = []
-    for file, _ in vault.place.names(RUNS):
-        run = file.rpartition("/")[2]
-        if run.endswith(ENDED):
-            if time_of(run.removesuffix(ENDED)) < time.time() - REMEMBERED_S:
-                vault.place.delete([file])
-        elif run != own:
-            found.append(run)
-    return found
+    """Runs that have a file, be they dead or alive."""
+    runs = (file.rpartition("/")[2] for file, _ in vault.place.names(RUNS))
+    return [run for run in runs if run != own and is_run(run)]
+
+
+@contextmanager
+def alone(vault: Vault) -> Iterator[Visit]:
+    """No other program is at work in the place, and runs wait, inside the block.
+
+    :raises Busy: one is.
+    """
+    own = new_run()
+    with Visit(vault, own, freeing=True) as visit:
+        for run in others(vault, own):
+            mark = living(vault, run)
+            if mark is not None:
+                raise Busy(mark.who)
+        yield visit
 
 
 def wait_for_freeing(vault: Vault, own: str) -> None:
-    """Nobody frees space: pieces that are there now stay."""
+    """No program removes pieces: those that are there now stay."""
     for run in others(vault, own):
         while (mark := _read(vault, run)) is not None and mark.freeing:
             if living(vault, run) is None:
@@ -126,7 +160,7 @@ def _read(vault: Vault, run: str) -> Mark | None:
     except Missing:
         return None
     except (Damaged, TypeError):
-        return Mark("somebody", "", 0, -1, True)  # of another release, perhaps: whether he lives is seen all the same
+        return Mark("somebody", "", 0, -1, True)  # of another release, perhaps: whether it lives is seen all the same
 
 
 def _file(run: str) -> str:

@@ -1,0 +1,58 @@
+"""Compares a backup with the snapshot that it was made from. It reads every block, and trusts no earlier backup."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+
+from sheepdog.api import TagNotFound
+from sheepdog_backup.cluster import Source, State, exists, span, state_id
+from sheepdog_backup.manifests import GROUP, Backup, unpack_list
+from sheepdog_backup.restoring import Range, joined
+from sheepdog_backup.saving import TRANSFERS, tag_of
+from sheepdog_backup.storing import is_hole
+from sheepdog_backup.vault import HOLE, Vault
+
+
+def snapshot_of(vault: Vault, backup: Backup, states: Iterable[State]) -> State | None:
+    """The one among the states of the backup's cluster that it was made from, under whatever name."""
+    if backup.state:
+        return next((state for state in states if state_id(state) == backup.state), None)
+    wanted = (backup.name, tag_of(vault, backup.snapshot))  # release 1.1 records no id
+    return next((state for state in states if (state.name, state.tag) == wanted), None)
+
+
+def compare(
+    vault: Vault, source: Source, backup: Backup, state: State, advance: Callable[[int], None] = lambda amount: None
+) -> list[Range]:
+    """Where the backup differs from the snapshot. Whether its pieces are sound is for ``check`` to say.
+
+    :param advance: is told of the bytes that were read.
+    :raises Damaged: a list of the backup is damaged.
+    :raises RequestError: the snapshot cannot be read, or was deleted meanwhile.
+    """
+    if (backup.size_bytes, backup.object_bytes) != (state.size_bytes, state.object_bytes):
+        return [Range(0, max(backup.size_bytes, state.size_bytes))]
+    owners = memoryview(source.owners(state.vid, span(state))).cast("I")
+    size, blocks = backup.block_bytes, backup.object_bytes // backup.block_bytes
+
+    def name_of(number: int) -> bytes:
+        index, block = divmod(number, blocks)
+        data = source.read(owners[index], index, block * size, size)
+        return HOLE if is_hole(data) else vault.digest(data)
+
+    differing: list[int] = []
+    with ThreadPoolExecutor(TRANSFERS, "transfer") as pool:
+        for group in sorted({*range(-(-len(owners) * blocks // GROUP)), *backup.lists}):
+            names = unpack_list(vault.load(backup.lists[group])) if group in backup.lists else ()
+            stored = dict(enumerate(names, group * GROUP))
+            numbers = range(group * GROUP, min((group + 1) * GROUP, len(owners) * blocks))
+            used = [number for number in numbers if owners[number // blocks]]
+            for number, name in zip(used, pool.map(name_of, used), strict=True):
+                advance(size)
+                if stored.pop(number, HOLE) != name:
+                    differing.append(number)
+            differing += [number for number, name in stored.items() if name != HOLE]
+    if not exists(source, state):
+        raise TagNotFound("its snapshot was deleted while it was read")
+    return joined(Range(number * size, (number + 1) * size) for number in differing)

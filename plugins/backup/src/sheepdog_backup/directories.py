@@ -1,0 +1,117 @@
+"""Durable files in a directory. The library that reads them would write them without fsync."""
+
+from __future__ import annotations
+
+import errno
+import os
+import secrets
+import threading
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+INCOMING = "incoming"  # files that are being written
+_NO_FSYNC = (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS)  # what SMB and some FUSE shares say of a directory
+
+
+class Directory:
+    """The root of a place. Threads may use it at once. All methods raise ``OSError``."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._linked = {root}  # directories whose own names are known to be on the disk
+        self._found: set[Path] = set()  # directories with files that another program may not have synced
+        self._syncing = threading.Lock()
+
+    def write(self, name: str, data: bytes, *, only: bool = False) -> None:
+        """The file is on the disk as a whole. If that fails, a new file is not there.
+
+        :param only: raises ``FileExistsError`` if there is one.
+        """
+        target, new = self._root / name, self._root / INCOMING / secrets.token_hex(8)
+        new.parent.mkdir(exist_ok=True)
+        self._link(target.parent)
+        existed = target.exists()
+        try:
+            with new.open("wb") as file:
+                file.write(data)
+                file.flush()
+                os.fsync(file.fileno())
+            if not only:
+                new.rename(target)
+            elif not _name_new(new, target):
+                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(target))
+        finally:
+            with suppress(OSError):
+                new.unlink()
+        try:
+            _sync(target.parent)
+        except OSError:
+            if not existed:
+                with suppress(OSError):
+                    target.unlink()  # a second fsync would report success, whatever has become of the name
+            raise
+
+    def _link(self, directory: Path) -> None:
+        """The directory exists, and so do its name and those above it after a power cut."""
+        if directory not in self._linked:
+            self._link(directory.parent)
+            directory.mkdir(exist_ok=True)
+            _sync(directory.parent)
+            self._linked.add(directory)
+
+    def rely_on(self, name: str) -> None:
+        """The next ``sync`` covers this file."""
+        self._found.add((self._root / name).parent)
+
+    def sync(self) -> None:
+        """The files that are relied on are on the disk."""
+        with self._syncing:
+            for directory in list(self._found):
+                self._found.discard(directory)
+                self._link(directory)
+                _sync(directory)
+
+    def removed(self, names: Iterable[str]) -> None:
+        """These files stay removed after a power cut: a record that came back would name pieces that are freed."""
+        for directory in {(self._root / name).parent for name in names}:
+            with suppress(FileNotFoundError):
+                _sync(directory)
+
+    def clean(self) -> None:
+        """What interrupted writers left is gone."""
+        for path in (self._root / INCOMING).glob("*"):
+            with suppress(OSError):
+                path.unlink()
+
+
+def make_directory(path: Path, mode: int = 0o777) -> None:
+    """The directory exists, also after a power cut."""
+    if not path.is_dir():
+        make_directory(path.parent)
+        path.mkdir(mode, exist_ok=True)
+        _sync(path.parent)
+
+
+def _sync(directory: Path) -> None:
+    handle = os.open(directory, os.O_RDONLY)
+    try:
+        os.fsync(handle)
+    except OSError as error:
+        if error.errno not in _NO_FSYNC:
+            raise
+    finally:
+        os.close(handle)
+
+
+def _name_new(new: Path, target: Path) -> bool:
+    """The file has its name, unless there is one of that name."""
+    try:
+        os.link(new, target)
+    except FileExistsError:
+        return False
+    except OSError:  # a file system without links
+        if target.exists():
+            return False
+        new.rename(target)
+    return True
