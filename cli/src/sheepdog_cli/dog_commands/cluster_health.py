@@ -14,6 +14,7 @@ from sheepdog.model.health import BROKEN, WORDS, Facts, Member, Problem, judge, 
 from sheepdog_cli.dog_commands.ask_members import ask_members, ask_running_cluster
 from sheepdog_cli.dog_commands.sheep_health import health
 from sheepdog_cli.dog_commands.vdi_walk import absent, walk
+from sheepdog_cli.dog_commands.volume_ages import ages, print_ages
 from sheepdog_cli.output import print_json
 from sheepdog_cli.session import EXIT_SYSTEM, Quit, Session
 
@@ -38,8 +39,11 @@ def run(session: Session) -> None:
 
 
 def _print(session: Session, facts: Facts, problems: Sequence[Problem], severity: int) -> None:
+    found = ages(session) if facts.zones else []  # else the contacted sheep does not serve
     if session.options.json:
-        document = {"state": WORDS[severity], "problems": [problem._asdict() for problem in problems]}
+        document: dict[str, object] = {"state": WORDS[severity], "problems": [one._asdict() for one in problems]}
+        if found:
+            document["volumes"] = [age.document(time.time()) for age in found]
         print_json(document | {"nodes": {member.name: member.health for member in facts.members}})
         return
     out = sys.stdout.write
@@ -47,6 +51,7 @@ def _print(session: Session, facts: Facts, problems: Sequence[Problem], severity
         out(f"{WORDS[severity]}\n")
         for problem in problems:
             out(f"{problem.severity} {problem.about} {problem.text}\n")
+        print_ages(session, found)
         return
     when = time.strftime("%H:%M:%S ") if "watch" in session.options else ""
     out(f"{when}The cluster is {WORDS[severity]}.\n")
@@ -54,6 +59,7 @@ def _print(session: Session, facts: Facts, problems: Sequence[Problem], severity
         out(f"{' *!'[problem.severity]} {problem.text}\n")
         if problem.advice:
             out(f"      {problem.advice}\n")
+    print_ages(session, found)
 
 
 # ---- finding out

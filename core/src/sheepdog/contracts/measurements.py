@@ -150,6 +150,9 @@ class Measurements:
     stale: bool = False
     """Disks or cluster driver did not answer within a second: what is said of them and of ``short_volumes`` is old."""
 
+    last_good: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+    """``backup`` and ``mirror``: by volume, the time of its last good state, in seconds since 1970."""
+
 
 Measure: TypeAlias = Callable[[], Awaitable[Measurements]]
 """``await measure()``: what the sheep says now. It takes a second at most, however many ask at once.

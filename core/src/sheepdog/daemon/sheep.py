@@ -267,7 +267,7 @@ class Sheep:
         self.progress = ProgressReport(self.recovery.status, self.state, parts.announcer)
         self.measuring = Measuring(
             self.state, self.control.membership, self.backend, self.stats, clock, self.spawn, config.version,
-            self._queues, self.scrubber.status,
+            self._queues, self.scrubber.status, self.control.settings,
         )  # fmt: skip
         self.control.health.loads = self.measuring.loads
         self.backend.identity = parts.identity

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, TypeVar
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.metrics_core import Metric
@@ -19,6 +19,7 @@ FINE: Final = tuple(range(5, 27))  # powers of two of a microsecond: 32 us to 67
 COARSE: Final = tuple(range(6, 26, 2))  # for each volume: 64 us to 17 s, a bucket for each factor of four
 LINES_AT_ONCE: Final = 200  # in one piece of the answer: about 2 ms of work
 
+T = TypeVar("T")
 VolumeLoad: TypeAlias = tuple[str, str, Load]
 """Label, kind and numbers."""
 
@@ -34,6 +35,7 @@ def families(now: Measurements, cluster: ClusterState | None) -> Iterator[Metric
     yield from _requests(now)
     yield from _state(now)
     yield from _driver(now)
+    yield from _ages(now)
     volumes = [(label, kind, load) for label, kinds in labelled(now.volumes).items() for kind, load in kinds.items()]
     for some in _pieces(volumes, LINES_AT_ONCE // (len(COARSE) + 3)):
         yield _volume_durations(some)
@@ -43,7 +45,7 @@ def families(now: Measurements, cluster: ClusterState | None) -> Iterator[Metric
         yield _volume_counter("volume_requests_failed", "Requests to a volume that got an error.", some, "failed")
 
 
-def _pieces(volumes: Sequence[VolumeLoad], length: int) -> Iterator[Sequence[VolumeLoad]]:
+def _pieces(volumes: Sequence[T], length: int) -> Iterator[Sequence[T]]:
     """At least one, so that each metric is always there."""
     for start in range(0, len(volumes) or 1, length):
         yield volumes[start : start + length]
@@ -79,6 +81,17 @@ def _health(cluster: ClusterState) -> Iterator[Metric]:
     for about, count in Counter(problem.about for problem in cluster.problems if problem.severity).items():
         problems.add_metric([about], count)
     yield problems
+
+
+def _ages(now: Measurements) -> Iterator[Metric]:
+    for kind, what in (("backup", "good backup"), ("mirror", "complete mirror state")):
+        for some in _pieces(list(labelled(now.last_good.get(kind, {})).items()), LINES_AT_ONCE):
+            family = GaugeMetricFamily(
+                f"sheepdog_volume_{kind}_age_seconds", f"Age of a volume's last {what}.", labels=["volume"]
+            )
+            for label, when in some:
+                family.add_metric([label], now.time - when)
+            yield family
 
 
 def _requests(now: Measurements) -> Iterator[Metric]:
@@ -187,9 +200,9 @@ def text(name: str) -> str:
     return name.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")
 
 
-def labelled(volumes: Mapping[str, Mapping[str, Load]]) -> dict[str, Mapping[str, Load]]:
+def labelled(volumes: Mapping[str, T]) -> dict[str, T]:
     """By the value of a label. No two names share one: Prometheus would drop one of them, or the whole answer."""
-    found: dict[str, Mapping[str, Load]] = {}
+    found: dict[str, T] = {}
     for name in sorted(volumes):
         label = text(name)
         while label in found:

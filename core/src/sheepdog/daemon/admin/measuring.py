@@ -23,11 +23,13 @@ from sheepdog.contracts.measurements import (
 )
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Backend, Spawn
 from sheepdog.daemon.requests.loads import Loads, Times
 from sheepdog.daemon.requests.stats import Requests, Stats
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.vdi_table import VdiTable
+from sheepdog.model.protection import KINDS, unpack_last_good
 
 logger = logging.getLogger(__name__)
 
@@ -50,6 +52,7 @@ class Measuring:
         version: str,
         queues: Callable[[], Mapping[str, int]],
         scrub: Callable[[], Mapping[str, Any]],
+        settings: Settings,
     ) -> None:
         """
         :param queues: as ``Measurements.queues``.
@@ -64,11 +67,13 @@ class Measuring:
         self._version = version
         self._queues = queues
         self._scrub = scrub
+        self._settings = settings
         self._delay = Times()
         self._looked: anyio.Event | None = None  # set when the look that is under way has ended
         self._disks: Sequence[DiskUse] = ()
         self._driver: Mapping[str, Any] = {}
         self._short = 0
+        self._last_good: dict[str, dict[str, float]] = {}
 
     async def measure(self) -> Measurements:
         """See ``contracts.measurements.Measure``."""
@@ -118,6 +123,7 @@ class Measuring:
             disks=self._disks,
             driver=self._driver,
             stale=stale,
+            last_good=self._last_good,
         )
 
     def _name(self, vid: int) -> bytes:
@@ -130,6 +136,7 @@ class Measuring:
         try:
             needs, zones = await zones_needed(self._state.vdis), _zones(self._state)
             self._short = sum(count for copies, count in needs.items() if copies > zones > 0)
+            self._last_good = {kind: await self._times(subject) for kind, subject in KINDS.items()}
             backend = self._backend
             self._driver = await self._membership.driver_words()
             used = await backend.executor.run(backend.store.disks) if backend.store is not None else ()
@@ -142,6 +149,15 @@ class Measuring:
         finally:
             self._looked = None
             looked.set()
+
+    async def _times(self, subject: str) -> dict[str, float]:
+        found = {}
+        for count, (name, setting) in enumerate(list(self._settings.of(subject).items()), 1):
+            if (last := unpack_last_good(setting.text)) is not None:
+                found[name.decode("utf-8", "surrogateescape")] = last.time
+            if count % AT_ONCE == 0:
+                await anyio.lowlevel.checkpoint()
+        return found
 
     async def _watch_loop(self) -> None:
         now = self._clock.monotonic
