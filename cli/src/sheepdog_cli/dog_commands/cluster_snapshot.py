@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from queue import SimpleQueue
@@ -108,6 +108,7 @@ def _save(session: Session) -> None:
     try:
         info = admin.cluster_info(session.call)
         entries = _save_objects(session, farm, objects)
+        _check_saved(farm, entries, objects)
         defaults = SnapshotLog(info.copies, info.copy_policy, info.block_size_shift)
         farm.add(defaults, name_bytes(tag), int(time.time()), entries)
     except (SheepdogError, FarmError) as error:
@@ -135,6 +136,17 @@ def _save_objects(session: Session, farm: Farm, objects: dict[int, InodeHeader])
             entries.append(entry)
             progress.advance(1)
     return entries
+
+
+def _check_saved(farm: Farm, entries: Sequence[TrunkEntry], objects: Mapping[int, InodeHeader]) -> None:
+    """The saved inodes are those whose objects were saved.
+
+    :raises FarmError: a snapshot was deleted or renamed meanwhile.
+    """
+    for entry, header in _inodes(farm, entries):
+        wanted = objects[entry.oid]
+        if (header.name, header.create_time) != (wanted.name, wanted.create_time):
+            raise FarmError(f"A snapshot of {name_text(wanted.name)} was deleted or renamed while it was being saved.")
 
 
 class _Calls:

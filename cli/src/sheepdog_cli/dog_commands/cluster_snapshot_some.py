@@ -16,11 +16,13 @@ from sheepdog.errors import ProtocolError, RequestError
 from sheepdog.model.farm import TrunkEntry
 from sheepdog.model.ids import data_oid, inode_oid, vmstate_oid
 from sheepdog.model.inode import InodeHeader, allocated, map_offset, map_view, object_count
+from sheepdog_cli.dog_commands.closed_names import ClosedName
 from sheepdog_cli.dog_commands.farm import Farm, FarmError
 from sheepdog_cli.dog_commands.vdi_delete import NotOpened, delete
 from sheepdog_cli.dog_commands.vdi_walk import walk
 from sheepdog_cli.output import QUESTION, Progress, confirm
 from sheepdog_cli.session import EXIT_SYSTEM, Quit, Session, complain, fail, name_text
+from sheepdog_cli.termination import cleaning_up_on_signals
 from sheepdog_cli.values import NO_SELECTOR, Selector
 
 VM_CLOCK_OFFSET = 528
@@ -94,8 +96,14 @@ def load_some(session: Session, farm: Farm, entries: Sequence[TrunkEntry], heade
             for number in vdi.vm_state(header):
                 vdi.load(vmstate_oid(header.vdi_id, number))
     _make_room(session, {vdi.name for vdi in saved})
-    progress = Progress(total, count=True)
+    with cleaning_up_on_signals():
+        _load_all(session, saved, Progress(total, count=True))
+
+
+def _load_all(session: Session, saved: Sequence[SavedVdi], progress: Progress) -> None:
     for vdi in saved:
+        name = ClosedName(session.call, vdi.name)
+        name.close(0, "is being loaded from a cluster snapshot; if that was interrupted, repeat the command")
         try:
             _load(session, vdi, progress)
         except BaseException:
@@ -103,7 +111,9 @@ def load_some(session: Session, farm: Farm, entries: Sequence[TrunkEntry], heade
             _remove(
                 session, [walked.header for walked in walk(session, name=vdi.name) if walked.header.name == vdi.name]
             )
+            name.open()
             raise
+        name.open()
 
 
 def _make_room(session: Session, names: set[bytes]) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 from sheepdog.errors import ProtocolError
@@ -22,6 +24,7 @@ from sheepdog.model.farm import (
     unpack_slice_list,
     unpack_trunk,
 )
+from sheepdog.toolkit.filestore_io import sync_directory
 
 Buffer = bytes | bytearray | memoryview
 
@@ -38,6 +41,7 @@ class Farm:
 
         :raises FarmError: it cannot be made or read; the message has the lines to print.
         """
+        self._path = path
         self._objects = os.path.join(path, OBJECTS_NAME)
         self._log_path = os.path.join(path, LOG_NAME)
         if os.path.exists(path) and not os.path.isdir(path):
@@ -73,10 +77,26 @@ class Farm:
         :raises FarmError: the directory cannot be written.
         """
         trunk = self._store(pack_trunk(list(entries)))
-        log = self.log if self.log.records else replace(defaults, records=())
-        index = max((record.index for record in log.records), default=0) + 1
-        self.log = replace(log, records=(*log.records, SnapshotRecord(index, tag, time, trunk)))
-        self._write(self._log_path, self.log.pack())
+        try:
+            # Also what an interrupted save has stored, and this one relies on.
+            for number in range(256):
+                _sync(os.path.join(self._objects, f"{number:02x}"))
+            _sync(self._objects)
+            with _locked(self._path):
+                with open(self._log_path, "rb") as source:
+                    self.log = SnapshotLog.unpack(source.read())  # another save may have ended meanwhile
+                if self.find(tag) is not None:
+                    raise FarmError("Snapshot tag has already been used for another snapshot, please, use another one.")
+                log = self.log if self.log.records else replace(defaults, records=())
+                index = max((record.index for record in log.records), default=0) + 1
+                self.log = replace(log, records=(*log.records, SnapshotRecord(index, tag, time, trunk)))
+                self._write(self._log_path, self.log.pack())
+            _sync(self._path)
+            _sync(os.path.dirname(os.path.abspath(self._path)))
+        except OSError as error:
+            raise FarmError(f"cannot write {self._path}: {os.strerror(error.errno or 0)}") from error
+        except ProtocolError as error:
+            raise FarmError(str(error)) from error
 
     def store_object(self, data: Buffer) -> bytes:
         """The digest under which ``load_object`` finds the data.
@@ -116,18 +136,18 @@ class Farm:
         except ProtocolError as error:
             raise FarmError(str(error)) from error
 
-    def _path(self, digest: bytes) -> str:
+    def _file(self, digest: bytes) -> str:
         return os.path.join(self._objects, *content_path(digest))
 
     def _store(self, data: Buffer) -> bytes:
         digest = digest_of(data)
-        path = self._path(digest)
+        path = self._file(digest)
         if not os.path.exists(path):
             self._write(path, data)
         return digest
 
     def _load(self, digest: bytes) -> bytes:
-        path = self._path(digest)
+        path = self._file(digest)
         try:
             with open(path, "rb") as source:
                 data = source.read()
@@ -150,4 +170,26 @@ class Farm:
                 os.fsync(target.fileno())
             os.rename(temporary, path)
         except OSError as error:
+            with suppress(OSError):
+                os.unlink(temporary)
             raise FarmError(f"cannot write {path}: {os.strerror(error.errno or 0)}") from error
+
+
+def _sync(directory: str) -> None:
+    try:
+        sync_directory(directory)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # some network file systems cannot sync a directory
+            raise
+
+
+@contextmanager
+def _locked(directory: str) -> Iterator[None]:
+    """No other save changes the log meanwhile, where the file system has locks."""
+    handle = os.open(directory, os.O_RDONLY)
+    try:
+        with suppress(OSError):
+            fcntl.flock(handle, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(handle)

@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 
-from sheepdog.client import volume
+from sheepdog.client import orders, volume
+from sheepdog.client.claims import Claim, new_note
+from sheepdog.client.orders import SheepTooOld, Superseded
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.ids import data_oid
+from sheepdog.model.inode import InodeHeader
+from sheepdog.model.policy import redundancy_text
+from sheepdog.model.settings import DETAILS
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.common import failing_with, open_inode
 from sheepdog_cli.dog_commands.vdi_delete import NotOpened, delete
 from sheepdog_cli.output import Progress
-from sheepdog_cli.session import RESULT_EIO, Quit, Session, complain, describe, fail, misuse, name_bytes
+from sheepdog_cli.session import RESULT_EIO, Quit, Session, complain, describe, fail, misuse, name_bytes, name_text
+from sheepdog_cli.termination import cleaning_up_on_signals
 
 
 def run(session: Session) -> None:
@@ -22,39 +31,102 @@ def run(session: Session) -> None:
         misuse("Only snapshot VDIs can be cloned", "Please specify the '-s' option")
     alone = "no-share" in session.options
     inode = open_inode(session, source, selector)
-    header = inode.header
-    try:
-        made = volume.create_vdi(
-            session.call,
-            name_bytes(target),
-            size=header.vdi_size,
-            base_vid=0 if alone else header.vdi_id,
-            copies=header.nr_copies,
-            policy=header.copy_policy,
-            store_policy=header.store_policy,
-            shift=header.block_size_shift,
-        )
-    except RequestError as error:
-        fail(f"Failed to create VDI {target}: {error}")
-    except TransportError:
-        fail(f"Failed to create VDI {target}: {describe(RESULT_EIO)}")
-    if alone or "prealloc" in session.options:
-        try:
-            with failing_with(None):
-                _fill(session, inode, made.vid, holes="prealloc" in session.options)
-        except (Quit, KeyboardInterrupt):
-            if alone:
-                _remove(session, target)  # a part of the source looks like all of it
-            raise
+    with cleaning_up_on_signals():
+        if alone:
+            vid = _copy(session, inode, target)
+        else:
+            vid = _create(session, inode.header, target, inode.vid)
+            if "prealloc" in session.options:
+                with failing_with(None):
+                    _fill(session, inode, vid, holes=True)
     if session.options.verbose:
         prefix = "" if session.options.raw else "VDI ID of newly created clone: "
-        sys.stdout.write(f"{prefix}{made.vid:x}\n")
+        sys.stdout.write(f"{prefix}{vid:x}\n")
 
 
-def _remove(session: Session, target: str) -> None:
+@contextmanager
+def _creating(target: str) -> Iterator[None]:
     try:
-        delete(session, target)
-    except (NotOpened, Quit):
+        yield
+    except Superseded:
+        fail(f"Failed to create VDI {target}: {describe(Result.VDI_EXIST)}")
+    except RequestError as error:
+        fail(f"Failed to create VDI {target}: {describe(error.result)}")
+    except TransportError:
+        fail(f"Failed to create VDI {target}: {describe(RESULT_EIO)}")
+
+
+def _create(session: Session, like: InodeHeader, target: str, base_vid: int) -> int:
+    with _creating(target):
+        return volume.create_vdi(
+            session.call,
+            name_bytes(target),
+            size=like.vdi_size,
+            base_vid=base_vid,
+            copies=like.nr_copies,
+            policy=like.copy_policy,
+            store_policy=like.store_policy,
+            shift=like.block_size_shift,
+        ).vid
+
+
+def _copy(session: Session, source: volume.Inode, target: str) -> int:
+    """A volume that shares no object with the snapshot. Clients cannot open it until it has all of them."""
+    header = source.header
+    claim: Claim | None
+    try:
+        claim = _claim(session, header, target)
+        vid = claim.vid
+    except SheepTooOld:
+        claim, vid = None, _create(session, header, target, 0)
+    try:
+        with failing_with(None):
+            _fill(session, source, vid, holes="prealloc" in session.options)
+            if claim is not None:
+                _complete(session, source, claim, target)
+    except (Quit, KeyboardInterrupt):
+        _remove(session, target, vid)
+        raise
+    return vid
+
+
+def _claim(session: Session, like: InodeHeader, target: str) -> Claim:
+    """The new, incomplete volume. It replaces what a killed copy of the same snapshot has left."""
+    why = (
+        f"is being copied from snapshot {like.snap_id} of {name_text(like.name)}; "
+        f"if that was interrupted, repeat the command or delete the volume"
+    )
+    how = like.vdi_size, 1 << like.block_size_shift, redundancy_text(like.nr_copies, like.copy_policy)
+    note, claim = new_note(why), Claim(session.call, name_bytes(target), 0, "")
+    with _creating(target):
+        try:
+            claim.create(note, *how)
+        except Superseded:
+            claim = Claim.look(session.call, claim.name)
+            if claim.why != note.partition(DETAILS)[0]:
+                raise
+            if claim.vid:
+                orders.delete(session.call, claim.name, vid=claim.vid)
+                claim = Claim(session.call, claim.name, 0, "")
+            claim.create(note, *how)
+    return claim
+
+
+def _complete(session: Session, source: volume.Inode, claim: Claim, target: str) -> None:
+    if volume.Inode.read(session.call, source.vid, header_only=True).header.is_deleted:
+        fail(f"Failed to create VDI {target}: the snapshot was deleted meanwhile")
+    try:
+        claim.release()
+    except Superseded as error:
+        fail(f"Failed to create VDI {target}: {error}")
+
+
+def _remove(session: Session, target: str, vid: int) -> None:
+    """The incomplete volume is gone. Another one that has the name by now stays."""
+    try:
+        if orders.delete(session.call, name_bytes(target), vid=vid) is None:
+            delete(session, target)
+    except (NotOpened, Quit, RequestError, TransportError):
         complain(f"{target} is not complete, and could not be removed")
 
 

@@ -26,6 +26,7 @@ from sheepdog_cli.session import (
     describe,
     fail,
     name_bytes,
+    name_text,
 )
 from sheepdog_cli.values import NO_SELECTOR, Selector
 
@@ -57,7 +58,7 @@ def _delete_one(session: Session, shown: str, selector: Selector) -> int:
     entries_max = session.options.get("max-reclaim")
     try:
         if entries_max is None:
-            if not delete(session, shown, selector, force=session.options.force):
+            if not delete(session, shown, selector, force=session.options.force, temporary=not selector):
                 return EXIT_FAILURE
         else:
             _clear_some(session, shown, selector, entries_max)
@@ -101,12 +102,14 @@ def delete(
     force: bool = False,
     missing_ok: bool = False,
     inode: volume.Inode | None = None,
+    temporary: bool = False,
 ) -> bool:
     """The vdi or snapshot is gone, and what it alone held is free; False if that last is not known, as ``wait_freed``.
 
     :param force: also if somebody has it open.
     :param missing_ok: that there is none is no error.
     :param inode: of the vdi, if it was read already.
+    :param temporary: the snapshots that backups, mirrors and exports keep of it go too.
     :raises NotOpened: there is none, or it cannot be opened; said on stderr.
     :raises Quit: refused; said on stderr.
     """
@@ -137,10 +140,35 @@ def delete(
         complain(open_failure(shown, selector, describe(RESULT_EIO)))
         raise NotOpened(RESULT_EIO) from None
     if vid is not None:
-        return wait_freed(session, shown, vid)
+        return wait_freed(session, shown, vid) and (not temporary or _delete_temporary(session, shown))
     inode = inode or _open(session, shown, selector, missing_ok)
     if inode is not None:
         _delete_in_steps(session, shown, _of_inode(selector, inode), inode)
+    return True
+
+
+def _delete_temporary(session: Session, shown: str) -> bool:
+    """As ``wait_freed``. A snapshot that a client has open stays, which is said on stderr."""
+    from sheepdog.client.volume_state import is_temporary
+    from sheepdog_cli.dog_commands.vdi_walk import walk
+
+    name = name_bytes(shown)
+    headers = [found.header for found in walk(session, name=name, unread={}) if found.header.name == name]
+    if not all(header.is_snapshot for header in headers):
+        return True  # there is a new volume already, whose runs look after the snapshots of this name
+    for header in headers:
+        if not is_temporary(name_text(header.tag)):
+            continue
+        try:
+            orders.delete(session.call, name, tag=header.tag, vid=header.vdi_id)
+        except RequestError as error:
+            if error.result not in NOT_FOUND:
+                complain(f"The snapshot {name_text(header.tag)} of {shown} stays, and keeps its space: {error}")
+        except (TransportError, ProtocolError):
+            return False
+        else:
+            if not wait_freed(session, shown, header.vdi_id):
+                return False
     return True
 
 

@@ -26,6 +26,7 @@ from sheepdog_cli.images.qemu import QemuFailed
 from sheepdog_cli.images.saving import STDOUT, Place, check_room, open_place, place_of
 from sheepdog_cli.images.targets import CannotWrite
 from sheepdog_cli.session import EXIT_EXISTS, EXIT_FAILURE, EXIT_SYSTEM, Session, complain, fail, misuse, name_bytes
+from sheepdog_cli.termination import cleaning_up_on_signals
 from sheepdog_cli.transfer import Meter, side_by_side
 from sheepdog_cli.values import NO_SELECTOR, Selector
 
@@ -50,7 +51,7 @@ def run(session: Session) -> None:
     try:
         place = place_of(word, options.get("format", ""), force=options.force)
         volumes = volumes_of(session)
-        with closing(volumes), volumes.job(f"export of {shown} to {where}") as job:
+        with cleaning_up_on_signals(), closing(volumes), volumes.job(f"export of {shown} to {where}") as job:
             meter = Meter(job, data_on_stdout=word == STDOUT)
             with _frozen(session, volumes, shown, options.get("snapshot", NO_SELECTOR)) as opened:
                 _copy(opened, place, meter, force=options.force)
@@ -114,7 +115,7 @@ def _clear_abandoned(session: Session, volumes: ClusterVolumes, name: bytes) -> 
     for found in walk(session, name=name):
         header = found.header
         ours = header.name == name and header.is_snapshot and header.tag.startswith(TAG)
-        if not ours or time.time() - unix_time(header.snap_ctime) < ABANDONED_S:
+        if not ours or abs(time.time() - unix_time(header.snap_ctime)) < ABANDONED_S:
             continue
         try:
             if not orders.users(volumes.call, name, tag=header.tag):

@@ -37,6 +37,7 @@ from sheepdog_cli.images.saving import FORMATS
 from sheepdog_cli.images.streams import CannotRead
 from sheepdog_cli.images.zeros import runs
 from sheepdog_cli.session import EXIT_EXISTS, EXIT_FAILURE, Quit, Session, complain, fail, misuse, name_bytes
+from sheepdog_cli.termination import cleaning_up_on_signals
 from sheepdog_cli.transfer import Meter, side_by_side
 
 SECTOR_BYTES = 512
@@ -50,7 +51,7 @@ def run(session: Session) -> None:
     session.arguments = [name]  # from here on the command is about the vdi
     try:
         volumes = volumes_of(session)
-        with closing(volumes), volumes.job(f"import of {shown(word)} to {name}") as job:
+        with cleaning_up_on_signals(), closing(volumes), volumes.job(f"import of {shown(word)} to {name}") as job:
             _Import(session, volumes, word, Meter(job)).run()
     except (CannotRead, QemuFailed) as error:
         complain(f"Failed to import {shown(word)}: {error}")
@@ -74,7 +75,7 @@ class _Import:
         self._note = Note(shown(word), "", time.time())
         self._version = 0  # of the note that it replaces
         self._begun = 0  # the vdi that it goes on with
-        self._ours = False  # there is a vdi that would be a part of an image if this failed
+        self._ours = 0  # the vdi that would be a part of an image if this failed
 
     def run(self) -> None:
         options = self._session.options
@@ -120,7 +121,7 @@ class _Import:
             by = f" by {', '.join(users)}" if users else ""
             fail(f"VDI {self._shown} {known.why}{by}", EXIT_EXISTS)
         if options.force:
-            orders.delete(call, self._name)
+            orders.delete(call, self._name, vid=vid)
             self._version = 0
         elif identity and identity == before.identity:
             complain(f"The import of {before.since} goes on")
@@ -151,7 +152,7 @@ class _Import:
         except BaseException:
             drop_note(self._volumes.call, self._note)
             raise
-        self._ours = True
+        self._ours = made.vid
         return open_remote(self._session, self._volumes, self._shown, vid=made.vid, secret=made.secret or None)
 
     def _open_begun(self) -> OpenDisk:
@@ -163,13 +164,13 @@ class _Import:
         labels = wanted(self._session)
         if labels:
             set_labels(self._session, self._shown, labels)
-        self._ours = True
+        self._ours = self._begun
         return opened
 
     def _remove(self) -> None:
         """Nothing is left of the vdi."""
         try:
-            orders.delete(self._volumes.call, self._name, force=True)
+            orders.delete(self._volumes.call, self._name, force=True, vid=self._ours)
             complain(f"VDI {self._shown} was not complete, and is deleted again")
         except (SheepdogError, KeyboardInterrupt):
             complain(f"VDI {self._shown} is not complete, and could not be deleted")

@@ -47,13 +47,14 @@ def _list(session: Session, inode: volume.Inode, header: Header) -> None:
 
 def _add(session: Session, inode: volume.Inode, header: Header) -> None:
     _, key = unlocked(session, inode, header)
-    _store(session, inode, lambda: header.add(_new(session), key, os.urandom))
+    _store(session, header, lambda: header.add(_new(session), key, os.urandom))
 
 
 def _change(session: Session, inode: volume.Inode, header: Header) -> None:
     slot, key = unlocked(session, inode, header)
-    _store(session, inode, lambda: header.add(_new(session), key, os.urandom))  # first: there is a good key at any time
-    _store(session, inode, lambda: header.remove(slot, os.urandom))
+    # The new key first: the volume has a good one at any time.
+    _store(session, header, lambda: header.add(_new(session), key, os.urandom))
+    _store(session, header, lambda: header.remove(slot, os.urandom))
     _tell_of_snapshots(session, inode)
 
 
@@ -67,7 +68,7 @@ def _remove(session: Session, inode: volume.Inode, header: Header) -> None:
         fail(f"There is no key {text}; 'dog vdi key list' shows those that there are", EXIT_USAGE)
     if len(header.slots()) == 1:
         fail("This is the last key: without it nobody could open the VDI any more. Add another one first", EXIT_USAGE)
-    _store(session, inode, lambda: header.remove(slot, os.urandom))
+    _store(session, header, lambda: header.remove(slot, os.urandom))
     _tell_of_snapshots(session, inode)
 
 
@@ -75,11 +76,17 @@ def _new(session: Session) -> bytes:
     return passphrase(session, f"New passphrase of VDI {session.arguments[0]}", option=NEW_OPTION, new=True)
 
 
-def _store(session: Session, inode: volume.Inode, change: Callable[[], list[Change]]) -> None:
+def _store(session: Session, header: Header, change: Callable[[], list[Change]]) -> None:
+    """The header has the change, unless the volume or its keys have changed while dog asked for a passphrase."""
     from sheepdog.client.plain import write_changes
 
     try:
+        before = header.revision
         changes = change()
+        inode = open_inode(session, session.arguments[0])
+        now = header_of(session, inode)
+        if now is None or now.revision != before:
+            fail("Another command has changed the VDI or its keys meanwhile; look at them, and repeat this one")
         with failing_with("Failed to write the keys: the VDI has those that it had"):
             write_changes(inode, changes)
     except (InvalidParameters, ConfigError) as error:

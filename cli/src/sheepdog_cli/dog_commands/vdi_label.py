@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 
-from sheepdog.client.orders import OrderRefused, change_settings, settings
+from sheepdog.client.orders import OrderRefused, change_volume_settings, settings
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model import labels
 from sheepdog.model.settings import LABELS, Change
@@ -35,7 +35,7 @@ def run(session: Session) -> None:
                 _print(session, now)
                 return
             try:
-                change_settings(
+                change_volume_settings(
                     session.call, [Change(LABELS, name, labels.pack(_changed(session, now, words)), version)]
                 )
                 return
@@ -54,7 +54,7 @@ def set_labels(session: Session, shown: str, wanted: Mapping[str, str]) -> None:
     :raises Quit: it has none; said on stderr.
     """
     try:
-        change_settings(session.call, [Change(LABELS, name_bytes(shown), labels.pack(wanted))])
+        change_volume_settings(session.call, [Change(LABELS, name_bytes(shown), labels.pack(wanted))])
     except (RequestError, ProtocolError, TransportError, ValueError) as error:
         fail(f"VDI {shown} was made, without its labels: {error}")
 

@@ -5,14 +5,15 @@ from __future__ import annotations
 import os
 import sys
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from sheepdog.client.orders import change_settings, settings
+from sheepdog.client.orders import OrderRefused, change_volume_settings, settings
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.rates import BURST_S_MAX, Rate, parse_bandwidth, parse_iops, parse_seconds, unpack_rate
 from sheepdog.model.settings import LIMIT, Change
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.ask_members import ask_members
 from sheepdog_cli.dog_commands.common import check_there
 from sheepdog_cli.dog_commands.labels import chosen
@@ -46,17 +47,32 @@ def run(session: Session) -> None:
         misuse("Please specify the vdi, or --label")
     try:
         check_there(session, named)
-        known = {name: unpack_rate(text) for name, (_, text) in settings(session.call, LIMIT).items()}
         names = [name_bytes(shown) for shown in named]
         if given:
-            wanted = {name: _wanted(session, known.get(name, Rate())) for name in names}
-            change_settings(session.call, [Change(LIMIT, name, rate.pack()) for name, rate in wanted.items()])
+            _change(session, names)
             return
+        known = {name: unpack_rate(text) for name, (_, text) in settings(session.call, LIMIT).items()}
     except TransportError:
         raise Quit(EXIT_SYSTEM) from None
     except (RequestError, ProtocolError) as error:
         fail(f"Failed to change the limits of vdis: {error}")
     _print(session, {name: known.get(name, Rate()) for name in names or sorted(known)}, _felt(session))
+
+
+def _change(session: Session, names: Sequence[bytes]) -> None:
+    """What another operator sets at the same time stays, where the options do not name it."""
+    while True:
+        known = settings(session.call, LIMIT)
+        changes = []
+        for name in names:
+            version, text = known.get(name, (0, None))
+            changes.append(Change(LIMIT, name, _wanted(session, unpack_rate(text) if text else Rate()).pack(), version))
+        try:
+            change_volume_settings(session.call, changes)
+            return
+        except OrderRefused as error:
+            if error.result != Result.AGAIN:
+                raise
 
 
 def _wanted(session: Session, rate: Rate) -> Rate:

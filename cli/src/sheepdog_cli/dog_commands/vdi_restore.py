@@ -12,12 +12,17 @@ from __future__ import annotations
 
 import shlex
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
 from sheepdog.client import orders, volume
+from sheepdog.client.volume_state import is_temporary
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.backup import BackupRecord, read_backup
 from sheepdog.model.inode import InodeHeader
+from sheepdog.model.settings import INCOMPLETE, OF_VOLUMES, Change
+from sheepdog_cli.dog_commands.closed_names import STREAM_RESTORE, ClosedName
 from sheepdog_cli.dog_commands.common import complain_object, open_inode
 from sheepdog_cli.dog_commands.vdi_delete import RESULT_NO_VDI, NotOpened, delete, refuse_used
 from sheepdog_cli.output import Progress
@@ -34,6 +39,7 @@ from sheepdog_cli.session import (
     name_bytes,
     name_text,
 )
+from sheepdog_cli.termination import cleaning_up_on_signals
 from sheepdog_cli.values import NO_SELECTOR
 
 HEADER_BYTES = 8
@@ -62,24 +68,56 @@ def run(session: Session) -> None:
         # For a while the name has other content, which a guest would write into.
         refuse_used(session, shown, NO_SELECTOR, f"Failed to restore {shown}", "Close it first.")
     current = _current(session, shown)
-    resume_vid = _make_room(session, shown, current)
+    try:
+        with cleaning_up_on_signals():
+            made = _restore(session, shown, base, current, read)
+    except (RequestError, TransportError, ProtocolError) as error:
+        fail(f"Failed to restore {shown}: {error}")
+    _say_where(session, shown, made)
+
+
+def _restore(session: Session, shown: str, base: volume.Inode, current: volume.Inode | None, read: object) -> int:
+    """The number of the restored snapshot."""
+    name = ClosedName(session.call, name_bytes(shown))
+    ours = _takes_orders(session, shown)
+    settings = _settings(session, shown) if ours else []  # they go with the working vdi, if that is deleted
+    resume = _make_room(session, shown, current, careful=ours)
+    orders.change_settings(session.call, settings)
+    resume_vid = resume.vid if resume else 0
     made = _create(session, shown, base.header, base_vid=base.vid, snapshot=resume_vid == _vid_of(current))
     like = base.header if current is None else current.header
     try:
+        if ours:
+            back = f"dog vdi rollback -s {resume.snap_id if resume else base.header.snap_id} {shlex.quote(shown)}"
+            name.close(made, f"{STREAM_RESTORE}; if that was interrupted, this brings the volume back: {back}")
         _apply(session, base, made, read)
     except (Quit, KeyboardInterrupt):
-        _undo(session, shown, like, resume_vid)
+        _undo(session, shown, like, resume_vid, settings)
         raise
     _create(session, shown, like, base_vid=resume_vid or made, snapshot=True)
-    _say_where(session, shown, made)
+    name.open()
+    return made
+
+
+def _takes_orders(session: Session, shown: str) -> bool:
+    """A sheep that does not is asked for nothing that the original dog does not ask for."""
+    try:
+        return orders.order(session.call, "users", name=name_bytes(shown), id=0, tag=b"") is not None
+    except orders.OrderRefused:
+        return True
+
+
+def _settings(session: Session, shown: str) -> list[Change]:
+    name = name_bytes(shown)
+    known = ((subject, orders.settings(session.call, subject).get(name)) for subject in OF_VOLUMES)
+    return [Change(subject, name, its[1]) for subject, its in known if its and subject != INCOMPLETE]
 
 
 def _say_where(session: Session, shown: str, made: int) -> None:
     """stderr says which snapshot was made, and how to go on from it: people expect the volume itself to be restored."""
     number = "ID"
     with suppress(RequestError, TransportError, ProtocolError):
-        # An original sheep is asked for nothing that the original dog does not ask for.
-        if orders.order(session.call, "users", name=name_bytes(shown), id=0, tag=b"") is not None:
+        if _takes_orders(session, shown):
             number = str(volume.Inode.read(session.call, made, header_only=True).header.snap_id)
     complain(f"The restored state is {f'snapshot {number}' if number != 'ID' else 'the newest snapshot'} of {shown}.")
     complain("The volume itself is as it was. To go back to the restored state:")
@@ -112,18 +150,36 @@ def _current(session: Session, shown: str) -> volume.Inode | None:
         raise Quit(EXIT_FAILURE) from None
 
 
-def _make_room(session: Session, shown: str, current: volume.Inode | None) -> int:
-    """The vid that the next working vdi must have as its parent; 0 for the restored one itself."""
+class _Resume(NamedTuple):
+    """What the next working vdi must have as its parent."""
+
+    vid: int
+    snap_id: int
+
+
+def _make_room(session: Session, shown: str, current: volume.Inode | None, *, careful: bool) -> _Resume | None:
+    """``None`` stands for the restored snapshot itself.
+
+    :param careful: the parent is read too: it may be deleted, or have objects that the working vdi has discarded.
+    """
     if current is None:
-        return 0
-    changed = any(vid == current.vid for _, vid in current.map.items())
-    if changed or not current.header.parent_vdi_id:
-        return current.vid
+        return None
+    header, kept = current.header, _Resume(current.vid, current.header.snap_id)
+    if not header.parent_vdi_id or any(vid == current.vid for _, vid in current.map.items()):
+        return kept
+    snap_id = 0
+    if careful:
+        parent = volume.Inode.read(session.call, header.parent_vdi_id)
+        # A backup or a mirror may remove its own snapshot at any time.
+        lasting = parent.header.name == header.name and not is_temporary(name_text(parent.header.tag))
+        if not lasting or list(parent.map.items()) != list(current.map.items()):
+            return kept
+        snap_id = parent.header.snap_id
     try:
         delete(session, shown, inode=current)
     except (NotOpened, Quit):
         fail("Failed to delete the current state")
-    return current.header.parent_vdi_id
+    return _Resume(header.parent_vdi_id, snap_id)
 
 
 def _create(session: Session, shown: str, like: InodeHeader, *, base_vid: int, snapshot: bool) -> int:
@@ -176,11 +232,12 @@ def _check(record: BackupRecord, disk: volume.Volume) -> None:
         raise ProtocolError(f"a backup record for object {record.index} does not fit the vdi")
 
 
-def _undo(session: Session, shown: str, like: InodeHeader, resume_vid: int) -> None:
+def _undo(session: Session, shown: str, like: InodeHeader, resume_vid: int, settings: Sequence[Change]) -> None:
     """After a failure: the half restored vdi is gone and the name has its working vdi back."""
     try:
         delete(session, shown)
         if resume_vid:
             _create(session, shown, like, base_vid=resume_vid, snapshot=False)
+            orders.change_settings(session.call, settings)
     except Exception:
         complain("failed to resume the current vdi")

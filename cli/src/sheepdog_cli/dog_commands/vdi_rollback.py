@@ -8,6 +8,8 @@ from contextlib import suppress
 from sheepdog.client import orders, volume
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.inode import InodeHeader
+from sheepdog.model.settings import DETAILS, INCOMPLETE, Change
+from sheepdog_cli.dog_commands.closed_names import STREAM_RESTORE
 from sheepdog_cli.dog_commands.common import complain_object, open_inode
 from sheepdog_cli.dog_commands.vdi_delete import RESULT_VDI_LOCKED, NotOpened, delete, refuse_used, wait_freed
 from sheepdog_cli.output import confirm
@@ -29,6 +31,7 @@ def run(session: Session) -> None:
             refuse_used(session, shown, NO_SELECTOR, f"Failed to roll {shown} back", ADVICE)
         confirm(QUESTION)
     try:
+        note = _interrupted_restore(session, shown)
         answer = orders.order(
             session.call,
             "rollback",
@@ -39,6 +42,9 @@ def run(session: Session) -> None:
             batch=options.get("nr-batched-reclamation", 0),
             pause=1000 * options.get("reclamation-interval", 0),
         )
+        if note:
+            opened = [Change(INCOMPLETE, name_bytes(shown), None)]
+            orders.change_each(session.call, {orders.Expected(name_bytes(shown), note=note): opened})
     except RequestError as error:
         if error.result == RESULT_VDI_LOCKED:
             fail(f"Failed to roll {shown} back: {error}. {ADVICE}")
@@ -54,11 +60,24 @@ def run(session: Session) -> None:
         vid = _in_steps(session, shown, header)
     else:
         vid = int(answer["vid"])
+        if answer.get("keys") == "snapshot":
+            complain(f"{shown} now opens with the passphrases that it had when the snapshot was made.")
         if answer.get("gone"):
             wait_freed(session, f"The former state of {shown}", int(answer["gone"]))
     if options.verbose:
         prefix = "" if options.raw else "New VDI ID of rollbacked VDI: "
         sys.stdout.write(f"{prefix}{vid:x}\n")
+
+
+def _interrupted_restore(session: Session, shown: str) -> str:
+    """The note that ``dog vdi restore`` has left on the volume, which a rollback ends; empty if it is complete.
+
+    :raises Quit: it is incomplete for another reason; said on stderr.
+    """
+    _, note = orders.settings(session.call, INCOMPLETE).get(name_bytes(shown), (0, ""))
+    if note and not note.startswith(STREAM_RESTORE):
+        fail(f"Failed to roll {shown} back: it {note.partition(DETAILS)[0]}")
+    return note
 
 
 def _in_steps(session: Session, shown: str, header: InodeHeader) -> int:
