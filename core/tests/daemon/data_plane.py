@@ -50,9 +50,7 @@ class Plane:
         self.unsettled = Unsettled()
         self.clock = clock = SystemClock()
         self.dispatcher = Dispatcher(self.state, self.outbox, spawn, clock.monotonic)
-        self.server = Server(
-            self.dispatcher, self.outbox, self.unsettled.abandon, lambda *read: self.gateway.submit_read(*read)
-        )
+        self.server = Server(self.dispatcher, self.outbox, self.unsettled.abandon, None)
         self.peers = PeerPool(transport, self.outbox, clock, spawn)
         self.placer = Placer(
             self.state,

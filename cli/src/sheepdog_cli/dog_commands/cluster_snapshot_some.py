@@ -12,10 +12,19 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 
 from sheepdog.client import admin, orders, volume
+from sheepdog.client.encryption_record import set_record
 from sheepdog.errors import ProtocolError, RequestError
 from sheepdog.model.farm import TrunkEntry
 from sheepdog.model.ids import data_oid, inode_oid, vmstate_oid
-from sheepdog.model.inode import InodeHeader, allocated, map_offset, map_view, object_count
+from sheepdog.model.inode import (
+    ENCRYPTION_OFFSET,
+    InodeHeader,
+    allocated,
+    encryption_record,
+    map_offset,
+    map_view,
+    object_count,
+)
 from sheepdog_cli.dog_commands.closed_names import ClosedName
 from sheepdog_cli.dog_commands.farm import Farm, FarmError
 from sheepdog_cli.dog_commands.vdi_delete import NotOpened, delete
@@ -187,6 +196,8 @@ def _fill(session: Session, vdi: SavedVdi, position: int, inode: volume.Inode, p
             flags=volume.FLAG_DIRECT,
         )  # fmt: skip
 
+    saved = memoryview(vdi.load(inode_oid(header.vdi_id)))
+    set_record(inode, encryption_record(saved[ENCRYPTION_OFFSET:]))
     entries = map_view(inode.buffer)
     changed = []
     for index, owner in vdi.changed(position):

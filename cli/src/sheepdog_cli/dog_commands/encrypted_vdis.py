@@ -1,4 +1,4 @@
-"""Which vdis of a listing are encrypted. Their first bytes tell, which are read of many at once."""
+"""Which vdis of a listing are encrypted. Their first bytes and their inodes tell, which are read of many at once."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from itertools import islice
 from sheepdog.client import volume
 from sheepdog.encryption.mark import HEADER_BYTES_MIN, MARK_BYTES, is_marked
 from sheepdog.errors import InvalidParameters, TransportError
-from sheepdog.model.ids import data_oid
+from sheepdog.model.ids import data_oid, inode_oid
+from sheepdog.model.inode import ENCRYPTION_BYTES, ENCRYPTION_OFFSET, PLAIN
 from sheepdog_cli.dog_commands.vdi_walk import AT_ONCE, WalkedVdi
 from sheepdog_cli.session import EXIT_SYSTEM, Quit, Session
 
@@ -23,7 +24,9 @@ def with_payloads(session: Session, walked: Iterable[WalkedVdi]) -> Iterator[tup
         large = [vdi for vdi in some if vdi.header.vdi_size > HEADER_BYTES_MIN]
         owners = {vdi.header.vdi_id: owner for vdi in large if (owner := vdi.first_owner())}
         begins = _read(session, [(data_oid(owner, 0), 0, MARK_BYTES) for owner in owners.values()])
-        marked = {vid for vid, begin in zip(owners, begins, strict=True) if is_marked(begin)}
+        alike = [vid for vid, begin in zip(owners, begins, strict=True) if is_marked(begin)]
+        records = _read(session, [(inode_oid(vid), ENCRYPTION_OFFSET, ENCRYPTION_BYTES) for vid in alike])
+        marked = {vid for vid, record in zip(alike, records, strict=True) if record != PLAIN}
         for vdi in some:
             vid = vdi.header.vdi_id
             yield vdi, _payload(session, vdi, owners[vid]) if vid in marked else None

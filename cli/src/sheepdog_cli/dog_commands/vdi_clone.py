@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 from sheepdog.client import orders, volume
 from sheepdog.client.claims import Claim, new_note
+from sheepdog.client.encryption_record import record_of, set_record
 from sheepdog.client.orders import SheepTooOld, Superseded
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.ids import data_oid
@@ -132,6 +133,7 @@ def _remove(session: Session, target: str, vid: int) -> None:
 
 def _fill(session: Session, source: volume.Inode, vid: int, *, holes: bool) -> None:
     target = volume.Inode.read(session.call, vid)
+    set_record(target, record_of(source))
     disk = volume.Volume(target, flags=volume.FLAG_DIRECT)
     size = source.header.vdi_size
     progress = Progress(size)

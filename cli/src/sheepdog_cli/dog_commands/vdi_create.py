@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from sheepdog.client import admin, volume
 from sheepdog.encryption.mark import header_bytes, stored_bytes
 from sheepdog.errors import ConfigError, ProtocolError, RequestError, TransportError
-from sheepdog.model.inode import object_count
+from sheepdog.model.inode import ENCRYPTED, object_count
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, HYPERVOLUME_SHIFT, flat_bytes_max
 from sheepdog_cli.dog_commands.common import check_meant, choose_redundancy, complain_object, strips_of, volume_size
 from sheepdog_cli.dog_commands.labels import wanted
@@ -125,10 +125,13 @@ def _encryption(session: Session, shown: str, object_bytes: int) -> tuple[bytes,
 
 def _encrypt(session: Session, shown: str, vid: int, changes: list[Change]) -> None:
     """The vdi is encrypted, or there is none."""
+    from sheepdog.client.encryption_record import set_record
     from sheepdog.client.plain import write_changes
 
     try:
-        write_changes(volume.Inode.read(session.call, vid), changes)
+        inode = volume.Inode.read(session.call, vid)
+        set_record(inode, ENCRYPTED)  # first: a guest that comes too early is refused, and does not get a plain disk
+        write_changes(inode, changes)
     except (RequestError, TransportError, KeyboardInterrupt) as error:
         with suppress(RequestError, TransportError):
             volume.delete_vdi(session.call, name_bytes(shown))

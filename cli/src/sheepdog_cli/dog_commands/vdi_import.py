@@ -18,10 +18,12 @@ from dataclasses import replace
 from typing import NoReturn
 
 from sheepdog.client import orders, volume
+from sheepdog.client.encryption_record import write_record
 from sheepdog.client.orders import OrderRefused
 from sheepdog.client.remote_volumes import ClusterVolumes
 from sheepdog.encryption.mark import stored_bytes
 from sheepdog.errors import RequestError, SheepdogError
+from sheepdog.model.inode import PLAIN
 from sheepdog.model.limits import flat_bytes_max
 from sheepdog.wire.remote_volumes import DATA_BYTES_MAX
 from sheepdog.wire.results import Result
@@ -153,10 +155,12 @@ class _Import:
             drop_note(self._volumes.call, self._note)
             raise
         self._ours = made.vid
+        self._record_plain(made.vid)
         return open_remote(self._session, self._volumes, self._shown, vid=made.vid, secret=made.secret or None)
 
     def _open_begun(self) -> OpenDisk:
         """What fails here loses nothing: a passphrase can be wrong."""
+        self._record_plain(self._begun)
         opened = open_remote(self._session, self._volumes, self._shown, vid=self._begun)
         if "encrypted" in self._session.options and not opened.begin:
             opened.disk.close()
@@ -166,6 +170,11 @@ class _Import:
             set_labels(self._session, self._shown, labels)
         self._ours = self._begun
         return opened
+
+    def _record_plain(self, vid: int) -> None:
+        """An image that begins like an encrypted vdi does not become one."""
+        if "encrypted" not in self._session.options:
+            write_record(self._volumes.call, vid, PLAIN)
 
     def _remove(self) -> None:
         """Nothing is left of the vdi."""

@@ -10,8 +10,11 @@ from contextlib import suppress
 from typing import BinaryIO, NoReturn
 
 from sheepdog.client import volume
-from sheepdog.encryption.mark import MARK_BYTES, is_marked
+from sheepdog.client.encryption_record import set_record
+from sheepdog.encryption.mark import HEAD_BYTES, MARK_BYTES, SUBSYSTEM, is_marked
 from sheepdog.errors import RequestError, TransportError
+from sheepdog.model.inode import ENCRYPTED, PLAIN
+from sheepdog.wire.results import Result
 from sheepdog_cli.containers import LOOK_BYTES, advice, recognize
 from sheepdog_cli.dog_commands.common import complain_object, open_inode, volume_size
 from sheepdog_cli.dog_commands.passphrases import OPTION as PASSPHRASE_OPTION
@@ -143,6 +146,7 @@ def _write(session: Session) -> None:
         length = waiting
     if length is not None and length > room:
         _does_not_fit(session, offset, disk.size, f"{length} bytes", "nothing was written")
+    _record_encryption(disk, source, offset, as_stored=as_stored)
     progress = Progress(min(room if length is None else length, waiting))
     try:
         for piece in volume.split(disk.base + offset, room if length is None else length, inode.object_bytes):
@@ -152,6 +156,23 @@ def _write(session: Session) -> None:
         progress.end()
     if length is None and not _is_endless(sys.stdin.buffer) and source.fill(memoryview(bytearray(1))):
         _does_not_fit(session, offset, disk.size, "all of the input", f"the first {room} bytes were written")
+
+
+def _record_encryption(disk: volume.Volume, source: _Source, offset: int, *, as_stored: bool) -> None:
+    """Only ``--encrypted`` makes the vdi an encrypted one, whatever the input looks like."""
+    if as_stored and offset == 0:
+        record = ENCRYPTED
+    elif not as_stored and not disk.base and offset < HEAD_BYTES and SUBSYSTEM in source.look(HEAD_BYTES):
+        record = PLAIN
+    else:
+        return
+    try:
+        set_record(disk.inode, record)
+    except (RequestError, TransportError) as error:
+        if record == PLAIN and error.result == Result.NOT_PERMITTED:
+            return  # for a client certificate the sheep records it
+        complain_object(error)
+        fail("Failed to write VDI", EXIT_FAILURE)
 
 
 def _refuse_unmarked(head: bytes) -> None:

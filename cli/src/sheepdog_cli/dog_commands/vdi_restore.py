@@ -17,13 +17,16 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from sheepdog.client import orders, volume
+from sheepdog.client.encryption_record import set_record
 from sheepdog.client.volume_state import is_temporary
+from sheepdog.encryption.mark import HEAD_BYTES, SUBSYSTEM
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.backup import BackupRecord, read_backup
-from sheepdog.model.inode import InodeHeader
+from sheepdog.model.inode import PLAIN, InodeHeader
 from sheepdog.model.settings import INCOMPLETE, OF_VOLUMES, Change
 from sheepdog_cli.dog_commands.closed_names import STREAM_RESTORE, ClosedName
 from sheepdog_cli.dog_commands.common import complain_object, open_inode
+from sheepdog_cli.dog_commands.passphrases import header_of
 from sheepdog_cli.dog_commands.vdi_delete import RESULT_NO_VDI, NotOpened, delete, refuse_used
 from sheepdog_cli.output import Progress
 from sheepdog_cli.session import (
@@ -211,6 +214,8 @@ def _apply(session: Session, base: volume.Inode, vid: int, read: object) -> None
     try:
         for record in read_backup(read):  # type: ignore[arg-type]  # a function of one int
             _check(record, disk)
+            if not record.index and SUBSYSTEM in bytes(record.data[:HEAD_BYTES]) and header_of(session, base) is None:
+                set_record(disk.inode, PLAIN)  # a guest wrote that, and a stream has no place for the record
             disk.write_piece(volume.Piece(record.index, record.offset, len(record.data)), record.data)
             progress.set(min((record.index + 1) * disk.inode.object_bytes, disk.size))
         progress.set(disk.size)

@@ -13,9 +13,10 @@ from sheepdog.client.admin import Call
 from sheepdog.client.attributes import replace_attributes
 from sheepdog.client.claims import Claim, new_note
 from sheepdog.client.connection import Buffer
+from sheepdog.client.encryption_record import read_record, write_record
 from sheepdog.client.volume_state import VolumeState
 from sheepdog.model.ids import data_oid, inode_oid
-from sheepdog.model.inode import map_offset
+from sheepdog.model.inode import encryption_record, map_offset
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.settings import INCOMPLETE, LABELS, LIMIT, SCHEDULE, Change
 from sheepdog.toolkit.volume_info import encode_name
@@ -88,6 +89,12 @@ class Filling:
             create = False
         if not create:
             self._name(index, self._state.vid)
+
+    def record_encryption(self, record: str) -> None:
+        """The volume is plain or encrypted as its source is: ``record`` is from ``VolumeStates.encryption``."""
+        wanted = encryption_record(record.encode())
+        if read_record(self._states.call, self._state.vid) != wanted:
+            write_record(self._states.call, self._state.vid, wanted)
 
     def clear(self, index: int) -> None:
         """There is no such object any more."""

@@ -50,6 +50,7 @@ class Transfers:
         :raises RequestError: an object cannot be read or written, or a snapshot was deleted meanwhile.
         """
         filling = Filling(self._target, copy)
+        filling.record_encryption(self._source.encryption(state))
         now, before = _owners(self._source, state, copy.span), _owners(self._source, base, copy.span)
         first = _owners(self._target, ground, copy.span)
         changed = [

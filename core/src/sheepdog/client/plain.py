@@ -6,15 +6,16 @@ from collections.abc import Iterable, Sequence
 
 from sheepdog.client.admin import Call
 from sheepdog.client.connection import Buffer
+from sheepdog.client.encryption_record import read_record, record_of
 from sheepdog.client.volume import Inode, ObjectReadError, Piece, Volume, read_object
 from sheepdog.contracts.outside import RemoteVolume
 from sheepdog.encryption.keyslots import WrongPassphrase
 from sheepdog.encryption.luks import HEAD_BYTES, Change, Header
-from sheepdog.encryption.mark import HEADER_BYTES_MIN
+from sheepdog.encryption.mark import HEADER_BYTES_MIN, SUBSYSTEM
 from sheepdog.encryption.sectors import BLOCK_BYTES
 from sheepdog.errors import InvalidParameters
 from sheepdog.model.ids import data_oid
-from sheepdog.model.inode import HEADER_BYTES, MAP_ENTRY_BYTES, MAP_OFFSET, InodeHeader
+from sheepdog.model.inode import ENCRYPTED, HEADER_BYTES, MAP_ENTRY_BYTES, MAP_OFFSET, PLAIN, InodeHeader
 
 EDGE = BLOCK_BYTES - 1
 
@@ -26,7 +27,12 @@ def read_header(inode: Inode) -> Header | None:
     :raises ObjectReadError: refused.
     """
     owner = _first_owner(inode) if inode.header.vdi_size > HEADER_BYTES_MIN else 0
-    return Header.read(read_object(inode.call, data_oid(owner, 0), HEAD_BYTES, direct=False)) if owner else None
+    begin = read_object(inode.call, data_oid(owner, 0), HEAD_BYTES, direct=False) if owner else b""
+    record = read_record(inode.call, inode.vid) if SUBSYSTEM in begin else record_of(inode)
+    header = None if record == PLAIN else Header.read(begin)
+    if record == ENCRYPTED and header is None:
+        raise InvalidParameters("its LUKS2 header is gone")
+    return header
 
 
 def payload_offset(call: Call, header: InodeHeader) -> int:

@@ -17,6 +17,7 @@ from sheepdog.client.absence import absent_vdis
 from sheepdog.client.attributes import attribute_objects, read_attributes
 from sheepdog.client.claims import Claim, new_note
 from sheepdog.client.connection import open_socket
+from sheepdog.client.encryption_record import read_record
 from sheepdog.client.filling import BY_OPERATORS, Filling, NewVolume
 from sheepdog.client.gateways import Gateways
 from sheepdog.client.headers import VolumeHeader, volume_headers
@@ -311,6 +312,13 @@ class VolumeStates:
         """
         length = min(objects, MAP_ENTRIES) * MAP_ENTRY_BYTES
         return bytes(volume.read_object(self.call, inode_oid(vid), length, offset=MAP_OFFSET)) if length else b""
+
+    def encryption(self, state: VolumeState) -> str:
+        """What its inode records about encryption, as text; empty for nothing.
+
+        :raises ObjectReadError: the inode cannot be read.
+        """
+        return read_record(self.call, state.vid).rstrip(b"\0").decode()
 
     def read(self, owner: int, index: int, offset: int, length: int) -> bytearray:
         """Bytes of an object, by its owner.

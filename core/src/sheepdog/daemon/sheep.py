@@ -47,6 +47,7 @@ from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.recovery.notes import Notes
 from sheepdog.daemon.recovery.progress import ProgressReport
 from sheepdog.daemon.recovery.recovery import Recovery
+from sheepdog.daemon.requests.client_access import Inodes
 from sheepdog.daemon.requests.dispatch import CLIENT_IO, Dispatcher
 from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.requests.peers import PeerPool
@@ -76,7 +77,7 @@ from sheepdog.daemon.volumes.throttles import Throttles
 from sheepdog.daemon.volumes.volume_keys import VolumeKeys
 from sheepdog.daemon.volumes.volumes import GatewayVolumes
 from sheepdog.encryption.passphrases import Passphrases
-from sheepdog.errors import TransportError
+from sheepdog.errors import SheepdogError, TransportError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.health import LOOPBACK_NOTICE
 from sheepdog.model.node import Node, NodeId
@@ -164,7 +165,10 @@ class Sheep:
         self.state.recovery_disabled = parts.notes.progress.disabled
         self.dispatcher = Dispatcher(self.state, self.outbox, self.spawn, clock.monotonic)
         self.server = Server(
-            self.dispatcher, self.outbox, self.unsettled.abandon, lambda *read: self.gateway.submit_read(*read)
+            self.dispatcher,
+            self.outbox,
+            self.unsettled.abandon,
+            Inodes(lambda *read: self.gateway.submit_read(*read), self._settle_encryption),
         )
         self.peers = PeerPool(services.transport, self.outbox, clock, self.spawn, self.state.object_bytes_max)
         schemes = Schemes(parts.redundancies, self.state.codings, config.redundancy)
@@ -249,7 +253,7 @@ class Sheep:
         self.volumes = GatewayVolumes(self.gateway, self.control, self.spawn, self.stats)
         keys = self.control.orders.keys = VolumeKeys(parts.passphrases)
         self.plain_volumes = PlainVolumes(
-            self.volumes, self.gateway, keys, services.executor, self.control.refuse_incomplete
+            self.volumes, self.gateway, keys, services.executor, self.control.refuse_incomplete, self.control.present
         )
         self.control.vdis.users.here = self.volumes.users
         self.control.follow(self.volumes)
@@ -299,6 +303,17 @@ class Sheep:
 
     def _leads(self) -> bool:
         return self.state.serving and not self.state.joining and self.control.membership.oldest
+
+    def _settle_encryption(self, vid: int, done: Callable[[int, bool], None]) -> None:
+        async def settle() -> None:
+            try:
+                answer = 0, await self.plain_volumes.settle(vid)
+            except SheepdogError as error:
+                answer = error.result, False
+            with self.outbox:
+                done(*answer)
+
+        self.spawn(settle)
 
     def _limits_changed(self) -> None:
         self.volumes.limit(self.throttles.of)

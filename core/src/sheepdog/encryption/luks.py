@@ -17,15 +17,13 @@ from uuid import UUID
 
 from sheepdog.encryption import keyslots
 from sheepdog.encryption.keyslots import Fields, WrongPassphrase
-from sheepdog.encryption.mark import FIELDS, MAGICS, SECTOR_BYTES, SUBSYSTEM, is_marked, payload_bytes
+from sheepdog.encryption.mark import COPY_BYTES, FIELDS, MAGICS, SECTOR_BYTES, SUBSYSTEM, is_marked, payload_bytes
+from sheepdog.encryption.mark import HEAD_BYTES as HEAD_BYTES
 from sheepdog.encryption.sectors import SectorCipher
 from sheepdog.errors import InvalidParameters
 
 KiB = 1024
 
-COPY_BYTES = 16 * KiB  # of each of the two copies
-HEAD_BYTES = 2 * COPY_BYTES
-"""So much at the beginning of a volume tells whether it is encrypted, and how."""
 AREA_BYTES = 252 * KiB  # of one key slot
 SLOTS_MAX = 15
 

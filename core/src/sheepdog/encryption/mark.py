@@ -9,6 +9,9 @@ MiB = 1024 * 1024
 HEADER_BYTES_MIN = 4 * MiB  # room for 15 keys
 SECTOR_BYTES = 4096
 MARK_BYTES = 512
+COPY_BYTES = 16 * 1024  # of each of the two copies of a header
+HEAD_BYTES = 2 * COPY_BYTES
+"""So much at the beginning of an encrypted volume tells how it is encrypted."""
 MAGICS = (b"LUKS\xba\xbe", b"SKUL\xba\xbe")
 SUBSYSTEM = b"sheepdog"
 

@@ -39,6 +39,11 @@ NR_COPIES_OFFSET = 554
 BTREE_COUNTER_OFFSET = 568
 FIELDS_BYTES = 572  # of the header that mean something; the rest is zero
 
+# Whether the volume is encrypted. Anything else there says nothing: up to 0.8 it was a vid, whose last byte is zero.
+ENCRYPTION_OFFSET = 572
+ENCRYPTION_BYTES = 4
+PLAIN, ENCRYPTED, UNRECORDED = b"open", b"luks", bytes(ENCRYPTION_BYTES)
+
 # name, tag, create_time, snap_ctime, vm_clock_nsec, vdi_size, vm_state_size, copy_policy, store_policy, nr_copies,
 # block_size_shift, snap_id, vdi_id, parent_vdi_id, btree_counter
 _HEADER = Struct("<256s256sQQQQQBBBBIIII")
@@ -49,6 +54,12 @@ assert sys.byteorder == "little", "maps are viewed in place, so the host must be
 
 _SCAN_BYTES = 4096
 _SCAN_ZEROS = bytes(_SCAN_BYTES)
+
+
+def encryption_record(stored: Buffer) -> bytes:
+    """``PLAIN``, ``ENCRYPTED`` or ``UNRECORDED``, from the bytes at ``ENCRYPTION_OFFSET``."""
+    record = bytes(stored[:ENCRYPTION_BYTES])
+    return record if record in (PLAIN, ENCRYPTED) else UNRECORDED
 
 
 def check_name(name: bytes, what: str = "name") -> bytes:

@@ -67,6 +67,21 @@ class IdentifiedSource(Protocol):
         """Whether the state has not been deleted."""
 
 
+@runtime_checkable
+class SourceOfEncryption(Protocol):
+    """A ``Source`` that records whether a state is encrypted, so that its first bytes need not decide."""
+
+    def encryption(self, state: Any) -> str:  # Any: as above
+        """The record; empty if there is none."""
+
+
+def encryption_records(source: Source, states: Iterable[State]) -> dict[str, str]:
+    """The records of those states that have one, by their ids."""
+    if not isinstance(source, SourceOfEncryption):
+        return {}
+    return {state_id(state): record for state in states if (record := source.encryption(state))}
+
+
 def cluster_id(source: Source) -> str:
     """Empty if the source has none."""
     return source.identity() if isinstance(source, IdentifiedSource) else ""
@@ -116,6 +131,9 @@ class MadeInFull(Made, Protocol):
 
     def set_attributes(self, attributes: Mapping[bytes, bytes]) -> None:
         """The volume has exactly these."""
+
+    def record_encryption(self, record: str) -> None:
+        """The volume has that record of ``SourceOfEncryption``."""
 
 
 class Target(Protocol):

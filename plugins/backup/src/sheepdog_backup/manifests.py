@@ -12,7 +12,7 @@ import time
 from base64 import b64decode, b64encode
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
@@ -77,6 +77,7 @@ class Backup:
     :param repairs: what ``repairs.repairs`` said when it was made.
     :param attributes: ``None`` if they were not saved.
     :param snapshots: the oldest first.
+    :param encryption: whether the volume and its snapshots are encrypted, as the cluster recorded it, by state.
     """
 
     name: str
@@ -97,6 +98,7 @@ class Backup:
     repairs: str = ""
     attributes: Mapping[bytes, bytes] | None = None
     snapshots: Sequence[Snapshot] = ()
+    encryption: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def block_bytes(self) -> int:
@@ -136,6 +138,7 @@ class Backup:
                 "repairs": self.repairs,
                 "attributes": _pack_attributes(self.attributes),
                 "snapshots": [[*one[:-1], _pack_lists(one.lists)] for one in self.snapshots],
+                "encryption": dict(self.encryption),
             },
         )
 
@@ -168,6 +171,7 @@ class Backup:
                     Snapshot(str(tag), str(state), int(size), int(used), int(groups), _unpack_lists(lists))
                     for tag, state, size, used, groups, lists in fields.get("snapshots", ())
                 ],
+                {str(state): str(record) for state, record in fields.get("encryption", {}).items()},
             )
         except (KeyError, TypeError, ValueError, AttributeError):
             raise Damaged(f"{file} is damaged") from None

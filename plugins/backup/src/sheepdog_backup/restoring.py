@@ -83,6 +83,7 @@ class Restoration:
         else:
             for number in range(len(made.snapshots), len(stages)):
                 made.resize(stages[number].size_bytes)
+                made.record_encryption(backup.encryption.get(stages[number].state, ""))
                 self._done = sum(stage.used_bytes for stage in stages[:number])
                 self._fill(made, stages[number], stages[number - 1] if number else None)
                 if number < len(tags):

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from sheepdog.api import RequestError, SheepdogError
-from sheepdog_backup.cluster import Source, State, cluster_id, exists, state_id
+from sheepdog_backup.cluster import Source, State, cluster_id, encryption_records, exists, state_id
 from sheepdog_backup.history import Entry, adopt, entry_of, histories, of_cluster
 from sheepdog_backup.listing import files_of
 from sheepdog_backup.manifests import UNFINISHED, Backup, Snapshot, file_name, new_run, read_many
@@ -251,6 +251,9 @@ class Saving:
             sequence=plan.sequence, volume=details.identity, attributes=details.attributes,
             snapshots=self._snapshots(details.snapshots, current, plan.last),
         )  # fmt: skip
+        saved = {snapshot.state for snapshot in backup.snapshots}
+        states = [current.state, *(state for state in details.snapshots if state_id(state) in saved)]
+        backup = replace(backup, encryption=encryption_records(self._source, states))
         self._keep(visit, backup)
         for base in plan.bases:
             if base.state != current.state:

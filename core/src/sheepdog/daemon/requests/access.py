@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from sheepdog.contracts.transport import Channel
-from sheepdog.daemon.requests.client_access import ClientAccess, ReadObject
+from sheepdog.daemon.requests.client_access import ClientAccess, Inodes
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.identity import Identity, Role
 from sheepdog.toolkit.audit import audit
@@ -95,13 +95,13 @@ class Gate:
     """Stands between one connection and the handlers."""
 
     def __init__(
-        self, identity: Identity, state: SheepState, read: ReadObject, handle: Callable[[Any, Request], None]
+        self, identity: Identity, state: SheepState, inodes: Inodes, handle: Callable[[Any, Request], None]
     ) -> None:
         """:param handle: where permitted requests go, with the connection."""
         self._identity = identity
         self._handle = handle
         self._permitted = {opcode for opcode, least in LEAST.items() if _RANK[identity.role] >= least}
-        self._client = ClientAccess(identity.volumes, state, read) if identity.role is Role.CLIENT else None
+        self._client = ClientAccess(identity.volumes, state, inodes) if identity.role is Role.CLIENT else None
         self._told: set[int] = set()  # opcodes of which a refusal is in the log
         self._refused = 0
 

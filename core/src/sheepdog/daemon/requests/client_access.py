@@ -4,6 +4,7 @@ A client reads its working volumes and their snapshots. Of other volumes it read
 one of its own names that object. It changes working volumes alone, and only within their size: it writes and creates
 their data objects, and sets map entries to the volume's own number or to none. So it can give up a reference once, and
 can never claim one. In a hypervolume, whose map is a tree, it writes existing objects and follows no map to others.
+It cannot change the LUKS2 header of an encrypted volume, by which the sheep decides how much work a key takes.
 
 ``refusal`` decides from the header alone, before the body is received. ``check`` then decides what depends on the body
 or on a stored inode.
@@ -12,9 +13,10 @@ or on a stored inode.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from sheepdog.daemon.state import SheepState
+from sheepdog.encryption.mark import HEADER_BYTES_MIN
 from sheepdog.errors import InvalidParameters
 from sheepdog.model.ids import btree_oid, data_oid, index_of, inode_oid, is_inode, vid_of, vmstate_oid
 from sheepdog.model.inode import (
@@ -27,13 +29,12 @@ from sheepdog.model.inode import (
     InodeHeader,
     map_offset,
 )
+from sheepdog.model.limits import BLOCK_SIZE_SHIFT_DEFAULT
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.payloads import VdiRequest, unpack_names
 from sheepdog.wire.results import Result
 
-ReadObject: TypeAlias = Callable[[int, int, int, Callable[[int, Any], None]], None]
-"""``read(oid, offset, length, done)``, then ``done(result, bytes)``."""
 Verdict: TypeAlias = Callable[[int], None]
 """Called once: with 0 if the request may go on, otherwise with the result code of its refusal."""
 
@@ -41,13 +42,25 @@ SHOWN_MAX = 1 << 14  # inherited objects that one connection remembers
 ALLOWED, DENIED = 0, int(Result.NOT_PERMITTED)
 
 
+class Inodes(NamedTuple):
+    """How the rules learn what is stored.
+
+    :param read: ``read(oid, offset, length, done)``, then ``done(result, bytes)``.
+    :param encrypted: ``encrypted(vid, done)``, then ``done(result, encrypted)``; the volume's inode records the answer.
+    """
+
+    read: Callable[[int, int, int, Callable[[int, Any], None]], None]
+    encrypted: Callable[[int, Callable[[int, bool], None]], None]
+
+
 class ClientAccess:
     """The rules for one connection."""
 
-    def __init__(self, volumes: frozenset[bytes], state: SheepState, read: ReadObject) -> None:
+    def __init__(self, volumes: frozenset[bytes], state: SheepState, inodes: Inodes) -> None:
         self._volumes = volumes
         self._state = state
-        self._read = read
+        self._read, self._ask_encrypted = inodes
+        self._encrypted: dict[int, bool] = {}
         self._headers: dict[int, InodeHeader] = {}  # a size only grows, so a stale one errs on the safe side
         self._heirs: dict[int, int] = {}  # ancestor -> the client's volume that last showed one of its objects
         self._shown: dict[int, int] = {}  # inherited object -> the client's volume that showed it
@@ -87,6 +100,10 @@ class ClientAccess:
         # READONLY makes a client look its volume up again, as it must after an administrator took a snapshot.
         return Result.READONLY if self._state.vdis.readonly(vid) else ALLOWED
 
+    def _object_bytes(self, vid: int) -> int:
+        scheme = self._state.vdis.scheme_of(vid)
+        return 1 << ((scheme[2] if scheme else 0) or self._state.block_size_shift or BLOCK_SIZE_SHIFT_DEFAULT)
+
     def _fits(self, request: Request) -> bool:
         """The write lies within a data object, or covers whole entries of the map."""
         oid, vid = request.oid, vid_of(request.oid)
@@ -94,8 +111,7 @@ class ClientAccess:
         if oid == inode_oid(vid):
             aligned = not (begin - MAP_OFFSET) % MAP_ENTRY_BYTES and not (end - begin) % MAP_ENTRY_BYTES
             return request.opcode == Op.WRITE_OBJ and aligned and MAP_OFFSET <= begin < end <= REFS_OFFSET
-        scheme = self._state.vdis.scheme_of(vid)
-        if not _is_block(oid) or scheme is None or end > 1 << (scheme[2] or self._state.block_size_shift or 22):
+        if not _is_block(oid) or end > self._object_bytes(vid):
             return False
         source = request.cow_oid if request.opcode == Op.CREATE_AND_WRITE_OBJ and request.flags & Flag.COW else 0
         # For an ancestor's object the gateway copies what the map names, whatever the client asks for.
@@ -107,7 +123,20 @@ class ClientAccess:
     def check(self, request: Request, verdict: Verdict) -> None:
         """Decides on a request that ``refusal`` has let through, at once or after reading from inodes."""
         opcode, oid, vid = request.opcode, request.oid, vid_of(request.oid)
-        if opcode == Op.READ_OBJ and not self._own(vid):
+
+        def told(result: int, encrypted: bool) -> None:
+            if result:
+                verdict(result)
+            else:
+                self._encrypted[vid] = encrypted
+                self.check(request, verdict)
+
+        if self._changes_beginning(request) and self._encrypted.get(vid, True):
+            if vid in self._encrypted:
+                verdict(DENIED)
+            else:
+                self._ask_encrypted(vid, told)
+        elif opcode == Op.READ_OBJ and not self._own(vid):
             self._inherited(oid, verdict)
         elif opcode == Op.CREATE_AND_WRITE_OBJ:
             self._within(vid, index_of(oid), verdict)
@@ -120,6 +149,14 @@ class ClientAccess:
             verdict(ALLOWED if self._named(request) else DENIED)
         else:
             verdict(ALLOWED)
+
+    def _changes_beginning(self, request: Request) -> bool:
+        """Whether it changes an object that would hold the header of an encrypted volume."""
+        if request.opcode not in (Op.WRITE_OBJ, Op.CREATE_AND_WRITE_OBJ, Op.DISCARD_OBJ):
+            return False
+        oid = request.oid
+        index = (request.offset - MAP_OFFSET) // MAP_ENTRY_BYTES if is_inode(oid) else index_of(oid)
+        return index * self._object_bytes(vid_of(oid)) < HEADER_BYTES_MIN
 
     def _named(self, request: Request) -> bool:
         try:

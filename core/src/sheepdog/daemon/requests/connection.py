@@ -17,7 +17,7 @@ from typing import Protocol, TypeAlias
 from sheepdog.contracts.transport import Buffer, Channel
 from sheepdog.daemon.requests.access import Gate
 from sheepdog.daemon.requests.client import Client
-from sheepdog.daemon.requests.client_access import ReadObject
+from sheepdog.daemon.requests.client_access import Inodes
 from sheepdog.daemon.requests.failures import FailureLog
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
@@ -85,7 +85,7 @@ class Accepting(Protocol):
     @property
     def state(self) -> SheepState: ...
     @property
-    def read_object(self) -> ReadObject: ...
+    def inodes(self) -> Inodes: ...
     @property
     def accepted(self) -> int:
         """Connections so far, with this one."""
@@ -118,7 +118,7 @@ class ClientConnection(Client):
         identity, wanted = channel.identity, None
         self.restricted = identity is not None and identity.role is Role.CLIENT
         if identity is not None:
-            gate = Gate(identity, server.state, server.read_object, self._dispatch)
+            gate = Gate(identity, server.state, server.inodes, self._dispatch)
             self._dispatch, wanted = gate.handle, gate.wants
         self.decoder = request_decoder(larger=server.state.object_bytes_max, place=_place, wanted=wanted)
         self.get_buffer = self.decoder.get_buffer

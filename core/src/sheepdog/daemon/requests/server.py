@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from sheepdog.contracts.transport import Channel
-from sheepdog.daemon.requests.client_access import ReadObject
+from sheepdog.daemon.requests.client_access import Inodes
 from sheepdog.daemon.requests.connection import AppliedLog, ClientConnection
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.runtime.outbox import Outbox
@@ -17,13 +17,13 @@ class Server:
     """The connections of one sheep."""
 
     def __init__(
-        self, dispatcher: Dispatcher, outbox: Outbox, abandoned: Callable[[AppliedLog], None], read_object: ReadObject
+        self, dispatcher: Dispatcher, outbox: Outbox, abandoned: Callable[[AppliedLog], None], inodes: Inodes
     ) -> None:
         """
         :param abandoned: told what another sheep's connection had applied when it broke.
-        :param read_object: for the access check, which looks at the inodes of a client's volumes.
+        :param inodes: for the access check, which looks at the inodes of a client's volumes.
         """
-        self.read_object = read_object
+        self.inodes = inodes
         self._abandoned = abandoned
         self.gone: list[Callable[[ClientConnection], None]] = []  # told when a connection has ended
         self.dispatcher = dispatcher

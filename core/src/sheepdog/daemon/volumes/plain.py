@@ -1,13 +1,16 @@
 """The volumes as front ends are given them: what is stored encrypted is plain here (docs/encryption.md).
 
-``PlainVolumes`` looks at the beginning of each volume that is opened. One that is not encrypted goes through as it is;
-around an encrypted one there is a ``PlainVolume``. Everything below, down to the disks, sees cipher text.
+A volume that is not encrypted goes through as it is; around an encrypted one there is a ``PlainVolume``. Everything
+below, down to the disks, sees cipher text.
+
+The inode records which of the two a volume is, because the guest of a plain volume can write a LUKS2 header. A volume
+without a record, such as one of release 1.1, is judged by its first bytes and gets its record before a guest may write.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeAlias
@@ -17,7 +20,7 @@ import anyio
 from sheepdog.contracts.services import Buffer, Done, Executor, Volume, VolumeInfo, completed
 from sheepdog.daemon.volumes.edges import Edges
 from sheepdog.daemon.volumes.head import read_header
-from sheepdog.daemon.volumes.needs import ListedVdi, ObjectIO, read_object
+from sheepdog.daemon.volumes.needs import ListedVdi, ObjectIO, error_of, read_object
 from sheepdog.daemon.volumes.volume_keys import VolumeKeys
 from sheepdog.daemon.volumes.volume_map import load_map
 from sheepdog.daemon.volumes.volumes import GatewayVolumes, OpenVolume, info_of
@@ -26,7 +29,17 @@ from sheepdog.encryption.mark import HEADER_BYTES_MIN, MARK_BYTES, is_marked
 from sheepdog.encryption.sectors import BLOCK_BYTES, SectorCipher
 from sheepdog.errors import InvalidParameters, SheepdogError, StoreError
 from sheepdog.model.ids import data_oid, inode_oid
-from sheepdog.model.inode import MAP_ENTRY_BYTES, InodeHeader, map_offset
+from sheepdog.model.inode import (
+    ENCRYPTED,
+    ENCRYPTION_BYTES,
+    ENCRYPTION_OFFSET,
+    MAP_ENTRY_BYTES,
+    PLAIN,
+    UNRECORDED,
+    InodeHeader,
+    encryption_record,
+    map_offset,
+)
 from sheepdog.toolkit.volume_info import encode_name
 
 logger = logging.getLogger(__name__)
@@ -48,8 +61,13 @@ class PlainVolumes:
         keys: VolumeKeys,
         executor: Executor,
         refuse: Callable[[bytes], None] = lambda name: None,
+        present: Callable[[int], Awaitable[int]] | None = None,
     ) -> None:
-        """:param refuse: raises ``VdiLocked`` for a volume that is being filled."""
+        """
+        :param refuse: raises ``VdiLocked`` for a volume that is being filled.
+        :param present: the number that a working volume has now, after any snapshots.
+        """
+        self._present = present
         self._volumes = volumes
         self._io = io
         self._keys = keys
@@ -95,6 +113,14 @@ class PlainVolumes:
         """
         return await self._read(await read_header(self._io, vid))
 
+    async def settle(self, vid: int) -> bool:
+        """Whether the working volume is encrypted. Its inode records that, so a client may write to a plain one.
+
+        :raises SheepdogError: it cannot be read, or its LUKS2 header makes no sense.
+        """
+        begin = await self._begin(await read_header(self._io, vid))
+        return await self._judge(vid, begin, writable=True) is not None
+
     async def seen(self, info: VolumeInfo) -> VolumeInfo:
         """A volume as guests see it, by what is stored."""
         return self._info(info, await self.header(info.vid))
@@ -104,16 +130,48 @@ class PlainVolumes:
         :param owner: of the first object, if that is known.
         :param many: as of most volumes little is read, and a damaged header is taken for none.
         """
+        begin = await self._begin(header, owner, many=many)
+        return await self._judge(header.vdi_id, begin, writable=False) if begin else None
+
+    async def _begin(self, header: InodeHeader, owner: int | None = None, *, many: bool = False) -> Buffer:
+        """The bytes that would be the LUKS2 header; none if they cannot be one."""
         if header.vdi_size <= HEADER_BYTES_MIN:
-            return None
+            return b""
         if owner is None and header.is_hypervolume:
             owner = (await load_map(self._io, header)).owners[0]
         elif owner is None:
             entry = await read_object(self._io, inode_oid(header.vdi_id), map_offset(0), MAP_ENTRY_BYTES)
             owner = int.from_bytes(entry, "little")
         if not owner or (many and not is_marked(await read_object(self._io, data_oid(owner, 0), 0, MARK_BYTES))):
-            return None
-        return Header.read(await read_object(self._io, data_oid(owner, 0), 0, HEAD_BYTES))
+            return b""
+        return await read_object(self._io, data_oid(owner, 0), 0, HEAD_BYTES)
+
+    async def _judge(self, vid: int, begin: Buffer, *, writable: bool) -> Header | None:
+        """The header if the volume is encrypted.
+
+        :param begin: its first bytes, read before this call: if a guest has forged them, the record is there by now.
+        :param writable: a guest is about to get the volume, so a missing record is written.
+        :raises InvalidParameters: it is encrypted, and the header is gone or makes no sense.
+        """
+        record = encryption_record(await read_object(self._io, inode_oid(vid), ENCRYPTION_OFFSET, ENCRYPTION_BYTES))
+        header = None if record == PLAIN else Header.read(begin)
+        if record == ENCRYPTED and header is None:
+            raise InvalidParameters("its LUKS2 header is gone")
+        if record == UNRECORDED and writable:
+            try:
+                await self._record(vid, PLAIN if header is None else ENCRYPTED)
+            except SheepdogError as error:  # a guest must be able to start on full disks, to free space
+                logger.warning("vid=%x: cannot record whether it is encrypted: %s", vid, error)
+        return header
+
+    async def _record(self, vid: int, record: bytes) -> None:
+        def start(done: Done) -> None:
+            self._io.submit_write(inode_oid(vid), ENCRYPTION_OFFSET, record, lambda code, _: done(error_of(code), None))
+
+        await completed(start)
+        # A snapshot that was taken meanwhile may have copied the inode without the record.
+        if self._present is not None and (heir := await self._present(vid)) != vid:
+            await self._record(heir, record)
 
     async def open(
         self, name: str, *, snapshot: str | int | None = None, read_only: bool = False, user: str = ""
@@ -139,10 +197,10 @@ class PlainVolumes:
     async def _header(self, volume: OpenVolume) -> Header | None:
         """:raises SheepdogError: it is encrypted in a way that is not known here; or nobody can tell whether it is."""
         name = volume.info.name
-        if volume.info.size_bytes <= HEADER_BYTES_MIN:
-            return None
+        begin = b""
         try:
-            begin = await completed(lambda done: volume.read(0, HEAD_BYTES, done))
+            if volume.info.size_bytes > HEADER_BYTES_MIN:
+                begin = await completed(lambda done: volume.read(0, HEAD_BYTES, done))
         except StoreError as error:
             if volume.read_only:
                 return None  # whoever wants to save what is left
@@ -151,7 +209,7 @@ class PlainVolumes:
                 f"it opens for reading only ({error})"
             ) from error
         try:
-            return Header.read(begin)
+            return await self._judge(volume.info.vid, begin, writable=not volume.read_only)
         except InvalidParameters as error:
             raise InvalidParameters(f"volume {name} is encrypted, and cannot be opened: {error}") from None
 

@@ -15,7 +15,15 @@ from sheepdog.encryption.luks import HEAD_BYTES, Header
 from sheepdog.encryption.mark import HEADER_BYTES_MIN
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid
-from sheepdog.model.inode import MAP_ENTRY_BYTES, MAP_OFFSET, InodeHeader, object_count
+from sheepdog.model.inode import (
+    ENCRYPTION_BYTES,
+    ENCRYPTION_OFFSET,
+    MAP_ENTRY_BYTES,
+    MAP_OFFSET,
+    PLAIN,
+    InodeHeader,
+    object_count,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -61,6 +69,8 @@ async def _owners(objects: Objects, volume: InodeHeader, count: int) -> array[in
 
 async def _header(objects: Objects, volume: InodeHeader) -> Header | None:
     if volume.is_hypervolume or volume.vdi_size <= HEADER_BYTES_MIN:
+        return None
+    if bytes(await objects.read(inode_oid(volume.vdi_id), ENCRYPTION_OFFSET, ENCRYPTION_BYTES)) == PLAIN:
         return None
     (owner,) = await _owners(objects, volume, 1)
     return Header.read(await objects.read(data_oid(owner, 0), 0, HEAD_BYTES)) if owner else None

@@ -25,6 +25,8 @@ from sheepdog.errors import InvalidParameters, RequestError, SheepdogError
 from sheepdog.model import btree
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import (
+    ENCRYPTION_BYTES,
+    ENCRYPTION_OFFSET,
     FIELDS_BYTES,
     MAP_ENTRIES,
     MAP_ENTRY_BYTES,
@@ -34,6 +36,7 @@ from sheepdog.model.inode import (
     SNAP_CTIME_OFFSET,
     InodeHeader,
     derive_references,
+    encryption_record,
     used_entries,
 )
 from sheepdog.model.limits import (
@@ -56,7 +59,7 @@ _MARK = Struct("<8sIII20s")
 _MAGIC = b"newchild"
 MARK_BYTES = _MARK.size
 HEAD_BYTES = MARK_OFFSET + MARK_BYTES
-assert FIELDS_BYTES <= MARK_OFFSET
+assert ENCRYPTION_OFFSET + ENCRYPTION_BYTES <= MARK_OFFSET
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,13 +161,15 @@ class ChildMaker:
 
         :raises RequestError: BASE_VDI_READ or VDI_WRITE; nothing refers to the child.
         """
-        base_header = await self.base_header(base)
+        head = await self._read_base(base, 0, ENCRYPTION_OFFSET + ENCRYPTION_BYTES)
+        base_header = InodeHeader.unpack(head)
         count = min(base_header.objects, MAP_ENTRIES)
         entries = memoryview(await self._read_base(base, MAP_OFFSET, count * MAP_ENTRY_BYTES)).cast("B").cast("I")
         used = used_entries(entries)
         references = await self._read_base(base, REFS_OFFSET, used * REF_BYTES)
         pending = PendingChild(base, retired, used, hashlib.sha1(references, usedforsecurity=False).digest())
         data = bytearray(header.pack())
+        data[ENCRYPTION_OFFSET : ENCRYPTION_OFFSET + ENCRYPTION_BYTES] = encryption_record(head[ENCRYPTION_OFFSET:])
         data[MARK_OFFSET:HEAD_BYTES] = pending.pack()
         data += entries[:used].cast("B")
         await self._create(header, data)
