@@ -87,7 +87,7 @@ def _authority(session: Session) -> None:
         )
         return
     _step(session, "authority", "use", **fields)
-    show_from_here_on(new)  # the connections so far end with the old authority
+    show_from_here_on(new, "dog cluster rotate")  # the connections so far end with the old authority
     session.close()
     session.connect = opener()
     _step(session, "authority", "retire", **fields)

@@ -74,9 +74,9 @@ def read(config: str) -> Authority:
     return Authority.read(os.path.join(os.path.dirname(config), AUTHORITY_NAME))
 
 
-def show_from_here_on(authority: Authority) -> None:
-    """What this process asks of sheep, it asks as an administrator. Nothing is written for that."""
+def show_from_here_on(authority: Authority, name: str = "sheep join") -> None:
+    """What this process asks of sheep, it asks as an administrator of that name. Nothing is written for that."""
     held = linux.memory_file("certificate")
     with open(held, "w", encoding="ascii", closefd=False) as file:
-        file.write(authority.issue(Identity(Role.ADMINISTRATOR, "sheep join"), days=1))
+        file.write(authority.issue(Identity(Role.ADMINISTRATOR, name), days=1))
     os.environ[VARIABLE] = f"/proc/{os.getpid()}/fd/{held}"

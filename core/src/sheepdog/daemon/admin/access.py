@@ -31,6 +31,7 @@ import cbor2
 
 from sheepdog.contracts.cluster import ClusterDriver
 from sheepdog.contracts.services import Services
+from sheepdog.contracts.transport import Transport
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.config import SheepConfig
@@ -92,7 +93,8 @@ class Access:
         self._policy.revoke(stored.revoked)
         self._transport.enforce(self._policy)
         proof = self._transport.proof
-        self._authenticates = proof is not None and proof.needed
+        enforces = type(self._transport).enforce is not Transport.enforce  # a transport for API 1.1 does not
+        self._authenticates = enforces and proof is not None and proof.needed
         if config.sockets_only and not self._authenticates:
             raise ConfigError(f"{NEEDS_TLS}: add --transport tls:cert=FILE, or leave out --local-access socket")
         if proof is not None and proof.key in stored.revoked:
