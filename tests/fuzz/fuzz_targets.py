@@ -38,6 +38,7 @@ with instrumented:
     from sheepdog.model import backup, journal_entry
     from sheepdog.testing.memory_store import MemoryMedium, MemoryStore
     from sheepdog.testing.memory_volumes import MemoryVolumes
+    from sheepdog.toolkit.fastcgi import FastCgi
     from sheepdog.wire.codec import request_decoder, response_decoder
     from sheepdog_backup.manifests import Backup
     from sheepdog_backup.vault import Damaged
@@ -209,6 +210,17 @@ def s3_xml(data):
     """A document has the expected root, or is refused."""
     with suppress(S3Error):
         assert xmltext.parse(data, "Delete").tag == "Delete"
+
+
+@target(
+    b"\1\1\0\1\0\2\0\0\0\1\1\4\0\1\0\x2c\0\0\x0e\3REQUEST_METHODPUT\x0c\2DOCUMENT_URI/a\6\1HTTP_Ab"
+    b"\1\4\0\1\0\0\0\0\1\5\0\1\0\1\0\0x\1\5\0\1\0\0\0\0"
+)
+def fastcgi(data):
+    """Records are refused, or give a head that ends where the translation ends it."""
+    with suppress(ProtocolError):
+        translated = FastCgi(1000).received(data)
+        assert not translated or translated.partition(b"\r\n\r\n")[0].endswith(b"\r\nconnection: close")
 
 
 @target(cbor2.dumps({"cluster": "raft:a:1", "members": ["a:1"], "secret": "s", "authority": bytes(32)}))

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from sheepdog.api import StoreFull
-from sheepdog_frontend_http.index import CHECKPOINT_EVERY, listing
+from sheepdog_frontend_http.index import CHECKPOINT_EVERY, SCAN_BATCH, listing
 from sheepdog_frontend_http.layout import LOG_MAX, PRIVATE, Onode
 from sheepdog_frontend_http.stored_index import ROOT
 
@@ -94,6 +94,29 @@ async def test_a_bucket_without_an_index_gets_one(sheep):
 
     page, reads = await page_and_reads(sheep.another(), names[100])
     assert (page, reads < 10) == (names[101:151], True)
+
+
+async def test_an_index_is_built_while_others_write(sheep):
+    """More changes than the log holds, made during the scan, are not lost."""
+    names = [b"%04d" % number for number in range(LOG_MAX)]
+    await released_version_writes(sheep, names)
+    writer = sheep.another(5)
+    async with sheep.bucket() as bucket:
+        read = bucket.index._read
+
+    async def read_and_write(slots, generation):
+        changes = await read(slots, generation)
+        if len(slots) == SCAN_BATCH:
+            names.extend([b"new%04d-%02d" % (len(names), number) for number in range(90)])
+            await store(writer, names[-90:])
+            await writer.remove(names.pop(0))
+        return changes
+
+    bucket.index._read = read_and_write
+
+    assert await sheep.names() == names
+    assert 2 * (len(names) - LOG_MAX) > LOG_MAX  # each PUT takes two entries of the log
+    assert await sheep.another().names() == names
 
 
 async def test_a_full_cluster_lists(sheep):

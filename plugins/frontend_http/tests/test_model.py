@@ -7,6 +7,8 @@ import itertools
 import pytest
 import trio
 
+from sheepdog_frontend_http.layout import LOG_MAX
+
 from .world import BLOCK, run, shrink
 
 SIZES = (9, 900, 3000, BLOCK, BLOCK + 100, 5 * BLOCK)
@@ -89,21 +91,93 @@ def test_a_fault_at_every_call(monkeypatch, story, fault):
     """One sheep dies, fails or stalls past its timers at each of its storage calls in turn."""
     shrink(monkeypatch)
 
-    async def scenario(world, at):
-        calls = itertools.count()
-
+    async def scenario(world, calls, at):
         def arm():
             world.fault = lambda gateway: fault if gateway is world.sheep[0].gateway and next(calls) == at else None
 
         await story(world, arm)
-        reached = next(calls) > at
         await world.check_end()
-        return reached
 
-    at = 0
-    while run(at, lambda world, at=at: scenario(world, at)):
-        at += 1
-    assert at > 10
+    assert at_every_call(scenario) > 10
+
+
+def at_every_call(scenario):
+    """``await scenario(world, calls, at)`` for each ``at``, until it takes fewer numbers from ``calls``."""
+    for at in itertools.count():
+        calls = itertools.count()
+        run(at, lambda world, calls=calls, at=at: scenario(world, calls, at))
+        if next(calls) <= at:
+            return at
+
+
+def test_a_touch_after_a_write_that_only_seemed_to_fail(monkeypatch):
+    """The touch that waits behind a slow, failing allocation does not drop the blocks that it has recorded."""
+    shrink(monkeypatch)
+
+    async def scenario(world, calls, at):
+        def fault(gateway):
+            if next(calls) != at:
+                return None
+            gateway.late = True
+            return 9.0
+
+        world.fault = fault
+        await world.put(world.sheep[0], "one", BLOCK + 100)
+        await world.check_end()
+
+    assert at_every_call(scenario) > 10
+
+
+def test_a_bucket_is_created_while_its_predecessor_is_deleted(monkeypatch):
+    """However slow the deletion is, it does not take the volumes of the new bucket."""
+    shrink(monkeypatch)
+
+    async def scenario(world, calls, at):
+        here, there = world.sheep
+        world.fault = lambda gateway: 5.0 if gateway is here.gateway and next(calls) == at else None
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(here.ask, "DELETE", "/box")
+            await trio.sleep(1)
+            await there.ask("PUT", "/box")
+            await world.put(there, "one", 10)
+        await there.ask("PUT", "/box")
+        await world.check_end()
+
+    assert at_every_call(scenario) > 5
+
+
+def test_the_keeper_does_not_make_a_bucket_look_full(monkeypatch):
+    """A bucket without objects is deleted, whatever the keeper is doing with its garbage."""
+    shrink(monkeypatch)
+
+    async def scenario(world, calls, at):
+        here, stalled = world.sheep[0], trio.Event()
+        await world.put(here, "one", BLOCK + 1)
+        await world.delete(here, "one")
+        await trio.sleep(3)  # the keeper has seen the garbage, and frees it with its next look
+        world.fault = lambda gateway: (stalled.set() or 0.5) if next(calls) == at else None
+        with trio.move_on_after(2):
+            await stalled.wait()
+        world.fault = lambda gateway: None
+
+        assert (await here.ask("DELETE", "/box")).status == 204
+
+    assert at_every_call(scenario) > 10
+
+
+def test_more_parts_than_the_log_holds(monkeypatch, caplog):
+    """A completion that removes them all at once leaves an index that another sheep need not build anew."""
+    shrink(monkeypatch)
+    monkeypatch.setattr("sheepdog_frontend_http.stored_index.LEAF_BYTES", 20_000)
+    caplog.set_level("INFO")
+
+    async def scenario(world):
+        target, parts = await world.begin_parts(world.sheep[0], "one", [10] * (LOG_MAX + 1))
+        assert (await world.complete(world.sheep[0], "one", target, parts)).status == 200
+        assert list(await world.list(world.sheep[1])) == ["one"]
+
+    run(1, scenario)
+    assert "building the index" not in caplog.text
 
 
 async def client(world, steps):

@@ -1,10 +1,12 @@
-"""Checksums of bodies, without a server."""
+"""Checksums of bodies, and forms, without a server."""
 
 import base64
 
 import pytest
 
 from sheepdog_frontend_http.checksums import CRCS, FULL_OBJECT, KINDS, checksum, encoded, of_parts
+from sheepdog_frontend_http.http import Request
+from sheepdog_frontend_http.s3_form import Form
 
 # of "123456789": the check values that catalogues of CRCs give, and the digests of hashlib's standards
 KNOWN = {
@@ -37,3 +39,22 @@ def test_crcs_of_parts_combine(kind):
         parts.append((encoded({kind: one})[kind], len(data)))
 
     assert of_parts(kind, FULL_OBJECT, parts) == KNOWN[kind]
+
+
+@pytest.mark.anyio
+async def test_a_form_byte_by_byte():
+    """Fields and file come out whole, also where the file has what begins like the boundary."""
+    body = iter(
+        b'--b1\r\nContent-Disposition: form-data; name="Key"\r\n\r\n\xc3\xbc/${filename}\r\n'
+        b'--b1\r\nContent-Disposition: form-data; name="file"; filename="a.txt"\r\n\r\nx\r\n--b2\r\n--b1--\r\n'
+    )
+
+    async def receive():
+        return {"type": "http.request", "body": bytes([next(body)]), "more_body": True}
+
+    headers = [(b"content-type", b"multipart/form-data; boundary=b1")]
+    scope = {"method": "POST", "raw_path": b"/box", "query_string": b"", "scheme": "http", "headers": headers}
+    form = await Form.read(Request(scope, receive))
+
+    assert form.fields == {"key": "ü/a.txt"}
+    assert b"".join([piece async for piece in form.file()]) == b"x\r\n--b2"

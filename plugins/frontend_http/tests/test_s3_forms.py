@@ -11,6 +11,7 @@ from sheepdog.api import HttpUser
 
 from .served import ALICE, READER, Service
 from .test_s3 import plain, refusal
+from .world import run
 
 BOB = HttpUser("bob", "BOBKEY", "bob's secret", account="other")
 PAGE = "https://app.example"
@@ -144,3 +145,13 @@ def test_forms_that_are_refused(service, s3):
         assert f"<Code>{code}</Code>".encode() in reply[2], reply
 
     assert "Contents" not in s3.list_objects_v2(Bucket="box", Prefix="no")
+
+
+def test_fields_that_do_not_come():
+    """A client that is not authenticated yet cannot keep its request open for long."""
+
+    async def scenario(world):
+        headers = {"content-type": "multipart/form-data; boundary=b"}
+        return await world.sheep[0].ask("POST", "/box", b"--b\r\n", headers, sending_s=50)
+
+    assert run(1, scenario).texts("Code") == ["RequestTimeout"]

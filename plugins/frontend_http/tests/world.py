@@ -114,6 +114,10 @@ class Gateway(MemoryHypervolumes):
     async def open(self, name, *, user=""):
         return Volume(self, (await super().open(name))._table)
 
+    async def delete(self, name):
+        await self.begin("delete", 0)
+        await super().delete(name)
+
     async def begin(self, method, block):
         self.check()
         fault = self.world.fault(self)

@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
@@ -173,7 +173,7 @@ class Container:
 
     async def aclose(self) -> None:
         """Nothing of it is open any more."""
-        with anyio.move_on_after(CLOSE_S, shield=True), suppress(SheepdogError):
+        with anyio.move_on_after(CLOSE_S, shield=True), suppress(SheepdogError, Gone):
             if self.unsaved and not self._closed:
                 async with self.volume.hold() as map_:
                     if map_.turn == self._turn:
@@ -389,6 +389,8 @@ class Container:
         self._wanted += 1
         mine = self._wanted
         async with self._save_lock:
+            if self._closed:
+                raise Gone(self.name)
             if self._saved < mine:
                 wanted, generation, told = self._wanted, self._page.generation, len(self._unsaved)
                 page = self._page.pack(data_oid(self._account.vid, self._page_slot))
@@ -469,10 +471,12 @@ class Container:
     async def closing(self) -> AsyncIterator[bool]:
         """Whether there is no object in it; then there will be none until the end of the block, and behind it only if
         that was left by an exception."""
-        async with self.holding():
-            # no await between the look and the mark
-            empty = not self._page.count and not self._page.pending and self._places.value == CHANGES_MAX
-            self._closed = empty
+        async with AsyncExitStack() as stack:
+            for _ in range(CHANGES_MAX):  # the changes under way end first, also those of the keeper
+                await stack.enter_async_context(self._places)
+            await stack.enter_async_context(self.holding())
+            async with self._save_lock:
+                self._closed = empty = not self._page.count
             try:
                 yield empty
             except BaseException:

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import anyio
 
 from sheepdog.api import ClusterUnavailable, HeldMap, SheepdogError
-from sheepdog_frontend_http.container import Container
+from sheepdog_frontend_http.container import Container, Gone
 from sheepdog_frontend_http.layout import HIDDEN, LOG_MAX, Damaged, Onode, Page
 from sheepdog_frontend_http.records import Records
 from sheepdog_frontend_http.stored_index import NAME, Change, Entry, Root, StoredIndex
@@ -190,7 +190,7 @@ class Index:
                     stored = await self._stored.root()
                     if (root := _newest(page, stored)) is not None:
                         await self._store(map_, stored, root, page)
-                except (SheepdogError, Damaged) as error:
+                except (SheepdogError, Damaged, Gone) as error:
                     logger.warning("container %s: no checkpoint of the index: %s", self._container.name, error)
 
     async def _store(self, map_: HeldMap, stored: Root | None, root: Root, page: Page) -> None:

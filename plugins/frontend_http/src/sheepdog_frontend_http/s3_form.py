@@ -14,6 +14,8 @@ from collections.abc import AsyncIterator, Mapping
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
+import anyio
+
 from sheepdog_frontend_http import checksums
 from sheepdog_frontend_http.http import Request
 from sheepdog_frontend_http.payload import Payload
@@ -24,6 +26,7 @@ from sheepdog_frontend_http.s3_objects import store
 from sheepdog_frontend_http.xmltext import document, parse
 
 FIELDS_BYTES_MAX: Final = 64 * 1024  # before the file, which is before the client is authenticated
+FIELDS_S: Final = 30.0
 UNCONDITIONAL: Final = (
     "policy",
     "signature",
@@ -63,8 +66,10 @@ class Form:
             form = cls(request, options.get("boundary", ""))
         except MultipartError as error:
             raise S3Error("MalformedPOSTRequest", f"The boundary of the form is not valid: {error}") from None
-        await form._read_fields()
-        return form
+        with anyio.move_on_after(FIELDS_S):
+            await form._read_fields()
+            return form
+        raise S3Error("RequestTimeout", f"The fields of a form must come within {FIELDS_S:.0f} seconds")
 
     async def _read_fields(self) -> None:
         while (name := ((segment := await self._next()).name or "").lower()) != "file":
