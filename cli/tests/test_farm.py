@@ -180,3 +180,14 @@ def test_load_some(recorded: Path) -> None:
     assert {0x804620A7 << 32, 0x804620A8 << 32} <= created
     working = [(header[24:28], data.rstrip(b"\0")) for opcode, header, data in cluster.seen if opcode == 0x11]
     assert working == [((0x4620A8).to_bytes(4, "little"), b"beta")]
+
+
+def test_two_saves_at_once(tmp_path: Path) -> None:
+    """Both records stay in the log, and a tag is still given once only."""
+    first, second, third = (Farm(str(tmp_path)) for _ in range(3))
+    first.add(SnapshotLog(2, 0, 22), b"one", 1000, [])
+    second.add(SnapshotLog(2, 0, 22), b"two", 1000, [])
+    with pytest.raises(FarmError, match="has already been used"):
+        third.add(SnapshotLog(2, 0, 22), b"one", 1000, [])
+
+    assert [(record.index, record.tag) for record in Farm(str(tmp_path)).log.records] == [(1, b"one"), (2, b"two")]

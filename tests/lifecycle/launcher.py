@@ -178,7 +178,7 @@ def _count_steps(fault, wanted, only, paused):
         method = getattr(owner, name)
 
         def call(self, first, *rest, **named):
-            step(f"{name} {first:#x}" if isinstance(first, int) else f"{name} {first}")
+            step(f"{name} {first:#x} " if isinstance(first, int) else f"{name} {first}")
             return method(self, first, *rest, **named)
 
         setattr(owner, name, call)

@@ -2,6 +2,7 @@
 
 import random
 
+import obstore
 import pytest
 from flock import Flock, MiB
 from obstore.store import MemoryStore
@@ -232,3 +233,20 @@ def test_the_option_comes_first(monkeypatch):
     monkeypatch.setattr(places, "RETRIES", 0)
     with pytest.raises(PlaceError, match=r"http://127\.0\.0\.1:1/box/x/config"):
         open_vault(open_place("s3://box/x", endpoint="http://127.0.0.1:1"), None)
+
+
+def test_server_that_refuses_conditions(monkeypatch):
+    """A repository can be begun on it, and a file that is there stays."""
+    put = obstore.put
+
+    def strict(store, name, data, *, mode=None, **options):
+        if mode == "create":
+            raise obstore.exceptions.GenericError("501 Not Implemented: <Code>NotImplemented</Code>")
+        return put(store, name, data, **options)
+
+    monkeypatch.setattr(obstore, "put", strict)
+    place = Place(MemoryStore(), "memory")
+    vault = open_vault(place, None, create=True)
+
+    assert place.create("config", b"other") is False
+    assert open_vault(place, None).identity == vault.identity

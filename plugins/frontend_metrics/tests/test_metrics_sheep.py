@@ -176,3 +176,23 @@ def test_alerts(sheep_cluster, firing):
     cluster.restart(0, wait=False)
     wait_until(lambda: first.log_path.read_text("utf-8", "replace").count("metrics are at") == 2, "the first sheep")
     assert fires(page_with(first, {"waiting"})) == {"SheepdogWaiting"}
+
+
+def test_age_of_backups(sheep_cluster, tmp_path):
+    """A volume has one from its first backup on, and loses it when it is deleted."""
+    cluster = sheep_cluster(1, driver="local", options=OPTIONS)
+    cluster.format()
+    for name in ("saved", "other"):
+        cluster.dog("vdi", "create", name, "4M")
+
+    def ages():
+        found = samples(scrape(cluster.sheep[0]))
+        return {key[1][1]: value for key, value in found.items() if key[0] == "sheepdog_volume_backup_age_seconds"}
+
+    began = time.time()
+    cluster.dog("backup", "run", str(tmp_path / "backups"), "saved")
+    wait_until(lambda: list(ages()) == ["saved"], "the age of the backup")
+    assert 0 <= ages()["saved"] <= time.time() - began
+
+    cluster.dog("vdi", "delete", "saved")
+    wait_until(lambda: not ages(), "the age to go")

@@ -226,3 +226,23 @@ async def test_commands():
         assert len(told) == 2
         run = unpack_run(sheep.control.settings.text(TASK + RUN, b"nightly"))
         assert tag_of(run.due) == "auto-2026-01-02T00:00Z"
+
+
+@pytest.mark.parametrize("ahead", [366 * DAY, 3 * HOUR])
+async def test_a_clock_that_was_ahead(ahead):
+    """Each hour after the clock is right again gets its snapshot, also one whose tag was used, and retention keeps
+    the newest."""
+    async with machines() as world:
+        (sheep,) = await world.start_all(0)
+        await sheep.format()
+        await sheep.new_vdi(b"v", size=MiB)
+        clock = Calendar()
+        await plan(sheep, b"v", Schedule("hourly", since=START, retention=Retention(last=3)))
+        care = schedules(world, sheep, clock)
+        for seconds in (ahead, 0, HOUR, 2 * HOUR, 3 * HOUR):
+            clock.now = START + seconds
+            await work(world, sheep, b"v")
+            await care.look()
+
+        assert [round(hours, 2) for hours in await tags(sheep, b"v")] == [0.5, 1.5, 2.5]
+        assert not care.failing()

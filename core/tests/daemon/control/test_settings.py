@@ -6,7 +6,7 @@ import pytest
 from sheepdog.daemon.volumes.orders import Which
 from sheepdog.errors import InvalidParameters, RequestError, VdiLocked
 from sheepdog.model.clusterinfo import ClusterFlag
-from sheepdog.model.settings import DETAILS, INCOMPLETE, LABELS, TEXT_BYTES_MAX, Change
+from sheepdog.model.settings import DETAILS, IDENTITY, INCOMPLETE, LABELS, TEXT_BYTES_MAX, Change
 from sheepdog.wire.results import Result
 
 from .world import machines
@@ -116,3 +116,22 @@ async def test_what_is_being_filled_opens_for_nobody(flags):
         await first.delete(b"v")
         await first.new_vdi(b"v")
         assert await first.lock(b"v") == Result.SUCCESS
+
+
+async def test_an_id_goes_without_a_new_version():
+    """Sheep of release 1.1 keep it and count no change, and versions must stay alike. It does not come back from the
+    file of a sheep that was away."""
+    async with machines() as world:
+        first, second = await world.start_all(0, 1)
+        await first.format(copies=2)
+        await first.new_vdi(b"v", size=1 << 20)
+        await second.control.settings.change([Change(IDENTITY, b"v", "its id")])
+        version = second.control.settings.of(IDENTITY)[b"v"].version
+        await world.stop(second)
+        await first.delete(b"v")
+        (second,) = await world.start_all(1)
+        await world.agreed(first, second)
+        await second.control.settings.change([Change(LABELS, b"other", "x")])
+
+        assert texts(first, IDENTITY) == texts(second, IDENTITY) == {}
+        assert second.control.settings.of(LABELS)[b"other"].version == version + 1
