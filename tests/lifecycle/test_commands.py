@@ -2,6 +2,7 @@
 
 import json
 import signal
+import time
 
 import pytest
 
@@ -316,3 +317,32 @@ def test_claims_survive_a_lost_answer(dog):
     assert volume.find_vdi(twice, b"a").vid == claim.vid != first
     with pytest.raises(RequestError, match="taken over"):
         Claim(twice, b"a", first, "is being made\n1").release()
+
+
+def test_scheduled_comparison(dog, clock, place):
+    """The cluster runs it against itself, and tells when it fails."""
+    dog.make("a", 1)
+    dog("backup", "run", place)
+    dog("cluster", "schedule", "verify", f"backup check {place} --against-cluster", "--every", "hour")
+
+    def told(field):
+        return json.loads(dog("cluster", "schedule", "list", "--json").out)[0][field]
+
+    clock.set(time.time() + 3600)
+    wait_until(lambda: told("last"), "the first comparison")
+    dog("vdi", "delete", "-s", dog.tags("a")[0], "a")
+    clock.set(time.time() + 7200)
+    wait_until(lambda: told("error"), "the second one")
+    assert "a is not compared" in told("error")
+    dog("cluster", "schedule", "remove", "verify")
+
+
+def test_audit_log(dog, place):
+    """It names the volume that a restore makes, and has no line for the search for attributes."""
+    dog.make("a", 1)
+    dog("backup", "run", place)
+    dog("backup", "restore", place, "a", "--as", "audited")
+    log = (dog.site.cluster.sheep[0].directory / "audit.log").read_text()
+
+    assert "if then=create names=audited" in log
+    assert "find-attributes" not in log

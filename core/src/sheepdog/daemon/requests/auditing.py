@@ -33,8 +33,9 @@ AUDITED = frozenset(
     }
 )  # fmt: skip
 
-_QUERIES = ("users", "wait", "attributes", "job", "settings", "status")  # orders that change nothing
-_FIELDS = ("name", "names", "new", "tag", "id", "force", "policy", "plugin", "step", "keys", "mode", "group")
+# Orders that change nothing.
+_QUERIES = ("users", "wait", "attributes", "find-attributes", "objects", "job", "settings", "status")
+_FIELDS = ("then", "name", "names", "new", "tag", "id", "force", "policy", "plugin", "step", "keys", "mode", "group")
 
 
 def record(channel: Channel, request: Request, response: Response) -> None:
@@ -88,6 +89,8 @@ def _order(fields: Any) -> str | None:  # Any: what CBOR carries, as in what fol
     if fields.get("do") == "key" and "key" not in fields:
         return None
     words = [_shown(fields.get("do")), *(f"{key}={_shown(fields[key])}" for key in _FIELDS if fields.get(key))]
+    if isinstance(expected := fields.get("expect"), list):
+        words.append("names=" + _shown([one[:1] for one in expected if isinstance(one, list)]))
     if isinstance(changes := fields.get("changes"), list):
         words += [_shown(change[:2]) for change in changes if isinstance(change, list)]
     return " ".join(words)
