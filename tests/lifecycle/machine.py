@@ -40,6 +40,24 @@ BACKUPS = "backup backup backup restore restore forget check mishap write resize
 MIRRORS = "mirror mirror mirror promote fail_back write write roll_back"
 OTHERS = "import_image export copy tick tick set_clock set_clock write"
 
+STORIES = (
+    "create backup_all swap write backup_all",
+    "create mirror swap write mirror",
+    "resize write backup roll_back write backup resize backup",
+    "resize write mirror roll_back mirror",
+    "create_encrypted change_key write roll_back",
+    "mirror write mirror! promote resume write_there fail_back",
+    "backup write check! backup resume",
+    "backup create_there backup_there backup",
+    "set_clock write set_clock write backup",
+    "tick write tick",
+    "snapshot copy! resume copy",
+    "backup restore! restore resume",
+    "backup mirror delete create backup mirror",
+    "backup mishap mishap",
+)
+"""Orders that chance alone rarely finds. All actions prefer one name, and ``!`` makes a fault certain."""
+
 
 class Finding(BaseException):
     """Hypothesis lets this through. It would repeat a failing example, on clusters that are not empty any more."""
@@ -84,7 +102,8 @@ class Lifecycle(RuleBasedStateMachine):
         self.numbers = itertools.count()
         self.paused = None
         self.ahead_s = 0
-        self.ticked = None
+        self.favourite = None
+        self.with_fault = False
         self.log = []
         self.failed = False
         for passphrase in PASSPHRASES:
@@ -114,18 +133,38 @@ class Lifecycle(RuleBasedStateMachine):
     def images_and_clocks(self, seed):
         self.act(seed, OTHERS)
 
+    @rule(seed=seeds)
+    def stories(self, seed):
+        self.act(seed, None)
+
     def act(self, seed, actions):
         self.random = random.Random(f"{self.seed} {self.number} {next(self.numbers)} {seed}")
         try:
-            if not self.volumes(self.sites[0]):
-                self.create(self.sites[0])
-            if self.paused and self.chance(0.3):
+            if self.chance(0.3):
                 self.resume()
-            actions = actions if self.chance(0.6) else self.random.choice((GUESTS, CATALOG, BACKUPS, MIRRORS, OTHERS))
-            getattr(self, self.random.choice(actions.split()))(self.sites[self.chance(0.25)])
-            self.reconcile()
+            if actions is None or self.chance(0.15):
+                self.tell(self.random.choice(STORIES))
+            else:
+                self.do(self.random.choice(actions.split()), self.sites[self.chance(0.25)])
         except Exception as error:
             self.give_up(error)
+
+    def do(self, action, site):
+        if not self.volumes(self.sites[0]):
+            self.create(self.sites[0])
+        self.with_fault = action.endswith("!")
+        action = action.rstrip("!")
+        getattr(self, action.removesuffix("_there"))(self.sites[1] if action.endswith("_there") else site)
+        self.reconcile()
+
+    def tell(self, story):
+        self.log.append(f"story: {story}")
+        self.favourite = self.pick(self.volumes(self.sites[0]))
+        for action in story.split():
+            self.do(action, self.sites[0])
+            if self.chance(0.1):
+                self.do(self.random.choice(CATALOG.split()), self.sites[0])
+        self.favourite = None
 
     def give_up(self, error):
         self.failed = True
@@ -139,7 +178,9 @@ class Lifecycle(RuleBasedStateMachine):
         return [name for name in NAMES if isinstance(site.holds[name], Content)]
 
     def pick(self, names):
-        return self.random.choice(sorted(names)) if names else None
+        """One of these names, or of tuples that begin with one; the favourite if possible."""
+        liked = [one for one in names if self.favourite in (one if isinstance(one, tuple) else [one])]
+        return self.random.choice(sorted(liked or names)) if names else None
 
     def free_name(self, site):
         return self.pick([name for name in NAMES if site.holds[name] is None])
@@ -159,7 +200,9 @@ class Lifecycle(RuleBasedStateMachine):
     def long(self, site, words, job, steps):
         """Runs the job, perhaps with a fault at one of about so many steps."""
         kinds = FAULTS[:2] if self.paused else (*FAULTS, *FAULTS[2:])
-        how = {"fault": self.random.choice(kinds), "step": self.random.randrange(steps)} if self.chance(0.45) else {}
+        how = {}
+        if self.with_fault or self.chance(0.1 if self.favourite else 0.45):
+            how = {"fault": self.random.choice(kinds), "step": self.random.randrange(steps)}
         job.seen = {(one.label, name): [one.holds[name]] for one in self.sites for name in NAMES}
         job.calm = not self.paused and not how
         job.command = self.start(site, words, **how)
@@ -174,8 +217,10 @@ class Lifecycle(RuleBasedStateMachine):
             self.paused = job
         self.settle(*others)
 
-    def resume(self):
+    def resume(self, site=None):
         job, self.paused = self.paused, None
+        if job is None:
+            return
         self.log.append(f"resume {' '.join(job.command.words)}")
         job.command.finish()
         self.settle(job)
@@ -211,10 +256,17 @@ class Lifecycle(RuleBasedStateMachine):
 
     # ---- short operations
 
-    def create(self, site):
+    def create_encrypted(self, site):
+        if not self.free_name(site):
+            self.delete(site)
+        self.favourite = self.free_name(site)
+        self.create(site, encrypted=True)
+
+    def create(self, site, *, encrypted=False):
         if name := self.free_name(site):
+            encrypted = encrypted or self.chance(0.15)
             size = self.random.choice((MiB, MiB + 4 * KiB, 2 * MiB, 3 * MiB))
-            secret = ["--encrypted", "--passphrase-file", self.directory / "first"] if self.chance(0.25) else []
+            secret = ["--encrypted", "--passphrase-file", self.directory / "first"] if encrypted else []
             self.dog(site, "vdi", "create", "-z", "20", *secret, name, f"{size}B")
             key = site.read(name).key
             assert bool(key) == bool(secret)
@@ -407,10 +459,13 @@ class Lifecycle(RuleBasedStateMachine):
 
     # ---- backups
 
-    def backup(self, site):
+    def backup_all(self, site):
+        self.backup(site, everything=True)
+
+    def backup(self, site, *, everything=False):
         if not (volumes := self.volumes(site)):
             return
-        names = volumes if self.chance(0.7) else [self.pick(volumes)]
+        names = volumes if everything or self.chance(0.5) else [self.pick(volumes)]
         keep = self.random.choice(([], [], ["--last", "1"], ["--last", "2"], ["--daily", "2"]))
         more = [*keep, *(["--snapshots"] if self.chance(0.25) else [])]
 
@@ -484,7 +539,7 @@ class Lifecycle(RuleBasedStateMachine):
 
         job = Job(allows, ended)
         job.began_as_copy = lambda name: isinstance(job.seen[other.label, name][0], Copy)
-        self.long(site, ["vdi", "mirror", "run", *names, "--to", other.address, *more], job, 25 + 20 * len(names))
+        self.long(site, ["vdi", "mirror", "run", *names, "--to", other.address, *more], job, 25 + 15 * len(names))
 
     def promote(self, site):
         for site in self.sites:
@@ -523,8 +578,7 @@ class Lifecycle(RuleBasedStateMachine):
             self.give_up(error)
 
     def end(self):
-        if self.paused:
-            self.resume()
+        self.resume()
         self.repository.verify()
         for site in self.sites:
             for name, tags in site.snapshots.items():

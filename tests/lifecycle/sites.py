@@ -134,7 +134,8 @@ class ScheduleClock:
         self._wanted, self._seen = path, path.with_suffix(".seen")
         for file in (self._wanted, self._seen):
             file.write_text("0")
-        self.environment = {"PYTHONPATH": str(Path(__file__).with_name("sheep_clock")), "SCHEDULE_CLOCK": str(path)}
+        modules = [str(Path(__file__).with_name("sheep_clock")), *filter(None, [os.environ.get("PYTHONPATH")])]
+        self.environment = {"PYTHONPATH": os.pathsep.join(modules), "SCHEDULE_CLOCK": str(path)}
 
     def set(self, now):
         """The cluster has done what is due at that time."""

@@ -54,7 +54,7 @@ def run(sites, launcher, clock, tmp_path):
 @pytest.mark.timeout(900)
 def test_a_few_examples(run):
     """Every backup and mirror state that is reported restores to exactly the model's bytes and size."""
-    counts = run(1, examples=3, steps=35)
+    counts = run(1, examples=3, steps=12)
 
     assert counts["backup run", "ok"] and counts["vdi mirror", "ok"], counts
 
@@ -67,7 +67,7 @@ def test_for_long(run, capsys):
     for number in itertools.count(SEED):
         with capsys.disabled():
             print(f"\nlifecycle model: seed {number}", flush=True)
-        counts = run(number, examples=5, steps=60)
+        counts = run(number, examples=4, steps=25)
         if time.monotonic() > end:
             break
     with capsys.disabled():
