@@ -296,7 +296,7 @@ class Lifecycle(RuleBasedStateMachine):
 
     def resize(self, site):
         if name := self.pick([name for name in self.volumes(site) if len(site.holds[name].data) < SIZE_MAX]):
-            if not site.snapshots[name]:
+            if self.favourite or self.chance(0.5):
                 self.snapshot(site, name)  # so that a rollback can make it smaller
             content = site.holds[name]
             size = min(len(content.data) + self.random.choice((4 * KiB, MiB, 2 * MiB)), SIZE_MAX)
@@ -318,6 +318,7 @@ class Lifecycle(RuleBasedStateMachine):
     def roll_back(self, site):
         name, tag = self.some_snapshot(site, self.volumes(site))
         if name:
+            tag = list(site.snapshots[name])[-1] if self.favourite else tag
             now, wanted = site.holds[name], site.snapshots[name][tag]
             said = self.dog(site, "vdi", "rollback", "-f", "-s", tag, name).err
             assert ("passphrases" in said) == (bool(wanted.key) and wanted.key != now.key)
@@ -369,7 +370,7 @@ class Lifecycle(RuleBasedStateMachine):
 
     def change_key(self, site):
         if name := self.pick([name for name in self.volumes(site) if site.holds[name].key]):
-            if not site.snapshots[name]:
+            if self.favourite or self.chance(0.5):
                 self.snapshot(site, name)
             content = site.holds[name]
             new = self.pick(set(PASSPHRASES) - content.passphrases)
