@@ -60,11 +60,11 @@ class TestCorosync(ClusterKit, ServiceKit):
             assert payloads(member) == [b"0", b"1", b"2", b"mark"] and member.lost is None
 
     @pytest.fixture
-    def cluster_factory(self, corosync, here, anyio_backend_name) -> ClusterFactory:
+    def cluster_factory(self, corosync, here, anyio_backend_name, session_scale) -> ClusterFactory:
         backend = {"asyncio": "uvloop", "trio": "trio"}[anyio_backend_name]
         return lambda: driver_cluster(
             "sheepdog_cluster_corosync",
-            f"{next(COUNTER)},timeout=1000,netns={corosync.namespace}",
+            f"{next(COUNTER)},timeout={1000 * session_scale},netns={corosync.namespace}",
             backend=backend,
             pause_s=2.5,
             blip_s=0.1,

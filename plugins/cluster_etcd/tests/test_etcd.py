@@ -41,11 +41,11 @@ class TestEtcd(ClusterKit, ServiceKit, TlsKit):
     wrong_name = "Hostname"
 
     @pytest.fixture
-    def cluster_factory(self, etcd, anyio_backend_name) -> ClusterFactory:
+    def cluster_factory(self, etcd, anyio_backend_name, session_scale) -> ClusterFactory:
         backend = {"asyncio": "uvloop", "trio": "trio"}[anyio_backend_name]
         return lambda: driver_cluster(
             "sheepdog_cluster_etcd",
-            f"{etcd.address}/kit/{next(COUNTER)},ttl=1",
+            f"{etcd.address}/kit/{next(COUNTER)},ttl={session_scale}",
             backend=backend,
             pause_s=2.5,
             blip_s=0.1,

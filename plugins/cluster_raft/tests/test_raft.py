@@ -41,7 +41,7 @@ class TestRaft(ClusterKit, ServersKit):
     """All guarantees of the contract."""
 
     @pytest.fixture
-    def cluster_factory(self, tmp_path, anyio_backend_name, make_voters) -> ClusterFactory:
+    def cluster_factory(self, tmp_path, anyio_backend_name, make_voters, session_scale) -> ClusterFactory:
         backend = {"asyncio": "uvloop", "trio": "trio"}[anyio_backend_name]
         count = itertools.count()
 
@@ -50,7 +50,7 @@ class TestRaft(ClusterKit, ServersKit):
             # The voters know nothing of the loop that members run on: one loop meets three of them, the other one.
             number = 1 if anyio_backend_name == "trio" else 3
             voters = await anyio.to_thread.run_sync(make_voters, tmp_path / str(next(count)), number)
-            options = f"{voters.text},timeout=1500"
+            options = f"{voters.text},timeout={1500 * session_scale}"
             async with driver_cluster(
                 "sheepdog_cluster_raft", options, backend=backend, pause_s=2.5, blip_s=0.1
             ) as cluster:

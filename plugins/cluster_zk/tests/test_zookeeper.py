@@ -44,11 +44,11 @@ class TestZookeeper(ClusterKit, ServiceKit, TlsKit):
     strange_client = "do not agree on encryption"
 
     @pytest.fixture
-    def cluster_factory(self, zookeeper, anyio_backend_name) -> ClusterFactory:
+    def cluster_factory(self, zookeeper, anyio_backend_name, session_scale) -> ClusterFactory:
         backend = {"asyncio": "uvloop", "trio": "trio"}[anyio_backend_name]
         return lambda: driver_cluster(
             "sheepdog_cluster_zk",
-            f"{zookeeper.address}/kit/{next(COUNTER)},timeout=1200",
+            f"{zookeeper.address}/kit/{next(COUNTER)},timeout={1200 * session_scale}",
             backend=backend,
             pause_s=2.0,
             blip_s=0.1,

@@ -151,8 +151,27 @@ def assert_sound(events: Sequence[Event]) -> None:
             assert event.view == tuple(view), f"the view of {event} is not {view}"
 
 
+_NO_EXPIRY = frozenset(
+    {
+        "test_first_event", "test_view_oldest_first", "test_late_joiner", "test_body_raises", "test_one_order",
+        "test_own_broadcasts", "test_place_in_the_order", "test_broadcast_cancelled", "test_payload_limit",
+        "test_payload_above_limit", "test_update", "test_separate_clusters", "test_clean_leave",
+        "test_session_after_leave", "test_events_survive_cancellation",
+    }
+)  # fmt: skip
+
+
 class ClusterKit:
     """All guarantees of ``sheepdog.contracts.cluster``."""
+
+    @pytest.fixture
+    def session_scale(self, request: pytest.FixtureRequest) -> int:
+        """A factor for the session time in ``cluster_factory``.
+
+        It is 1 where a test waits for a session to expire. The other tests get longer sessions, which a busy machine
+        does not end by itself.
+        """
+        return 5 if request.function.__name__ in _NO_EXPIRY else 1
 
     @pytest.fixture
     def cluster_factory(self) -> ClusterFactory:
