@@ -146,7 +146,7 @@ def _write(session: Session) -> None:
         length = waiting
     if length is not None and length > room:
         _does_not_fit(session, offset, disk.size, f"{length} bytes", "nothing was written")
-    _record_encryption(disk, source, offset, as_stored=as_stored)
+    _record_encryption(disk, source, offset, length, as_stored=as_stored)
     progress = Progress(min(room if length is None else length, waiting))
     try:
         for piece in volume.split(disk.base + offset, room if length is None else length, inode.object_bytes):
@@ -158,11 +158,14 @@ def _write(session: Session) -> None:
         _does_not_fit(session, offset, disk.size, "all of the input", f"the first {room} bytes were written")
 
 
-def _record_encryption(disk: volume.Volume, source: _Source, offset: int, *, as_stored: bool) -> None:
+def _record_encryption(
+    disk: volume.Volume, source: _Source, offset: int, length: int | None, *, as_stored: bool
+) -> None:
     """Only ``--encrypted`` makes the vdi an encrypted one, whatever the input looks like."""
+    head_bytes = HEAD_BYTES if length is None else min(length, HEAD_BYTES)  # a pipe may stay open behind the length
     if as_stored and offset == 0:
         record = ENCRYPTED
-    elif not as_stored and not disk.base and offset < HEAD_BYTES and SUBSYSTEM in source.look(HEAD_BYTES):
+    elif not as_stored and not disk.base and offset < HEAD_BYTES and SUBSYSTEM in source.look(head_bytes):
         record = PLAIN
     else:
         return
