@@ -161,16 +161,16 @@ def _count_steps(fault, wanted, only, paused):
     from sheepdog_backup import Place
 
     numbers = itertools.count()
+    gate = threading.Lock()  # held while the command is paused
+    requests = set()  # threads that wait for a sheep
 
-    def step(what):
-        if threading.current_thread().name in ("job", "visit"):
-            return
-        if only in what and next(numbers) == wanted:
-            if fault in ("stop", "hold"):
-                paused.touch()
-            if fault != "hold":
-                number = {"kill": signal.SIGKILL, "terminate": signal.SIGTERM, "stop": signal.SIGSTOP}[fault]
-                os.kill(os.getpid(), number)
+    def strike():
+        if fault in ("stop", "hold"):
+            while requests:  # so that the cluster does not change any more once the test sees the pause
+                time.sleep(0.001)
+            paused.touch()
+        if fault != "hold":
+            os.kill(os.getpid(), {"kill": signal.SIGKILL, "terminate": signal.SIGTERM, "stop": signal.SIGSTOP}[fault])
         while paused.exists():
             time.sleep(0.005)
 
@@ -178,8 +178,18 @@ def _count_steps(fault, wanted, only, paused):
         method = getattr(owner, name)
 
         def call(self, first, *rest, **named):
-            step(f"{name} {first:#x} " if isinstance(first, int) else f"{name} {first}")
-            return method(self, first, *rest, **named)
+            thread = threading.current_thread()
+            if thread.name not in ("job", "visit"):
+                what = f"{name} {first:#x} " if isinstance(first, int) else f"{name} {first}"
+                with gate:
+                    if only in what and next(numbers) == wanted:
+                        strike()
+                    if owner is Connection:
+                        requests.add(thread)
+            try:
+                return method(self, first, *rest, **named)
+            finally:
+                requests.discard(thread)
 
         setattr(owner, name, call)
 

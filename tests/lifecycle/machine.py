@@ -30,7 +30,8 @@ from .sites import INCOMPLETE, PASSPHRASES, Content, Copy
 KiB, MiB, HOUR, DAY = 1 << 10, 1 << 20, 3600, 86400
 NAMES = ("v0", "v1", "v2")
 SIZE_MAX = 4 * MiB
-WAIT_S = 1.5  # after which a command is taken to wait for the paused one
+CREATE = "request 0x1 "  # the steps that create an object
+WAIT_S = 1.5  # after which a backup is taken to wait for the paused command
 seeds = st.integers(0, 1 << 32)
 
 # Actions, each as often as it is named.
@@ -46,7 +47,7 @@ STORIES = (
     "resize write backup roll_back write backup resize backup",
     "resize write mirror roll_back mirror",
     "create_encrypted change_key write roll_back",
-    "mirror write mirror! promote resume write_there fail_back",
+    "mirror write mirror! promote write_there resume fail_back",
     "backup write check! backup resume",
     "backup create_there backup_there backup",
     "set_clock write set_clock write backup",
@@ -146,7 +147,7 @@ class Lifecycle(RuleBasedStateMachine):
                 self.tell(self.random.choice(STORIES))
             else:
                 self.do(self.random.choice(actions.split()), self.sites[self.chance(0.25)])
-        except Exception as error:
+        except BaseException as error:
             self.give_up(error)
 
     def do(self, action, site):
@@ -197,18 +198,20 @@ class Lifecycle(RuleBasedStateMachine):
         assert not (check and result.code), f"dog {words} ended with {result}"
         return result
 
-    def long(self, site, words, job, steps):
-        """Runs the job, perhaps with a fault at one of about so many steps."""
+    def long(self, site, words, job, steps, critical=CREATE):
+        """Runs the job, perhaps with a fault at one of about so many steps, or at one of the ``critical`` ones."""
         kinds = FAULTS[:2] if self.paused else (*FAULTS, *FAULTS[2:])
         how = {}
         if self.with_fault or self.chance(0.1 if self.favourite else 0.45):
             how = {"fault": self.random.choice(kinds), "step": self.random.randrange(steps)}
+            if self.with_fault and self.chance(0.8):
+                how |= {"only": critical, "step": self.random.randrange(2), "fault": self.random.choice(kinds[-2:])}
         job.seen = {(one.label, name): [one.holds[name]] for one in self.sites for name in NAMES}
         job.calm = not self.paused and not how
         job.command = self.start(site, words, **how)
         others = [job]
-        if self.paused and not job.command.wait(WAIT_S):
-            others.append(self.paused)  # it waits for the paused one, as a run does for a program that frees space
+        if self.paused and job.saves and self.paused.forgets and not job.command.wait(WAIT_S):
+            others.append(self.paused)  # a run waits for a program that frees space
             self.paused.command.finish()
             self.paused = None
         assert job.command.wait(), f"dog {words} hangs"
@@ -239,7 +242,6 @@ class Lifecycle(RuleBasedStateMachine):
                 job.ended(job, result)
 
     def reconcile(self, *jobs):
-        # Threads of a paused job may still end a request that was under way.
         jobs = [*jobs, *filter(None, [self.paused])]
         for site in self.sites:
             for name, new in site.look(NAMES).items():
@@ -498,10 +500,9 @@ class Lifecycle(RuleBasedStateMachine):
                     assert not (found["damaged"] or found["unreadable"] or found["different"]), found
                 assert result.out or not job.calm, result
 
-            words = ["--read-all", "--remove-damaged", "--against-cluster", "--json"]
-            self.long(
-                site, ["backup", "check", self.repository.path, *words], Job(ended=ended), self.random.choice((8, 300))
-            )
+            words = ["backup", "check", self.repository.path, "--read-all", "--remove-damaged", "--against-cluster"]
+            steps = self.random.choice((8, 300))
+            self.long(site, [*words, "--json"], Job(ended=ended), steps, critical="names backups")
 
     def mishap(self, site):
         if self.paused or not self.volumes(site) or not self.repository.sound():
@@ -575,7 +576,7 @@ class Lifecycle(RuleBasedStateMachine):
         self.random = random.Random(0)
         try:
             self.end()
-        except Exception as error:
+        except BaseException as error:
             self.give_up(error)
 
     def end(self):

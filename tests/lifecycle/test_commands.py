@@ -13,10 +13,9 @@ from sheepdog.errors import RequestError
 from sheepdog.model.settings import INCOMPLETE, Change
 from sheepdog.testing.cluster import wait_until
 
-from .machine import MiB, stored_objects
+from .machine import CREATE, MiB, stored_objects
 
 pytestmark = [pytest.mark.processes]
-CREATE = "request 0x1 "  # of an object
 
 
 class Operator:
