@@ -18,7 +18,7 @@ from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.ids import data_oid, inode_oid, is_inode, object_bytes, vid_of, vmstate_oid
 from sheepdog.model.inode import InodeHeader
 from sheepdog_cli.dog_commands.cluster_snapshot_some import has_vdis, load_some
-from sheepdog_cli.dog_commands.common import complain_object
+from sheepdog_cli.dog_commands.common import complain_object, create_like
 from sheepdog_cli.dog_commands.farm import Farm, FarmError
 from sheepdog_cli.dog_commands.farm_references import LoadedReferences
 from sheepdog_cli.dog_commands.vdi_alter_copy import VDI_STATE_VARIANT
@@ -368,13 +368,4 @@ def _resume(session: Session, headers: list[InodeHeader]) -> None:
         if header.name and (header.name not in newest or newest[header.name].snap_id < header.snap_id):
             newest[header.name] = header
     for name, header in sorted(newest.items()):
-        volume.create_vdi(
-            session.call,
-            name,
-            size=header.vdi_size,
-            base_vid=header.vdi_id,
-            copies=header.nr_copies,
-            policy=header.copy_policy,
-            store_policy=header.store_policy,
-            shift=header.block_size_shift,
-        )
+        create_like(session, name, header, base_vid=header.vdi_id)

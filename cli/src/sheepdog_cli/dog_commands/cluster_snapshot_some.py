@@ -26,6 +26,7 @@ from sheepdog.model.inode import (
     object_count,
 )
 from sheepdog_cli.dog_commands.closed_names import ClosedName
+from sheepdog_cli.dog_commands.common import create_like
 from sheepdog_cli.dog_commands.farm import Farm, FarmError
 from sheepdog_cli.dog_commands.vdi_delete import NotOpened, delete
 from sheepdog_cli.dog_commands.vdi_walk import walk
@@ -172,17 +173,7 @@ def _next(
     """A new working vdi on top of ``base_vid``. The former one becomes a snapshot with the tag of ``frozen``."""
     if working is not None:
         volume.set_tag(working, frozen.tag)
-    created = volume.create_vdi(
-        session.call,
-        like.name,
-        size=like.vdi_size,
-        base_vid=base_vid,
-        copies=like.nr_copies,
-        policy=like.copy_policy,
-        store_policy=like.store_policy,
-        shift=like.block_size_shift,
-        snap_id=0 if working is None else 1,
-    )
+    created = create_like(session, like.name, like, base_vid=base_vid, snapshot=working is not None)
     return volume.Inode.read(session.call, created.vid)
 
 

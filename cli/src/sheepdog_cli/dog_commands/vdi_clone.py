@@ -16,7 +16,7 @@ from sheepdog.model.inode import InodeHeader
 from sheepdog.model.policy import redundancy_text
 from sheepdog.model.settings import DETAILS
 from sheepdog.wire.results import Result
-from sheepdog_cli.dog_commands.common import failing_with, open_inode
+from sheepdog_cli.dog_commands.common import create_like, failing_with, open_inode
 from sheepdog_cli.dog_commands.vdi_delete import NotOpened, delete
 from sheepdog_cli.output import Progress
 from sheepdog_cli.session import RESULT_EIO, Quit, Session, complain, describe, fail, misuse, name_bytes, name_text
@@ -59,16 +59,7 @@ def _creating(target: str) -> Iterator[None]:
 
 def _create(session: Session, like: InodeHeader, target: str, base_vid: int) -> int:
     with _creating(target):
-        return volume.create_vdi(
-            session.call,
-            name_bytes(target),
-            size=like.vdi_size,
-            base_vid=base_vid,
-            copies=like.nr_copies,
-            policy=like.copy_policy,
-            store_policy=like.store_policy,
-            shift=like.block_size_shift,
-        ).vid
+        return create_like(session, name_bytes(target), like, base_vid=base_vid).vid
 
 
 def _copy(session: Session, source: volume.Inode, target: str) -> int:

@@ -25,7 +25,7 @@ from sheepdog.model.backup import BackupRecord, read_backup
 from sheepdog.model.inode import PLAIN, InodeHeader
 from sheepdog.model.settings import INCOMPLETE, OF_VOLUMES, Change
 from sheepdog_cli.dog_commands.closed_names import STREAM_RESTORE, ClosedName
-from sheepdog_cli.dog_commands.common import complain_object, open_inode
+from sheepdog_cli.dog_commands.common import complain_object, create_like, open_inode
 from sheepdog_cli.dog_commands.passphrases import header_of
 from sheepdog_cli.dog_commands.vdi_delete import RESULT_NO_VDI, NotOpened, delete, refuse_used
 from sheepdog_cli.output import Progress
@@ -187,17 +187,7 @@ def _make_room(session: Session, shown: str, current: volume.Inode | None, *, ca
 
 def _create(session: Session, shown: str, like: InodeHeader, *, base_vid: int, snapshot: bool) -> int:
     try:
-        return volume.create_vdi(
-            session.call,
-            name_bytes(shown),
-            size=like.vdi_size,
-            base_vid=base_vid,
-            copies=like.nr_copies,
-            policy=like.copy_policy,
-            store_policy=like.store_policy,
-            shift=like.block_size_shift,
-            snap_id=1 if snapshot else 0,
-        ).vid
+        return create_like(session, name_bytes(shown), like, base_vid=base_vid, snapshot=snapshot).vid
     except RequestError as error:
         fail(f"Failed to create VDI {shown}: {error}")
     except TransportError:

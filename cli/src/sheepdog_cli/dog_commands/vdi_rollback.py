@@ -10,7 +10,7 @@ from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.settings import DETAILS, INCOMPLETE, Change
 from sheepdog_cli.dog_commands.closed_names import STREAM_RESTORE
-from sheepdog_cli.dog_commands.common import complain_object, open_inode
+from sheepdog_cli.dog_commands.common import complain_object, create_like, open_inode
 from sheepdog_cli.dog_commands.vdi_delete import RESULT_VDI_LOCKED, NotOpened, delete, refuse_used, wait_freed
 from sheepdog_cli.output import confirm
 from sheepdog_cli.session import RESULT_EIO, Quit, Session, complain, describe, fail, misuse, name_bytes
@@ -88,16 +88,7 @@ def _in_steps(session: Session, shown: str, header: InodeHeader) -> int:
     except (NotOpened, Quit):
         fail("Failed to delete the current state")
     try:
-        return volume.create_vdi(
-            session.call,
-            name_bytes(shown),
-            size=header.vdi_size,
-            base_vid=header.vdi_id,
-            copies=header.nr_copies,
-            policy=header.copy_policy,
-            store_policy=header.store_policy,
-            shift=header.block_size_shift,
-        ).vid
+        return create_like(session, name_bytes(shown), header, base_vid=header.vdi_id).vid
     except RequestError as error:
         fail(f"Failed to create VDI {shown}: {error}")
     except TransportError:

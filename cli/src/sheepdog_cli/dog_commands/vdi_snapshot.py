@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from sheepdog.client import volume
 from sheepdog.client.orders import order
 from sheepdog.errors import RequestError, TransportError
-from sheepdog_cli.dog_commands.common import failing_with, open_inode
+from sheepdog_cli.dog_commands.common import create_like, failing_with, open_inode
 from sheepdog_cli.dog_commands.labels import chosen
 from sheepdog_cli.session import RESULT_EIO, Session, Usage, complain, describe, fail, misuse, name_bytes
 from sheepdog_cli.values import NO_SELECTOR, Selector
@@ -80,17 +80,7 @@ def _of_one(session: Session, shown: str, selector: Selector) -> None:
         # The daemon copies the tag with the inode that it sets aside, so the tag must stand there before.
         volume.set_tag(inode, selector.tag)
     try:
-        made = volume.create_vdi(
-            session.call,
-            name,
-            size=header.vdi_size,
-            base_vid=header.vdi_id,
-            copies=header.nr_copies,
-            policy=header.copy_policy,
-            store_policy=header.store_policy,
-            shift=header.block_size_shift,
-            snap_id=1,
-        )
+        made = create_like(session, name, header, base_vid=header.vdi_id, snapshot=True)
     except RequestError as error:
         fail(f"Failed to create snapshot for {shown}: {error}")
     except TransportError:
