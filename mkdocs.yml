@@ -1,0 +1,63 @@
+# The manual as a site: `mkdocs build --strict` writes it to build/site, and `mkdocs serve` shows it.
+#
+# Every page must also read well as plain Markdown on a forge. So a diagram is a text block or an SVG file, and pages
+# use only tables and fenced code beyond standard Markdown. Neither the build nor the site loads from another host.
+
+site_name: Sheepdog
+site_description: A distributed block store for virtual machines
+site_dir: build/site
+use_directory_urls: false  # the site also works from the file system
+strict: true
+
+theme:
+  name: readthedocs
+  highlightjs: false  # it would be loaded from another host
+  navigation_depth: 3
+
+extra_css: [site.css]
+hooks: [tools/docsite.py]  # adds README.md, CHANGELOG.md, CONTRIBUTING.md and the command reference
+watch: [README.md, CHANGELOG.md, CONTRIBUTING.md]
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+nav:
+  - Overview: index.md
+  - Tutorial:
+      - Getting started: getting-started.md
+  - How-to guides:
+      - Run a node: sheep.md
+      - Manage volumes and nodes: dog.md
+      - Choose a cluster driver: cluster-drivers.md
+      - Attach volumes by NBD: nbd.md
+      - Use libvirt: libvirt.md
+      - Mount volumes as files: mount.md
+      - Serve S3 and Swift: http.md
+      - Manage disks: disks.md
+      - Back up volumes: backup.md
+      - Mirror volumes: mirror.md
+      - Secure a cluster: security.md
+      - Manage TLS: tls.md
+      - Encrypt volumes: encryption.md
+      - Monitor a cluster: monitoring.md
+      - Use the web page: web.md
+      - Write a plugin: plugins.md
+  - Reference:
+      - sheep: reference/sheep.md
+      - dog: reference/dog.md
+      - Durability: durability.md
+      - Behaviour under faults: faults.md
+      - Recovery: recovery.md
+      - Checksums and scrub: scrub.md
+      - Performance: performance.md
+      - Compatibility: compatibility.md
+      - Plugin API: api.md
+      - Changes: changelog.md
+  - Internals:
+      - Architecture: architecture.md
+      - Testing: testing.md
+      - Requirements: requirements.md
+      - Contributing: contributing.md
