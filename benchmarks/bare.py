@@ -24,7 +24,7 @@ from sheepdog.contracts.store import Buffer
 from sheepdog.daemon.runtime.memory import keep_freed
 from sheepdog.daemon.storage.block_sums import sums_of
 from sheepdog.model.policy import CopyPolicy
-from sheepdog.toolkit.filestore_io import reserve, write_file
+from sheepdog.toolkit.filestore.io import reserve, write_file
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 OBJECT_BYTES = 4 << 20

@@ -26,8 +26,8 @@ import anyio
 from sheepdog.contracts.cluster import ClusterSession, Delivered, Joined, Left
 from sheepdog.errors import SheepdogError
 from sheepdog.model.node import Node, NodeId
-from sheepdog.testing import services
-from sheepdog.testing.cluster_worker import ProcessMember, make_driver
+from sheepdog.testing.kits.cluster_worker import ProcessMember, make_driver
+from sheepdog.testing.processes import services
 
 MODULES = {
     "local": "sheepdog_cluster_local",
@@ -141,7 +141,7 @@ async def measure_detection(name: str, group: list[Member], spec: str, repeats: 
     async with anyio.create_task_group() as tasks:
         for index in range(repeats):
             victim = ProcessMember(node(50 + index))
-            command = [sys.executable, "-m", "sheepdog.testing.cluster_worker", MODULES[name], spec, "uvloop"]
+            command = [sys.executable, "-m", "sheepdog.testing.kits.cluster_worker", MODULES[name], spec, "uvloop"]
             await victim.start(tasks, command, b"")
             await group[0].until(lambda: group[0].members == len(group) + 1)
             killed = time.perf_counter()

@@ -35,7 +35,7 @@ sys.path.insert(0, str(HERE.parent))
 
 from benchmarks import wire_load  # noqa: E402  # found by the line above: this is a script and no package
 
-from sheepdog.testing.cluster import SheepCluster  # noqa: E402  # as above
+from sheepdog.testing.processes.cluster import SheepCluster  # noqa: E402  # as above
 
 KiB, MiB = 1024, 1024**2
 DEPTHS = (1, 16, 64)

@@ -30,7 +30,7 @@ sys.path.insert(0, str(HERE.parent))
 from benchmarks import wire_load  # noqa: E402  # found by the line above: this is a script and no package
 
 from sheepdog.model.policy import CopyPolicy  # noqa: E402  # as above
-from sheepdog.testing.cluster import SheepCluster  # noqa: E402  # as above
+from sheepdog.testing.processes.cluster import SheepCluster  # noqa: E402  # as above
 from sheepdog_redundancy_ec.coders import CODERS, CoderUnavailable, make_coder  # noqa: E402  # as above
 from sheepdog_redundancy_ec.scheme import ErasureFactory  # noqa: E402  # as above
 

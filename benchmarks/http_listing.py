@@ -18,9 +18,9 @@ from typing import Any
 import anyio
 
 from sheepdog.api import Services
-from sheepdog.testing.frontend_kit import SystemClock, ThreadExecutor
-from sheepdog.testing.memory_hypervolumes import MemoryHypervolumes
-from sheepdog.testing.memory_volumes import MemoryVolumes
+from sheepdog.testing.fakes.hypervolumes import MemoryHypervolumes
+from sheepdog.testing.fakes.volumes import MemoryVolumes
+from sheepdog.testing.kits.frontend import SystemClock, ThreadExecutor
 from sheepdog_frontend_http.accounts import Accounts
 from sheepdog_frontend_http.options import parse
 from sheepdog_frontend_http.server import Application

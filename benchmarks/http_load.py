@@ -28,7 +28,7 @@ from dataclasses import asdict, dataclass
 
 from cpu import used_s
 
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 MiB = 1024**2
 LOGIN: dict[str, str] = {}  # headers of every request

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from nbd_load import runtime
 
-from sheepdog.testing.cluster import SheepCluster
+from sheepdog.testing.processes.cluster import SheepCluster
 
 LOADS = (
     ("4 KiB random reads, depth 1", "randread", "4k", 1),

@@ -22,7 +22,7 @@ from dataclasses import asdict, dataclass
 from nbd_load import fio
 
 from sheepdog.client.nbd import NbdClient
-from sheepdog.testing.cluster import SheepCluster
+from sheepdog.testing.processes.cluster import SheepCluster
 
 MiB = 1024**2
 SIZE = 256 * MiB

@@ -30,7 +30,7 @@ from benchmarks import nbd_load  # noqa: E402  # found by the line above: this i
 from benchmarks.compare import program  # noqa: E402
 from benchmarks.cpu import used_s  # noqa: E402
 
-from sheepdog.testing.sheep_process import ports_in_a_row  # noqa: E402
+from sheepdog.testing.processes.sheep import ports_in_a_row  # noqa: E402
 
 HOSTS = 3
 GUESTS = 8

@@ -43,7 +43,7 @@ from benchmarks import bare, cpu, wire_load  # noqa: E402  # found by the line a
 
 from sheepdog.client import admin  # noqa: E402  # as above
 from sheepdog.client.connection import Connection  # noqa: E402  # as above
-from sheepdog.testing.cluster import SheepCluster  # noqa: E402  # as above
+from sheepdog.testing.processes.cluster import SheepCluster  # noqa: E402  # as above
 from sheepdog.wire.opcodes import Op  # noqa: E402  # as above
 
 KiB, MiB = 1024, 1024**2

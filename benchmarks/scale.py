@@ -25,7 +25,7 @@ HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent))
 
 from sheepdog.errors import SheepdogError  # noqa: E402  # found by the line above when this is run as a script
-from sheepdog.testing.cluster import ClusterFailure  # noqa: E402  # as above
+from sheepdog.testing.processes.cluster import ClusterFailure  # noqa: E402  # as above
 
 FLAT, LINEAR = 0.3, 1.3  # exponents of growth up to which it is called so
 NOISE = {"s": 0.005, "MiB": 4.0, "% of a core": 1.0}  # what lies below is not told from nothing

@@ -24,7 +24,7 @@ from sheepdog.client.volume import Volume, create_vdi, delete_vdi, open_vdi
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid
 from sheepdog.model.inode import map_offset
-from sheepdog.testing.cluster import SheepCluster
+from sheepdog.testing.processes.cluster import SheepCluster
 
 MiB = 1 << 20
 SHIFT = 20  # of the objects that are made in store directories: the smallest there are

@@ -23,7 +23,7 @@ from pathlib import Path
 from cpu import used_s
 
 from sheepdog.client.nbd import NbdClient
-from sheepdog.testing.cluster import SheepCluster
+from sheepdog.testing.processes.cluster import SheepCluster
 
 MiB = 1024**2
 NEW_BYTES = 4096

@@ -185,7 +185,7 @@ async def connect(address: str) -> Connection:
         certificate = os.environ.get("SHEEPDOG_CERTIFICATE")  # as dog has it
         tls = None
         if certificate:
-            from sheepdog.toolkit.credentials import Credentials  # only here: this runs where no Sheepdog is, too
+            from sheepdog.toolkit.pki.credentials import Credentials  # only here: this runs where no Sheepdog is, too
 
             tls = Credentials(certificate).client()
         _, connection = await loop.create_connection(Connection, host.strip("[]"), int(port), ssl=tls)

@@ -27,8 +27,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from sheepdog.client.nbd import NbdClient
-from sheepdog.testing.boot_image import NoBootImage, fetch_packages
-from sheepdog.testing.cluster import ClusterFailure, reserve_port, run_python, wait_until
+from sheepdog.testing.processes.boot_image import NoBootImage, fetch_packages
+from sheepdog.testing.processes.cluster import ClusterFailure, reserve_port, run_python, wait_until
 
 MiB = 1 << 20
 CHANGE_OFFSET = 1 * MiB
@@ -142,7 +142,7 @@ def driver_spec(name: str, base: Path, stack: ExitStack) -> str:
     if name == "local":
         return f"local:{base / 'cluster'}"
     try:
-        from sheepdog.testing.services import driver_specs
+        from sheepdog.testing.processes.services import driver_specs
     except ModuleNotFoundError as error:
         raise ClusterFailure(f"driver {name!r} needs the test tools here ({error}); ./check installs them") from None
     return driver_specs(name, 1, base, stack)[0]

@@ -11,8 +11,8 @@ import pytest
 from sheepdog.client.connection import ConnectError
 from sheepdog.errors import ConfigError
 from sheepdog.model.identity import Identity, Role
-from sheepdog.toolkit.authority import Authority
-from sheepdog.toolkit.credentials import Credentials
+from sheepdog.toolkit.pki.authority import Authority
+from sheepdog.toolkit.pki.credentials import Credentials
 from sheepdog.toolkit.textfiles import write_text
 from sheepdog_cli import reach
 from sheepdog_cli.invocation import run

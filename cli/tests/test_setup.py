@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from sheepdog.errors import ConfigError
-from sheepdog.testing.sheep_process import ports_in_a_row
+from sheepdog.testing.processes.sheep import ports_in_a_row
 from sheepdog.toolkit import textfiles
 from sheepdog_cli.setup import addresses, choices, command, driver, files, first
 from sheepdog_cli.setup.choices import Given

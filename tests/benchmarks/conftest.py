@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from sheepdog.testing.server import missing_service
+from sheepdog.testing.processes.server import missing_service
 
 
 @pytest.fixture

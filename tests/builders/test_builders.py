@@ -15,7 +15,7 @@ from sheepdog.model.epochs import EpochRecord
 from sheepdog.model.inode import MAP_OFFSET, REFS_OFFSET, InodeHeader
 from sheepdog.model.node import Node, NodeId, VnodeMode
 from sheepdog.model.ring import Ring, node_disk
-from sheepdog.testing.store_tools import get, get_stale
+from sheepdog.testing.kits.store_tools import get, get_stale
 
 from . import stores
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 sys.path.insert(0, str(Path(__file__).parent))
 

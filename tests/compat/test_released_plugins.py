@@ -13,8 +13,8 @@ import pytest
 
 from sheepdog import __version__, api
 from sheepdog.plugins import KINDS, PluginHost
-from sheepdog.testing.redundancy_kit import RedundancyKit
-from sheepdog.testing.store_kit import StoreKit
+from sheepdog.testing.kits.redundancy import RedundancyKit
+from sheepdog.testing.kits.store import StoreKit
 
 RELEASED = Path(__file__).parent / "plugins_0_1_0"
 

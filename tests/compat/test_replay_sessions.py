@@ -16,7 +16,7 @@ import pytest
 
 from sheepdog.client import admin
 from sheepdog.model.node import Node
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog.testing.vectors import find_vectors, session_index, vectors_path
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.payloads import pack_names, pack_paths

@@ -13,8 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from sheepdog.client.nbd import NbdClient
-from sheepdog.testing.cluster import wait_until
-from sheepdog.testing.network import Network
+from sheepdog.testing.processes.cluster import wait_until
+from sheepdog.testing.processes.network import Network
 
 DATA_PORT = 7000
 RAFT_PORT = 7100

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from sheepdog.testing.network import Packets
+from sheepdog.testing.processes.network import Packets
 
 from .availability import CLEAN_STOP_LIMIT_S, KILL_LIMIT_S, STALL_LIMIT_S
 from .clock import now

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from sheepdog.testing.network import Network
+from sheepdog.testing.processes.network import Network
 
 from .availability import Outcome, Window, outcomes
 from .clock import NEVER, now, say

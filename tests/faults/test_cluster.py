@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from sheepdog.testing import network
-from sheepdog.testing.services import missing_service
+from sheepdog.testing.processes import network
+from sheepdog.testing.processes.services import missing_service
 
 from . import scenario
 from .clock import now, say

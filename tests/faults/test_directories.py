@@ -11,9 +11,9 @@ import pytest
 
 from sheepdog.client.nbd import NbdClient
 from sheepdog.daemon.storage.identity_files import read_identity
-from sheepdog.testing import network
-from sheepdog.testing.cluster import wait_until
-from sheepdog.testing.services import missing_service
+from sheepdog.testing.processes import network
+from sheepdog.testing.processes.cluster import wait_until
+from sheepdog.testing.processes.services import missing_service
 
 from .hosts import NBD_PORT, Hosts
 

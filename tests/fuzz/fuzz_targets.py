@@ -36,9 +36,9 @@ with instrumented:
     from sheepdog.daemon.storage import journal_files
     from sheepdog.encryption import keyslots, luks
     from sheepdog.model import backup, journal_entry
-    from sheepdog.testing.memory_store import MemoryMedium, MemoryStore
-    from sheepdog.testing.memory_volumes import MemoryVolumes
-    from sheepdog.toolkit.fastcgi import FastCgi
+    from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
+    from sheepdog.testing.fakes.volumes import MemoryVolumes
+    from sheepdog.toolkit.net.fastcgi import FastCgi
     from sheepdog.wire.codec import request_decoder, response_decoder
     from sheepdog_backup.manifests import Backup
     from sheepdog_backup.vault import Damaged

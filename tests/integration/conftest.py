@@ -17,8 +17,8 @@ from typing import Any
 
 import pytest
 
-from sheepdog.testing.cluster import SheepCluster
-from sheepdog.testing.services import missing_service
+from sheepdog.testing.processes.cluster import SheepCluster
+from sheepdog.testing.processes.services import missing_service
 
 HERE = Path(__file__).parent
 sys.path[:0] = [str(HERE), str(HERE.parent)]  # scenes, builders

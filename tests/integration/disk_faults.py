@@ -13,7 +13,7 @@ from scenes import MiB, pattern, vid_of_name
 
 from sheepdog.model.ids import is_data, vid_of
 from sheepdog.model.ring import DiskRing
-from sheepdog.testing.cluster import wait_until
+from sheepdog.testing.processes.cluster import wait_until
 from sheepdog.wire.results import Result
 
 DISK_BYTES = 40 * MiB

@@ -25,7 +25,7 @@ from sheepdog.client.connection import Connection
 from sheepdog.client.volume import OP_WRITE_OBJ
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, is_data
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog.wire.results import Result
 
 SESSION_S = 2.0  # of the clusters that these stories are told of, except with Raft

@@ -13,7 +13,7 @@ from scenes import live_inodes
 
 from sheepdog.client import admin
 from sheepdog.model.ids import is_data
-from sheepdog.testing.cluster import SheepCluster
+from sheepdog.testing.processes.cluster import SheepCluster
 
 _SEVERE = re.compile(r" (?:ERROR|CRIT|ALERT|EMERG) \[.*")
 

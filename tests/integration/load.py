@@ -19,7 +19,7 @@ from scenes import KiB, LiveClient, MiB, volume
 
 from sheepdog.client.volume import ObjectWriteError
 from sheepdog.errors import SheepdogError, TransportError
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog.wire.results import Result
 
 SECTOR = 512

@@ -15,7 +15,7 @@ from sheepdog.model.ids import inode_oid, is_data, is_inode, vid_of
 from sheepdog.model.inode import HEADER_BYTES, InodeHeader
 from sheepdog.model.node import Node
 from sheepdog.model.ring import Ring
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 __all__ = ["KiB", "MiB", "wait_stored"]
 _SHARD = re.compile(r"([0-9a-f]{16})(_\d+)?")

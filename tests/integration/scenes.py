@@ -16,7 +16,7 @@ from sheepdog.client.volume import Inode, ObjectWriteError, Piece, Volume, find_
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid, is_attribute, is_data, is_inode, is_ledger
 from sheepdog.model.inode import HEADER_BYTES, InodeHeader
-from sheepdog.testing.cluster import SETUPS, SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SETUPS, SheepCluster, wait_until
 from sheepdog.wire.results import Result
 
 KiB = 1024

@@ -18,7 +18,7 @@ import invariants
 from load import SECTOR, Load
 from scenes import MiB, read_all, write
 
-from sheepdog.testing.cluster import SheepCluster
+from sheepdog.testing.processes.cluster import SheepCluster
 
 NAMES = ("ant", "bee", "cat", "dog", "elk", "fox")
 SNAPSHOTS_MAX = 8

@@ -12,7 +12,7 @@ from recovery_scenes import MiB, fill, same_everywhere, wait_status
 from scenes import read_all, rows, vid_of_name, write
 
 from sheepdog.model.ids import inode_oid
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 pytestmark = [pytest.mark.processes]
 

@@ -29,8 +29,8 @@ from sheepdog.errors import SheepdogError
 from sheepdog.model.identity import Identity, Role
 from sheepdog.model.ids import attribute_oid, data_oid, inode_oid, ledger_oid, vid_of
 from sheepdog.model.inode import REFS_OFFSET, map_offset
-from sheepdog.testing.cluster import run_python
-from sheepdog.toolkit.authority import Authority
+from sheepdog.testing.processes.cluster import run_python
+from sheepdog.toolkit.pki.authority import Authority
 from sheepdog.wire import extensions, remote_volumes
 from sheepdog.wire.header import HEADER_BYTES, Request
 from sheepdog.wire.opcodes import Flag, Op

@@ -11,7 +11,7 @@ import pytest
 from scenes import MiB, out, pattern, read, read_all, refused, write
 
 from sheepdog.client.states import VolumeStates
-from sheepdog.testing.cluster import run_python, wait_until
+from sheepdog.testing.processes.cluster import run_python, wait_until
 
 pytestmark = [pytest.mark.processes]
 

@@ -20,7 +20,7 @@ from scenes import MiB
 from sheepdog import __version__
 from sheepdog.client.connection import Connection
 from sheepdog.client.volume import pack_vdi_variant
-from sheepdog.testing.cluster import HOST, SheepCluster, reserve_port, run_python, wait_until
+from sheepdog.testing.processes.cluster import HOST, SheepCluster, reserve_port, run_python, wait_until
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.payloads import ClusterRequest, pack_names, unpack_i32
 from sheepdog.wire.results import Result

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from scenes import DRIVER
 
-from sheepdog.testing.cluster import wait_until
+from sheepdog.testing.processes.cluster import wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from scenes import MiB, pattern, read, read_all, volume, write
 
-from sheepdog.testing.cluster import SheepCluster
+from sheepdog.testing.processes.cluster import SheepCluster
 
 pytestmark = [pytest.mark.processes]
 

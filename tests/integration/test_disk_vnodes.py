@@ -16,7 +16,7 @@ from scenes import SETUP, pattern, wait_serving
 
 from sheepdog.model.ids import data_oid, inode_oid, is_data
 from sheepdog.model.ring import Ring
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog.wire.opcodes import Op
 
 pytestmark = [pytest.mark.processes, pytest.mark.matrix]

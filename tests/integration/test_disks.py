@@ -15,8 +15,8 @@ from scenes import pattern, write
 
 from sheepdog.model.ids import is_data
 from sheepdog.model.ring import DiskRing
-from sheepdog.testing.cluster import SheepCluster, wait_until
-from sheepdog.toolkit.filestore_disk import parse_file_name
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
+from sheepdog.toolkit.filestore.disk import parse_file_name
 
 pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 

@@ -11,7 +11,7 @@ import pytest
 from scenes import Background, KiB, MiB, pattern, read, read_all, rows, vid_of_name, volume, wait_serving, write
 
 from sheepdog.model.ids import data_oid, inode_oid
-from sheepdog.testing.cluster import SheepCluster
+from sheepdog.testing.processes.cluster import SheepCluster
 
 pytestmark = [pytest.mark.processes]
 

@@ -27,7 +27,7 @@ from scenes import (
 )
 
 from sheepdog.model.ids import is_ledger
-from sheepdog.testing.cluster import SheepCluster, run_python, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, run_python, wait_until
 
 pytestmark = [pytest.mark.processes]
 

@@ -18,7 +18,7 @@ import pytest
 from scenes import MiB, out, pattern, read, rows, vid_of_name, write
 
 from sheepdog.client.volume import create_vdi
-from sheepdog.testing.cluster import SheepCluster, run_python, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, run_python, wait_until
 
 pytestmark = [pytest.mark.processes]
 

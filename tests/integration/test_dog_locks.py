@@ -16,7 +16,7 @@ from sheepdog.client.volume import name_and_tag, pack_vdi_variant
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import SHORT_INODE_BYTES, map_offset
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 

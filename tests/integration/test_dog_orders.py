@@ -16,7 +16,7 @@ from scenes import MiB, rows, stored, vid_of_name, wait_stored, write
 
 from sheepdog.client.nbd import NbdClient
 from sheepdog.model.ids import is_data, vid_of
-from sheepdog.testing.cluster import SheepCluster, run_python, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, run_python, wait_until
 from sheepdog.wire.opcodes import Op
 
 pytestmark = [pytest.mark.processes]

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from scenes import KiB, pattern, read, write
 
-from sheepdog.testing.cluster import SheepCluster
+from sheepdog.testing.processes.cluster import SheepCluster
 
 pytestmark = [pytest.mark.processes]
 

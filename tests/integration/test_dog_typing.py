@@ -10,7 +10,7 @@ import pytest
 from scenes import MiB, pattern, read, rows, write
 
 from sheepdog.client import volume
-from sheepdog.testing.cluster import SheepCluster, run_python
+from sheepdog.testing.processes.cluster import SheepCluster, run_python
 
 pytestmark = [pytest.mark.processes]
 

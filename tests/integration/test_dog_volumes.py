@@ -26,7 +26,7 @@ from scenes import (
 from sheepdog.client import admin
 from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.ids import data_oid, inode_oid, is_btree, is_inode, is_ledger
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 pytestmark = [pytest.mark.processes]
 

@@ -14,8 +14,8 @@ from kazoo.client import KazooClient
 
 from sheepdog.client import admin
 from sheepdog.errors import SheepdogError
-from sheepdog.testing import services
-from sheepdog.testing.cluster import HOST, SheepCluster, run_python, wait_until
+from sheepdog.testing.processes import services
+from sheepdog.testing.processes.cluster import HOST, SheepCluster, run_python, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.service]
 

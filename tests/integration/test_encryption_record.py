@@ -16,7 +16,7 @@ from sheepdog.client.tls import Credentials, secure
 from sheepdog.encryption.luks import HEAD_BYTES, Header
 from sheepdog.model.identity import Identity, Role
 from sheepdog.model.inode import ENCRYPTED, UNRECORDED
-from sheepdog.toolkit.authority import Authority
+from sheepdog.toolkit.pki.authority import Authority
 from sheepdog.wire.results import Result
 
 pytestmark = [pytest.mark.processes]

@@ -17,7 +17,7 @@ from scenes import KiB, MiB, most_may_die, pattern, read, read_all, rows, vid_of
 from sheepdog.client.volume import read_object, write_object
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid, is_attribute, is_data, is_inode, is_vmstate, vmstate_oid
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 pytestmark = [pytest.mark.processes]
 

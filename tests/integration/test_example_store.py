@@ -4,7 +4,7 @@ import importlib.metadata
 
 import pytest
 
-from sheepdog.testing.services import missing_service
+from sheepdog.testing.processes.services import missing_service
 
 pytestmark = pytest.mark.processes
 

@@ -14,7 +14,7 @@ from loop_disk import LoopDisk
 from scenes import KiB, MiB, pattern
 
 from sheepdog.client.remote_volumes import ClusterVolumes
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog_cli import invocation
 from sheepdog_cli.dog_commands import vdi_export
 

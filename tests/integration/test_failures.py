@@ -28,7 +28,7 @@ from sheepdog.client import admin
 from sheepdog.errors import TransportError
 from sheepdog.model.ids import data_oid
 from sheepdog.model.ring import Ring
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 

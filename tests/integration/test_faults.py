@@ -22,9 +22,9 @@ from load import Load
 from scenes import DRIVER, MiB, pattern, read_all, write
 
 from sheepdog.daemon.storage.small_writes import LOG_BYTES as STRIP_LOG_BYTES
-from sheepdog.testing import network
-from sheepdog.testing.cluster import SheepCluster
-from sheepdog.testing.services import missing_service
+from sheepdog.testing.processes import network
+from sheepdog.testing.processes.cluster import SheepCluster
+from sheepdog.testing.processes.services import missing_service
 
 pytestmark = [pytest.mark.processes]
 

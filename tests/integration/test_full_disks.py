@@ -15,7 +15,7 @@ from recovery_scenes import fill, same_everywhere
 from scenes import MiB, pattern
 
 from sheepdog.model.ids import is_data
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

@@ -27,7 +27,7 @@ from scenes import (
 from sheepdog.client.volume import delete_vdi
 from sheepdog.model.ids import data_oid, inode_oid, is_ledger
 from sheepdog.model.inode import map_offset
-from sheepdog.testing.cluster import HOST, SheepCluster, run_python, wait_until
+from sheepdog.testing.processes.cluster import HOST, SheepCluster, run_python, wait_until
 from sheepdog.wire.opcodes import Op
 
 pytestmark = [pytest.mark.processes, pytest.mark.matrix]

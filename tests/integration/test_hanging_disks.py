@@ -14,7 +14,7 @@ from loop_disk import LoopDisk, why_not
 from scenes import DRIVER, MiB
 from system_faults import HANG, SystemFaults
 
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from scenes import MiB, write
 
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 pytestmark = [pytest.mark.processes]
 

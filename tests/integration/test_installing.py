@@ -12,7 +12,7 @@ import pytest
 from installing import CHECKOUT, ENVIRONMENT, Installation, copy_checkout, run
 
 from sheepdog.daemon.storage.block_sums import IN_C  # what can be compiled here was
-from sheepdog.toolkit import filestore_open
+from sheepdog.toolkit.filestore import open_files as filestore_open
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 
@@ -42,7 +42,7 @@ def test_installed_without_checkout(
     installation.check()
     how = "from sheepdog.daemon.storage.block_sums import IN_C; print(IN_C)"
     assert run(installation.python, "-c", how, cwd=tmp_path).strip() == str(from_url and IN_C)
-    how = "from sheepdog.toolkit.filestore_open import IN_C; print(IN_C)"
+    how = "from sheepdog.toolkit.filestore.open_files import IN_C; print(IN_C)"
     assert run(installation.python, "-c", how, cwd=tmp_path).strip() == str(from_url and filestore_open.IN_C)
     image = place / "disk.img"
     image.write_bytes(random.Random(3).randbytes(5 << 20))

@@ -8,9 +8,9 @@ import invariants
 import pytest
 from load import Load
 
-from sheepdog.testing import network
-from sheepdog.testing.cluster import SheepCluster
-from sheepdog.testing.services import missing_service
+from sheepdog.testing.processes import network
+from sheepdog.testing.processes.cluster import SheepCluster
+from sheepdog.testing.processes.services import missing_service
 
 pytestmark = [pytest.mark.processes]
 

@@ -17,7 +17,7 @@ from sheepdog.client.volume import Volume
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.node import NodeId
-from sheepdog.testing.cluster import SheepCluster, reserve_port, run_python, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, reserve_port, run_python, wait_until
 from sheepdog.testing.vectors import store_facts, unpack_store
 
 pytestmark = [pytest.mark.processes]

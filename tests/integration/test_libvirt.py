@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from sheepdog.client.nbd import NbdClient
-from sheepdog.testing.cluster import ClusterFailure, Sheep, SheepCluster, reserve_port, wait_until
+from sheepdog.testing.processes.cluster import ClusterFailure, Sheep, SheepCluster, reserve_port, wait_until
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes]
 

@@ -12,8 +12,8 @@ import subprocess
 import pytest
 
 from sheepdog.client.nbd import NbdClient
-from sheepdog.testing.boot_image import IMAGE_BYTES, NoBootImage, build_boot_image, fresh_slot, written_slot
-from sheepdog.testing.virtual_machine import SOCKET, VirtualMachine, find_qemu
+from sheepdog.testing.processes.boot_image import IMAGE_BYTES, NoBootImage, build_boot_image, fresh_slot, written_slot
+from sheepdog.testing.processes.virtual_machine import SOCKET, VirtualMachine, find_qemu
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes]
 

@@ -8,7 +8,7 @@ import pytest
 from scenes import MiB, out, pattern, read, refused, write
 
 from sheepdog.client.remote_volumes import ClusterVolumes
-from sheepdog.testing.cluster import wait_until
+from sheepdog.testing.processes.cluster import wait_until
 
 pytestmark = [pytest.mark.processes]
 

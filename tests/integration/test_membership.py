@@ -22,7 +22,7 @@ from recovery_scenes import (
 )
 from scenes import most_may_die
 
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 

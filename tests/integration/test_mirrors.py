@@ -10,7 +10,7 @@ from sheepdog.client.mirrors import copies
 from sheepdog.client.orders import change_settings
 from sheepdog.client.states import VolumeStates
 from sheepdog.model.settings import INCOMPLETE, Change
-from sheepdog.testing.cluster import wait_until
+from sheepdog.testing.processes.cluster import wait_until
 
 from .test_backups import make, running_dog, vdis
 

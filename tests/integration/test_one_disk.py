@@ -25,8 +25,8 @@ from scenes import MiB, volume
 
 from sheepdog.client.nbd import NbdClient, NbdError
 from sheepdog.errors import SheepdogError
-from sheepdog.testing.cluster import SheepCluster
-from sheepdog.testing.history import History
+from sheepdog.testing.processes.cluster import SheepCluster
+from sheepdog.testing.simulation.history import History
 
 pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.covering]
 

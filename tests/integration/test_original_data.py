@@ -16,7 +16,7 @@ from scenes import MiB, header_of, kinds, pattern, read, read_all, rows, stored,
 from scenes import write as write_volume
 
 from sheepdog.model.ids import btree_oid, data_oid, inode_oid, is_btree, is_ledger, ledger_oid
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog.testing.vectors import (
     backup_stream,
     find_vectors,

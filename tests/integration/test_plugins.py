@@ -17,7 +17,7 @@ from unittest.mock import patch
 
 import pytest
 
-from sheepdog.testing.cluster import HOST, SheepCluster, reserve_port, run_python, wait_until
+from sheepdog.testing.processes.cluster import HOST, SheepCluster, reserve_port, run_python, wait_until
 
 RELEASED = Path(__file__).parents[1] / "compat" / "plugins_0_1_0"  # one of each kind, and a store in a database
 EMPTY = "SHEEPDOG_API = (1, 0)\n"

@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from sheepdog.client.nbd import NbdClient
-from sheepdog.testing.cluster import ClusterFailure
+from sheepdog.testing.processes.cluster import ClusterFailure
 
 pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from sheepdog.client.nbd import NbdClient
-from sheepdog.testing.virtual_machine import VirtualMachine, find_qemu
+from sheepdog.testing.processes.virtual_machine import VirtualMachine, find_qemu
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes]
 

@@ -24,7 +24,7 @@ from scenes import DRIVER, Background, LiveClient, most_may_die, pattern, read_a
 
 from sheepdog.client import admin
 from sheepdog.model.ids import index_of, is_data
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 

@@ -11,7 +11,7 @@ from recovery_scenes import fill, shards, wipe
 from scenes import MiB, vid_of_name
 
 from sheepdog.model.ids import data_oid
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 pytestmark = [pytest.mark.processes]
 COUNT = 20  # so that the first sheep is the first holder of some

@@ -12,7 +12,7 @@ from sheepdog.client import gateways
 from sheepdog.client.nbd import NbdClient
 from sheepdog.client.remote_volumes import ClusterVolumes
 from sheepdog.errors import ConfigError, TransportError, VdiLocked
-from sheepdog.testing.remote_volumes_kit import RemoteVolumesKit
+from sheepdog.testing.kits.remote_volumes import RemoteVolumesKit
 
 pytestmark = pytest.mark.processes
 MiB = 1024 * 1024

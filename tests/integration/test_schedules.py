@@ -7,7 +7,7 @@ import pytest
 from scenes import MiB, out, refused, write
 
 from sheepdog.model.schedule import Schedule, time_of
-from sheepdog.testing.cluster import wait_until
+from sheepdog.testing.processes.cluster import wait_until
 
 pytestmark = [pytest.mark.processes]
 

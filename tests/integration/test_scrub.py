@@ -14,7 +14,7 @@ from scenes import KiB, MiB, pattern, read, vid_of_name, wait_serving, write
 
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 pytestmark = [pytest.mark.processes]
 

@@ -27,8 +27,8 @@ from sheepdog.client.tls import Credentials, secure
 from sheepdog.errors import SheepdogError
 from sheepdog.model.identity import Role
 from sheepdog.model.settings import HOST_CERTIFICATES
-from sheepdog.testing.cluster import reserve_port, wait_until
-from sheepdog.testing.services import missing_service
+from sheepdog.testing.processes.cluster import reserve_port, wait_until
+from sheepdog.testing.processes.services import missing_service
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result

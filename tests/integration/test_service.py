@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from sheepdog.testing.cluster import HOST, SheepCluster, reserve_port, run_python, wait_until
+from sheepdog.testing.processes.cluster import HOST, SheepCluster, reserve_port, run_python, wait_until
 
 pytestmark = [pytest.mark.processes]
 

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from sheepdog.client.nbd import NbdClient
-from sheepdog.testing.cluster import HOST, run_python, wait_until
-from sheepdog.testing.sheep_process import ports_in_a_row
+from sheepdog.testing.processes.cluster import HOST, run_python, wait_until
+from sheepdog.testing.processes.sheep import ports_in_a_row
 
 pytestmark = [pytest.mark.processes]
 

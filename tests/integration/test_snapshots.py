@@ -28,7 +28,7 @@ from sheepdog.client import admin
 from sheepdog.client.volume import create_vdi
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import TAG_OFFSET
-from sheepdog.testing.cluster import SheepCluster
+from sheepdog.testing.processes.cluster import SheepCluster
 from sheepdog.wire.opcodes import Op
 
 pytestmark = [pytest.mark.processes, pytest.mark.matrix]

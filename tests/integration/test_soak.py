@@ -24,7 +24,7 @@ from scenes import DRIVER
 from soak import Soak
 
 from sheepdog.client.volume import create_vdi
-from sheepdog.testing.cluster import Sheep, SheepCluster
+from sheepdog.testing.processes.cluster import Sheep, SheepCluster
 
 MINUTES = float(os.environ.get("SHEEPDOG_SOAK_MINUTES", "30"))
 SEED = int(os.environ.get("SHEEPDOG_SOAK_SEED", "0")) or random.SystemRandom().randrange(1, 1 << 31)

@@ -16,7 +16,7 @@ from scenes import KiB, MiB, pattern, read_all, rows, wait_serving, write
 
 from sheepdog.client.nbd import NbdClient
 from sheepdog.model.ids import is_data
-from sheepdog.testing.cluster import SheepCluster, run_python, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, run_python, wait_until
 
 pytestmark = [pytest.mark.processes]
 

@@ -10,7 +10,7 @@ import pytest
 from scenes import MiB, kinds, pattern, read, read_all, vid_of_name, write
 
 from sheepdog.model.ids import data_oid, inode_oid
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 pytestmark = [pytest.mark.processes]
 

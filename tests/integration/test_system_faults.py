@@ -19,7 +19,7 @@ from load import Load
 from scenes import MiB
 from system_faults import CALLS, ERRORS, SystemFaults, why_not
 
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 pytestmark = [
     pytest.mark.processes,

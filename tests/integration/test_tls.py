@@ -12,11 +12,11 @@ from load import Load
 
 from sheepdog.client.tls import secure
 from sheepdog.model.identity import Identity, Role
-from sheepdog.testing import network
-from sheepdog.testing.cluster import SheepCluster, run_python, wait_until
-from sheepdog.testing.services import missing_service
-from sheepdog.toolkit.authority import Authority
-from sheepdog.toolkit.credentials import Credentials
+from sheepdog.testing.processes import network
+from sheepdog.testing.processes.cluster import SheepCluster, run_python, wait_until
+from sheepdog.testing.processes.services import missing_service
+from sheepdog.toolkit.pki.authority import Authority
+from sheepdog.toolkit.pki.credentials import Credentials
 from sheepdog.toolkit.textfiles import write_text
 
 pytestmark = [pytest.mark.processes]

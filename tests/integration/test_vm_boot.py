@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from sheepdog.testing.boot_image import IMAGE_BYTES, NoBootImage, build_boot_image
-from sheepdog.testing.virtual_machine import VirtualMachine, find_qemu
+from sheepdog.testing.processes.boot_image import IMAGE_BYTES, NoBootImage, build_boot_image
+from sheepdog.testing.processes.virtual_machine import VirtualMachine, find_qemu
 
 pytestmark = [pytest.mark.vm]
 

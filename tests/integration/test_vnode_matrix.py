@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from recovery_scenes import MiB, exited, fill, nodes, same_everywhere, wait_status
 
-from sheepdog.testing.cluster import SheepCluster
+from sheepdog.testing.processes.cluster import SheepCluster
 
 pytestmark = [pytest.mark.processes]
 

@@ -11,8 +11,8 @@ import loop_disk
 import pytest
 from recovery_scenes import MiB, all_agree, exited, fill, in_place, nodes, same_everywhere, shards, wait_status
 
-from sheepdog.testing.cluster import SheepCluster, wait_until
-from sheepdog.testing.services import missing_service
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.services import missing_service
 
 pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 

@@ -26,7 +26,7 @@ from sheepdog.client.nbd import NbdClient
 from sheepdog.client.volume import create_vdi, read_object
 from sheepdog.model.ids import data_oid, inode_oid, is_ledger, ledger_oid
 from sheepdog.model.inode import HEADER_BYTES, MAP_OFFSET, InodeHeader
-from sheepdog.testing.cluster import SheepCluster
+from sheepdog.testing.processes.cluster import SheepCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.timeout(600)]
 

@@ -31,7 +31,7 @@ from scenes import (
 from sheepdog.client import admin
 from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.ids import data_oid, is_inode
-from sheepdog.testing.cluster import SheepCluster, run_python, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, run_python, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 

@@ -17,7 +17,7 @@ from scenes import KiB, MiB, pattern, read, read_all, rows, vid_of_name, write
 from sheepdog.client import admin
 from sheepdog.client.volume import name_and_tag, pack_vdi_variant
 from sheepdog.model.ids import data_oid, inode_oid
-from sheepdog.testing.cluster import HOST, SheepCluster, reserve_port, run_python, wait_until
+from sheepdog.testing.processes.cluster import HOST, SheepCluster, reserve_port, run_python, wait_until
 from sheepdog.wire.extensions import ACCESS, OWN_OPCODES
 from sheepdog.wire.opcodes import OP_TABLE, Op
 from sheepdog.wire.results import Result

@@ -10,7 +10,7 @@ from recovery_scenes import MiB, exited, fill, in_place, nodes, same_everywhere,
 from scenes import most_may_die, read_all, write
 
 from sheepdog.model.ids import is_data
-from sheepdog.testing.cluster import SheepCluster
+from sheepdog.testing.processes.cluster import SheepCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 

@@ -4,7 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from sheepdog.testing.cluster import SheepCluster
+from sheepdog.testing.processes.cluster import SheepCluster
 
 from .launcher import Launcher
 from .sites import ScheduleClock, Site

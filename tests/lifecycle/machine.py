@@ -21,7 +21,7 @@ from hypothesis.stateful import RuleBasedStateMachine, rule
 from sheepdog.client.volume_state import is_temporary
 from sheepdog.model.ids import is_data
 from sheepdog.model.schedule import time_of
-from sheepdog.testing.cluster import wait_until
+from sheepdog.testing.processes.cluster import wait_until
 
 from .launcher import FAULTS
 from .repository import Repository

@@ -18,7 +18,7 @@ from sheepdog.client.states import VolumeStates
 from sheepdog.encryption.keyslots import WrongPassphrase
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import map_offset
-from sheepdog.testing.cluster import wait_until
+from sheepdog.testing.processes.cluster import wait_until
 from sheepdog.wire.results import Result
 
 PASSPHRASES = ("first", "second", "third")

@@ -11,7 +11,7 @@ from sheepdog.client.claims import Claim
 from sheepdog.client.mirror_notes import Note
 from sheepdog.errors import RequestError
 from sheepdog.model.settings import INCOMPLETE, Change
-from sheepdog.testing.cluster import wait_until
+from sheepdog.testing.processes.cluster import wait_until
 
 from .machine import CREATE, MiB, stored_objects
 

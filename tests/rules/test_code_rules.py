@@ -347,7 +347,7 @@ def test_tests_say_what_they_defend():
     """Every test has a docstring."""
     silent = []
     for path in files(".py"):
-        if not (path.name.startswith("test_") or path.name.endswith("_kit.py")):
+        if not (path.name.startswith("test_") or path.parent.name == "kits"):
             continue
         for name, node in definitions(parse(path)):
             short = name.rpartition(".")[2]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from sheepdog.testing.services import missing_service
+from sheepdog.testing.processes.services import missing_service
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 USERS = (

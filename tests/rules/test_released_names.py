@@ -1,7 +1,11 @@
 """Programs written against a release find what they import in every later one."""
 
 import importlib
+import subprocess
+import sys
 from pathlib import Path
+
+import pytest
 
 LINES = [
     line.partition(": ")
@@ -21,3 +25,42 @@ def test_released_names_are_there():
 
     assert len(LINES) > 20
     assert missing == []
+
+
+# The modules of 1.1.0 that are in a subpackage now, or have become one.
+MOVED = {
+    "sheepdog.testing": """
+        boot_image cluster cluster_kit cluster_worker corosync frontend_kit history memory_cluster memory_hypervolumes
+        memory_orders memory_remote_volumes memory_store memory_transport memory_volumes network observer_kit
+        redundancy_kit remote_volumes_kit server service_kit services sheep_process simulation simulation_client
+        simulation_workload store_disk_checks store_exchange_checks store_incoming_checks store_kit store_tools
+        transport_kit virtual_machine
+    """,
+    "sheepdog.toolkit": """
+        authority credentials file_ranges filestore filestore_digest filestore_disk filestore_incoming filestore_io
+        filestore_names filestore_open filestore_spares filestore_stale filestore_written grouplog groupsession
+        splicing streams tcp tls
+    """,
+}
+
+
+@pytest.mark.parametrize("package", MOVED)
+def test_old_paths_give_the_same_modules(package):
+    """An old path names the module at its new path, not a second copy with classes of its own."""
+    for name in MOVED[package].split():
+        module = importlib.import_module(f"{package}.{name}")
+
+        assert module is sys.modules[module.__spec__.name], name
+        assert module is getattr(sys.modules[package], name), name
+        assert Path(module.__file__).parent.parent == Path(sys.modules[package].__file__).parent, name
+
+
+def test_old_path_runs_as_a_program():
+    """``python -m`` runs the worker of the cluster kit by its old path. It needs arguments, and fails alike on both."""
+    old, new = (
+        subprocess.run([sys.executable, "-m", f"sheepdog.testing.{name}"], input="", capture_output=True, text=True)
+        for name in ("cluster_worker", "kits.cluster_worker")
+    )
+
+    assert "kits/cluster_worker.py" in old.stderr
+    assert (old.returncode, old.stderr.splitlines()[-1]) == (new.returncode, new.stderr.splitlines()[-1])

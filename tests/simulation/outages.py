@@ -15,7 +15,7 @@ from sheepdog.errors import JoinRefused
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import map_offset
-from sheepdog.testing.memory_store import MemoryMedium
+from sheepdog.testing.fakes.store import MemoryMedium
 from sheepdog.testing.simulation import SimulatedNotes, SimulatedStoreDirectory, Simulation
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op

@@ -5,7 +5,7 @@ import trio
 
 from sheepdog.model.node import VnodeMode
 from sheepdog.testing.simulation import simulate
-from sheepdog.testing.simulation_workload import Workload
+from sheepdog.testing.simulation.workload import Workload
 
 GiB = 1 << 30
 

@@ -16,7 +16,7 @@ from sheepdog.daemon.objects.peer_writes import PeerWrites
 from sheepdog.daemon.recovery import recovery
 from sheepdog.daemon.requests.peers import MADE, PeerPool
 from sheepdog.testing.simulation import SimulationFailed, simulate
-from sheepdog.testing.simulation_workload import Workload
+from sheepdog.testing.simulation.workload import Workload
 
 pytestmark = pytest.mark.slow
 

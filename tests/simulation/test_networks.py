@@ -6,7 +6,7 @@ import trio
 
 from sheepdog.daemon.requests.peers import ANSWER_S, CONNECT_S
 from sheepdog.testing.simulation import simulate
-from sheepdog.testing.simulation_workload import Workload
+from sheepdog.testing.simulation.workload import Workload
 
 COPIES = 3
 

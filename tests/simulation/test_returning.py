@@ -8,7 +8,7 @@ import pytest
 
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import map_offset
-from sheepdog.testing.memory_cluster import MemoryDriver
+from sheepdog.testing.fakes.cluster import MemoryDriver
 from sheepdog.testing.simulation import Simulation, simulate
 
 OBJECTS = 20

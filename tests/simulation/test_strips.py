@@ -7,7 +7,7 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects import loans
 from sheepdog.model.ids import data_oid
 from sheepdog.testing.simulation import simulate
-from sheepdog.testing.simulation_workload import Workload
+from sheepdog.testing.simulation.workload import Workload
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .test_faults import FAULTS, judge, killed, seeds

@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from sheepdog.model.health import Facts, Member, judge
-from sheepdog.testing.memory_cluster import MemorySession
+from sheepdog.testing.fakes.cluster import MemorySession
 from sheepdog.testing.simulation import SimulatedSheep, simulate
-from sheepdog.testing.simulation_workload import Workload
+from sheepdog.testing.simulation.workload import Workload
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .outages import POLICY_2_1, Scene, survive_ends

@@ -10,7 +10,7 @@ from sheepdog.contracts.traces import Span
 from sheepdog.daemon.objects import loans
 from sheepdog.daemon.volumes.followed import FollowedVolumes
 from sheepdog.testing.simulation import Simulation, simulate
-from sheepdog.testing.simulation_client import SimulatedClient
+from sheepdog.testing.simulation.client import SimulatedClient
 
 MiB = 1 << 20
 BLOCK = 4096

@@ -67,7 +67,7 @@ def _as_this_host(address: str) -> socket.socket:
 
 
 def _open_own(path: str) -> socket.socket:
-    from sheepdog.toolkit.socket_paths import within_reach
+    from sheepdog.toolkit.net.socket_paths import within_reach
 
     try:
         with within_reach(path) as short:

@@ -132,10 +132,9 @@ from sheepdog.model.sizes import format_size, volume_bytes
 
 if TYPE_CHECKING:
     from sheepdog.toolkit.audit import audit
-    from sheepdog.toolkit.credentials import Credentials
-    from sheepdog.toolkit.filestore import FileStore, Layout
-    from sheepdog.toolkit.grouplog import GroupMember, GroupState, RecordDamaged
-    from sheepdog.toolkit.groupsession import (
+    from sheepdog.toolkit.filestore.store import FileStore, Layout
+    from sheepdog.toolkit.group.log import GroupMember, GroupState, RecordDamaged
+    from sheepdog.toolkit.group.session import (
         EventStream,
         GroupSession,
         Mailbox,
@@ -143,17 +142,18 @@ if TYPE_CHECKING:
         ServiceSession,
         check_size,
     )
-    from sheepdog.toolkit.handshakes import Handshakes
-    from sheepdog.toolkit.http_server import HttpLimits, HttpServer
     from sheepdog.toolkit.httpusers import read_http_users
     from sheepdog.toolkit.linux import open_process
-    from sheepdog.toolkit.server_certificate import ServerCertificate
-    from sheepdog.toolkit.streams import StreamListening, StreamTransport
+    from sheepdog.toolkit.net.handshakes import Handshakes
+    from sheepdog.toolkit.net.http_server import HttpLimits, HttpServer
+    from sheepdog.toolkit.net.streams import StreamListening, StreamTransport
+    from sheepdog.toolkit.net.tcp import TcpTransport
+    from sheepdog.toolkit.net.tls import NoTls, connect_tls
+    from sheepdog.toolkit.net.tls import TlsChannel as TlsChannel
+    from sheepdog.toolkit.pki.credentials import Credentials
+    from sheepdog.toolkit.pki.server_certificate import ServerCertificate
     from sheepdog.toolkit.stripes import gather_strips, new_strips, scatter_strip
-    from sheepdog.toolkit.tcp import TcpTransport
     from sheepdog.toolkit.textfiles import read_secret, write_text
-    from sheepdog.toolkit.tls import NoTls, connect_tls
-    from sheepdog.toolkit.tls import TlsChannel as TlsChannel
 
 API_VERSION = (1, 2)
 """(major, minor). A plugin runs when its major number is the same and its minor number is not larger."""
@@ -163,30 +163,30 @@ _LATE = {
     "gather_strips": "sheepdog.toolkit.stripes",
     "new_strips": "sheepdog.toolkit.stripes",
     "scatter_strip": "sheepdog.toolkit.stripes",
-    "Credentials": "sheepdog.toolkit.credentials",
-    "EventStream": "sheepdog.toolkit.groupsession",
-    "FileStore": "sheepdog.toolkit.filestore",
-    "GroupMember": "sheepdog.toolkit.grouplog",
-    "GroupSession": "sheepdog.toolkit.groupsession",
-    "GroupState": "sheepdog.toolkit.grouplog",
-    "Layout": "sheepdog.toolkit.filestore",
-    "Mailbox": "sheepdog.toolkit.groupsession",
-    "NoTls": "sheepdog.toolkit.tls",
-    "RecordDamaged": "sheepdog.toolkit.grouplog",
-    "ServiceDriver": "sheepdog.toolkit.groupsession",
-    "ServiceSession": "sheepdog.toolkit.groupsession",
-    "StreamListening": "sheepdog.toolkit.streams",
-    "StreamTransport": "sheepdog.toolkit.streams",
-    "TcpTransport": "sheepdog.toolkit.tcp",
-    "TlsChannel": "sheepdog.toolkit.tls",
-    "check_size": "sheepdog.toolkit.groupsession",
+    "Credentials": "sheepdog.toolkit.pki.credentials",
+    "EventStream": "sheepdog.toolkit.group.session",
+    "FileStore": "sheepdog.toolkit.filestore.store",
+    "GroupMember": "sheepdog.toolkit.group.log",
+    "GroupSession": "sheepdog.toolkit.group.session",
+    "GroupState": "sheepdog.toolkit.group.log",
+    "Layout": "sheepdog.toolkit.filestore.disk",
+    "Mailbox": "sheepdog.toolkit.group.session",
+    "NoTls": "sheepdog.toolkit.net.tls",
+    "RecordDamaged": "sheepdog.toolkit.group.log",
+    "ServiceDriver": "sheepdog.toolkit.group.session",
+    "ServiceSession": "sheepdog.toolkit.group.session",
+    "StreamListening": "sheepdog.toolkit.net.streams",
+    "StreamTransport": "sheepdog.toolkit.net.streams",
+    "TcpTransport": "sheepdog.toolkit.net.tcp",
+    "TlsChannel": "sheepdog.toolkit.net.tls",
+    "check_size": "sheepdog.toolkit.group.session",
     "open_process": "sheepdog.toolkit.linux",
     "read_http_users": "sheepdog.toolkit.httpusers",
-    "connect_tls": "sheepdog.toolkit.tls",
-    "HttpServer": "sheepdog.toolkit.http_server",
-    "HttpLimits": "sheepdog.toolkit.http_server",
-    "ServerCertificate": "sheepdog.toolkit.server_certificate",
-    "Handshakes": "sheepdog.toolkit.handshakes",
+    "connect_tls": "sheepdog.toolkit.net.tls",
+    "HttpServer": "sheepdog.toolkit.net.http_server",
+    "HttpLimits": "sheepdog.toolkit.net.http_server",
+    "ServerCertificate": "sheepdog.toolkit.pki.server_certificate",
+    "Handshakes": "sheepdog.toolkit.net.handshakes",
     "audit": "sheepdog.toolkit.audit",
     "write_text": "sheepdog.toolkit.textfiles",
     "read_secret": "sheepdog.toolkit.textfiles",

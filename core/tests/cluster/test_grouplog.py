@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from sheepdog.contracts.cluster import PAYLOAD_BYTES_MAX, Delivered, Joined, Left, Updated
 from sheepdog.errors import SessionLost
-from sheepdog.testing.cluster_kit import assert_sound, kit_node
-from sheepdog.toolkit.grouplog import GroupMember, GroupState, RecordDamaged
-from sheepdog.toolkit.groupsession import EVENTS_MAX, GroupSession, Mailbox
+from sheepdog.testing.kits.cluster import assert_sound, kit_node
+from sheepdog.toolkit.group.log import GroupMember, GroupState, RecordDamaged
+from sheepdog.toolkit.group.session import EVENTS_MAX, GroupSession, Mailbox
 
 
 @pytest.fixture(params=["asyncio", "trio"])

@@ -10,9 +10,9 @@ import pytest
 from sheepdog.contracts.cluster import ClusterDriver, Delivered, Joined, Left
 from sheepdog.errors import ClusterUnavailable, ConfigError, SessionLost
 from sheepdog.model.node import Node
-from sheepdog.testing.cluster_kit import ClusterFactory, ClusterKit, assert_one_order, kit_node, payloads, settle
-from sheepdog.testing.cluster_worker import KitCluster, SessionMember
-from sheepdog.testing.memory_cluster import MemoryCluster, nodes_of
+from sheepdog.testing.fakes.cluster import MemoryCluster, nodes_of
+from sheepdog.testing.kits.cluster import ClusterFactory, ClusterKit, assert_one_order, kit_node, payloads, settle
+from sheepdog.testing.kits.cluster_worker import KitCluster, SessionMember
 
 pytestmark = pytest.mark.anyio
 

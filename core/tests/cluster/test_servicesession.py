@@ -10,9 +10,9 @@ import pytest
 
 from sheepdog.contracts.cluster import PAYLOAD_BYTES_MAX, Joined
 from sheepdog.errors import ClusterUnavailable, ConfigError, PayloadTooLarge, SessionLost
-from sheepdog.testing.cluster_kit import kit_node
-from sheepdog.toolkit import groupsession
-from sheepdog.toolkit.groupsession import ServiceDriver, ServiceSession
+from sheepdog.testing.kits.cluster import kit_node
+from sheepdog.toolkit.group import session as groupsession
+from sheepdog.toolkit.group.session import ServiceDriver, ServiceSession
 
 
 @pytest.fixture(params=["asyncio", "trio"])

@@ -6,7 +6,7 @@ import pytest
 
 from sheepdog.api import hookimpl
 from sheepdog.errors import PluginIncompatible
-from sheepdog.testing.observer_kit import ObserverKit, announcer
+from sheepdog.testing.kits.observer import ObserverKit, announcer
 
 
 def module(**hooks):

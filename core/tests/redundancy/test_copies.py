@@ -5,7 +5,7 @@ import pytest
 from sheepdog import plugins
 from sheepdog.builtin.copies import Copies, CopiesFactory
 from sheepdog.errors import ConfigError
-from sheepdog.testing.redundancy_kit import RedundancyKit
+from sheepdog.testing.kits.redundancy import RedundancyKit
 
 
 class TestCopiesConform(RedundancyKit):

@@ -7,7 +7,7 @@ import pytest
 
 from sheepdog.contracts.store import StoreOptions
 from sheepdog.model.ids import vid_of
-from sheepdog.toolkit.filestore import FileStore, Layout
+from sheepdog.toolkit.filestore.store import FileStore, Layout
 
 
 class Flat(Layout):

@@ -11,9 +11,10 @@ import pytest
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.errors import StoreBusy, StoreDeviceError, StoreFull
-from sheepdog.testing.store_tools import INODE, INODE_BYTES, KEY, OTHER, MiB, get, put
-from sheepdog.toolkit import filestore_disk, linux
-from sheepdog.toolkit import filestore_io as io
+from sheepdog.testing.kits.store_tools import INODE, INODE_BYTES, KEY, OTHER, MiB, get, put
+from sheepdog.toolkit import linux
+from sheepdog.toolkit.filestore import disk as filestore_disk
+from sheepdog.toolkit.filestore import io
 
 from .helpers import KEYS, age, files, place, run_in_child
 

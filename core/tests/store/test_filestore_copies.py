@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from sheepdog.toolkit import filestore_io as io
 from sheepdog.toolkit import linux
+from sheepdog.toolkit.filestore import io
 
 MiB = 1 << 20
 SIZE = 8 * MiB

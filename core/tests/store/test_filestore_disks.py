@@ -16,10 +16,11 @@ from sheepdog.errors import ConfigError, ObjectNotFound, StoreDeviceError, Store
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.node import NodeId
 from sheepdog.model.ring import DiskRing
-from sheepdog.testing.store_tools import KEY, MiB, get, get_stale, put
-from sheepdog.toolkit import filestore, filestore_disk
-from sheepdog.toolkit import filestore_io as io
-from sheepdog.toolkit.filestore import FileStore
+from sheepdog.testing.kits.store_tools import KEY, MiB, get, get_stale, put
+from sheepdog.toolkit.filestore import disk as filestore_disk
+from sheepdog.toolkit.filestore import io
+from sheepdog.toolkit.filestore import store as filestore
+from sheepdog.toolkit.filestore.store import FileStore
 
 from .conftest import ByVid, Flat
 from .helpers import KEYS, age, files, place, run_in_child

@@ -6,9 +6,9 @@ import pytest
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.errors import StoreBusy, StoreDeviceError, StoreFull
-from sheepdog.testing.memory_store import MemoryMedium, MemoryStore
-from sheepdog.testing.store_kit import StoreKit
-from sheepdog.testing.store_tools import KEY, OTHER, get, get_stale, put
+from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
+from sheepdog.testing.kits.store import StoreKit
+from sheepdog.testing.kits.store_tools import KEY, OTHER, get, get_stale, put
 
 OPTIONS = StoreOptions(("/d",))
 

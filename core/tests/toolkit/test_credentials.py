@@ -15,9 +15,9 @@ from cryptography import x509
 
 from sheepdog.errors import ConfigError
 from sheepdog.model.identity import Identity, Role
-from sheepdog.toolkit.authority import Authority, names_in
-from sheepdog.toolkit.credentials import DAY_S, Credentials
-from sheepdog.toolkit.rotation import rotate
+from sheepdog.toolkit.pki.authority import Authority, names_in
+from sheepdog.toolkit.pki.credentials import DAY_S, Credentials
+from sheepdog.toolkit.pki.rotation import rotate
 
 SetClock = Callable[[float], None]
 

@@ -5,7 +5,7 @@ import struct
 import pytest
 
 from sheepdog.errors import ProtocolError
-from sheepdog.toolkit.fastcgi import FastCgi
+from sheepdog.toolkit.net.fastcgi import FastCgi
 
 BASIC = {"REQUEST_METHOD": "PUT", "DOCUMENT_URI": "/v1/a b", "QUERY_STRING": "", "CONTENT_LENGTH": "4"}
 

@@ -9,10 +9,10 @@ import pytest
 
 from sheepdog.api import ServerCertificate, TcpTransport
 from sheepdog.testing.certificates import Authority
-from sheepdog.testing.frontend_kit import connect, drained, make_context
-from sheepdog.testing.memory_volumes import MemoryVolumes
+from sheepdog.testing.fakes.volumes import MemoryVolumes
+from sheepdog.testing.kits.frontend import connect, drained, make_context
 
-http_server = pytest.importorskip("sheepdog.toolkit.http_server", reason="it needs the extra 'http'")
+http_server = pytest.importorskip("sheepdog.toolkit.net.http_server", reason="it needs the extra 'http'")
 
 pytestmark = pytest.mark.anyio
 

@@ -8,7 +8,7 @@ import pytest
 from sheepdog.daemon.runtime.memory import give_back
 from sheepdog.toolkit import huge_pages
 from sheepdog.toolkit.huge_pages import KEPT_BYTES_MAX, LENGTH_MAX, PAGE_BYTES, take
-from sheepdog.toolkit.splicing import cut
+from sheepdog.toolkit.net.splicing import cut
 
 ENABLED = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 

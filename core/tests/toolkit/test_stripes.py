@@ -7,7 +7,9 @@ import sys
 import pytest
 
 from sheepdog.api import gather_strips, new_strips, scatter_strip
-from sheepdog.toolkit import filestore_open, huge_pages, splicing, stripes
+from sheepdog.toolkit import huge_pages, stripes
+from sheepdog.toolkit.filestore import open_files as filestore_open
+from sheepdog.toolkit.net import splicing
 
 WAYS = [gather_strips, stripes._gather_by_interpreter]
 WAYS_BACK = [scatter_strip, stripes._scatter_by_interpreter]

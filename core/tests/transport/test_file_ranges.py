@@ -5,8 +5,8 @@ import os
 
 import pytest
 
-from sheepdog.testing.transport_kit import noise, until
-from sheepdog.toolkit.file_ranges import cached_range
+from sheepdog.testing.kits.transport import noise, until
+from sheepdog.toolkit.net.file_ranges import cached_range
 
 from .test_splicing import MiB, anyio_backend, wire
 

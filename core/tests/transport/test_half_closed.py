@@ -7,10 +7,10 @@ import anyio
 import pytest
 
 from sheepdog.testing.certificates import Authority
-from sheepdog.testing.transport_kit import ASYNCIO, TRIO, UVLOOP, RecordingReceiver, until
-from sheepdog.toolkit.streams import StreamTransport
-from sheepdog.toolkit.tcp import TcpTransport, _connect_stream, _listen_streams
-from sheepdog.toolkit.tls import TlsTransport
+from sheepdog.testing.kits.transport import ASYNCIO, TRIO, UVLOOP, RecordingReceiver, until
+from sheepdog.toolkit.net.streams import StreamTransport
+from sheepdog.toolkit.net.tcp import TcpTransport, _connect_stream, _listen_streams
+from sheepdog.toolkit.net.tls import TlsTransport
 
 pytestmark = pytest.mark.anyio
 

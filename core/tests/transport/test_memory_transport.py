@@ -8,8 +8,8 @@ import trio
 import trio.testing
 
 from sheepdog.errors import TransportError
-from sheepdog.testing.memory_transport import MemoryNetwork
-from sheepdog.testing.transport_kit import ASYNCIO, TRIO, RecordingReceiver, TransportKit, noise, until
+from sheepdog.testing.fakes.transport import MemoryNetwork
+from sheepdog.testing.kits.transport import ASYNCIO, TRIO, RecordingReceiver, TransportKit, noise, until
 
 
 class TestMemory(TransportKit):

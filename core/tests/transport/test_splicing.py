@@ -12,8 +12,9 @@ from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.model.node import NodeId
-from sheepdog.testing.transport_kit import ASYNCIO, UVLOOP, RecordingReceiver, noise, until
-from sheepdog.toolkit import huge_pages, splicing
+from sheepdog.testing.kits.transport import ASYNCIO, UVLOOP, RecordingReceiver, noise, until
+from sheepdog.toolkit import huge_pages
+from sheepdog.toolkit.net import splicing
 from sheepdog.wire.header import HEADER_BYTES, pack_answer
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result

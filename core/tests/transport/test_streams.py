@@ -5,9 +5,9 @@ import anyio.abc
 import pytest
 
 from sheepdog.errors import TransportError
-from sheepdog.testing.transport_kit import TransportKit, until
-from sheepdog.toolkit.streams import StreamListening, StreamTransport, join_address, split_address
-from sheepdog.toolkit.tcp import _connect_stream, _listen_streams
+from sheepdog.testing.kits.transport import TransportKit, until
+from sheepdog.toolkit.net.streams import StreamListening, StreamTransport, join_address, split_address
+from sheepdog.toolkit.net.tcp import _connect_stream, _listen_streams
 
 
 class TestStreams(TransportKit):

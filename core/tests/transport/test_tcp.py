@@ -10,10 +10,10 @@ import pytest
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.transport import Channel
 from sheepdog.errors import TransportError
-from sheepdog.testing.transport_kit import ASYNCIO, UVLOOP, RecordingReceiver, TransportKit, until
-from sheepdog.toolkit import streams, tcp
-from sheepdog.toolkit.streams import tune_socket
-from sheepdog.toolkit.tcp import HIGH_WATER_BYTES, TcpTransport
+from sheepdog.testing.kits.transport import ASYNCIO, UVLOOP, RecordingReceiver, TransportKit, until
+from sheepdog.toolkit.net import streams, tcp
+from sheepdog.toolkit.net.streams import tune_socket
+from sheepdog.toolkit.net.tcp import HIGH_WATER_BYTES, TcpTransport
 
 TCP_REPAIR = 19  # of Linux; the socket module does not have it
 

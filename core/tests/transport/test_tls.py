@@ -8,9 +8,9 @@ import anyio
 import pytest
 
 from sheepdog.errors import TransportError
-from sheepdog.testing.transport_kit import RecordingReceiver, TransportKit, noise, until
-from sheepdog.toolkit.tcp import TcpTransport
-from sheepdog.toolkit.tls import Switch, TlsChannel, TlsTransport
+from sheepdog.testing.kits.transport import RecordingReceiver, TransportKit, noise, until
+from sheepdog.toolkit.net.tcp import TcpTransport
+from sheepdog.toolkit.net.tls import Switch, TlsChannel, TlsTransport
 
 
 @pytest.fixture(scope="module")

@@ -18,8 +18,8 @@ from sheepdog.encryption.luks import Header
 from sheepdog.encryption.mark import HEADER_BYTES_MIN
 from sheepdog.encryption.passphrases import Passphrases
 from sheepdog.errors import InvalidParameters, KeyMissing, StoreError
-from sheepdog.testing.frontend_kit import ThreadExecutor
-from sheepdog.testing.memory_volumes import VolumesKit
+from sheepdog.testing.fakes.volumes import VolumesKit
+from sheepdog.testing.kits.frontend import ThreadExecutor
 
 from .conftest import Control
 from .test_kit import GatewayCase

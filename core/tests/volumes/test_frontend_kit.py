@@ -10,7 +10,7 @@ import pytest
 
 from sheepdog.contracts.frontend import FrontEnd
 from sheepdog.errors import ConfigError, SheepdogError, TransportError
-from sheepdog.testing.frontend_kit import FrontEndClient, FrontEndKit, connect
+from sheepdog.testing.kits.frontend import FrontEndClient, FrontEndKit, connect
 
 LINE_BYTES_MAX = 4096
 

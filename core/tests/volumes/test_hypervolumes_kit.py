@@ -7,7 +7,7 @@ import pytest
 from sheepdog.daemon.volumes.hypervolumes import GatewayHypervolumes
 from sheepdog.errors import VdiExists, VdiNotFound
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX
-from sheepdog.testing.memory_hypervolumes import HypervolumesCase, HypervolumesKit, MemoryHypervolumes
+from sheepdog.testing.fakes.hypervolumes import HypervolumesCase, HypervolumesKit, MemoryHypervolumes
 
 from .conftest import Control
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from sheepdog.testing.memory_volumes import MemoryVolumes, VolumesCase, VolumesKit
+from sheepdog.testing.fakes.volumes import MemoryVolumes, VolumesCase, VolumesKit
 
 
 @pytest.fixture(params=["asyncio", "trio"])

@@ -2,8 +2,8 @@
 
 import pytest
 
-from sheepdog.testing.memory_remote_volumes import MemoryRemoteVolumes
-from sheepdog.testing.remote_volumes_kit import RemoteVolumesKit
+from sheepdog.testing.fakes.remote_volumes import MemoryRemoteVolumes
+from sheepdog.testing.kits.remote_volumes import RemoteVolumesKit
 
 
 class TestInMemory(RemoteVolumesKit):

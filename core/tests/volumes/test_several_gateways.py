@@ -9,7 +9,7 @@ import pytest
 from sheepdog.contracts.services import completed
 from sheepdog.errors import SheepdogError, VdiNotFound
 from sheepdog.model.ids import is_inode
-from sheepdog.testing.history import History
+from sheepdog.testing.simulation.history import History
 
 from .conftest import Control
 

@@ -3,7 +3,7 @@
 import pytest
 
 from sheepdog.api import ConfigError, StoreOptions
-from sheepdog.testing.store_kit import StoreKit
+from sheepdog.testing.kits.store import StoreKit
 from sheepdog_store_sqlite import sheepdog_object_store
 
 

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from sheepdog.testing.cluster_kit import once_is_enough
-from sheepdog.testing.corosync import CorosyncServer, start_corosync
-from sheepdog.testing.services import no_hang  # noqa: F401  a fixture for all tests here
+from sheepdog.testing.kits.cluster import once_is_enough
+from sheepdog.testing.processes.corosync import CorosyncServer, start_corosync
+from sheepdog.testing.processes.services import no_hang  # noqa: F401  a fixture for all tests here
 from sheepdog_cluster_corosync import ring
 from sheepdog_cluster_corosync.driver import CorosyncDriver
 from sheepdog_cluster_corosync.options import CorosyncOptions

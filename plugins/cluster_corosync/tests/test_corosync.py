@@ -11,7 +11,7 @@ import anyio
 import pytest
 from anyio.to_thread import run_sync
 
-from sheepdog.testing.cluster_kit import (
+from sheepdog.testing.kits.cluster import (
     PATIENCE_S,
     ClusterFactory,
     ClusterKit,
@@ -20,9 +20,9 @@ from sheepdog.testing.cluster_kit import (
     start_members,
     timing_bound,
 )
-from sheepdog.testing.cluster_worker import driver_cluster
-from sheepdog.testing.corosync import start_corosync
-from sheepdog.testing.service_kit import LONG_S, KitService, ServiceKit, StartServers, StartService
+from sheepdog.testing.kits.cluster_worker import driver_cluster
+from sheepdog.testing.kits.service import LONG_S, KitService, ServiceKit, StartServers, StartService
+from sheepdog.testing.processes.corosync import start_corosync
 from sheepdog_cluster_corosync.driver import CorosyncDriver
 from sheepdog_cluster_corosync.options import CorosyncOptions
 from sheepdog_cluster_corosync.ring import Members

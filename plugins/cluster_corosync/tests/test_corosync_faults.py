@@ -16,7 +16,7 @@ import pytest
 from anyio.to_thread import run_sync
 
 from sheepdog.api import PAYLOAD_BYTES_MAX, ClusterUnavailable, ConfigError
-from sheepdog.testing.cluster_kit import (
+from sheepdog.testing.kits.cluster import (
     PATIENCE_S,
     assert_one_order,
     assert_sound,
@@ -27,11 +27,11 @@ from sheepdog.testing.cluster_kit import (
     until_delivered,
     until_left,
 )
-from sheepdog.testing.cluster_worker import SessionMember
-from sheepdog.testing.corosync import SHARED_MEMORY, start_corosync, start_corosync_on
-from sheepdog.testing.network import Network, why_not
-from sheepdog.testing.service_kit import rejoin, until_dead, until_lost
-from sheepdog.testing.services import missing_service
+from sheepdog.testing.kits.cluster_worker import SessionMember
+from sheepdog.testing.kits.service import rejoin, until_dead, until_lost
+from sheepdog.testing.processes.corosync import SHARED_MEMORY, start_corosync, start_corosync_on
+from sheepdog.testing.processes.network import Network, why_not
+from sheepdog.testing.processes.services import missing_service
 from sheepdog_cluster_corosync import driver, ring
 from sheepdog_cluster_corosync.driver import CorosyncDriver
 from sheepdog_cluster_corosync.options import CorosyncOptions

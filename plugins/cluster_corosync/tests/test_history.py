@@ -10,7 +10,7 @@ import random
 from collections import deque
 
 from sheepdog.api import GroupMember, GroupState, Left
-from sheepdog.testing.cluster_kit import kit_node
+from sheepdog.testing.kits.cluster import kit_node
 from sheepdog_cluster_corosync.history import History
 from sheepdog_cluster_corosync.ring import Formed, Heard, Members, Quorum, Reason
 

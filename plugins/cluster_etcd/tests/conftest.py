@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from sheepdog.testing import services
-from sheepdog.testing.cluster_kit import once_is_enough
-from sheepdog.testing.services import no_hang  # noqa: F401  a fixture for all tests here
+from sheepdog.testing.kits.cluster import once_is_enough
+from sheepdog.testing.processes import services
+from sheepdog.testing.processes.services import no_hang  # noqa: F401  a fixture for all tests here
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -9,10 +9,10 @@ from functools import partial
 import etcd3
 import pytest
 
-from sheepdog.testing import services
-from sheepdog.testing.cluster_kit import ClusterFactory, ClusterKit
-from sheepdog.testing.cluster_worker import driver_cluster
-from sheepdog.testing.service_kit import KitService, ServiceKit, StartService, StartTls, TlsDriver, TlsKit
+from sheepdog.testing.kits.cluster import ClusterFactory, ClusterKit
+from sheepdog.testing.kits.cluster_worker import driver_cluster
+from sheepdog.testing.kits.service import KitService, ServiceKit, StartService, StartTls, TlsDriver, TlsKit
+from sheepdog.testing.processes import services
 from sheepdog_cluster_etcd.driver import EtcdDriver
 from sheepdog_cluster_etcd.options import EtcdOptions
 

@@ -14,9 +14,8 @@ import etcd3
 import pytest
 
 from sheepdog.api import ConfigError, Joined, SessionLost
-from sheepdog.testing import services
 from sheepdog.testing.certificates import Authority
-from sheepdog.testing.cluster_kit import (
+from sheepdog.testing.kits.cluster import (
     PATIENCE_S,
     assert_one_order,
     assert_sound,
@@ -27,7 +26,8 @@ from sheepdog.testing.cluster_kit import (
     start_members,
     until_left,
 )
-from sheepdog.testing.cluster_worker import driver_cluster
+from sheepdog.testing.kits.cluster_worker import driver_cluster
+from sheepdog.testing.processes import services
 from sheepdog_cluster_etcd.driver import EtcdDriver
 from sheepdog_cluster_etcd.options import EtcdOptions
 

@@ -6,8 +6,8 @@ import itertools
 
 import pytest
 
-from sheepdog.testing.cluster_kit import ClusterFactory, ClusterKit
-from sheepdog.testing.cluster_worker import driver_cluster
+from sheepdog.testing.kits.cluster import ClusterFactory, ClusterKit
+from sheepdog.testing.kits.cluster_worker import driver_cluster
 
 
 @pytest.fixture(params=["asyncio", "trio"])

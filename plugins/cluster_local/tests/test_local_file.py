@@ -14,8 +14,8 @@ import anyio
 import pytest
 
 from sheepdog.api import ClusterUnavailable, ConfigError, Delivered, Joined, Left, SessionLost
-from sheepdog.testing.cluster_kit import PATIENCE_S, assert_sound, kit_node, left, payloads, settle, until_left
-from sheepdog.testing.cluster_worker import SessionMember
+from sheepdog.testing.kits.cluster import PATIENCE_S, assert_sound, kit_node, left, payloads, settle, until_left
+from sheepdog.testing.kits.cluster_worker import SessionMember
 from sheepdog_cluster_local import LocalDriver, LocalOptions
 from sheepdog_cluster_local.driver import LocalSession
 from sheepdog_cluster_local.rendezvous import FRAME, HEADER, LOG_AT, MAGIC, VERSION, Rendezvous
@@ -292,7 +292,7 @@ async def test_status(file, spawn):
 async def worker(file: str, index: int) -> subprocess.Popen[bytes]:
     """A member in a process whose end nobody waits for."""
     process = subprocess.Popen(
-        [sys.executable, "-m", "sheepdog.testing.cluster_worker", "sheepdog_cluster_local", file, "uvloop"],
+        [sys.executable, "-m", "sheepdog.testing.kits.cluster_worker", "sheepdog_cluster_local", file, "uvloop"],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
     )
@@ -344,7 +344,7 @@ async def test_death_beside_many_open_files(file, spawn):
 
 FORKING = """
 import os, sys, time, anyio
-from sheepdog.testing.cluster_kit import kit_node
+from sheepdog.testing.kits.cluster import kit_node
 from sheepdog_cluster_local import sheepdog_cluster_driver
 async def main():
     async with sheepdog_cluster_driver(sys.argv[1]).join(kit_node(1), b""):

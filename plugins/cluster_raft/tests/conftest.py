@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from sheepdog.testing.cluster_kit import once_is_enough
-from sheepdog.testing.services import (
+from sheepdog.testing.kits.cluster import once_is_enough
+from sheepdog.testing.processes.services import (
     hold_ports,
     no_hang,  # noqa: F401  a fixture for all tests here
 )

@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager
 import anyio.to_thread
 import pytest
 
-from sheepdog.testing.cluster_kit import ClusterFactory, ClusterKit
-from sheepdog.testing.cluster_worker import driver_cluster
-from sheepdog.testing.service_kit import KitServers, ServersKit, StartServers
+from sheepdog.testing.kits.cluster import ClusterFactory, ClusterKit
+from sheepdog.testing.kits.cluster_worker import driver_cluster
+from sheepdog.testing.kits.service import KitServers, ServersKit, StartServers
 from sheepdog_cluster_raft.driver import RaftDriver
 from sheepdog_cluster_raft.options import RaftOptions
 

@@ -18,7 +18,7 @@ import cbor2
 import pytest
 
 from sheepdog.api import ClusterUnavailable, ConfigError, GroupMember, GroupState, Joined
-from sheepdog.testing.cluster_kit import (
+from sheepdog.testing.kits.cluster import (
     PATIENCE_S,
     assert_one_order,
     assert_sound,
@@ -29,9 +29,9 @@ from sheepdog.testing.cluster_kit import (
     start_members,
     until_left,
 )
-from sheepdog.testing.cluster_worker import ProcessMember, SessionMember, driver_cluster
-from sheepdog.testing.service_kit import rejoin
-from sheepdog.testing.services import hold_ports
+from sheepdog.testing.kits.cluster_worker import ProcessMember, SessionMember, driver_cluster
+from sheepdog.testing.kits.service import rejoin
+from sheepdog.testing.processes.services import hold_ports
 from sheepdog_cluster_raft import transport
 from sheepdog_cluster_raft.asking import ask
 from sheepdog_cluster_raft.driver import RaftDriver
@@ -130,7 +130,14 @@ async def test_members_that_vote(tmp_path, ports):
     def command(index: int) -> list[str]:
         options = f"{','.join(addresses)},self={addresses[index]},dir={tmp_path}/{index},timeout=1500"
         options += f",password-file={tmp_path}/secret"
-        return [sys.executable, "-m", "sheepdog.testing.cluster_worker", "sheepdog_cluster_raft", options, "uvloop"]
+        return [
+            sys.executable,
+            "-m",
+            "sheepdog.testing.kits.cluster_worker",
+            "sheepdog_cluster_raft",
+            options,
+            "uvloop",
+        ]
 
     async with anyio.create_task_group() as tasks:
         members = [ProcessMember(kit_node(i)) for i in range(3)]

@@ -12,9 +12,9 @@ import anyio
 import pytest
 
 from sheepdog.api import ClusterUnavailable, ConfigError, Node, NodeId
-from sheepdog.testing.cluster_kit import PATIENCE_S, assert_one_order, kit_node, payloads, settle
-from sheepdog.testing.cluster_worker import SessionMember
-from sheepdog.testing.services import hold_ports
+from sheepdog.testing.kits.cluster import PATIENCE_S, assert_one_order, kit_node, payloads, settle
+from sheepdog.testing.kits.cluster_worker import SessionMember
+from sheepdog.testing.processes.services import hold_ports
 from sheepdog_cluster_raft.asking import Answer, ask, ask_voters, placed_among
 from sheepdog_cluster_raft.driver import RaftDriver
 from sheepdog_cluster_raft.keyring import Keyring

@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from sheepdog.testing.services import free_ports
+from sheepdog.testing.processes.services import free_ports
 from sheepdog_cluster_raft.log import ReplicatedLog, beat_entry
 from sheepdog_cluster_raft.options import RaftOptions
 

@@ -9,10 +9,10 @@ from functools import partial
 import pytest
 from kazoo.client import KazooClient
 
-from sheepdog.testing import services
-from sheepdog.testing.cluster_kit import ClusterFactory, ClusterKit
-from sheepdog.testing.cluster_worker import driver_cluster
-from sheepdog.testing.service_kit import KitService, ServiceKit, StartService, StartTls, TlsDriver, TlsKit
+from sheepdog.testing.kits.cluster import ClusterFactory, ClusterKit
+from sheepdog.testing.kits.cluster_worker import driver_cluster
+from sheepdog.testing.kits.service import KitService, ServiceKit, StartService, StartTls, TlsDriver, TlsKit
+from sheepdog.testing.processes import services
 from sheepdog_cluster_zk.driver import ZookeeperDriver
 from sheepdog_cluster_zk.options import ZookeeperOptions
 

@@ -13,9 +13,8 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import NoAuthError
 
 from sheepdog.api import ConfigError, Joined, SessionLost
-from sheepdog.testing import services
 from sheepdog.testing.certificates import Authority
-from sheepdog.testing.cluster_kit import (
+from sheepdog.testing.kits.cluster import (
     PATIENCE_S,
     assert_one_order,
     assert_sound,
@@ -27,7 +26,8 @@ from sheepdog.testing.cluster_kit import (
     until_joined,
     until_left,
 )
-from sheepdog.testing.cluster_worker import SessionMember, driver_cluster
+from sheepdog.testing.kits.cluster_worker import SessionMember, driver_cluster
+from sheepdog.testing.processes import services
 from sheepdog_cluster_zk.driver import ZookeeperDriver
 from sheepdog_cluster_zk.options import ZookeeperOptions
 

@@ -53,7 +53,7 @@ def places(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def cluster(places):
-    from sheepdog.testing.cluster import SheepCluster
+    from sheepdog.testing.processes.cluster import SheepCluster
 
     with SheepCluster(3, nbd=True) as cluster:
         cluster.format()

@@ -9,7 +9,7 @@ import pytest
 
 from sheepdog.api import InvalidParameters, OutsideContext, StoreFull, VdiLocked
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX
-from sheepdog.testing.memory_remote_volumes import MemoryRemoteVolumes
+from sheepdog.testing.fakes.remote_volumes import MemoryRemoteVolumes
 from sheepdog_frontend_fuse.errnos import errno_of
 from sheepdog_frontend_fuse.handles import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE
 from sheepdog_frontend_fuse.names import file_name, volume_name

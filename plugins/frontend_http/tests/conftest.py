@@ -7,8 +7,8 @@ import random
 import pytest
 
 from sheepdog.api import Services
-from sheepdog.testing.frontend_kit import SystemClock, ThreadExecutor
-from sheepdog.testing.memory_hypervolumes import MemoryHypervolumes
+from sheepdog.testing.fakes.hypervolumes import MemoryHypervolumes
+from sheepdog.testing.kits.frontend import SystemClock, ThreadExecutor
 from sheepdog_frontend_http import upload as uploads
 from sheepdog_frontend_http.accounts import Accounts
 from sheepdog_frontend_http.index import listing

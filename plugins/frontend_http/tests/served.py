@@ -11,9 +11,9 @@ from sheepdog.api import HttpUser
 from sheepdog.builtin.tcp import TcpTransport
 from sheepdog.contracts.frontend import FrontEndContext
 from sheepdog.model.http_users import VOLUME_BYTES, VOLUME_NAME, pack_users
-from sheepdog.testing.frontend_kit import make_context
-from sheepdog.testing.memory_hypervolumes import MemoryHypervolumes
-from sheepdog.testing.memory_volumes import MemoryVolumes
+from sheepdog.testing.fakes.hypervolumes import MemoryHypervolumes
+from sheepdog.testing.fakes.volumes import MemoryVolumes
+from sheepdog.testing.kits.frontend import make_context
 from sheepdog_frontend_http import sheepdog_frontend
 
 ALICE = HttpUser("alice", "ALICEKEY", "alice's secret")

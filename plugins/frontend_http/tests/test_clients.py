@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 pytestmark = pytest.mark.processes
 

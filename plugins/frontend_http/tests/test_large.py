@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from sheepdog.testing.cluster import SheepCluster
+from sheepdog.testing.processes.cluster import SheepCluster
 
 from .test_clients import Service
 

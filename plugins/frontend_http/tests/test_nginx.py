@@ -17,7 +17,7 @@ from botocore.auth import S3SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 from .test_clients import Service
 

@@ -71,8 +71,8 @@ def test_the_end_closes_everything():
 def test_a_sheep_without_hypervolumes():
     """An older core is told so, instead of failing with the first request."""
     from sheepdog.builtin.tcp import TcpTransport
-    from sheepdog.testing.frontend_kit import make_context
-    from sheepdog.testing.memory_volumes import MemoryVolumes
+    from sheepdog.testing.fakes.volumes import MemoryVolumes
+    from sheepdog.testing.kits.frontend import make_context
 
     async def serve():
         await sheepdog_frontend("host=127.0.0.1,port=0").serve(

@@ -20,8 +20,8 @@ import trio
 import trio.testing
 
 from sheepdog.api import ClusterUnavailable, Services, SheepdogError
-from sheepdog.testing.memory_hypervolumes import MemoryHypervolume, MemoryHypervolumes
-from sheepdog.testing.memory_volumes import MemoryVolumes
+from sheepdog.testing.fakes.hypervolumes import MemoryHypervolume, MemoryHypervolumes
+from sheepdog.testing.fakes.volumes import MemoryVolumes
 from sheepdog.testing.simulation import SimulatedClock
 from sheepdog_frontend_http.accounts import Accounts
 from sheepdog_frontend_http.http import ClientGone

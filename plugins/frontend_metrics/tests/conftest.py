@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from sheepdog.testing.server import missing_service
+from sheepdog.testing.processes.server import missing_service
 from sheepdog_frontend_metrics import __file__ as package
 
 FILES = Path(package).parent / "files"

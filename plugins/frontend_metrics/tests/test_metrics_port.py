@@ -21,9 +21,9 @@ from sheepdog.api import (
     ProtocolCounters,
     TransportError,
 )  # fmt: skip
-from sheepdog.testing.frontend_kit import connect, drained, serving
-from sheepdog.testing.memory_orders import MemoryOverview
-from sheepdog.testing.memory_volumes import MemoryVolumes
+from sheepdog.testing.fakes.orders import MemoryOverview
+from sheepdog.testing.fakes.volumes import MemoryVolumes
+from sheepdog.testing.kits.frontend import connect, drained, serving
 from sheepdog_frontend_metrics import __file__ as package
 from sheepdog_frontend_metrics import sheepdog_frontend
 

@@ -13,9 +13,9 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from sheepdog.client.volume import Volume
-from sheepdog.testing.cluster import wait_until
-from sheepdog.testing.server import Server, missing_service
-from sheepdog.testing.sheep_process import reserve_port
+from sheepdog.testing.processes.cluster import wait_until
+from sheepdog.testing.processes.server import Server, missing_service
+from sheepdog.testing.processes.sheep import reserve_port
 from sheepdog_frontend_metrics import __file__ as package
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]

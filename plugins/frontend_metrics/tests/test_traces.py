@@ -11,8 +11,8 @@ import pytest
 
 from sheepdog.api import ConfigError
 from sheepdog.client.volume import Volume
-from sheepdog.testing.cluster import wait_until
-from sheepdog.testing.sheep_process import reserve_port
+from sheepdog.testing.processes.cluster import wait_until
+from sheepdog.testing.processes.sheep import reserve_port
 from sheepdog_frontend_metrics.traces import parse
 
 MiB = 1 << 20

@@ -9,9 +9,9 @@ import pytest
 from anyio.from_thread import start_blocking_portal
 
 from sheepdog.api import Channel
-from sheepdog.testing.frontend_kit import make_context
-from sheepdog.testing.memory_volumes import MemoryVolumes
-from sheepdog.toolkit.tcp import TcpTransport
+from sheepdog.testing.fakes.volumes import MemoryVolumes
+from sheepdog.testing.kits.frontend import make_context
+from sheepdog.toolkit.net.tcp import TcpTransport
 from sheepdog_frontend_nbd import sheepdog_frontend
 from sheepdog_frontend_nbd.connection import Connection
 from sheepdog_frontend_nbd.negotiation import Negotiation

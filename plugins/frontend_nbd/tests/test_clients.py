@@ -14,7 +14,7 @@ import pytest
 
 from sheepdog.client.nbd import NbdClient, NbdError
 from sheepdog.errors import TransportError
-from sheepdog.testing.memory_volumes import MemoryVolumes
+from sheepdog.testing.fakes.volumes import MemoryVolumes
 
 MiB = 1024 * 1024
 KiB = 1024

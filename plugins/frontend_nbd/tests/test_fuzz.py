@@ -8,7 +8,7 @@ import anyio
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from sheepdog.testing.memory_volumes import MemoryVolumes
+from sheepdog.testing.fakes.volumes import MemoryVolumes
 
 MiB = 1024 * 1024
 WRITE, DISC = 1, 2

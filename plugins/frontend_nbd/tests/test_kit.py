@@ -8,7 +8,7 @@ import anyio.to_thread
 import pytest
 
 from sheepdog.client.nbd import NbdClient
-from sheepdog.testing.frontend_kit import FrontEndClient, FrontEndKit
+from sheepdog.testing.kits.frontend import FrontEndClient, FrontEndKit
 from sheepdog_frontend_nbd import sheepdog_frontend
 
 

@@ -15,8 +15,8 @@ from sheepdog import api
 from sheepdog.client.nbd import NbdClient, NbdError
 from sheepdog.errors import TransportError
 from sheepdog.model.identity import Identity, Role
-from sheepdog.toolkit.authority import Authority
-from sheepdog.toolkit.tls import TlsChannel
+from sheepdog.toolkit.net.tls import TlsChannel
+from sheepdog.toolkit.pki.authority import Authority
 from sheepdog_frontend_nbd import sheepdog_frontend
 
 MiB = 1024 * 1024

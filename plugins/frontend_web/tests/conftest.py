@@ -9,9 +9,9 @@ from urllib.parse import urlencode, urljoin
 
 import pytest
 
-from sheepdog.testing.frontend_kit import serving
-from sheepdog.testing.memory_volumes import MemoryVolumes
-from sheepdog.testing.services import no_hang  # noqa: F401  a fixture for every test here
+from sheepdog.testing.fakes.volumes import MemoryVolumes
+from sheepdog.testing.kits.frontend import serving
+from sheepdog.testing.processes.services import no_hang  # noqa: F401  a fixture for every test here
 from sheepdog_frontend_web.options import parse
 from sheepdog_frontend_web.server import WebFrontEnd
 

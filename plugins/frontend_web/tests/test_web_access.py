@@ -10,8 +10,8 @@ import pytest
 from sheepdog.api import TransportError
 from sheepdog.builtin.tcp import TcpTransport
 from sheepdog.testing.certificates import Authority
-from sheepdog.testing.frontend_kit import connect, drained, make_context, serving
-from sheepdog.testing.memory_orders import MemoryOverview
+from sheepdog.testing.fakes.orders import MemoryOverview
+from sheepdog.testing.kits.frontend import connect, drained, make_context, serving
 from sheepdog_frontend_web.options import parse
 from sheepdog_frontend_web.server import WebFrontEnd
 

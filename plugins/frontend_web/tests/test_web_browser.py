@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 import pytest
 
-from sheepdog.testing.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 pytestmark = [pytest.mark.processes]
 TOKEN = "correct horse battery staple"

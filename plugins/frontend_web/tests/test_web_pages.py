@@ -6,7 +6,7 @@ import anyio
 import pytest
 
 from sheepdog.api import ClusterState, DiskUse, JobState, MemberState, Problem, RecoveryProgress
-from sheepdog.testing.memory_orders import MemoryOverview
+from sheepdog.testing.fakes.orders import MemoryOverview
 from sheepdog_frontend_web import watch
 
 from .conftest import Browser
@@ -213,7 +213,7 @@ async def test_long_work(site, volumes, monkeypatch):
     async with site() as browser:
         await browser.log_in()
         form = await browser.get("/create")
-        monkeypatch.setattr("sheepdog.testing.memory_orders.MemoryOrders.create", held(ready, create))
+        monkeypatch.setattr("sheepdog.testing.fakes.orders.MemoryOrders.create", held(ready, create))
         page = await browser.send(form, "/create", name="slow", size="1G")
         assert "Creating slow…" in page.text
         assert ("meta", {"http-equiv": "refresh", "content": "2"}) in page.tags

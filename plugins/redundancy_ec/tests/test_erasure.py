@@ -7,7 +7,7 @@ import random
 import pytest
 
 from sheepdog.api import ConfigError
-from sheepdog.testing.redundancy_kit import RedundancyKit, StoredObject
+from sheepdog.testing.kits.redundancy import RedundancyKit, StoredObject
 from sheepdog.testing.vectors import vectors_path
 from sheepdog_redundancy_ec.coders import CODERS, CoderUnavailable, make_coder
 from sheepdog_redundancy_ec.galois import invert_matrix, make_code, multiply, multiply_matrices

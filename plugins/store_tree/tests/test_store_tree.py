@@ -6,8 +6,8 @@ import os
 import pytest
 
 from sheepdog.api import ShardKey, StoreOptions, attribute_oid, btree_oid, data_oid, inode_oid, ledger_oid, vmstate_oid
-from sheepdog.testing.store_kit import StoreKit
-from sheepdog.testing.store_tools import put
+from sheepdog.testing.kits.store import StoreKit
+from sheepdog.testing.kits.store_tools import put
 from sheepdog_store_tree import sheepdog_object_store
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from sheepdog.api import Credentials, Identity, Role
-from sheepdog.toolkit.authority import Authority
+from sheepdog.toolkit.pki.authority import Authority
 from sheepdog.toolkit.textfiles import write_text
 
 NODE = Identity(Role.NODE, "node")

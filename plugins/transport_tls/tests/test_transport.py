@@ -7,7 +7,7 @@ import pytest
 
 from sheepdog.api import Identity, Role, TcpTransport, TransportError
 from sheepdog.plugins import make_transport
-from sheepdog.testing.transport_kit import RecordingReceiver, TransportKit, until
+from sheepdog.testing.kits.transport import RecordingReceiver, TransportKit, until
 from sheepdog_transport_tls.transport import SecureTransport, same_host
 
 from .conftest import CLIENT, NODE, Certificates

@@ -21,7 +21,7 @@ from sheepdog_cli.session import EXIT_EXISTS, EXIT_FAILURE, EXIT_USAGE, Quit, Se
 from sheepdog_cli.sizes import parse_decimal
 
 if TYPE_CHECKING:
-    from sheepdog.toolkit.authority import Authority
+    from sheepdog.toolkit.pki.authority import Authority
 
 DAYS_MAX = 7300
 _BLOCK = re.compile(r"-----BEGIN ([A-Z ]+)-----.*?-----END \1-----", re.DOTALL)
@@ -66,7 +66,7 @@ def _own() -> Files:
 
 
 def _make_authority(path: str) -> None:
-    from sheepdog.toolkit.authority import Authority
+    from sheepdog.toolkit.pki.authority import Authority
 
     _check_new(path)
     Authority.new().write(path)
@@ -74,7 +74,7 @@ def _make_authority(path: str) -> None:
 
 
 def _make(session: Session, role: Role, arguments: Sequence[str]) -> None:
-    from sheepdog.toolkit.authority import DAYS
+    from sheepdog.toolkit.pki.authority import DAYS
     from sheepdog.toolkit.textfiles import write_text
 
     path = arguments[0] if arguments else beside_config(NODE_NAME)
@@ -92,7 +92,7 @@ def _make(session: Session, role: Role, arguments: Sequence[str]) -> None:
 
 def _split(arguments: Sequence[str]) -> None:
     """Writes the files under the names that QEMU's ``tls-creds-x509`` and libnbd look for."""
-    from sheepdog.toolkit.credentials import Credentials
+    from sheepdog.toolkit.pki.credentials import Credentials
     from sheepdog.toolkit.textfiles import read_text, write_text
 
     if len(arguments) != 2:
@@ -118,7 +118,7 @@ def _check_new(path: str) -> None:
 
 
 def _authority(session: Session) -> Authority:
-    from sheepdog.toolkit.authority import Authority
+    from sheepdog.toolkit.pki.authority import Authority
 
     path = session.options.get("authority") or beside_config(AUTHORITY_NAME)
     if not os.path.exists(path):
@@ -140,7 +140,7 @@ def _days(session: Session) -> int | None:
 
 
 def _show(session: Session, files: Sequence[Files]) -> None:
-    from sheepdog.toolkit.credentials import Credentials
+    from sheepdog.toolkit.pki.credentials import Credentials
 
     rows: list[dict[str, Any]] = []  # Any: as JSON has it
     for paths in files:

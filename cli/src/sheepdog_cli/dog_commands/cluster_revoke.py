@@ -32,7 +32,7 @@ def run(session: Session) -> None:
 def _key_of(path: str) -> str:
     """:raises ConfigError: there is no certificate in the file."""
     try:
-        from sheepdog.toolkit.authority import revocation_key
+        from sheepdog.toolkit.pki.authority import revocation_key
     except ImportError:
         fail("Reading certificates needs the library cryptography; try: pip install sheepdog-transport-tls")
     return revocation_key(path)

@@ -21,7 +21,7 @@ from sheepdog_cli.reach import opener
 from sheepdog_cli.session import EXIT_SYSTEM, Session, fail, misuse
 
 if TYPE_CHECKING:
-    from sheepdog.toolkit.authority import Authority
+    from sheepdog.toolkit.pki.authority import Authority
 
 SECRET_BYTES = 32
 NEXT = ".next"
@@ -68,7 +68,7 @@ def _secret(session: Session) -> None:
 
 
 def _authority(session: Session) -> None:
-    from sheepdog.toolkit.authority import NAME_PREFIX
+    from sheepdog.toolkit.pki.authority import NAME_PREFIX
     from sheepdog_cli.setup.certificates import show_from_here_on
 
     found = statuses(session)
@@ -107,7 +107,7 @@ def _pending(path: str, issuers: set[str]) -> tuple[Authority, list[str]]:
 
     :raises ConfigError: the files cannot be read or written.
     """
-    from sheepdog.toolkit.authority import Authority
+    from sheepdog.toolkit.pki.authority import Authority
     from sheepdog.toolkit.textfiles import read_text, write_text
 
     names = path + ".old"

@@ -24,7 +24,7 @@ from sheepdog.model.farm import (
     unpack_slice_list,
     unpack_trunk,
 )
-from sheepdog.toolkit.filestore_io import sync_directory
+from sheepdog.toolkit.filestore.io import sync_directory
 
 Buffer = bytes | bytearray | memoryview
 

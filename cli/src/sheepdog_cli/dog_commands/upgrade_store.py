@@ -67,7 +67,7 @@ def convert(session: Session) -> None:
 
 def _objects(disk: str) -> Iterator[tuple[str, str, int]]:
     """(directory, file name, oid) of every live object, in either layout."""
-    from sheepdog.toolkit.filestore_disk import parse_file_name
+    from sheepdog.toolkit.filestore.disk import parse_file_name
 
     for directory in (disk, *(os.path.join(disk, name) for name in places("tree"))):
         try:

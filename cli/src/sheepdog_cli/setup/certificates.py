@@ -19,7 +19,7 @@ from sheepdog_cli.places import AUTHORITY_NAME, NODE_NAME
 from sheepdog_cli.reach import VARIABLE
 
 if TYPE_CHECKING:
-    from sheepdog.toolkit.authority import Authority
+    from sheepdog.toolkit.pki.authority import Authority
 
 TLS = "tls"
 PRIVATE = 0o600
@@ -28,7 +28,7 @@ NAME_MAX = 64
 
 def new_authority() -> Authority:
     """Of a new cluster."""
-    from sheepdog.toolkit.authority import Authority
+    from sheepdog.toolkit.pki.authority import Authority
 
     return Authority.new()
 
@@ -41,7 +41,7 @@ def of_token(secret: bytes) -> Authority:
     from sheepdog.plugins import require
 
     require("transport", TLS)
-    from sheepdog.toolkit.authority import Authority
+    from sheepdog.toolkit.pki.authority import Authority
 
     return Authority.of_secret(secret)
 
@@ -69,7 +69,7 @@ def read(config: str) -> Authority:
 
     :raises ConfigError: it is not there.
     """
-    from sheepdog.toolkit.authority import Authority
+    from sheepdog.toolkit.pki.authority import Authority
 
     return Authority.read(os.path.join(os.path.dirname(config), AUTHORITY_NAME))
 

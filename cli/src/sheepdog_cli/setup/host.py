@@ -11,7 +11,7 @@ from sheepdog.client.connection import format_address
 from sheepdog.daemon.storage.identity_files import forget_host_files
 from sheepdog.errors import ConfigError
 from sheepdog.toolkit import textfiles
-from sheepdog.toolkit.socket_paths import UNIX_PATH_BYTES_MAX
+from sheepdog.toolkit.net.socket_paths import UNIX_PATH_BYTES_MAX
 from sheepdog_cli.places import CONFIG_VARIABLE, config_path, nbd_socket
 from sheepdog_cli.reach import opener
 from sheepdog_cli.session import Options, Session

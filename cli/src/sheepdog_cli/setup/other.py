@@ -22,7 +22,7 @@ from sheepdog_cli.setup.host import Host, questions, session, without_sockets
 from sheepdog_cli.setup.token import Token
 
 if TYPE_CHECKING:
-    from sheepdog.toolkit.authority import Authority
+    from sheepdog.toolkit.pki.authority import Authority
 
 
 def join(given: Given, rest: Sequence[str]) -> None:

@@ -1,4 +1,4 @@
-"""The built-in transport: plain TCP and Unix sockets (``toolkit.tcp``)."""
+"""The built-in transport: plain TCP and Unix sockets (``toolkit.net.tcp``)."""
 
 from __future__ import annotations
 

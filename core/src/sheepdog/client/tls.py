@@ -16,8 +16,8 @@ from typing import Any
 
 from sheepdog.client.connection import CONNECT_S, CertificateRefused, ConnectError, ConnectionLost, open_socket
 from sheepdog.model.identity import Identity, Role
-from sheepdog.toolkit.credentials import Credentials as Credentials
-from sheepdog.toolkit.credentials import reason
+from sheepdog.toolkit.pki.credentials import Credentials as Credentials
+from sheepdog.toolkit.pki.credentials import reason
 
 
 class TlsSocket(ssl.SSLSocket):

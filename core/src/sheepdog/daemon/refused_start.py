@@ -17,7 +17,7 @@ from sheepdog.daemon.storage.disk_identity import peers_of
 from sheepdog.daemon.storage.identity_files import read_host_file, read_identity
 from sheepdog.errors import SheepdogError
 from sheepdog.model.node import NodeId
-from sheepdog.toolkit.streams import split_address
+from sheepdog.toolkit.net.streams import split_address
 
 logger = logging.getLogger(__name__)
 

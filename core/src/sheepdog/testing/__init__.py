@@ -1,0 +1,40 @@
+"""Support for tests of Sheepdog and of plugins: ``kits``, ``fakes``, ``simulation`` and real ``processes``."""
+
+from sheepdog._moved import keep_old_paths
+
+keep_old_paths(
+    __name__,
+    {
+        "boot_image": "processes.boot_image",
+        "cluster": "processes.cluster",
+        "cluster_kit": "kits.cluster",
+        "cluster_worker": "kits.cluster_worker",
+        "corosync": "processes.corosync",
+        "frontend_kit": "kits.frontend",
+        "history": "simulation.history",
+        "memory_cluster": "fakes.cluster",
+        "memory_hypervolumes": "fakes.hypervolumes",
+        "memory_orders": "fakes.orders",
+        "memory_remote_volumes": "fakes.remote_volumes",
+        "memory_store": "fakes.store",
+        "memory_transport": "fakes.transport",
+        "memory_volumes": "fakes.volumes",
+        "network": "processes.network",
+        "observer_kit": "kits.observer",
+        "redundancy_kit": "kits.redundancy",
+        "remote_volumes_kit": "kits.remote_volumes",
+        "server": "processes.server",
+        "service_kit": "kits.service",
+        "services": "processes.services",
+        "sheep_process": "processes.sheep",
+        "simulation_client": "simulation.client",
+        "simulation_workload": "simulation.workload",
+        "store_disk_checks": "kits.store_disk_checks",
+        "store_exchange_checks": "kits.store_exchange_checks",
+        "store_incoming_checks": "kits.store_incoming_checks",
+        "store_kit": "kits.store",
+        "store_tools": "kits.store_tools",
+        "transport_kit": "kits.transport",
+        "virtual_machine": "processes.virtual_machine",
+    },
+)

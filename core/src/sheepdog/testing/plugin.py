@@ -20,18 +20,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 if TYPE_CHECKING:
-    from sheepdog.testing.cluster import SheepCluster
+    from sheepdog.testing.processes.cluster import SheepCluster
 
-for _kit in (
-    "cluster_kit",
-    "store_kit",
-    "redundancy_kit",
-    "transport_kit",
-    "frontend_kit",
-    "observer_kit",
-    "remote_volumes_kit",
-):
-    pytest.register_assert_rewrite(f"sheepdog.testing.{_kit}")
+pytest.register_assert_rewrite("sheepdog.testing.kits")
 
 _CLUSTERS: pytest.StashKey[list[SheepCluster]] = pytest.StashKey()
 
@@ -51,7 +42,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def sheep_cluster(request: pytest.FixtureRequest) -> Iterator[Callable[..., SheepCluster]]:
     """A function that starts a ``SheepCluster``: it takes the arguments of that class; the sheep are members when it
     returns. Formatting is up to the test."""
-    from sheepdog.testing.cluster import SheepCluster
+    from sheepdog.testing.processes.cluster import SheepCluster
 
     clusters: list[SheepCluster] = []
     request.node.stash[_CLUSTERS] = clusters

@@ -12,7 +12,7 @@ from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.node import Node, NodeId
-from sheepdog.toolkit.tcp import TcpTransport
+from sheepdog.toolkit.net.tcp import TcpTransport
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ import pytest
 from sheepdog.api import FrontEndContext, Overview
 from sheepdog.daemon.volumes.volumes import info_of
 from sheepdog.errors import ClusterUnavailable, RequestError
-from sheepdog.testing.memory_orders import MemoryOrders, OrdersCase, OrdersKit
-from sheepdog.testing.memory_volumes import MemoryVolumes
+from sheepdog.testing.fakes.orders import MemoryOrders, OrdersCase, OrdersKit
+from sheepdog.testing.fakes.volumes import MemoryVolumes
 
 from .test_volumes import one_sheep
 from .world import InlineExecutor, machines

@@ -25,8 +25,8 @@ from sheepdog.model.ids import data_oid, is_inode, ledger_oid
 from sheepdog.model.inode import HEADER_BYTES, INODE_BYTES, MAP_OFFSET, REFS_OFFSET, InodeHeader
 from sheepdog.model.ledger import UNSHARED, drop
 from sheepdog.model.node import Node, NodeId, VnodeMode
-from sheepdog.testing.memory_cluster import MemoryCluster
-from sheepdog.toolkit.tcp import TcpTransport
+from sheepdog.testing.fakes.cluster import MemoryCluster
+from sheepdog.toolkit.net.tcp import TcpTransport
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.opcodes import OP_TABLE, SHEEP_PROTO_VER, Op
 from sheepdog.wire.payloads import ClusterRequest, VdiRequest, VdiResponse, pack_names

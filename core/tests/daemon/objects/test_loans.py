@@ -15,7 +15,7 @@ from sheepdog.daemon.requests.peers import LOST
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.model.ids import data_oid
 from sheepdog.model.vdi_state import VdiState
-from sheepdog.testing.transport_kit import until
+from sheepdog.testing.kits.transport import until
 from sheepdog.wire.extensions import FORWARD_WRITE, RECALL
 from sheepdog.wire.results import Result
 

@@ -18,7 +18,7 @@ from sheepdog.errors import StoreDeviceError, StoreFull
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.ids import data_oid
 from sheepdog.model.vdi_state import VdiState
-from sheepdog.testing.transport_kit import until
+from sheepdog.testing.kits.transport import until
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 

@@ -15,7 +15,7 @@ from sheepdog.daemon.objects.striped_undo import BORROWED
 from sheepdog.daemon.requests.client import Client
 from sheepdog.daemon.requests.peers import LOST, PeerLink
 from sheepdog.model.vdi_state import VdiState
-from sheepdog.testing.transport_kit import until
+from sheepdog.testing.kits.transport import until
 from sheepdog.wire.extensions import STRIP_DECIDE
 from sheepdog.wire.opcodes import Op
 from sheepdog_redundancy_ec import sheepdog_redundancy

@@ -20,7 +20,7 @@ from sheepdog.daemon.storage.strip_memory import StripMemory
 from sheepdog.daemon.volumes.needs import error_of
 from sheepdog.errors import RequestError, ShardCorrupt, SheepdogError
 from sheepdog.model.ids import attribute_oid, data_oid
-from sheepdog.testing.memory_store import MemoryMedium, MemoryStore
+from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.wire.extensions import STRIP_WRITE
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result

@@ -6,7 +6,7 @@ import anyio
 import pytest
 
 from sheepdog.model.ids import data_oid
-from sheepdog.testing.transport_kit import until
+from sheepdog.testing.kits.transport import until
 
 from ..recovery_world import VID
 from .test_striped import PART, TWO_ONE, striped_world

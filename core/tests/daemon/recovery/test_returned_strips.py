@@ -10,8 +10,8 @@ import pytest
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.recovery.settle import Mender
 from sheepdog.daemon.runtime.awaiting import result_of
-from sheepdog.testing.memory_store import MemoryMedium, MemoryStore
-from sheepdog.testing.transport_kit import until
+from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
+from sheepdog.testing.kits.transport import until
 from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec import sheepdog_redundancy
 

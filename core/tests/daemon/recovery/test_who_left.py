@@ -9,7 +9,7 @@ import pytest
 
 from sheepdog.contracts.store import StoreOptions
 from sheepdog.daemon.runtime.awaiting import result_of
-from sheepdog.testing.memory_store import MemoryMedium, MemoryStore
+from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec import sheepdog_redundancy

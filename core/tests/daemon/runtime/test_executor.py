@@ -7,7 +7,7 @@ import pytest
 
 from sheepdog.daemon.runtime.executor import ThreadExecutor
 from sheepdog.errors import SheepdogError
-from sheepdog.testing.transport_kit import ASYNCIO, TRIO, UVLOOP, until
+from sheepdog.testing.kits.transport import ASYNCIO, TRIO, UVLOOP, until
 
 pytestmark = pytest.mark.anyio
 

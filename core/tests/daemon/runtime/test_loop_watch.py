@@ -15,7 +15,7 @@ import anyio
 import pytest
 
 from sheepdog.daemon.runtime.loop_watch import HOLD_S, LASTING_S, LoopWatch, Warnings
-from sheepdog.testing.transport_kit import ASYNCIO, UVLOOP, until
+from sheepdog.testing.kits.transport import ASYNCIO, UVLOOP, until
 
 
 def alone(test):

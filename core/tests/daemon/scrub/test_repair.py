@@ -17,8 +17,8 @@ from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import inode_oid
-from sheepdog.testing.memory_store import MemoryMedium, MemoryStore
-from sheepdog.toolkit.filestore_io import nonzero_runs
+from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
+from sheepdog.toolkit.filestore.io import nonzero_runs
 
 from ..recovery_world import OBJECT, world
 

@@ -4,7 +4,7 @@ from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.model.ids import data_oid
-from sheepdog.toolkit.filestore import FileStore, Layout
+from sheepdog.toolkit.filestore.store import FileStore, Layout
 
 KEY = ShardKey(data_oid(0x1234, 1))
 STRIP = ShardKey(data_oid(0x1234, 1), 2)

@@ -16,7 +16,7 @@ import os
 import threading
 from pathlib import Path
 
-from sheepdog.toolkit import filestore_io as io
+from sheepdog.toolkit.filestore import io
 
 SECTOR = 512
 CALLS = ("open", "close", "pwrite", "pwritev", "rename", "unlink", "link", "fsync", "fdatasync")

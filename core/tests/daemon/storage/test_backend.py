@@ -14,7 +14,7 @@ from sheepdog.daemon.storage.backend import LocalBackend
 from sheepdog.errors import StoreDeviceError, StoreError
 from sheepdog.model.ids import data_oid
 from sheepdog.model.node import Node, NodeId, VnodeMode
-from sheepdog.testing.memory_store import MemoryMedium, MemoryStore
+from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.payloads import unpack_oids

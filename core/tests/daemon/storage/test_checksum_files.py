@@ -10,7 +10,7 @@ import pytest
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.known_sums import OTHER_BYTES
 from sheepdog.errors import ShardCorrupt, StoreBusy
-from sheepdog.testing.store_kit import content, get, get_stale, put
+from sheepdog.testing.kits.store import content, get, get_stale, put
 
 from .checksummed import BLOCK, KEY, SIZE, STRIP, flip, open_store, rest
 

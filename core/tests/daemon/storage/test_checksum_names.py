@@ -7,7 +7,7 @@ import pytest
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.storage.checksum_names import name_of
 from sheepdog.errors import ShardCorrupt
-from sheepdog.testing.store_kit import content, get, get_stale, put
+from sheepdog.testing.kits.store import content, get, get_stale, put
 
 from .checksummed import BLOCK, KEY, SIZE, STRIP, flip, open_store, rest
 

@@ -15,9 +15,9 @@ from sheepdog.daemon.storage.journaled_store import JournaledStore
 from sheepdog.daemon.storage.known_sums import OTHER_BYTES
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreDeviceError, StoreError
 from sheepdog.model.ids import data_oid
-from sheepdog.testing.memory_store import MemoryMedium, MemoryStore
-from sheepdog.testing.store_kit import StoreKit, content, get, get_stale, put
-from sheepdog.toolkit.filestore import FileStore
+from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
+from sheepdog.testing.kits.store import StoreKit, content, get, get_stale, put
+from sheepdog.toolkit.filestore.store import FileStore
 
 from .checksummed import BLOCK, KEY, SIZE, STRIP, Flat, flip, open_store, rest
 

@@ -8,7 +8,7 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.errors import ShardCorrupt
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import INODE_BYTES, InodeHeader
-from sheepdog.testing.store_kit import get
+from sheepdog.testing.kits.store import get
 
 from .checksummed import open_store, rest
 

@@ -7,7 +7,7 @@ from sheepdog.daemon.storage.held import digest, held
 from sheepdog.errors import ObjectNotFound, ShardCorrupt
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import INODE_BYTES
-from sheepdog.testing.store_kit import content, get
+from sheepdog.testing.kits.store import content, get
 
 from .checksummed import open_store, rest
 

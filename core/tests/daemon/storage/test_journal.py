@@ -18,9 +18,9 @@ from sheepdog.daemon.storage.journaled_store import JournaledStore
 from sheepdog.daemon.storage.opening import start_journal
 from sheepdog.errors import ConfigError, StoreDeviceError, StoreFull
 from sheepdog.model.journal_entry import JournalEntry, JournalKind, scan
-from sheepdog.testing.memory_store import MemoryMedium, MemoryStore
-from sheepdog.testing.store_kit import StoreKit
-from sheepdog.testing.store_tools import KEY, OTHER, get, put
+from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
+from sheepdog.testing.kits.store import StoreKit
+from sheepdog.testing.kits.store_tools import KEY, OTHER, get, put
 from sheepdog.testing.vectors import store_facts, store_files
 from sheepdog_store_plain import sheepdog_object_store as plain_store
 from sheepdog_store_tree import sheepdog_object_store as tree_store

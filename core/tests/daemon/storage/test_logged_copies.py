@@ -6,7 +6,7 @@ from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.storage import small_writes
 from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWriteStore
 from sheepdog.errors import ObjectNotFound, StoreDeviceError
-from sheepdog.testing.memory_store import MemoryMedium, MemoryStore
+from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 
 MiB = 1 << 20
 COPY = ShardKey(0x0012345600000001)

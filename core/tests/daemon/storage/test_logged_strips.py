@@ -15,8 +15,8 @@ from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemor
 from sheepdog.errors import StoreDeviceError
 from sheepdog.model.ids import data_oid
 from sheepdog.model.node import NodeId
-from sheepdog.testing.memory_store import MemoryMedium, MemoryStore
-from sheepdog.testing.store_kit import StoreKit
+from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
+from sheepdog.testing.kits.store import StoreKit
 from sheepdog_store_plain import sheepdog_object_store as plain_store
 
 MiB = 1 << 20

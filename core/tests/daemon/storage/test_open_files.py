@@ -14,10 +14,12 @@ from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreDeviceError, StoreError
-from sheepdog.testing.store_tools import get, put
-from sheepdog.toolkit import filestore, filestore_open, filestore_written
-from sheepdog.toolkit.filestore_disk import file_name
-from sheepdog.toolkit.filestore_open import native, new_look
+from sheepdog.testing.kits.store_tools import get, put
+from sheepdog.toolkit.filestore import open_files as filestore_open
+from sheepdog.toolkit.filestore import store as filestore
+from sheepdog.toolkit.filestore import written as filestore_written
+from sheepdog.toolkit.filestore.disk import file_name
+from sheepdog.toolkit.filestore.open_files import native, new_look
 
 from .checksummed import BLOCK, KEY, Flat, flip
 

@@ -27,9 +27,9 @@ from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWriteStore
 from sheepdog.daemon.storage.strip_memory import Record, StripChange
 from sheepdog.errors import ObjectNotFound, StoreBusy
 from sheepdog.model.node import NodeId
-from sheepdog.toolkit import filestore_io as io
-from sheepdog.toolkit import filestore_spares
-from sheepdog.toolkit.filestore_digest import DIGEST_ATTRIBUTE, DIGEST_OF_ATTRIBUTE
+from sheepdog.toolkit.filestore import io
+from sheepdog.toolkit.filestore import spares as filestore_spares
+from sheepdog.toolkit.filestore.digest import DIGEST_ATTRIBUTE, DIGEST_OF_ATTRIBUTE
 from sheepdog_store_plain import sheepdog_object_store as plain
 from sheepdog_store_tree import sheepdog_object_store as tree
 

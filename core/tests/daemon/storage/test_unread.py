@@ -10,8 +10,8 @@ from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.daemon.storage.store_wrapper import StoreWrapper
 from sheepdog.daemon.storage.summed_incoming import write_whole
 from sheepdog.errors import ShardCorrupt
-from sheepdog.testing.store_kit import content, get, put
-from sheepdog.toolkit.filestore import FileStore
+from sheepdog.testing.kits.store import content, get, put
+from sheepdog.toolkit.filestore.store import FileStore
 
 from .checksummed import BLOCK, KEY, Flat, flip, open_store
 

@@ -12,7 +12,7 @@ do           more fields        what is true with the answer
 status                          it has the fields of ``_status``
 revoke       keys               the cluster refuses these certificates, names or authorities
 local-access mode, group        the cluster has this mode
-authority    step, secret, old  this sheep has taken a step of ``toolkit.rotation``
+authority    step, secret, old  this sheep has taken a step of ``toolkit.pki.rotation``
 secret       step, secret       this sheep has taken a step of ``ClusterDriver.rotate_secret``
 ============ ================== ==============================================================================
 """
@@ -230,8 +230,8 @@ class Access:
             raise InvalidParameters("this sheep has no certificate")
 
         def take_step() -> None:
-            from sheepdog.toolkit.authority import Authority
-            from sheepdog.toolkit.rotation import rotate
+            from sheepdog.toolkit.pki.authority import Authority
+            from sheepdog.toolkit.pki.rotation import rotate
 
             rotate(step, Authority.of_secret(secret), old, files, proof.authority)
 

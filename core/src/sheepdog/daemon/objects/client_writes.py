@@ -20,7 +20,7 @@ from sheepdog.daemon.requests.stats import Stats
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.daemon.storage.shards import INLINE_BYTES_MAX
 from sheepdog.model.ids import TYPE_BITS, vid_of
-from sheepdog.toolkit.filestore_open import new_look
+from sheepdog.toolkit.filestore.open_files import new_look
 from sheepdog.wire.header import FLAG_WRITE, HEADER_BYTES, Buffer, pack_answer
 from sheepdog.wire.opcodes import PROTO_VER, Flag, Op
 

@@ -21,7 +21,7 @@ from sheepdog.daemon.objects.primary import WRITE_PEER, Lane, worse
 from sheepdog.daemon.requests.client import Client
 from sheepdog.daemon.requests.peers import HEAD_START
 from sheepdog.daemon.storage.shards import INLINE_BYTES_MAX
-from sheepdog.toolkit.filestore_open import Look
+from sheepdog.toolkit.filestore.open_files import Look
 from sheepdog.wire.header import FLAG_WRITE, Response
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER
 

@@ -23,7 +23,7 @@ from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.stats import Stats
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.toolkit.filestore_open import new_look
+from sheepdog.toolkit.filestore.open_files import new_look
 from sheepdog.wire.extensions import FORWARD_WRITE
 from sheepdog.wire.header import FLAG_WRITE, HEADER_BYTES
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op

@@ -15,7 +15,7 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.checked_reads import checked_reads_of
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, SheepdogError
-from sheepdog.toolkit.file_ranges import FileRange
+from sheepdog.toolkit.net.file_ranges import FileRange
 from sheepdog.wire.buffers import new_buffer
 from sheepdog.wire.extensions import ASKER_COMPARES, WITHOUT_ZEROS
 from sheepdog.wire.header import Request

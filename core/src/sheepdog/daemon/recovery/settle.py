@@ -37,7 +37,7 @@ from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, SheepdogError, StoreDeviceError
 from sheepdog.model.ids import is_sparse
 from sheepdog.model.node import NodeId
-from sheepdog.toolkit.filestore_io import nonzero_runs
+from sheepdog.toolkit.filestore.io import nonzero_runs
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.payloads import HashResponse
 from sheepdog.wire.results import Result

@@ -15,7 +15,7 @@ import cbor2
 from sheepdog.contracts.transport import Channel
 from sheepdog.model.inode import NAME_BYTES
 from sheepdog.toolkit.audit import audit
-from sheepdog.toolkit.tcp import TcpChannel
+from sheepdog.toolkit.net.tcp import TcpChannel
 from sheepdog.wire import extensions as own
 from sheepdog.wire.header import Buffer, Request, Response
 from sheepdog.wire.opcodes import OP_TABLE, Flag, Op, op_name

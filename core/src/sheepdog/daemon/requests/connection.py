@@ -25,8 +25,8 @@ from sheepdog.errors import ProtocolError
 from sheepdog.model.identity import Role
 from sheepdog.model.ids import is_data
 from sheepdog.toolkit import huge_pages
-from sheepdog.toolkit.file_ranges import FileRange
-from sheepdog.toolkit.tcp import TcpChannel
+from sheepdog.toolkit.net.file_ranges import FileRange
+from sheepdog.toolkit.net.tcp import TcpChannel
 from sheepdog.wire.codec import First, request_decoder
 from sheepdog.wire.extensions import FORWARD_CREATE, FORWARD_WRITE
 from sheepdog.wire.header import RESPONSE, Request, pack_answer

@@ -23,8 +23,8 @@ from sheepdog.contracts.transport import Buffer, Channel, Transport
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.errors import ProtocolError, TransportError
 from sheepdog.model.node import NodeId
-from sheepdog.toolkit.splicing import SPLICED_BYTES_MIN, Spliced
-from sheepdog.toolkit.tcp import JOIN_BYTES, TcpChannel
+from sheepdog.toolkit.net.splicing import SPLICED_BYTES_MIN, Spliced
+from sheepdog.toolkit.net.tcp import JOIN_BYTES, TcpChannel
 from sheepdog.wire.codec import response_decoder
 from sheepdog.wire.header import FLAG_WRITE, HEADER_BYTES, REQUEST, Request, Response
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op

@@ -18,7 +18,7 @@ from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import PluginError, RequestError, ShardCorrupt, StoreDeviceError, StoreError
 from sheepdog.model.limits import NODE_DISKS_MAX
 from sheepdog.model.node import VnodeMode
-from sheepdog.toolkit.filestore_disk import DiskReplaced
+from sheepdog.toolkit.filestore.disk import DiskReplaced
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)

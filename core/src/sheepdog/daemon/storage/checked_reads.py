@@ -31,9 +31,9 @@ from sheepdog.daemon.storage.known_sums import KnownSums
 from sheepdog.daemon.storage.store_wrapper import StoreWrapper
 from sheepdog.daemon.storage.sum_table import SumTable
 from sheepdog.errors import ShardCorrupt, StoreBusy
-from sheepdog.toolkit.file_ranges import FileRange
-from sheepdog.toolkit.filestore import FileStore
-from sheepdog.toolkit.filestore_open import CLOSED, Handle, native
+from sheepdog.toolkit.filestore.open_files import CLOSED, Handle, native
+from sheepdog.toolkit.filestore.store import FileStore
+from sheepdog.toolkit.net.file_ranges import FileRange
 
 MEMORY_BYTES_MAX = 64 << 20  # of sums: those of 16,384 data objects
 _ATTEMPTS = 200  # of a read that meets writes of the same shard

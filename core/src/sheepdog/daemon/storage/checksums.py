@@ -44,7 +44,7 @@ from sheepdog.daemon.storage.checksum_files import ChecksumFiles, Saved
 from sheepdog.daemon.storage.known_sums import KnownSums
 from sheepdog.daemon.storage.summed_incoming import SummedIncoming
 from sheepdog.errors import StoreDeviceError, StoreError
-from sheepdog.toolkit.filestore_open import Look, native
+from sheepdog.toolkit.filestore.open_files import Look, native
 
 _NOTHING = memoryview(b"")
 

@@ -26,7 +26,7 @@ from sheepdog.daemon.storage.identity_files import (
 )
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.errors import ConfigError
-from sheepdog.toolkit.filestore_disk import LABEL_FILE
+from sheepdog.toolkit.filestore.disk import LABEL_FILE
 from sheepdog.toolkit.textfiles import write_text
 
 logger = logging.getLogger(__name__)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from sheepdog.daemon.identity import ACCEPT_FILE
 from sheepdog.daemon.storage.storedir import FILE_MODE, sync_directory
 from sheepdog.toolkit import linux
-from sheepdog.toolkit.filestore_disk import LABEL_FILE
+from sheepdog.toolkit.filestore.disk import LABEL_FILE
 
 # Every label has the same length, far below a sector: an update in place is atomic and needs no free space.
 _LABEL = re.compile(rb"sheepdog disk ([0-9a-f]{32}) generation ([0-9]{20})\n")

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from sheepdog.contracts.store import ObjectStore, ShardKey
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE
-from sheepdog.toolkit.filestore_io import nonzero_runs
+from sheepdog.toolkit.filestore.io import nonzero_runs
 
 PART_BYTES = 1 << 20  # that are looked at together
 

@@ -25,7 +25,7 @@ from sheepdog.daemon.storage.strip_memory import StripChange
 from sheepdog.errors import ShardCorrupt, SheepdogError, StoreDeviceError, StoreError
 from sheepdog.model.ids import is_data
 from sheepdog.toolkit import huge_pages
-from sheepdog.toolkit.filestore_open import Look
+from sheepdog.toolkit.filestore.open_files import Look
 from sheepdog.wire.buffers import new_buffer
 from sheepdog.wire.results import Result
 

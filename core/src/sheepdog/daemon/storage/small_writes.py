@@ -35,7 +35,7 @@ from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemor
 from sheepdog.daemon.storage.summed_incoming import WrappedIncoming
 from sheepdog.errors import ConfigError, StoreError
 from sheepdog.model.journal_entry import JournalKind, entry_bytes
-from sheepdog.toolkit.filestore_open import Look
+from sheepdog.toolkit.filestore.open_files import Look
 
 logger = logging.getLogger(__name__)
 

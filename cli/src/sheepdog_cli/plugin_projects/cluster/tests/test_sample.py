@@ -4,8 +4,8 @@ import itertools
 
 import pytest
 
-from sheepdog.testing.cluster_kit import ClusterKit
-from sheepdog.testing.cluster_worker import driver_cluster
+from sheepdog.testing.kits.cluster import ClusterKit
+from sheepdog.testing.kits.cluster_worker import driver_cluster
 
 
 class TestDriver(ClusterKit):

@@ -4,8 +4,8 @@ import anyio
 import pytest
 from anyio.streams.buffered import BufferedByteReceiveStream
 
-from sheepdog.testing.frontend_kit import FrontEndClient, FrontEndKit, connect, drained, serving
-from sheepdog.testing.memory_volumes import MemoryVolumes
+from sheepdog.testing.fakes.volumes import MemoryVolumes
+from sheepdog.testing.kits.frontend import FrontEndClient, FrontEndKit, connect, drained, serving
 from sheepdog_frontend_sample import sheepdog_frontend
 
 

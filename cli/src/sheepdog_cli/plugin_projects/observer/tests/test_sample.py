@@ -3,7 +3,7 @@
 import pytest
 
 import sheepdog_observer_sample
-from sheepdog.testing.observer_kit import ObserverKit
+from sheepdog.testing.kits.observer import ObserverKit
 
 
 class TestObserver(ObserverKit):

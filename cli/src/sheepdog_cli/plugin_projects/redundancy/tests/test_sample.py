@@ -2,7 +2,7 @@
 
 import pytest
 
-from sheepdog.testing.redundancy_kit import RedundancyKit
+from sheepdog.testing.kits.redundancy import RedundancyKit
 from sheepdog_redundancy_sample import sheepdog_redundancy
 
 

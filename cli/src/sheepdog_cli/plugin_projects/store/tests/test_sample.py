@@ -2,7 +2,7 @@
 
 import pytest
 
-from sheepdog.testing.store_kit import StoreKit
+from sheepdog.testing.kits.store import StoreKit
 from sheepdog_store_sample import sheepdog_object_store
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from sheepdog.testing.transport_kit import TransportKit
+from sheepdog.testing.kits.transport import TransportKit
 from sheepdog_transport_sample import sheepdog_transport
 
 

@@ -1,0 +1,1 @@
+"""Implementations of the contracts in memory, with faults on demand."""

@@ -1,0 +1,253 @@
+"""Orders and an overview for tests of front ends, and the checks that whoever takes orders passes.
+
+``MemoryOrders`` changes ``MemoryVolumes``; ``MemoryOverview`` says what the test has put into it. ``OrdersKit`` is what
+``MemoryOrders`` has in common with a sheep.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager
+
+import anyio.lowlevel
+import pytest
+
+from sheepdog.contracts.orders import Orders
+from sheepdog.contracts.overview import ClusterState, EpochState, Overview
+from sheepdog.contracts.services import VolumeInfo
+from sheepdog.errors import InvalidParameters, RequestError, TagNotFound, VdiExists, VdiLocked, VdiNotFound
+from sheepdog.testing.fakes.volumes import MemoryVolumes
+
+MiB = 1 << 20
+SIZE_BYTES_MAX = 4 << 40  # of a volume with objects of 4 MiB
+
+
+class MemoryOverview(Overview):
+    """Tells what ``state`` and ``epochs`` are, and counts how often it was asked."""
+
+    def __init__(self, state: ClusterState | None = None, epochs: Sequence[EpochState] = ()) -> None:
+        self.state = state or ClusterState()
+        self.epochs = epochs
+        self.looks = 0
+
+    async def look(self) -> ClusterState:
+        await anyio.lowlevel.checkpoint()
+        self.looks += 1
+        return self.state
+
+    async def history(self, count: int) -> Sequence[EpochState]:
+        return self.epochs[:count]
+
+
+class MemoryOrders(Orders):
+    """Orders for volumes in memory."""
+
+    def __init__(self, volumes: MemoryVolumes) -> None:
+        self._volumes = volumes
+
+    async def create(self, name: str, size_bytes: int, *, copies: str = "") -> VolumeInfo:
+        await anyio.lowlevel.checkpoint()
+        self._check_new(name)
+        if not 0 < size_bytes <= SIZE_BYTES_MAX:
+            raise InvalidParameters(f"{size_bytes} bytes")
+        return self._volumes.create(name, size_bytes)
+
+    async def snapshot(self, name: str, tag: str) -> VolumeInfo:
+        await anyio.lowlevel.checkpoint()
+        if tag.isdigit():
+            raise InvalidParameters("Please specify a non-integer value for a snapshot tag name")
+        self._volumes.info(name)
+        if tag and self._has(name, tag):
+            raise VdiExists("VDI exists already")
+        return self._volumes.snapshot(name, tag)
+
+    async def snapshot_together(self, names: Sequence[str], tag: str) -> Sequence[VolumeInfo]:
+        if not names or len(set(names)) < len(names):
+            raise InvalidParameters("a volume is named twice")
+        for name in names:
+            self._volumes.info(name)
+            if self._has(name, tag):
+                raise VdiExists(f"{name}: VDI exists already")
+        return [await self.snapshot(name, tag) for name in names]
+
+    async def clone(self, name: str, snapshot: str | int, target: str) -> VolumeInfo:
+        await anyio.lowlevel.checkpoint()
+        self._volumes.info(name, snapshot)
+        self._check_new(target)
+        return self._volumes.clone(name, snapshot, target)
+
+    async def resize(self, name: str, size_bytes: int) -> VolumeInfo:
+        await anyio.lowlevel.checkpoint()
+        if not self._volumes.info(name).size_bytes <= size_bytes <= SIZE_BYTES_MAX:
+            raise InvalidParameters("Shrinking VDIs is not implemented")
+        self._volumes.resize(name, size_bytes)
+        return self._volumes.info(name)
+
+    async def roll_back(self, name: str, snapshot: str | int, *, vid: int = 0, force: bool = False) -> VolumeInfo:
+        await anyio.lowlevel.checkpoint()
+        self._volumes.info(name, snapshot)
+        self._check_free(self._volumes.info(name), vid, force)
+        self._volumes.remove(name)
+        return self._volumes.clone(name, snapshot, name)
+
+    async def delete(self, name: str, snapshot: str | int | None = None, *, vid: int = 0, force: bool = False) -> None:
+        await anyio.lowlevel.checkpoint()
+        self._check_free(self._volumes.info(name, snapshot), vid, force)
+        self._volumes.remove(name, snapshot)
+
+    async def users(self, name: str, snapshot: str | int | None = None) -> Sequence[str]:
+        return self._volumes.users(self._volumes.info(name, snapshot).vid)
+
+    def _has(self, name: str, snapshot: str | None = None) -> bool:
+        try:
+            self._volumes.info(name, snapshot)
+        except (VdiNotFound, TagNotFound):
+            return False
+        return True
+
+    def _check_new(self, name: str) -> None:
+        if not 0 < len(name.encode("utf-8", "surrogateescape")) < 256 or "\0" in name:
+            raise InvalidParameters(f"no name: {name[:40]!r}")
+        if self._has(name):
+            raise VdiExists("VDI exists already")
+
+    def _check_free(self, info: VolumeInfo, vid: int, force: bool) -> None:
+        if vid not in (0, info.vid):
+            raise RequestError("it has changed meanwhile: look at it again")
+        users = self._volumes.users(info.vid)
+        if users and not force:
+            raise VdiLocked(f"it is in use by {', '.join(users)}")
+
+
+class OrdersCase(ABC):
+    """Who takes orders, and the volumes that come of it."""
+
+    orders: Orders
+
+    @abstractmethod
+    async def list(self) -> Sequence[VolumeInfo]:
+        """As ``Volumes.list``."""
+
+    @abstractmethod
+    def opened(self, name: str, user: str) -> AbstractAsyncContextManager[object]:
+        """That user has the volume open inside the block."""
+
+
+class OrdersKit:
+    """Subclass it and give the fixture ``case``, an ``OrdersCase`` without volumes."""
+
+    pytestmark = pytest.mark.anyio
+
+    @staticmethod
+    async def _listed(case: OrdersCase) -> list[tuple[str, str, int]]:
+        return sorted((info.name, info.tag, info.size_bytes // MiB) for info in await case.list())
+
+    async def test_create(self, case: OrdersCase) -> None:
+        """A volume has the name and size that were wanted; there is none that nobody could have."""
+        made = await case.orders.create('a "<b>" \u202e\udcff', 8 * MiB)
+
+        assert (made.name, made.size_bytes, made.snapshot) == ('a "<b>" \u202e\udcff', 8 * MiB, False)
+        assert [info.vid for info in await case.list()] == [made.vid]
+        with pytest.raises(VdiExists):
+            await case.orders.create(made.name, MiB)
+        for name, size in (("", MiB), ("n" * 256, MiB), ("a\0b", MiB), ("huge", 1 << 62), ("none", 0)):
+            with pytest.raises(InvalidParameters):
+                await case.orders.create(name, size)
+        assert len(await case.list()) == 1
+
+    async def test_snapshot_and_clone(self, case: OrdersCase) -> None:
+        """A snapshot keeps its tag for itself, and other volumes begin with it."""
+        made = await case.orders.create("disk", 8 * MiB)
+        first = await case.orders.snapshot("disk", "daily")
+
+        assert (first.vid, first.tag, first.snapshot) == (made.vid, "daily", True)
+        with pytest.raises(VdiExists):
+            await case.orders.snapshot("disk", "daily")
+        with pytest.raises(InvalidParameters):
+            await case.orders.snapshot("disk", "2026")
+        with pytest.raises(VdiNotFound):
+            await case.orders.snapshot("other", "daily")
+        clone = await case.orders.clone("disk", first.snap_id, "twin")
+        assert (clone.name, clone.size_bytes, clone.parent_vid) == ("twin", 8 * MiB, first.vid)
+        with pytest.raises(VdiExists):
+            await case.orders.clone("disk", "daily", "disk")
+        with pytest.raises(TagNotFound):
+            await case.orders.clone("disk", "weekly", "third")
+        assert await self._listed(case) == [("disk", "", 8), ("disk", "daily", 8), ("twin", "", 8)]
+
+    async def test_snapshot_together(self, case: OrdersCase) -> None:
+        """All volumes have the snapshot, or none."""
+        for name in ("log", "data"):
+            await case.orders.create(name, 8 * MiB)
+        made = await case.orders.snapshot_together(["log", "data"], "daily")
+
+        assert [(info.name, info.tag, info.snapshot) for info in made] == [
+            ("log", "daily", True),
+            ("data", "daily", True),
+        ]
+        await case.orders.snapshot("data", "weekly")
+        for names, error in (
+            (["log", "data"], VdiExists),
+            (["log", "other"], VdiNotFound),
+            (["log"] * 2, InvalidParameters),
+        ):
+            with pytest.raises(error):
+                await case.orders.snapshot_together(names, "weekly")
+        with pytest.raises(InvalidParameters):
+            await case.orders.snapshot_together([], "weekly")
+        assert await self._listed(case) == [
+            ("data", "", 8), ("data", "daily", 8), ("data", "weekly", 8), ("log", "", 8), ("log", "daily", 8)
+        ]  # fmt: skip
+
+    async def test_resize(self, case: OrdersCase) -> None:
+        """A volume grows and never shrinks."""
+        await case.orders.create("disk", 8 * MiB)
+
+        assert (await case.orders.resize("disk", 12 * MiB)).size_bytes == 12 * MiB
+        for size in (8 * MiB, 1 << 62):
+            with pytest.raises(InvalidParameters):
+                await case.orders.resize("disk", size)
+        assert await self._listed(case) == [("disk", "", 12)]
+
+    async def test_roll_back(self, case: OrdersCase) -> None:
+        """The volume is as the snapshot was. What somebody has looked at goes, and nothing that came after."""
+        await case.orders.create("disk", 8 * MiB)
+        await case.orders.snapshot("disk", "daily")
+        seen = (await case.orders.resize("disk", 12 * MiB)).vid
+
+        back = await case.orders.roll_back("disk", "daily", vid=seen)
+        assert (back.name, back.size_bytes, back.snapshot) == ("disk", 8 * MiB, False)
+        with pytest.raises(RequestError, match="changed"):
+            await case.orders.roll_back("disk", "daily", vid=seen)
+        with pytest.raises(TagNotFound):
+            await case.orders.roll_back("disk", "weekly")
+        assert await self._listed(case) == [("disk", "", 8), ("disk", "daily", 8)]
+
+    async def test_delete(self, case: OrdersCase) -> None:
+        """A volume goes without its snapshots, and only if it is the one that somebody has looked at."""
+        seen = (await case.orders.create("disk", 8 * MiB)).vid
+        await case.orders.snapshot("disk", "daily")
+
+        with pytest.raises(RequestError, match="changed"):
+            await case.orders.delete("disk", vid=seen)
+        await case.orders.delete("disk")
+        assert await self._listed(case) == [("disk", "daily", 8)]
+        await case.orders.delete("disk", "daily", vid=seen)
+        assert await self._listed(case) == []
+        with pytest.raises(VdiNotFound):
+            await case.orders.delete("disk")
+
+    async def test_open_volumes_stay(self, case: OrdersCase) -> None:
+        """What somebody has open neither goes nor goes back, unless it must; the refusal says who."""
+        await case.orders.create("disk", 8 * MiB)
+        await case.orders.snapshot("disk", "daily")
+        async with case.opened("disk", "nbd 10.0.0.7:51234"):
+            assert "nbd 10.0.0.7:51234" in (await case.orders.users("disk"))[0]
+            with pytest.raises(VdiLocked, match=r"it is in use by nbd 10\.0\.0\.7:51234"):
+                await case.orders.delete("disk")
+            with pytest.raises(VdiLocked, match=r"it is in use by nbd 10\.0\.0\.7:51234"):
+                await case.orders.roll_back("disk", "daily")
+            await case.orders.delete("disk", force=True)
+
+        assert await self._listed(case) == [("disk", "daily", 8)]

@@ -1,0 +1,1 @@
+"""Conformance kits: each contract as tests, which plugins and fakes inherit."""

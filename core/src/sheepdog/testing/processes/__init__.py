@@ -1,0 +1,1 @@
+"""Real processes for tests: sheep, coordination services, network namespaces and virtual machines."""

@@ -1,0 +1,43 @@
+"""A whole cluster in one process and in virtual time, with clients, workloads and a checker of their histories."""
+
+from sheepdog.testing.simulation.cluster import (
+    DISK,
+    GARBAGE_BYTES_MAX,
+    IDLE_S,
+    NODE_SPACE,
+    PAGE_BYTES,
+    PORT,
+    SETTLE_S,
+    START_TIME,
+    MiB,
+    SimulatedClock,
+    SimulatedExecutor,
+    SimulatedNotes,
+    SimulatedSheep,
+    SimulatedStoreDirectory,
+    Simulation,
+    SimulationFailed,
+    T,
+    simulate,
+)
+
+__all__ = [
+    "DISK",
+    "GARBAGE_BYTES_MAX",
+    "IDLE_S",
+    "NODE_SPACE",
+    "PAGE_BYTES",
+    "PORT",
+    "SETTLE_S",
+    "START_TIME",
+    "MiB",
+    "SimulatedClock",
+    "SimulatedExecutor",
+    "SimulatedNotes",
+    "SimulatedSheep",
+    "SimulatedStoreDirectory",
+    "Simulation",
+    "SimulationFailed",
+    "T",
+    "simulate",
+]

@@ -1,0 +1,141 @@
+"""Temporary files of the file-per-object store: a whole shard is written there and then takes its name."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+
+from sheepdog.contracts.incoming import Incoming
+from sheepdog.contracts.store import Buffer
+from sheepdog.errors import StoreBusy, StoreError
+from sheepdog.model.ids import ShardKey
+from sheepdog.toolkit.filestore import io
+from sheepdog.toolkit.filestore.disk import Disk
+
+FILE_MODE = 0o660
+_CREATE = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+_WRITE = os.O_WRONLY
+
+
+def new_file(disk: Disk, path: str) -> int:
+    """Descriptor of a new file on the disk."""
+    try:
+        return os.open(path, _CREATE, FILE_MODE)
+    except FileNotFoundError:  # somebody removed the sub-directory; the disk itself was found good
+        disk.make_directories()
+        return os.open(path, _CREATE, FILE_MODE)
+
+
+class IncomingFile(Incoming):
+    """As every other file it is open for moments only, and made once: if it vanishes, nobody goes on with a part."""
+
+    def __init__(
+        self,
+        disk: Disk,
+        temporary: str,
+        size_bytes: int,
+        *,
+        sparse: bool,
+        open_shard: Callable[[ShardKey], int],
+        become: Callable[[bool], None],
+    ) -> None:
+        """
+        :param open_shard: a descriptor of another live shard, to read from.
+        :param become: gives the file its name; told whether that is to survive power loss.
+        """
+        self._disk = disk
+        self._temporary = temporary
+        self._size_bytes = size_bytes
+        self._sparse = sparse
+        self._open_shard = open_shard
+        self._become = become
+        self._lock = threading.Lock()
+        self._made = False
+
+    def write(self, data: Buffer, *, offset_bytes: int) -> None:
+        view = memoryview(data)
+        try:
+            self._make()
+            fd = os.open(self._temporary, _WRITE)
+            try:
+                if self._sparse:
+                    for start, stop in io.nonzero_runs(view, offset_bytes):
+                        io.write_all(fd, view[start:stop], offset_bytes + start)
+                else:
+                    start, stop = io.trim_zero_blocks(view, offset_bytes)
+                    io.write_all(fd, view[start:stop], offset_bytes + start)
+            finally:
+                os.close(fd)
+        except OSError as error:
+            raise self._trouble(error) from error
+
+    def take(self, source: ShardKey) -> bool:
+        fd = self._open_shard(source)
+        try:
+            if os.fstat(fd).st_size != self._size_bytes:
+                return False
+            self._make(reserved=False)
+            target = os.open(self._temporary, _WRITE)
+            try:
+                io.copy_contents(fd, target)
+            finally:
+                os.close(target)
+        except io.SourceFailed:
+            return False  # who reads it in the ordinary way hears what the matter is
+        except OSError as error:
+            raise self._trouble(error) from error
+        finally:
+            os.close(fd)
+        return True
+
+    def _make(self, *, reserved: bool = True) -> None:
+        with self._lock:
+            if self._made:
+                return
+            # An unmounted disk leaves an empty directory behind that would take the file without complaint.
+            self._disk.check()
+            if not self._sparse:
+                self._disk.refuse_if_crowded(self._size_bytes)
+            fd = new_file(self._disk, self._temporary)
+            self._made = True
+            try:
+                if reserved and not self._sparse:
+                    io.reserve(fd, self._size_bytes)
+                else:
+                    os.ftruncate(fd, self._size_bytes)
+            except OSError:
+                self.discard()  # nobody goes on with a file of another size
+                raise
+            finally:
+                os.close(fd)
+
+    def finish(self, *, durable: bool) -> None:
+        try:
+            try:
+                self._make()
+                if durable:
+                    fd = os.open(self._temporary, _WRITE)
+                    try:
+                        os.fdatasync(fd)
+                    finally:
+                        os.close(fd)
+                self._become(durable)
+            except BaseException:
+                self.discard()
+                raise
+        except OSError as error:
+            raise self._trouble(error) from error
+        self._made = False
+
+    def discard(self) -> None:
+        if self._made:
+            with suppress(OSError):
+                os.unlink(self._temporary)
+
+    def _trouble(self, error: OSError) -> StoreError:
+        if isinstance(error, FileNotFoundError):
+            self._disk.check()
+            return StoreBusy(f"{os.path.basename(self._temporary)} was removed before it was whole")
+        return self._disk.trouble(error, f"writing {os.path.basename(self._temporary)}")

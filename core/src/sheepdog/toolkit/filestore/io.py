@@ -1,0 +1,452 @@
+"""File primitives of the file-per-object store: sparse and reserved files, whole writes, durable names, direct I/O.
+
+Nothing here knows objects. Linux calls that Python's ``os`` lacks (``fallocate`` with a mode) go through ``ctypes``.
+A block is 4 KiB: the unit in which zeros are found, skipped and punched (docs/on-disk.md, "Object I/O").
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import mmap
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from sheepdog.toolkit import linux
+from sheepdog.toolkit.filestore.open_files import IN_C, native
+
+BLOCK_BYTES = 4096
+SECTOR_BYTES = 512  # unit of st_blocks, and what O_DIRECT needs of offset and length
+CHUNK_BYTES = 1 << 20  # read size of copies and digests
+FOLIO_BYTES_MAX = 256 << 10  # see write_all
+_FICLONE = 0x40049409  # linux/fs.h
+
+_COARSE_BYTES = 16 * BLOCK_BYTES
+_ZERO_BLOCK = bytes(BLOCK_BYTES)
+_ZERO_COARSE = bytes(_COARSE_BYTES)
+_KEEP_SIZE, _PUNCH_HOLE = 0x01, 0x02  # linux/falloc.h
+_UNSUPPORTED = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.ENODEV})
+_NO_CLONE = _UNSUPPORTED | {errno.EXDEV, errno.ENOTTY, errno.EPERM, errno.ETXTBSY}
+_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
+
+_libc = ctypes.CDLL(None, use_errno=True)
+_libc.fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
+_libc.fallocate.restype = ctypes.c_int
+_AT_FDCWD, _RENAME_EXCHANGE = -100, 2  # linux/fcntl.h, linux/fs.h
+_renameat2 = getattr(_libc, "renameat2", None)  # glibc has it since 2.28
+if _renameat2 is not None:
+    _renameat2.argtypes = (ctypes.c_int, ctypes.c_char_p, ctypes.c_int, ctypes.c_char_p, ctypes.c_uint)
+    _renameat2.restype = ctypes.c_int
+
+
+def _fallocate(fd: int, mode: int, offset: int, length: int) -> bool:
+    """Whether the file system did it; False means that it cannot. Other trouble raises OSError."""
+    while _libc.fallocate(fd, mode, offset, length) != 0:
+        code = ctypes.get_errno()
+        if code == errno.EINTR:
+            continue
+        if code in _UNSUPPORTED:
+            return False
+        raise OSError(code, os.strerror(code))
+    return True
+
+
+def reserve(fd: int, size: int) -> None:
+    """The file has ``size`` bytes and, where the file system can, their space."""
+    if size and not _fallocate(fd, 0, 0, size):
+        os.ftruncate(fd, size)
+
+
+def reserve_range(fd: int, offset: int, length: int) -> None:
+    """A write to this range will not run out of space half-way. No effect where the file system cannot reserve."""
+    _fallocate(fd, _KEEP_SIZE, offset, length)
+
+
+def punch_hole(fd: int, offset: int, length: int) -> bool:
+    """The range reads as zeros and takes no space; False if the file system cannot."""
+    return _fallocate(fd, _KEEP_SIZE | _PUNCH_HOLE, offset, length)
+
+
+def write_all(fd: int, data: memoryview, offset: int) -> None:
+    """All of ``data`` is in the file, written in pieces.
+
+    Linux makes the units of its cache (folios) as large as the write, and ext4 goes through all blocks of a unit for
+    each later write to it: 4 KiB cost three times as much in a file that was written in one piece.
+    """
+    if IN_C and len(data) > FOLIO_BYTES_MAX:
+        written = native.write_pieces(fd, data, offset, FOLIO_BYTES_MAX)  # what it leaves is tried below, and tells why
+        data, offset = data[written:], offset + written
+    while data:
+        written = os.pwrite(fd, data[:FOLIO_BYTES_MAX], offset)
+        data = data[written:]
+        offset += written
+
+
+def read_all(fd: int, buffer: memoryview, offset: int) -> int:
+    """Fills ``buffer`` unless the file ends before; returns the count."""
+    total = 0
+    while buffer:
+        count = os.preadv(fd, (buffer,), offset)
+        if count == 0:
+            break
+        total += count
+        offset += count
+        buffer = buffer[count:]
+    return total
+
+
+def write_file(path: str, data: memoryview, offset: int, *, durable: bool = False) -> None:
+    """The bytes of an existing file are replaced; with ``durable`` they survive power loss, by a single flush."""
+    whole = len(data) <= FOLIO_BYTES_MAX
+    fd = os.open(path, os.O_WRONLY | (os.O_DSYNC if durable and whole else 0))
+    try:
+        write_all(fd, data, offset)
+        if durable and not whole:
+            os.fdatasync(fd)
+    finally:
+        os.close(fd)
+
+
+def read_file(path: str, buffer: memoryview, offset: int) -> int:
+    """Fills ``buffer`` from a file unless that ends before; returns the count."""
+    fd = os.open(path, os.O_RDONLY)
+    try:
+        return read_all(fd, buffer, offset)
+    finally:
+        os.close(fd)
+
+
+def trim_zero_blocks(data: memoryview, offset: int) -> tuple[int, int]:
+    """Indexes ``(start, stop)`` of ``data`` without the whole zero blocks at both ends.
+
+    Only blocks that are aligned in the *file* count; ``data`` begins at ``offset`` there. All zero: start == stop.
+    """
+    start, stop = 0, len(data)
+    if offset % BLOCK_BYTES == 0:
+        while stop - start >= _COARSE_BYTES and bytes(data[start : start + _COARSE_BYTES]) == _ZERO_COARSE:
+            start += _COARSE_BYTES
+        while stop - start >= BLOCK_BYTES and bytes(data[start : start + BLOCK_BYTES]) == _ZERO_BLOCK:
+            start += BLOCK_BYTES
+    if (offset + stop) % BLOCK_BYTES == 0:
+        while stop - start >= BLOCK_BYTES and bytes(data[stop - BLOCK_BYTES : stop]) == _ZERO_BLOCK:
+            stop -= BLOCK_BYTES
+    return start, stop
+
+
+def nonzero_runs(data: memoryview, offset: int) -> Iterator[tuple[int, int]]:
+    """Index ranges of ``data`` that hold something, cut at file blocks; what is left out is zeros."""
+    total = len(data)
+    run_start = -1
+    position = 0
+    while position < total:
+        length = BLOCK_BYTES - (offset + position) % BLOCK_BYTES
+        if length == BLOCK_BYTES and bytes(data[position : position + _COARSE_BYTES]) == _ZERO_COARSE:
+            length = _COARSE_BYTES
+            zero = True
+        else:
+            piece = bytes(data[position : position + length])
+            zero = piece == _ZERO_BLOCK[: len(piece)]
+        if zero and run_start >= 0:
+            yield run_start, position
+            run_start = -1
+        elif not zero and run_start < 0:
+            run_start = position
+        position += length
+    if run_start >= 0:
+        yield run_start, total
+
+
+def fill_new(fd: int, data: memoryview, offset: int, size: int, *, sparse: bool) -> None:
+    """The empty file becomes ``size`` bytes: ``data`` at ``offset``, zeros elsewhere.
+
+    Zero blocks are not written. Sparse files take space for what was written only, others are reserved first, so
+    that a lack of space shows before anything else happens. On ext4 that also saves a quarter of what filling costs.
+    """
+    if sparse:
+        os.ftruncate(fd, size)
+        for start, stop in nonzero_runs(data, offset):
+            write_all(fd, data[start:stop], offset + start)
+        return
+    start, stop = trim_zero_blocks(data, offset)
+    reserve(fd, size)
+    write_all(fd, data[start:stop], offset + start)
+
+
+def write_sparse(path: str, data: memoryview, offset: int, *, durable: bool, punch: bool) -> bool:
+    """Blocks of zeros become holes; the space of all others is reserved before any is written: all of it or nothing.
+
+    :param punch: the file system can make holes, as far as is known.
+    :return: whether it still seems so.
+    """
+    fd = os.open(path, os.O_WRONLY)
+    try:
+        runs = list(nonzero_runs(data, offset)) if punch else [(0, len(data))]
+        for start, stop in runs:
+            reserve_range(fd, offset + start, stop - start)
+        for start, stop in runs:
+            write_all(fd, data[start:stop], offset + start)
+        begin = 0
+        for start, stop in (*runs, (len(data), len(data))):
+            if begin < start and not (punch and punch_hole(fd, offset + begin, start - begin)):
+                punch = False
+                write_all(fd, data[begin:start], offset + begin)
+            begin = stop
+        if durable:
+            os.fdatasync(fd)
+    finally:
+        os.close(fd)
+    return punch
+
+
+def discard_range(path: str, offset: int, length: int) -> None:
+    """The range of the file reads as zeros, and takes no space if the file system can make holes."""
+    fd = os.open(path, os.O_WRONLY)
+    try:
+        if not punch_hole(fd, offset, length):
+            zeros = memoryview(bytes(min(length, CHUNK_BYTES)))
+            for at in range(offset, offset + length, CHUNK_BYTES):
+                write_all(fd, zeros[: offset + length - at], at)
+    finally:
+        os.close(fd)
+
+
+def is_blank(path: str) -> bool:
+    """Whether there is nothing but zeros in the file. Holes are not read, nor anything behind the first other byte."""
+    fd = os.open(path, os.O_RDONLY)
+    try:
+        position, length = 0, BLOCK_BYTES  # most files say no with their first block
+        while True:
+            try:
+                position = os.lseek(fd, position, os.SEEK_DATA)
+            except OSError as error:
+                if error.errno == errno.ENXIO:  # only a hole is left
+                    return True
+                raise
+            data = os.pread(fd, length, position)
+            if data != bytes(len(data)):
+                return False
+            position += len(data)
+            length = CHUNK_BYTES
+    finally:
+        os.close(fd)
+
+
+def extents(path: str) -> list[tuple[int, int]]:
+    """(offset, length) of what is not a hole in the file. All of it where the file system does not tell."""
+    fd = os.open(path, os.O_RDONLY)
+    try:
+        found = []
+        position, size = 0, os.fstat(fd).st_size
+        while position < size and (data := _next_data(fd, position)) is not None:
+            begin, position = data
+            found.append((begin, position - begin))
+        return found
+    finally:
+        os.close(fd)
+
+
+def _next_data(fd: int, position: int) -> tuple[int, int] | None:
+    """Where the next data from ``position`` on begins and ends; None when only a hole is left."""
+    try:
+        begin = os.lseek(fd, position, os.SEEK_DATA)
+    except OSError as error:
+        if error.errno == errno.ENXIO:
+            return None
+        raise
+    return begin, os.lseek(fd, begin, os.SEEK_HOLE)
+
+
+class SourceFailed(Exception):
+    """Reading the source of a copy failed, as opposed to writing the target."""
+
+    def __init__(self, error: OSError) -> None:
+        super().__init__(str(error))
+        self.error = error
+
+
+@contextmanager
+def _reading() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise SourceFailed(error) from error
+
+
+def clone(source: int, target: int) -> bool:
+    """``target`` shares all blocks of ``source`` until one of the two is written to; False where that cannot be."""
+    try:
+        fcntl.ioctl(target, _FICLONE, source)
+    except OSError as error:
+        if error.errno in _NO_CLONE:
+            return False
+        raise
+    return True
+
+
+def copy_contents(source: int, target: int) -> None:
+    """The empty ``target`` equals ``source`` in bytes and in whether all its space is reserved.
+
+    Where the file system can, they share their blocks. Otherwise the kernel copies, without a way through our memory;
+    where it cannot do that either, we do.
+
+    :raises SourceFailed: the source cannot be read. Any other OSError is the target's.
+    """
+    with _reading():
+        status = os.fstat(source)
+    if clone(source, target):
+        return
+    size = status.st_size
+    if status.st_blocks * SECTOR_BYTES >= size:
+        reserve(target, size)
+    else:
+        os.ftruncate(target, size)
+    position = 0
+    while position < size:
+        with _reading():
+            data = _next_data(source, position)
+        if data is None:
+            break
+        begin, position = data
+        _copy_through_memory(source, target, _copy_inside(source, target, begin, position), position)
+
+
+def _copy_inside(source: int, target: int, begin: int, end: int) -> int:
+    """The kernel has copied the range up to the offset that is returned."""
+    while begin < end:
+        try:
+            count = linux.copy_range(source, target, begin, end - begin)
+        except OSError as error:
+            if error.errno in _FULL:
+                raise
+            break  # it cannot, or one of the files has trouble: which one is for others to find out
+        if count == 0:
+            break
+        begin += count
+    return begin
+
+
+def _copy_through_memory(source: int, target: int, begin: int, end: int) -> None:
+    buffer = memoryview(bytearray(min(CHUNK_BYTES, end - begin)))
+    while begin < end:
+        with _reading():
+            count = os.preadv(source, (buffer[: end - begin],), begin)
+        if count == 0:
+            break
+        write_all(target, buffer[:count], begin)
+        begin += count
+
+
+def unlink_if_there(path: str) -> None:
+    """The file is gone, whether this call or an earlier one has removed it."""
+    with suppress(FileNotFoundError):
+        os.unlink(path)
+
+
+def sync_directory(path: str) -> None:
+    """Names that were made, changed or removed in the directory so far survive power loss."""
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+
+
+def exchange(one: str, other: str) -> bool:
+    """Each of the two names has the other's file, in one step; False where the system or the file system cannot."""
+    if _renameat2 is None:
+        return False
+    if _renameat2(_AT_FDCWD, os.fsencode(one), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE) == 0:
+        return True
+    code = ctypes.get_errno()
+    if code in _UNSUPPORTED:
+        return False
+    raise OSError(code, os.strerror(code), one)
+
+
+def file_id(status: os.stat_result) -> int:
+    """Tells the file from all others of its disk, whatever its name; the same after a restart."""
+    return status.st_ino
+
+
+class _Bounce(threading.local):
+    """A page-aligned buffer per thread: what callers lend is rarely aligned as O_DIRECT wants it."""
+
+    buffer: mmap.mmap | None = None
+
+    def view(self, length: int) -> memoryview:
+        if self.buffer is None or len(self.buffer) < length:
+            self.buffer = mmap.mmap(-1, max(length, CHUNK_BYTES))
+        return memoryview(self.buffer)[:length]
+
+
+_bounce = _Bounce()
+
+
+def direct_possible(offset: int, length: int) -> bool:
+    """Offset and length are multiples of 512 and there is something to move."""
+    return length > 0 and offset % SECTOR_BYTES == 0 and length % SECTOR_BYTES == 0
+
+
+def direct_supported(path: str) -> bool:
+    """The file system opens files for direct I/O; ``path`` is free for a file that is gone afterwards.
+
+    Where nothing can be made there the answer is yes: the first request will tell what the matter is.
+    """
+    try:
+        os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_DIRECT, 0o600))
+    except OSError as error:
+        return error.errno != errno.EINVAL
+    finally:
+        with suppress(OSError):
+            os.unlink(path)  # some make the file before they refuse it
+    return True
+
+
+def write_direct(path: str, data: memoryview, offset: int, *, durable: bool) -> bool:
+    """Writes past the page cache; False, with nothing written, where the file system or its block size forbids it."""
+    try:
+        fd = os.open(path, os.O_WRONLY | os.O_DIRECT | (os.O_DSYNC if durable else 0))
+    except OSError as error:
+        if error.errno == errno.EINVAL:
+            return False
+        raise
+    try:
+        with _bounce.view(len(data)) as view:
+            view[:] = data
+            try:
+                written = os.pwrite(fd, view, offset)
+            except OSError as error:
+                if error.errno == errno.EINVAL:
+                    return False
+                raise
+            # A rest is not aligned any more by right; the plain path takes the whole again.
+            return written == len(data)
+    finally:
+        os.close(fd)
+
+
+def read_direct(path: str, buffer: memoryview, offset: int) -> int | None:
+    """Reads past the page cache; returns the count, or None where the file system or its block size forbids it."""
+    try:
+        fd = os.open(path, os.O_RDONLY | os.O_DIRECT)
+    except OSError as error:
+        if error.errno == errno.EINVAL:
+            return None
+        raise
+    try:
+        with _bounce.view(len(buffer)) as view:
+            try:
+                count = os.preadv(fd, (view,), offset)
+            except OSError as error:
+                if error.errno == errno.EINVAL:
+                    return None
+                raise
+            if count < len(buffer) and offset + count < os.fstat(fd).st_size:
+                return None
+            buffer[:count] = view[:count]
+            return count
+    finally:
+        os.close(fd)

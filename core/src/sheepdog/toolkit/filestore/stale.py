@@ -1,0 +1,100 @@
+"""Versions of shards that a file store has set aside: how they get into the stale area, out of it, and are found there.
+
+A version lies on the disk where the shard was live, so that setting it aside moves no data.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import TypeVar
+
+from sheepdog.contracts.store import ShardKey
+from sheepdog.errors import ObjectNotFound
+from sheepdog.toolkit.filestore import io
+from sheepdog.toolkit.filestore.disk import STALE, Disk, Paths, file_name
+
+T = TypeVar("T")
+
+
+def retire(paths: Paths, key: ShardKey, epoch: int, renamed: Callable[[Iterable[str]], None]) -> bool:
+    """The live shard is the version of ``epoch``, and the only one; False if there was none. Names must be locked.
+
+    :param renamed: is told the directories in which names have changed.
+    """
+    home: Disk | None = None
+    for disk in paths.disks_for(key):
+        live, stale = paths.on(disk, key), _path(disk, key, epoch)
+        try:
+            if home is None:
+                try:
+                    os.rename(live, stale)
+                except FileNotFoundError:
+                    if not os.path.exists(live):
+                        continue
+                    disk.make_directories()  # the stale area was missing
+                    os.rename(live, stale)
+                home = disk
+                renamed((os.path.dirname(live), os.path.dirname(stale)))
+                # Renaming between two links of one file (revived, then retired again) does nothing at all.
+                io.unlink_if_there(live)
+            else:
+                io.unlink_if_there(live)
+                io.unlink_if_there(stale)
+        except OSError as error:
+            raise disk.trouble(error, f"retiring {file_name(key)}") from error
+    if home is None:
+        return False
+    # An older version of the same name on a disk that was looked at before the live one was found.
+    for disk in paths.disks:
+        if disk is not home:
+            io.unlink_if_there(_path(disk, key, epoch))
+    return True
+
+
+def revive(paths: Paths, key: ShardKey, epoch: int) -> None:
+    """The version is live, too, unless another one is. Names must be locked.
+
+    :raises ObjectNotFound: there is no such version.
+    """
+    source, disk = _place(paths, key, epoch)
+    if any(os.path.exists(paths.on(place, key)) for place in paths.disks):
+        return
+    live = paths.on(disk, key)
+    try:
+        if not os.path.isdir(os.path.dirname(live)):
+            disk.make_directories()
+        with suppress(FileExistsError):
+            os.link(source, live)
+        io.sync_directory(os.path.dirname(live))
+    except OSError as error:
+        raise disk.trouble(error, f"reviving {file_name(key)}") from error
+
+
+def use(paths: Paths, key: ShardKey, epoch: int, action: Callable[[str], T]) -> T:
+    """``action(path)`` of the version.
+
+    :raises ObjectNotFound: there is no such version.
+    """
+    path, disk = _place(paths, key, epoch)
+    try:
+        return action(path)
+    except FileNotFoundError:
+        raise ObjectNotFound(f"{file_name(key)} of epoch {epoch} was purged") from None
+    except OSError as error:
+        raise disk.trouble(error, f"{file_name(key)} of epoch {epoch}") from error
+
+
+def _place(paths: Paths, key: ShardKey, epoch: int) -> tuple[str, Disk]:
+    for disk in paths.disks_for(key):
+        path = _path(disk, key, epoch)
+        if os.path.exists(path):
+            return path, disk
+    for disk in paths.disks:
+        disk.check()
+    raise ObjectNotFound(f"no version of {file_name(key)} was set aside at epoch {epoch}")
+
+
+def _path(disk: Disk, key: ShardKey, epoch: int) -> str:
+    return f"{disk.path}/{STALE}/{file_name(key)}.{epoch}"

@@ -1,0 +1,1 @@
+"""Connections: TCP, TLS, stream adapters, sending without a copy, and the HTTP server."""

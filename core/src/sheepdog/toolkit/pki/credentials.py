@@ -1,0 +1,289 @@
+"""The certificate of one program, its key, and the authority that it believes: what TLS needs at both ends.
+
+All three may stand in one file, as ``dog cluster certificate`` writes it; then a new certificate takes the place of the
+old one in one step. Files are looked at for each new connection and read again when they have changed, so a renewed
+certificate needs no restart, and connections that exist go on. What cannot be used is named in the log, and the former
+certificate stays in use.
+
+A program that has the authority renews its certificate when it is about to run out, and also when it is not valid yet.
+A certificate that was made under a wrong clock is therefore replaced as soon as the clock is right again.
+
+Reading certificates takes nothing but ``ssl``: a handshake with oneself, in memory, shows what is in one's own
+certificate, and proves that key, certificate and authority fit together.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import ssl
+import time
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from sheepdog.errors import ConfigError
+from sheepdog.model.identity import Identity, certificate_key, issuer_name
+from sheepdog.toolkit import linux
+from sheepdog.toolkit.textfiles import read_text
+
+logger = logging.getLogger(__name__)
+
+DAY_S = 24 * 3600
+SOON_S = 30 * DAY_S  # so long before its end a certificate is to be renewed; short-lived ones after two thirds
+AGAIN_S = 3600  # until a renewal that did not help is tried again
+
+ANY_TIME = ssl.VerifyFlags(0x200000)  # X509_V_FLAG_NO_CHECK_TIME: dates are looked at here, to say more than a failure
+RENEW = "dog cluster certificate renew"
+
+
+@dataclass(frozen=True, slots=True)
+class _Loaded:
+    """What was in the files."""
+
+    server: ssl.SSLContext
+    client: ssl.SSLContext
+    identity: Identity | None
+    begins_s: float
+    due_s: float
+    ends_s: float
+    shown: dict[str, Any]  # Any: as ssl shows certificates
+
+
+class Credentials:
+    """What proves who this program is, and tells whom it believes."""
+
+    def __init__(
+        self, certificate: str, key: str | None = None, authority: str | None = None, renew: str | None = None
+    ) -> None:
+        """
+        :param certificate: path of a file in PEM format.
+        :param key: path of its private key; by default in the same file.
+        :param authority: path of one or more certificates of authorities; by default in the same file.
+        :param renew: path of the authority itself, with its key: the certificate is renewed in time.
+        :raises ConfigError: a file cannot be used, they do not fit together, or the certificate has run out.
+        """
+        self.certificate = certificate
+        self._paths = (certificate, key or certificate, authority or certificate)
+        self._renew = renew
+        self._retry_s = 0.0  # by the monotonic clock, because the wall clock may be what is wrong
+        self._stamp = file_stamps(self._paths)
+        self._loaded = self._load()
+        self.refresh()
+        check_time(self.certificate, self._loaded.ends_s)
+        if self.due_s < time.time():
+            logger.warning("%s runs out on %s; %s %s", certificate, day(self.ends_s), RENEW, certificate)
+        self._warn_if_early()
+
+    def server(self) -> ssl.SSLContext:
+        """For a connection that comes in now. The other side must show a certificate of the authority."""
+        self.refresh()
+        return self._loaded.server
+
+    def client(self) -> ssl.SSLContext:
+        """For a connection that is made now. Whose certificate the other side shows is for the caller to look at."""
+        self.refresh()
+        return self._loaded.client
+
+    @property
+    def identity(self) -> Identity | None:
+        """Whom the certificate stands for; ``None`` if it names no role."""
+        return self._loaded.identity
+
+    @property
+    def files(self) -> tuple[str, str, str]:
+        """The paths of certificate, key and authorities (since API 1.2)."""
+        return self._paths
+
+    @property
+    def issuer(self) -> str:
+        """The name of the authority that issued the certificate (since API 1.2)."""
+        return issuer_name(self._loaded.shown)
+
+    @property
+    def key(self) -> str:
+        """The entry of a revocation list that refuses this certificate (since API 1.2)."""
+        return certificate_key(self._loaded.shown)
+
+    @property
+    def authority_file(self) -> str | None:
+        """The authority with which the certificate is renewed, if there is one (since API 1.2)."""
+        return self._renew
+
+    @property
+    def due_s(self) -> float:
+        """From when on it should be renewed, in seconds since 1970."""
+        return self._loaded.due_s
+
+    @property
+    def ends_s(self) -> float:
+        """When the certificate runs out, or its authority's does, in seconds since 1970."""
+        return self._loaded.ends_s
+
+    def refresh(self) -> None:
+        """Files that have changed are in use, if they can be. It costs a few microseconds if they have not."""
+        self._reload()
+        if self._renew is not None and self._needs_renewal() and self._retry_s <= time.monotonic():
+            self._renew_now(self._renew)
+            self._reload()
+            if self._needs_renewal():
+                self._retry_s = time.monotonic() + AGAIN_S
+
+    def _needs_renewal(self) -> bool:
+        return not self._loaded.begins_s <= time.time() <= self._loaded.due_s
+
+    def _warn_if_early(self) -> None:
+        """This is no error: the clock of a host that has just booted may still be set."""
+        if time.time() < self._loaded.begins_s:
+            logger.warning(
+                "%s is not valid before %s, and the clock of this host says %s; set the clock, or else run: %s %s",
+                self.certificate, day(self._loaded.begins_s), day(time.time()), RENEW, self.certificate,
+            )  # fmt: skip
+
+    def _reload(self) -> None:
+        stamp = file_stamps(self._paths)
+        if stamp == self._stamp:
+            return
+        self._stamp = stamp  # what cannot be used is said once
+        try:
+            loaded = self._load()
+            check_time(self.certificate, loaded.ends_s)
+        except ConfigError as error:
+            logger.warning("the former certificate stays in use: %s", error)
+            return
+        self._loaded = loaded
+        logger.info("%s was renewed and is valid until %s", self.certificate, day(loaded.ends_s))
+        self._warn_if_early()
+
+    def _renew_now(self, path: str) -> None:
+        try:
+            from sheepdog.toolkit.pki.authority import Authority
+
+            authority = Authority.read(path)
+            if authority.name != self.issuer:  # it would bring back an authority that was withdrawn
+                raise ConfigError(f"{path} is not the authority that issued it; put the present authority there")
+            authority.renew(self.certificate)
+        except (ConfigError, ImportError) as error:
+            logger.warning("%s cannot be renewed: %s", self.certificate, error)
+
+    def _load(self) -> _Loaded:
+        certificate, key, authority = (_read(path) for path in self._paths)
+        if "ENCRYPTED" in key:
+            raise ConfigError(f"the key in {self._paths[1]} is encrypted, and nobody is there to type its password")
+        texts = [certificate] if key == certificate else [certificate, key]
+        chain = linux.memory_file("certificate")  # ssl reads keys only from files, and only in ASCII
+        try:
+            with open(chain, "w", encoding="ascii", closefd=False) as file:
+                file.write("\n".join(texts) + "\n")
+            path = f"/proc/self/fd/{chain}"
+            server = _context(ssl.PROTOCOL_TLS_SERVER, path, authority)
+            client = _context(ssl.PROTOCOL_TLS_CLIENT, path, authority)
+            shown = _own_certificate(path, authority)
+        except ssl.SSLCertVerificationError as error:
+            what = f"the certificate in {self._paths[0]} is not of the authority in {self._paths[2]}"
+            raise ConfigError(f"{what}: {error.verify_message}") from error
+        except (ssl.SSLError, ValueError) as error:
+            files = " and ".join(dict.fromkeys(self._paths))
+            raise ConfigError(f"there is no usable certificate with its key in {files}: {reason(error)}") from error
+        finally:
+            os.close(chain)
+        issuers = [ca for ca in server.get_ca_certs() if ca.get("subject") == shown["issuer"]]
+        ends = [ssl.cert_time_to_seconds(str(ca["notAfter"])) for ca in issuers]
+        ends_s = min(ssl.cert_time_to_seconds(shown["notAfter"]), max(ends, default=float("inf")))
+        begins_s = ssl.cert_time_to_seconds(shown["notBefore"])
+        due_s = ends_s - min(SOON_S, (ends_s - begins_s) / 3)
+        return _Loaded(server, client, Identity.of(shown), begins_s, due_s, ends_s, shown)
+
+
+def file_stamps(paths: Iterable[str]) -> tuple[object, ...]:
+    """A value that changes whenever one of the files is replaced or written to."""
+    found: list[object] = []
+    for path in dict.fromkeys(paths):
+        try:
+            status = os.stat(path)
+        except OSError:
+            found.append(None)
+        else:
+            found.append((status.st_ino, status.st_mtime_ns, status.st_size))
+    return tuple(found)
+
+
+def check_time(path: str, ends_s: float) -> None:
+    """The certificate can still be used.
+
+    :raises ConfigError: it has run out; the message says when, and what to do.
+    """
+    if ends_s <= time.time():
+        raise ConfigError(
+            f"the certificate {path} ran out on {day(ends_s)}, and the clock of this host says {day(time.time())}; "
+            f"a new one is made with: {RENEW} {path}"
+        )
+
+
+def day(time_s: float) -> str:
+    """The date, as messages have it."""
+    return time.strftime("%Y-%m-%d", time.localtime(time_s))
+
+
+def _read(path: str) -> str:
+    """The text, in ASCII: what else people write between certificates means nothing."""
+    try:
+        return read_text(path).encode("ascii", "replace").decode()
+    except ConfigError as error:
+        raise ConfigError(f"cannot read the certificate file {path}: {error}") from error
+
+
+def _context(kind: int, chain: str, authority: str) -> ssl.SSLContext:
+    context = ssl.SSLContext(kind)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False  # nodes change their names and addresses: the role counts
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.load_cert_chain(chain)
+    context.load_verify_locations(cadata=authority)
+    return context
+
+
+def _own_certificate(chain: str, authority: str) -> dict[str, Any]:  # Any: as ssl shows certificates
+    """What a server of the same authority sees of our certificate when we show it, whatever the time.
+
+    :raises ssl.SSLError: it is not satisfied.
+    """
+    server = _context(ssl.PROTOCOL_TLS_SERVER, chain, authority)
+    server.verify_flags |= ANY_TIME
+    client = _context(ssl.PROTOCOL_TLS_CLIENT, chain, authority)
+    client.verify_mode = ssl.CERT_NONE  # that of the server is the same one, and need not be good for servers
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    ends = [client.wrap_bio(back, there), server.wrap_bio(there, back, server_side=True)]
+    while ends:
+        for end in tuple(ends):
+            try:
+                end.do_handshake()
+            except ssl.SSLWantReadError:
+                continue
+            ends.remove(end)
+            shown = end.getpeercert() or {}
+    return shown  # the server is the last to be done
+
+
+def reason(error: Exception) -> str:
+    """Why a handshake failed, in words for operators."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return _VERIFICATION.get(error.verify_code, f"its certificate is refused: {error.verify_message}")
+    if isinstance(error, ssl.SSLError) and error.reason:
+        return _ALERTS.get(error.reason, str(error))
+    return str(error)
+
+
+_FOREIGN = "its certificate is not of the authority that is trusted here"
+_VERIFICATION = {
+    9: "its certificate is not valid yet; are both clocks right?",
+    10: "its certificate has run out",
+    **dict.fromkeys((18, 19, 20, 21), _FOREIGN),
+}
+_ALERTS = {
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "it says that our certificate has run out",
+    "SSLV3_ALERT_BAD_CERTIFICATE": "it refuses our certificate; are both clocks right?",
+    "TLSV1_ALERT_UNKNOWN_CA": "our certificate is not of the authority that it trusts",
+    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "it wants a certificate, and we showed none",
+    "WRONG_VERSION_NUMBER": "it does not speak TLS",
+}
