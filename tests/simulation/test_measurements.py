@@ -6,8 +6,8 @@ import trio
 
 from sheepdog.contracts.measurements import Measurements
 from sheepdog.contracts.services import Volume, completed
+from sheepdog.daemon.catalog.commands import How, Which
 from sheepdog.daemon.sheep import Sheep
-from sheepdog.daemon.volumes.orders import How, Which
 from sheepdog.testing.simulation import Simulation, simulate
 
 MiB = 1 << 20
@@ -97,7 +97,7 @@ def test_load_and_freed_space_of_all() -> None:
         await guest.aclose()
         await trio.sleep(1)
         busy = await overview.look()
-        await there.control.orders.delete(Which(b"disk"), How(batch=20, pause_ms=1000))
+        await there.control.commands.delete(Which(b"disk"), How(batch=20, pause_ms=1000))
         progress = []
         while not progress or progress[-1].freeing:
             await trio.sleep(1)

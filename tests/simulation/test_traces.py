@@ -8,7 +8,7 @@ import trio
 from sheepdog.contracts.services import completed
 from sheepdog.contracts.traces import Span
 from sheepdog.daemon.objects import loans
-from sheepdog.daemon.volumes.followed import FollowedVolumes
+from sheepdog.daemon.volume_io.tracing import TracedVolumes
 from sheepdog.testing.simulation import Simulation, simulate
 from sheepdog.testing.simulation.client import SimulatedClient
 
@@ -47,7 +47,7 @@ def test_a_write(through: str) -> None:
             one._trace(1 if one is gateway else 1_000_000, found.append)
         ring = gateway.state.ring
         index = next(index for index in range(16) if gateway.state.me not in ring.holders(vid << 32 | index, 3))
-        guest = await FollowedVolumes(gateway.volumes, gateway.spans).open("disk")
+        guest = await TracedVolumes(gateway.volumes, gateway.spans).open("disk")
 
         def write(done: object) -> None:
             with gateway.outbox:

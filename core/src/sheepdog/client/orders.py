@@ -35,7 +35,7 @@ def order(
 ) -> dict[str, Any] | None:  # Any: what CBOR carries
     """The answer of the sheep, ``None`` if it knows no such order: then nothing was done.
 
-    :param do: what, with its fields, as ``sheepdog.daemon.volumes.orders`` lists them.
+    :param do: what, with its fields, as ``sheepdog.daemon.catalog.commands`` lists them.
     :param room: bytes that the answer may have.
     :raises OrderRefused: with the result code that the protocol has for the reason.
     :raises RequestError: the sheep takes no requests at present.
@@ -199,7 +199,7 @@ def conditional(
     """If the volumes are as expected, the settings are changed and the step is done, with no other order in between.
 
     :param changes: up to ``CHANGE_BYTES_MAX``.
-    :param step: ``then`` and its fields, as ``sheepdog.daemon.volumes.conditional_orders`` lists them.
+    :param step: ``then`` and its fields, as ``sheepdog.daemon.catalog.conditional_commands`` lists them.
     :raises Superseded: they are not.
     :raises SheepTooOld: the sheep knows no such order.
     :raises RequestError: as ``order``.

@@ -14,6 +14,19 @@ from sheepdog.daemon.admin.health import Health
 from sheepdog.daemon.admin.info import Info
 from sheepdog.daemon.admin.jobs import Jobs
 from sheepdog.daemon.admin.overview import ClusterOverview
+from sheepdog.daemon.catalog.attributes import Attributes
+from sheepdog.daemon.catalog.commands import Commands, How, Which
+from sheepdog.daemon.catalog.front_end_commands import FrontEndCommands
+from sheepdog.daemon.catalog.header_writes import HeaderWrites
+from sheepdog.daemon.catalog.interface import ListedVdi, VolumeListener
+from sheepdog.daemon.catalog.locks import Locks
+from sheepdog.daemon.catalog.map_leases import Party
+from sheepdog.daemon.catalog.object_search import ObjectSearch
+from sheepdog.daemon.catalog.renames import Renames
+from sheepdog.daemon.catalog.unavailable_volumes import Absence
+from sheepdog.daemon.catalog.unmapped_objects import UnmappedObjects
+from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.catalog.volume_keys import VolumeKeys
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.codings import Codings
@@ -28,18 +41,6 @@ from sheepdog.daemon.requests.tracing import Tracers
 from sheepdog.daemon.requests.trust import distrusted
 from sheepdog.daemon.schemes import Schemes
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.volumes.attributes import Attributes
-from sheepdog.daemon.volumes.gateway_orders import GatewayOrders
-from sheepdog.daemon.volumes.header_writes import HeaderWrites
-from sheepdog.daemon.volumes.locks import Locks
-from sheepdog.daemon.volumes.map_right import Party
-from sheepdog.daemon.volumes.needs import ListedVdi, OpenVolumes
-from sheepdog.daemon.volumes.object_search import ObjectSearch
-from sheepdog.daemon.volumes.orders import How, Orders, Which
-from sheepdog.daemon.volumes.presence import Absence
-from sheepdog.daemon.volumes.renames import Renames
-from sheepdog.daemon.volumes.unmapped_objects import UnmappedObjects
-from sheepdog.daemon.volumes.vdi import Vdis
 from sheepdog.errors import ClusterUnavailable, SheepdogError
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.ids import is_attribute, is_data
@@ -79,6 +80,7 @@ class Control:
         spawn: Spawn,
         auto_vnodes: bool,
         schemes: Schemes,
+        keys: VolumeKeys,
         version: str = "",
     ) -> None:
         """:param auto_vnodes: the sheep was started without ``-V``."""
@@ -105,7 +107,7 @@ class Control:
         self.renames = Renames(self.vdis, attributes)
         unmapped = UnmappedObjects(self.vdis, ObjectSearch("objects", is_data, self.membership, backend, peers), spawn)
         self.jobs = Jobs(clock)
-        self.orders = Orders(self.vdis, self.codings, self.renames, unmapped, self.jobs.order)
+        self.commands = Commands(self.vdis, self.codings, self.renames, unmapped, keys, self.jobs.order)
         self.header_writes = HeaderWrites(self.vdis, objects, spawn)
         self.locks = Locks(self.vdis, self.membership, spawn)
         self.attributes = Attributes(self.vdis)
@@ -123,7 +125,7 @@ class Control:
         self.overview = ClusterOverview(
             state, self.membership, backend, peers, clock, self.health, self.headers, self.vdis, self.absence
         )
-        self.front_end_orders = GatewayOrders(self.vdis, self.orders, self.header_writes)
+        self.front_end_orders = FrontEndCommands(self.vdis, self.commands, self.header_writes)
         self.disks = DiskOperations(backend)
         self.tracers = Tracers(dispatcher, clock)
         self._register(dispatcher)
@@ -186,7 +188,7 @@ class Control:
             (Op.MD_UNPLUG, disks.md_unplug),
         ):
             dispatcher.task(opcode, task)
-        dispatcher.task(VOLUME_ORDER, self.orders.serve)
+        dispatcher.task(VOLUME_ORDER, self.commands.serve)
         dispatcher.task(VOLUMES_AWAY, self.absence.volumes_away)
         dispatcher.task(VOLUME_HEADERS, self.headers.serve)
         dispatcher.task(VOLUME_HEADERS_HERE, self.headers.serve_here, unlimited=True)
@@ -289,7 +291,7 @@ class Control:
 
         :raises VdiNotFound: no such name.
         """
-        await self.orders.delete(Which(name), How(force=True))
+        await self.commands.delete(Which(name), How(force=True))
 
     async def open_elsewhere(self, vid: int) -> bool:
         """See ``Users.elsewhere``."""
@@ -317,25 +319,25 @@ class Control:
         return self._clock.monotonic()
 
     def map_right(self, vid: int) -> int:
-        """See ``MapRights.right``, as the other two."""
-        return self.vdis.map_rights.right(vid, Party.OPEN_VOLUMES)
+        """See ``MapLeases.right``, as the other two."""
+        return self.vdis.map_leases.right(vid, Party.OPEN_VOLUMES)
 
     def map_contended(self, vid: int) -> bool:
-        """See ``MapRights.contended``."""
-        return self.vdis.map_rights.contended(vid, Party.OPEN_VOLUMES)
+        """See ``MapLeases.contended``."""
+        return self.vdis.map_leases.contended(vid, Party.OPEN_VOLUMES)
 
     async def take_map(self, vid: int, *, wait: bool = True) -> bool:
-        """See ``MapRights.take``."""
-        return await self.vdis.map_rights.take(vid, Party.OPEN_VOLUMES, wait=wait)
+        """See ``MapLeases.take``."""
+        return await self.vdis.map_leases.take(vid, Party.OPEN_VOLUMES, wait=wait)
 
     async def give_map(self, vid: int) -> None:
-        """See ``MapRights.give``."""
-        await self.vdis.map_rights.give(vid, Party.OPEN_VOLUMES)
+        """See ``MapLeases.give``."""
+        await self.vdis.map_leases.give(vid, Party.OPEN_VOLUMES)
 
-    def follow(self, opened: OpenVolumes) -> None:
+    def follow(self, opened: VolumeListener) -> None:
         """The open volumes of this sheep hear what becomes of them."""
         self.vdis.opened = opened
-        self.vdis.map_rights.listeners[Party.OPEN_VOLUMES] = opened
+        self.vdis.map_leases.listeners[Party.OPEN_VOLUMES] = opened
 
     def readonly(self, vid: int) -> bool:
         """Whether this sheep knows by now that the volume is a snapshot."""

@@ -25,6 +25,9 @@ from sheepdog.daemon.admin.access import Access
 from sheepdog.daemon.admin.directories import Directories
 from sheepdog.daemon.admin.measuring import Measuring
 from sheepdog.daemon.admin.schedules import RunDog, Schedules
+from sheepdog.daemon.catalog.classic_map_writes import ClassicMaps
+from sheepdog.daemon.catalog.inode_coherence import Coherence
+from sheepdog.daemon.catalog.volume_keys import VolumeKeys
 from sheepdog.daemon.cluster.connectivity import Connectivity
 from sheepdog.daemon.cluster.crash_watch import CrashWatch
 from sheepdog.daemon.config import SheepConfig
@@ -66,16 +69,13 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.backend import LocalBackend
 from sheepdog.daemon.storage.disk_watch import DiskWatch
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.daemon.volumes.classic_maps import ClassicMaps
-from sheepdog.daemon.volumes.coherence import Coherence
-from sheepdog.daemon.volumes.followed import FollowedVolumes
-from sheepdog.daemon.volumes.hypervolumes import GatewayHypervolumes
-from sheepdog.daemon.volumes.plain import PlainVolumes
-from sheepdog.daemon.volumes.plain_orders import PlainOrders
-from sheepdog.daemon.volumes.remote_opens import RemoteOpens
-from sheepdog.daemon.volumes.throttles import Throttles
-from sheepdog.daemon.volumes.volume_keys import VolumeKeys
-from sheepdog.daemon.volumes.volumes import GatewayVolumes
+from sheepdog.daemon.volume_io.encrypted_commands import EncryptedCommands
+from sheepdog.daemon.volume_io.encryption import PlainVolumes
+from sheepdog.daemon.volume_io.hypervolumes import GatewayHypervolumes
+from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes
+from sheepdog.daemon.volume_io.remote_opens import RemoteOpens
+from sheepdog.daemon.volume_io.throttles import Throttles
+from sheepdog.daemon.volume_io.tracing import TracedVolumes
 from sheepdog.encryption.passphrases import Passphrases
 from sheepdog.errors import SheepdogError, TransportError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
@@ -221,10 +221,11 @@ class Sheep:
             lambda: (connection.applied for connection in self.server.connections),
         )  # fmt: skip
         self.objects = ObjectAccess(self.gateway, self.outbox)
+        keys = VolumeKeys(parts.passphrases)
         self.control = Control(
             state=self.state, driver=parts.driver, backend=self.backend, peers=self.peers, objects=self.objects,
             gateway=self.gateway, dispatcher=self.dispatcher, lifecycle=self, services=services, spawn=self.spawn,
-            auto_vnodes=config.vnodes is None, schemes=schemes, version=config.version,
+            auto_vnodes=config.vnodes is None, schemes=schemes, keys=keys, version=config.version,
         )  # fmt: skip
         membership = self.control.membership
         probes = Probes(self.state, self.peers, self.dispatcher)
@@ -247,18 +248,17 @@ class Sheep:
         self.recovery.ring_of = self.control.epoch_ring
         self.recovery.announce = self.control.announce_recovered
         self.operations.maps = ClassicMaps(
-            self.control.vdis.map_rights, self.gateway, lambda: self.state.vdis, self.spawn, self.outbox, clock
+            self.control.vdis.map_leases, self.gateway, lambda: self.state.vdis, self.spawn, self.outbox, clock
         )
         self.spans = Spans(self.state, self.peers, clock, services.random, self.fences.incoming)
-        self.volumes = GatewayVolumes(self.gateway, self.control, self.spawn, self.stats)
-        keys = self.control.orders.keys = VolumeKeys(parts.passphrases)
+        self.throttles = Throttles(
+            self.state, self.control.settings, clock, self.spawn, self.outbox, self._limits_changed
+        )
+        self.volumes = GatewayVolumes(self.gateway, self.control, self.spawn, self.stats, self.throttles.of)
         self.plain_volumes = PlainVolumes(
             self.volumes, self.gateway, keys, services.executor, self.control.refuse_incomplete, self.control.present
         )
-        self.control.vdis.users.here = self.volumes.users
         self.control.follow(self.volumes)
-        self.throttles = Throttles(self.state, self.control.settings, clock, self.spawn, self.outbox)
-        self.throttles.changed = self._limits_changed
         self.control.health.waits = self.throttles.waits
         remote = RemoteOpens(self.plain_volumes, self.volumes, self.spawn, self.outbox)
         self.dispatcher.path(OPEN_VOLUME, remote.serve)
@@ -316,7 +316,7 @@ class Sheep:
         self.spawn(settle)
 
     def _limits_changed(self) -> None:
-        self.volumes.limit(self.throttles.of)
+        self.volumes.limits_changed()
         self.dispatcher.hold(CLIENT_IO, self.throttles.hold if self.throttles else None)
 
     def _trace(self, every: int, told: Told | None) -> None:
@@ -434,9 +434,9 @@ class Sheep:
                     stack.push_async_callback(front.aclose)
                 services = replace(self.parts.services, transport=front, shares_ports=self.config.shares_ports)
                 context = FrontEndContext(
-                    services, FollowedVolumes(self.plain_volumes, self.spans), self.measuring.measure,
+                    services, TracedVolumes(self.plain_volumes, self.spans), self.measuring.measure,
                     self.control.overview,
-                    PlainOrders(self.control.front_end_orders, self.plain_volumes, self.control.lookup),
+                    EncryptedCommands(self.control.front_end_orders, self.plain_volumes, self.control.lookup),
                     GatewayHypervolumes(self.volumes, self.gateway, self.control), self._trace,
                 )  # fmt: skip
                 addresses = [address for listener in listeners for address in listener.addresses]

@@ -42,9 +42,9 @@ PROBE = 0xF3  # answered at once, in any status; the body is padding
 PROBE_BACK = 0xF4
 
 SCRUB = 0xD3  # asked by dog; variant: what to do (u32) and a rate (u32, MB/s); answer: a CBOR map (daemon/scrub.py)
-VOLUME_ORDER = 0xD8  # asked by dog: a CBOR map, so is the answer (daemon/volumes/orders.py)
+VOLUME_ORDER = 0xD8  # asked by dog: a CBOR map, so is the answer (daemon/catalog/commands.py)
 VOLUME_USERS = 0xD9  # between sheep; oid: a vid; answer: a CBOR list of who has it open there, as text
-# asked by dog; body: vids (u32) whose inodes it could not read; answer: a CBOR map (daemon/volumes/presence.py)
+# asked by dog; body: vids (u32) whose inodes it could not read; answer: a CBOR map (catalog/unavailable_volumes.py)
 VOLUMES_AWAY = 0xDA
 # Asked by dog; variant: VID_RANGE; answer: a VOLUME_HEADER for each volume in it, in any order. Some may be missing, of
 # which dog reads the inodes (daemon/admin/headers.py).

@@ -5,10 +5,10 @@ from contextlib import asynccontextmanager
 import pytest
 
 from sheepdog.api import FrontEndContext, Overview
-from sheepdog.daemon.volumes.volumes import info_of
 from sheepdog.errors import ClusterUnavailable, RequestError
 from sheepdog.testing.fakes.orders import MemoryOrders, OrdersCase, OrdersKit
 from sheepdog.testing.fakes.volumes import MemoryVolumes
+from sheepdog.toolkit.volume_info import info_of
 
 from .test_volumes import one_sheep
 from .world import InlineExecutor, machines
@@ -48,9 +48,9 @@ class ControlCase(OrdersCase):
     @asynccontextmanager
     async def opened(self, name, user):
         vid, *_ = await self.sheep.control.lookup(name.encode(), b"", 0)
-        self.sheep.control.vdis.users.here = lambda asked: (user,) if asked == vid else ()
+        self.sheep.control.vdis.opened.users = lambda asked: (user,) if asked == vid else ()
         yield
-        self.sheep.control.vdis.users.here = lambda asked: ()
+        self.sheep.control.vdis.opened.users = lambda asked: ()
 
 
 class TestMemoryOrders(OrdersKit):

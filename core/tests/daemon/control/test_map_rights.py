@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import anyio
 import pytest
 
-from sheepdog.daemon.volumes.map_right import MapRights, Party
-from sheepdog.daemon.volumes.needs import MapParty
+from sheepdog.daemon.catalog.interface import MapLeaseListener
+from sheepdog.daemon.catalog.map_leases import MapLeases, Party
 from sheepdog.errors import ClusterUnavailable, SessionLost, VdiNotFound
 from sheepdog.model.node import NodeId
 
@@ -42,9 +42,9 @@ class Member:
         self.snapshots = set()
         vdis = SimpleNamespace(readonly=self.snapshots.__contains__, deleted=set())
         state = SimpleNamespace(me=SimpleNamespace(id=self.me), vdis=vdis)
-        self.rights = MapRights(state, self, self)
+        self.rights = MapLeases(state, self, self)
         self.heard = []
-        party = MapParty()
+        party = MapLeaseListener()
         party.map_wanted = self.heard.append
         self.rights.listeners[OPEN] = party
         wire.members.append(self)

@@ -4,7 +4,7 @@ import anyio
 import cbor2
 import pytest
 
-from sheepdog.daemon.volumes import deletions
+from sheepdog.daemon.catalog import deletions
 from sheepdog.errors import StoreError
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import data_oid, inode_oid
@@ -234,7 +234,7 @@ async def test_what_is_in_use_stays():
         await one.format(flags=int(AUTO | ClusterFlag.USE_LOCK))
         await one.new_vdi(b"test", size=16 * MiB)
         await one.snapshot(b"test", b"good")
-        two.control.vdis.users.here = lambda vid: ["guest 7"] if vid == TEST + 1 else []
+        two.control.vdis.opened.users = lambda vid: ["guest 7"] if vid == TEST + 1 else []
         why = f"it is in use by guest 7 at node {two.node.id.text}"
 
         for do, fields in (("delete", {}), ("rollback", {"tag": b"good"})):

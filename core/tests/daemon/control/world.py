@@ -14,6 +14,7 @@ import anyio
 from sheepdog.builtin.copies import CopiesFactory
 from sheepdog.contracts.services import Services
 from sheepdog.contracts.store import REPLICA, ShardKey, Usage
+from sheepdog.daemon.catalog.volume_keys import VolumeKeys
 from sheepdog.daemon.cluster.disk_list import with_disks
 from sheepdog.daemon.control import Control
 from sheepdog.daemon.interfaces import RecoveryStatus
@@ -375,6 +376,7 @@ class Sheep:
             peers=self,
             objects=world.space,
             gateway=self,
+            keys=VolumeKeys(None),
             dispatcher=self.dispatch,
             lifecycle=self,
             services=Services(Clock(), random.Random(node.id.port), InlineExecutor(), TcpTransport()),

@@ -17,7 +17,7 @@ from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWriteStore
 from sheepdog.daemon.storage.store_wrapper import StoreWrapper
 from sheepdog.daemon.storage.strip_memory import StripMemory
-from sheepdog.daemon.volumes.needs import error_of
+from sheepdog.daemon.volume_io.object_io import error_of
 from sheepdog.errors import RequestError, ShardCorrupt, SheepdogError
 from sheepdog.model.ids import attribute_oid, data_oid
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore

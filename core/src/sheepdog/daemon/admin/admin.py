@@ -8,6 +8,8 @@ from dataclasses import replace
 import cbor2
 
 from sheepdog.contracts.services import Clock
+from sheepdog.daemon.catalog.deletions import DELETED
+from sheepdog.daemon.catalog.vdi import ADDED, Vdis
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.disk_list import DiskList
@@ -16,8 +18,6 @@ from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Sections
 from sheepdog.daemon.interfaces import Backend, Lifecycle, Spawn, Work
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.volumes.deletions import DELETED
-from sheepdog.daemon.volumes.vdi import ADDED, Vdis
 from sheepdog.errors import (
     ClusterUnavailable,
     ConfigError,

@@ -15,10 +15,10 @@ import anyio
 from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
+from sheepdog.daemon.catalog.interface import ListedVdi
 from sheepdog.daemon.interfaces import Backend, PeerCaller
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.held import held
-from sheepdog.daemon.volumes.needs import ListedVdi
 from sheepdog.errors import InvalidParameters, ProtocolError, StoreError, TransportError
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import FIELDS_BYTES, MAP_ENTRIES, MAP_ENTRY_BYTES, MAP_OFFSET, InodeHeader

@@ -17,7 +17,7 @@ from sheepdog.contracts.transport import Transport
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.interfaces import Backend
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.volumes.throttles import Waits
+from sheepdog.daemon.volume_io.throttles import Waits
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result
 

@@ -63,7 +63,7 @@ class Jobs:
         ]  # fmt: skip
 
     async def order(self, fields: dict[str, Any]) -> dict[str, Any]:  # Any: as above
-        """The order ``job`` (``volumes.orders``)."""
+        """The order ``job`` (``catalog.commands``)."""
         number = _text(fields, "id")
         if fields.get("ended"):
             self.ended(number)

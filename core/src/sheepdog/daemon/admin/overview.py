@@ -22,11 +22,11 @@ from sheepdog.contracts.services import Clock
 from sheepdog.daemon.admin.headers import VolumeHeaders
 from sheepdog.daemon.admin.health import MORE, Health, unpack_load
 from sheepdog.daemon.admin.measuring import zones_needed
+from sheepdog.daemon.catalog.unavailable_volumes import Absence
+from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.interfaces import Backend, PeerCaller
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.volumes.presence import Absence
-from sheepdog.daemon.volumes.vdi import Vdis
 from sheepdog.errors import SheepdogError
 from sheepdog.model.epochs import EpochRecord
 from sheepdog.model.health import WORDS, AbsentVdi, Facts, Member, jobs_of, judge, serving, worth_asking

@@ -12,6 +12,9 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
+from sheepdog.daemon.catalog.classic_map_writes import ClassicMaps
+from sheepdog.daemon.catalog.header_writes import HeaderWrites
+from sheepdog.daemon.catalog.inode_coherence import Coherence
 from sheepdog.daemon.objects import striped_undo
 from sheepdog.daemon.objects.changes import Changes
 from sheepdog.daemon.objects.client_reads import READ_OBJ, ClientReads
@@ -36,9 +39,6 @@ from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.strip_memory import Pieces
-from sheepdog.daemon.volumes.classic_maps import ClassicMaps
-from sheepdog.daemon.volumes.coherence import Coherence
-from sheepdog.daemon.volumes.header_writes import HeaderWrites
 from sheepdog.model.ids import (
     INODE_BIT,
     NO_OIDS,

@@ -1,0 +1,285 @@
+"""Changes that clients make to the map of a volume by themselves (QEMU's old driver, tgt, dog).
+
+Such a client has read the inode once. It creates objects where it believes there are none, and then writes its own
+number into the map. Others may have the volume open meanwhile, so before either of these requests goes on:
+
+* this sheep gets the right to change the map in their name (``map_leases``): open volumes here and elsewhere do not
+  trust what they remember of the map any more;
+* an object that is to be created, and that the volume has by now, is written to instead, so that what others wrote
+  beside stays; and what surrounds the bytes of a new one is what the volume shows there now.
+
+The right is kept while such clients make use of it, since each object takes two requests, and handed on between two
+objects when somebody waits. A client that takes too long for the second loses it in between. Others may then have freed
+the object, which counts as later than what the client wrote there: a map entry that names nothing is taken back.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Protocol, TypeAlias
+
+import anyio
+
+from sheepdog.contracts.services import Buffer, Clock, Done, completed
+from sheepdog.daemon.catalog.interface import MapLeaseListener
+from sheepdog.daemon.catalog.map_leases import MapLeases, Party
+from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.runtime.outbox import Outbox
+from sheepdog.daemon.vdi_table import VdiTable
+from sheepdog.errors import ClusterUnavailable, SessionLost, SheepdogError
+from sheepdog.model.ids import data_oid, index_of, inode_oid, vid_of
+from sheepdog.model.inode import MAP_ENTRIES, MAP_ENTRY_BYTES, MAP_OFFSET, STORE_POLICY_OFFSET, map_offset
+from sheepdog.wire.results import Result
+
+logger = logging.getLogger(__name__)
+
+LOOK_S = 0.1
+IDLE_S = 2.0  # without a change the right is given back
+TORN_S = 1.0  # so long others wait for a client to write the map entry of an object that it created
+TORN_MAX = 1 << 14  # of such entries, which may still come; the oldest are forgotten
+
+Answer: TypeAlias = Callable[[int, Any], None]  # result; the bytes of a read
+Create: TypeAlias = Callable[[int, Answer], None]  # the object whose bytes surround the new ones, 0 for zeros
+
+
+class MapIO(Protocol):
+    """The two gateway requests that this module sends."""
+
+    def submit_read(self, oid: int, offset: int, length: int, done: Answer) -> None:
+        """Calls ``done(0, buffer)`` with exactly ``length`` bytes."""
+
+    def submit_write(self, oid: int, offset: int, data: Buffer, done: Answer) -> None:
+        """Replaces bytes of an existing object on every replica."""
+
+
+class _Use:
+    """What such clients are doing with one volume."""
+
+    __slots__ = ("flat", "inflight", "right", "unmapped", "used", "waiting", "wanted")
+
+    def __init__(self) -> None:
+        self.flat = True  # the map is no tree
+        self.right = 0  # by which it goes on, as ``MapLeases.right`` numbers it
+        self.wanted = False  # by somebody else
+        self.waiting: list[Callable[[], None]] = []
+        self.inflight = 0
+        self.used = 0.0
+        self.unmapped: set[int] = set()  # objects that clients created, or believe so, before they name them in the map
+
+
+class ClassicMaps(MapLeaseListener):
+    """The rights that this sheep has in the name of such clients."""
+
+    def __init__(
+        self,
+        rights: MapLeases,
+        io: MapIO,
+        vdis: Callable[[], VdiTable],
+        spawn: Spawn,
+        outbox: Outbox,
+        clock: Clock,
+    ) -> None:
+        self._rights = rights
+        self._io = io
+        self._spawn = spawn
+        self._outbox = outbox
+        self._clock = clock
+        self._uses: dict[int, _Use] = {}
+        self._torn: dict[tuple[int, int], None] = {}  # (vid, index) that were unmapped when the right was handed on
+        self._vdis = vdis
+        rights.listeners[Party.CLASSIC_CLIENTS] = self
+
+    def change(self, oid: int, offset: int, length: int, go_on: Callable[[Answer], None], answer: Answer) -> None:
+        """``go_on(answer)`` writes into the map of the inode ``oid``, when it is this sheep's turn."""
+        if any(retired == vid_of(oid) for _, retired in self._vdis().half_done.values()):
+            answer(Result.READONLY, None)  # what is cleared now would be missing in the snapshot's child
+            return
+        vid = vid_of(oid)
+        if vid in self._vdis().deleted:
+            answer(Result.NO_VDI, None)  # an entry that came back would lose its reference a second time
+            return
+        first = (offset - MAP_OFFSET) // MAP_ENTRY_BYTES
+        indexes = range(first, first + length // MAP_ENTRY_BYTES)
+        snapshot = self._vdis().readonly(vid)
+        if snapshot and self._unnamed(vid, indexes):
+            answer(Result.READONLY, None)  # the volume goes on without the object that the client created
+            return
+        self._begin(vid, partial(self._change, vid, indexes, snapshot, go_on, answer), more=False)
+
+    def _unnamed(self, vid: int, indexes: range) -> bool:
+        """Whether a client has created one of these objects, and not named it in the map yet."""
+        use = self._uses.get(vid)
+        if use is not None and not use.unmapped.isdisjoint(indexes):
+            return True
+        return bool(self._torn) and any((vid, index) in self._torn for index in indexes)
+
+    def _change(
+        self, vid: int, indexes: range, snapshot: bool, go_on: Callable[[Answer], None], answer: Answer
+    ) -> None:
+        """:param snapshot: the volume was one already when the request came."""
+
+        def done(result: int, data: Any) -> None:  # Any: as in Answer
+            use = self._uses.get(vid)
+            if use is not None and use.unmapped:
+                use.unmapped.difference_update(indexes)
+            if not result and not snapshot and self._vdis().readonly(vid):
+                ended(Result.READONLY, None)  # too late, perhaps, for the copy of the map that the volume goes on with
+                return
+            torn = [index for index in indexes if (vid, index) in self._torn] if self._torn else []
+            if torn and not result:
+                self._check(vid, torn, ended)
+            else:
+                ended(result, data)
+
+        def ended(result: int, data: Any) -> None:  # Any: as in Answer
+            self._ended(vid)
+            answer(result, data)
+
+        go_on(done)
+
+    def _check(self, vid: int, torn: list[int], ended: Answer) -> None:
+        """Of these entries, just written, those that name an object which is gone are holes again."""
+        if not torn:
+            ended(Result.SUCCESS, None)
+            return
+        index = torn.pop()
+        self._torn.pop((vid, index), None)
+
+        def looked(result: int, _: Any) -> None:  # Any: as in Answer
+            if result == Result.NO_OBJ:
+                self._io.submit_write(inode_oid(vid), map_offset(index), bytes(MAP_ENTRY_BYTES), cleared)
+            else:
+                self._check(vid, torn, ended)
+
+        def cleared(result: int, _: Any) -> None:  # Any: as in Answer
+            if result:
+                ended(result, None)
+            else:
+                self._check(vid, torn, ended)
+
+        self._io.submit_read(data_oid(vid, index), 0, 1, looked)
+
+    def create(self, oid: int, cow_oid: int, create: Create, write: Callable[[Answer], None], answer: Answer) -> None:
+        """``create(cow_oid, answer)`` makes the data object, or ``write(answer)`` if the volume has it already."""
+        if vid_of(oid) in self._vdis().deleted:
+            answer(Result.NO_VDI, None)  # the object would never be freed
+            return
+        self._begin(vid_of(oid), partial(self._create, oid, cow_oid, create, write, answer), more=True)
+
+    def _create(self, oid: int, cow_oid: int, create: Create, write: Callable[[Answer], None], answer: Answer) -> None:
+        vid, index = vid_of(oid), index_of(oid)
+
+        def done(result: int, data: Any) -> None:  # Any: as in Answer
+            self._ended(vid)
+            answer(result, data)
+
+        def told(result: int, entry: Any) -> None:  # Any: the bytes on success
+            if result not in (Result.SUCCESS, Result.NO_OBJ):
+                done(result, None)  # the map decides what is copied, never the client's claim
+                return
+            source = cow_oid
+            use = self._uses.get(vid)
+            if use is not None:
+                use.unmapped.add(index)
+            if not result:
+                owner = int.from_bytes(entry, "little")
+                if owner == vid:
+                    write(done)
+                    return
+                if owner:
+                    source = data_oid(owner, index)
+                elif cow_oid and self._vdis().descends(vid, vid_of(cow_oid)):
+                    source = 0  # it was freed; a copy of a stranger's object is meant as it is asked for
+            create(source, done)
+
+        if index < MAP_ENTRIES and self._uses[vid].flat:
+            self._io.submit_read(inode_oid(vid), map_offset(index), MAP_ENTRY_BYTES, told)
+        else:
+            create(cow_oid, done)
+
+    # ---- the right
+
+    def _begin(self, vid: int, go_on: Callable[[], None], *, more: bool) -> None:
+        """:param more: another request will follow, so nothing of the kind begins when somebody waits for the right."""
+        use = self._uses.get(vid) or self._use(vid)
+        if use.right and use.right == self._right(vid) and not (more and use.wanted):
+            use.inflight += 1
+            use.used = self._clock.monotonic()
+            go_on()
+        else:
+            use.waiting.append(go_on)
+
+    def _ended(self, vid: int) -> None:
+        use = self._uses.get(vid)
+        if use is not None:
+            use.inflight = max(use.inflight - 1, 0)
+
+    def _use(self, vid: int) -> _Use:
+        use = self._uses[vid] = _Use()
+        self._spawn(self._serve, vid, use)
+        return use
+
+    def _right(self, vid: int) -> int:
+        return self._rights.right(vid, Party.CLASSIC_CLIENTS)
+
+    async def _serve(self, vid: int, use: _Use) -> None:
+        """Asks for the right, hands it on when somebody waits, and gives it back when it is not used."""
+        while self._uses.get(vid) is use:
+            try:
+                await self._rights.take(vid, Party.CLASSIC_CLIENTS)
+                use.right = self._right(vid)
+                use.flat = await self._is_flat(vid)
+                if not use.right or use.right != self._right(vid):
+                    continue  # lost again: a snapshot was made, or this sheep has left and come back
+            except (ClusterUnavailable, SessionLost) as error:
+                logger.debug("vid=%x: clients that change the map have to wait: %s", vid, error)
+                await anyio.sleep(LOOK_S)
+                continue
+            except SheepdogError as error:
+                # Nothing of that number can be changed: the requests themselves get the answer for that.
+                logger.debug("vid=%x: clients change the map without the right: %s", vid, error)
+            use.used = self._clock.monotonic()
+            waiting, use.waiting = use.waiting, []
+            use.inflight += len(waiting)
+            with self._outbox:
+                for go_on in waiting:
+                    go_on()
+            while use.inflight or (use.right and use.right == self._right(vid) and not self._over(use)):
+                await anyio.sleep(LOOK_S)
+            use.right, use.wanted = 0, False
+            self._torn.update(dict.fromkeys((vid, index) for index in use.unmapped))
+            while len(self._torn) > TORN_MAX:
+                del self._torn[next(iter(self._torn))]
+            use.unmapped.clear()
+            try:
+                await self._rights.give(vid, Party.CLASSIC_CLIENTS)
+            except SheepdogError as error:
+                logger.debug("vid=%x: the right to change the map: %s", vid, error)
+            if not use.waiting and self._uses.get(vid) is use:
+                del self._uses[vid]
+
+    async def _is_flat(self, vid: int) -> bool:
+        """Hypervolumes have a tree there, whose bytes would be taken for map entries."""
+
+        def start(done: Done) -> None:
+            # If the inode cannot be read, neither can the map, so the answer does not matter.
+            self._io.submit_read(
+                inode_oid(vid), STORE_POLICY_OFFSET, 1, lambda result, data: done(None, bool(result) or not any(data))
+            )
+
+        return bool(await completed(start))
+
+    def _over(self, use: _Use) -> bool:
+        quiet = self._clock.monotonic() - use.used
+        return quiet > IDLE_S or (use.wanted and (not use.unmapped or quiet > TORN_S))
+
+    def map_wanted(self, vid: int) -> None:
+        if vid in self._uses:
+            self._uses[vid].wanted = True
+        elif self._rights.right(vid, Party.CLASSIC_CLIENTS):
+            self._use(vid).wanted = True  # it came here with a snapshot; it is taken up in order to be handed on
+
+    def rejoined(self) -> None:
+        """Nothing to do: without its right a volume's use ends by itself, and what waits asks again."""

@@ -1,0 +1,287 @@
+"""VOLUME_ORDER: dog says what is wanted of a volume, and the sheep does it to the present state, in one section.
+
+Requests and answers are CBOR maps. ``do`` says what is wanted; the volume or snapshot is ``name``, ``tag`` and ``id``
+as in the protocol's requests. An answer with ``result`` is a refusal, ``why`` its reason, and ``unwritten`` the object
+that could not be written, if there is one. What the protocol's own requests can say is not repeated here: creation,
+snapshots, sizes and copies.
+
+======== =================================== ==========================================================
+do       more fields                         what is true with the answer
+======== =================================== ==========================================================
+users                                        ``users`` have the volume open
+delete   force, batch, pause                 ``vid`` does not exist any more, and its name is free
+rollback force, batch, pause                 ``vid`` is the working volume, on top of the snapshot named;
+                                             ``gone`` was it before, and is deleted; ``keys``: whose passphrases
+                                             open it, ``current`` or ``snapshot``, if it is encrypted
+wait     vid                                 ``left``: that deleted volume still holds something
+coding   policy, plugin                      volumes with that policy byte are made by ``plugin``, for good;
+                                             without a plugin in the request by the one that knows the byte
+key      mark, key                           this sheep, and no other, opens encrypted volumes with that mark by
+                                             ``key``; it ``had`` one before. An empty key: it has none any more;
+                                             no key: nothing changes
+rename   new                                 the volume and its snapshots are called ``new``
+attributes number or numbers, after          between sheep: ``oids`` of attributes that are stored there
+objects  numbers, after                      likewise, of data objects
+find-attributes numbers, after               ``oids`` of attributes in the whole cluster; ``more``: not all
+if       expect, unused, changes, then       a step that is done only if the volumes are as expected
+                                             (``conditional_orders``)
+snapshot names, tag, incomplete              each of the volumes has a snapshot ``tag`` of the same moment; ``vids``:
+                                             [new number of the volume, number of the snapshot] in their order.
+                                             ``incomplete``: also of volumes that are being filled
+settings subject, after                      ``settings`` of that subject are in force: [name, version, text], by name,
+                                             from the one behind ``after`` on; ``more``: these are not all
+job      id, what, who, unit, done, total,   work outside of the sheep is that far; ``seconds`` since it began
+         seconds, ended
+set      changes                             [subject, name, text, version] each stands, on this sheep's disk too
+======== =================================== ==========================================================
+
+``vid`` with ``delete`` and ``rollback``: only if the volume has that number.
+``force``: also if somebody has the volume open. ``batch``, ``pause``: map entries cleared at once, and milliseconds
+between two such writes, while what the volume held is freed.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple, TypeAlias
+
+import cbor2
+
+from sheepdog.daemon.catalog.conditional_commands import ConditionalCommands
+from sheepdog.daemon.catalog.deletions import to_delete
+from sheepdog.daemon.catalog.group_snapshots import GroupSnapshots
+from sheepdog.daemon.catalog.renames import Renames
+from sheepdog.daemon.catalog.rollback_keys import Keys, keep_keys
+from sheepdog.daemon.catalog.unmapped_objects import UnmappedObjects
+from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.catalog.volume_keys import VolumeKeys
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.codings import Codings
+from sheepdog.daemon.cluster.settings import unpack_changes
+from sheepdog.errors import InvalidParameters, ProtocolError, RequestError, SheepdogError, TagNotFound
+from sheepdog.model.inode import InodeHeader
+from sheepdog.model.settings import INCOMPLETE
+from sheepdog.model.vdi_lookup import Outcome
+from sheepdog.wire.header import Request, Response
+from sheepdog.wire.results import Result
+
+logger = logging.getLogger(__name__)
+
+WAIT_S = 1.0  # an answer to ``wait`` comes after so long at the latest
+WHY_BYTES_MAX = 2000
+SETTINGS_BYTES_MAX = 64 * 1024  # in one answer
+U32_MAX = 0xFFFFFFFF
+
+Fields: TypeAlias = dict[str, Any]  # Any: what CBOR carries
+
+
+class Which(NamedTuple):
+    """A volume, or a snapshot by its tag or number."""
+
+    name: bytes
+    tag: bytes = b""
+    snap_id: int = 0
+
+
+class How(NamedTuple):
+    """How a volume goes. The order is for the one with the number ``vid``, if one is given."""
+
+    force: bool = False
+    batch: int = 0
+    pause_ms: int = 0
+    vid: int = 0
+
+    def check(self, vid: int) -> None:
+        """:raises RequestError: this is another volume."""
+        if self.vid not in (0, vid):
+            raise RequestError("it has changed meanwhile: look at it again", result=Result.AGAIN)
+
+
+class RolledBack(NamedTuple):
+    """The new working volume. ``gone`` is the number of the former one, which is deleted; 0 if there was none."""
+
+    header: InodeHeader
+    gone: int
+    keys: Keys
+
+
+class Commands:
+    """What dog asks for."""
+
+    def __init__(
+        self,
+        vdis: Vdis,
+        codings: Codings,
+        renames: Renames,
+        unmapped: UnmappedObjects,
+        keys: VolumeKeys,
+        report: Callable[[Fields], Awaitable[Fields]],
+    ) -> None:
+        """:param report: does ``job``."""
+        self._vdis = vdis
+        self.together = GroupSnapshots(vdis)
+        self._codings = codings
+        self.renames = renames
+        self._unmapped = unmapped
+        self._keys = keys
+        self._known: dict[str, Callable[[Fields], Awaitable[Fields]]] = {
+            "users": self._users,
+            "delete": self._delete,
+            "rollback": self._rollback,
+            "wait": self._wait,
+            "coding": self._coding,
+            "key": self._key,
+            "rename": self._rename,
+            "attributes": renames.attributes.serve_member,
+            "objects": unmapped.search.serve_member,
+            "find-attributes": renames.attributes.serve_cluster,
+            "if": ConditionalCommands(vdis, self.together, unmapped).serve,
+            "snapshot": self._snapshot,
+            "job": report,
+            "settings": self._settings,
+            "set": self._set,
+        }
+
+    async def serve(self, request: Request) -> Response:
+        """VOLUME_ORDER."""
+        try:
+            fields = cbor2.loads(request.body)
+        except (cbor2.CBORDecodeError, ValueError, RecursionError) as error:
+            raise InvalidParameters(f"an order is not CBOR: {error}") from None
+        order = self._known.get(str(fields.get("do"))) if isinstance(fields, dict) else None
+        if order is None:
+            raise InvalidParameters("an order that is not known here")
+        try:
+            answer = await order(fields)
+        except SheepdogError as error:
+            logger.info("order=%s name=%r is refused: %s", fields["do"], fields.get("name"), error)
+            answer = {"result": error.result, "why": str(error)[:WHY_BYTES_MAX]}
+            if error.unwritten:
+                answer["unwritten"] = error.unwritten
+        return Response(body=cbor2.dumps(answer))
+
+    async def users(self, which: Which) -> tuple[int, list[str]]:
+        """The number of the volume or snapshot, and who has it open."""
+        async with self._vdis.sections.exclusive() as section:
+            vid = to_delete(await self._vdis.lookup(section, *which))
+            return vid, await self._vdis.users.of(vid)
+
+    async def delete(self, which: Which, how: How) -> int:
+        """The volume or snapshot of the number that is returned does not exist any more, and its name is free.
+
+        :raises VdiLocked: somebody has it open.
+        """
+        async with self._vdis.sections.exclusive() as section:
+            found = await self._vdis.lookup(section, *which)
+            vid = to_delete(found)
+            how.check(vid)
+            if not how.force:
+                await self._vdis.users.refuse(vid)
+            incomplete = not (which.tag or which.snap_id) and which.name in self._vdis.settings.of(INCOMPLETE)
+            await self._vdis.deletions.begin(section, found, batch=how.batch, pause_ms=how.pause_ms)
+            if incomplete:
+                await self._unmapped.free(vid)
+        return vid
+
+    async def roll_back(self, which: Which, how: How) -> RolledBack:
+        """The name has a new working volume on top of that snapshot.
+
+        :raises VdiLocked: somebody has it open.
+        """
+        vdis = self._vdis
+        async with vdis.sections.exclusive() as section:
+            _, snapshot = (await vdis.lookup(section, *which)).found()
+            if not snapshot.is_snapshot:
+                raise TagNotFound("no snapshot is named to go back to")
+            now = await vdis.lookup(section, snapshot.name)
+            if now.outcome is Outcome.FOUND:
+                now.found()  # it has to be read, to become a snapshot on the way
+                how.check(now.vid)
+                if not how.force:
+                    await vdis.users.refuse(now.vid)
+            header, gone = await vdis.roll_back(section, snapshot.name, snapshot)
+            keys = Keys.NONE
+            # The mirror of release 1.1 rolls its incomplete copies back, and needs the snapshot's exact bytes.
+            if vdis.settings.text(INCOMPLETE, snapshot.name) is None:
+                keys = await keep_keys(vdis.objects, now.header if gone else None, header)
+            if gone:
+                await vdis.deletions.begin(section, now, batch=how.batch, pause_ms=how.pause_ms, heir=True)
+        return RolledBack(header, gone, keys)
+
+    # ---- as fields
+
+    async def _users(self, fields: Fields) -> Fields:
+        vid, users = await self.users(_which(fields))
+        return {"vid": vid, "users": users[:10]}
+
+    async def _delete(self, fields: Fields) -> Fields:
+        return {"vid": await self.delete(_which(fields), _how(fields))}
+
+    async def _rollback(self, fields: Fields) -> Fields:
+        header, gone, keys = await self.roll_back(_which(fields), _how(fields))
+        return {"vid": header.vdi_id, "gone": gone} | ({"keys": str(keys)} if keys else {})
+
+    async def _coding(self, fields: Fields) -> Fields:
+        coding = await self._codings.bind(_number(fields, "policy"), messages.text(fields, "plugin"))
+        return {"plugin": coding.plugin, "form": coding.form}
+
+    async def _wait(self, fields: Fields) -> Fields:
+        return {"left": not await self._vdis.deletions.wait(_number(fields, "vid"), WAIT_S)}
+
+    async def _key(self, fields: Fields) -> Fields:
+        mark = messages.octets(fields, "mark")
+        had = self._keys.has(mark)
+        if "key" in fields:
+            key = messages.octets(fields, "key")
+            if key:
+                self._keys.give(mark, key)
+            else:
+                self._keys.forget(mark)
+        return {"had": had}
+
+    async def _rename(self, fields: Fields) -> Fields:
+        await self.renames.rename(messages.octets(fields, "name"), messages.octets(fields, "new"))
+        return {}
+
+    async def _snapshot(self, fields: Fields) -> Fields:
+        names = fields.get("names")
+        if not isinstance(names, list) or not all(isinstance(name, bytes) for name in names):
+            raise ProtocolError("the names of the volumes are missing")
+        if not fields.get("incomplete"):
+            for name in names:
+                self._vdis.refuse_incomplete(name, b"", 0)
+        twins = await self.together.make(names, [messages.octets(fields, "tag")] * len(names))
+        return {"vids": [[twin.child.vdi_id, twin.frozen.vdi_id] for twin in twins]}
+
+    async def _settings(self, fields: Fields) -> Fields:
+        known = self._vdis.settings.of(messages.text(fields, "subject"))
+        after = messages.octets(fields, "after") if "after" in fields else None
+        found: list[Any] = []
+        room = SETTINGS_BYTES_MAX
+        for name in sorted(known if after is None else (name for name in known if name > after)):
+            version, text = known[name]
+            room -= len(name) + len((text or "").encode()) + 16
+            if room < 0:
+                return {"settings": found, "more": True}
+            found.append([name, version, text])
+        return {"settings": found, "more": False}
+
+    async def _set(self, fields: Fields) -> Fields:
+        await self._vdis.settings.change(unpack_changes(fields.get("changes")))
+        return {}
+
+
+def _which(fields: Fields) -> Which:
+    return Which(messages.octets(fields, "name"), messages.octets(fields, "tag"), _number(fields, "id"))
+
+
+def _how(fields: Fields) -> How:
+    return How(bool(fields.get("force")), _number(fields, "batch"), _number(fields, "pause"), _number(fields, "vid"))
+
+
+def _number(fields: Fields, key: str) -> int:
+    number = messages.integer(fields, key)
+    if number > U32_MAX:
+        raise ProtocolError(f"field {key!r} is out of range: {number}")
+    return number

@@ -1,0 +1,181 @@
+"""The order ``if``: compare-and-swap for programs that work on a volume for a long time.
+
+A restore or a mirror run takes hours, and an operator may rename, delete or promote the volume meanwhile. Each step
+that changes the volume therefore states what it expects. The sheep checks that and does the step in one section.
+
+``expect`` has [name, vid, note] for each volume. ``vid`` is the number of the working volume: 0 for none, -1 for any,
+null if it does not matter. ``note`` is the text of its setting ``incomplete``: empty for none, null if it does not
+matter. If one differs, nothing is done, and ``differ`` in the answer names those volumes. With ``unused``, a volume
+that a client has open is refused. Otherwise the sheep stores the settings in ``changes`` and does what ``then`` says:
+
+======== ================================ =================================================================
+then     more fields                      what is true with the answer
+======== ================================ =================================================================
+(absent)                                  only the settings have changed
+create   size, copies, policy, shift      the first volume exists, as ``vid``
+renew                                     it has the same content and a new ``vid``; the old one is fenced
+rollback tag                              it has the content of that snapshot and a new ``vid``
+size     size                             it has that size; the caller has freed the objects behind it
+snapshot tags                             each volume has a snapshot with its own tag, all of one moment;
+                                          ``vids`` as for the order ``snapshot``
+======== ================================ =================================================================
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import NamedTuple
+
+from sheepdog.daemon.catalog.group_snapshots import GroupSnapshots
+from sheepdog.daemon.catalog.unmapped_objects import UnmappedObjects
+from sheepdog.daemon.catalog.vdi import CHANGED, Vdis
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.cluster.sections import Section
+from sheepdog.daemon.cluster.settings import unpack_changes
+from sheepdog.errors import InvalidParameters, ProtocolError, TagNotFound
+from sheepdog.model.ids import inode_oid
+from sheepdog.model.inode import VDI_SIZE_OFFSET, check_name
+from sheepdog.model.limits import flat_bytes_max
+from sheepdog.model.settings import ANY_VOLUME, INCOMPLETE
+from sheepdog.model.vdi_lookup import Outcome
+from sheepdog.wire.payloads import VdiRequest
+
+Prepare = Callable[[Section], Awaitable[None]]
+
+
+class _Expected(NamedTuple):
+    name: bytes
+    vid: int | None
+    note: str | None
+
+
+class _Differ(Exception):
+    """These volumes are not as the order expects."""
+
+    def __init__(self, names: list[bytes]) -> None:
+        super().__init__(names)
+        self.names = names
+
+
+class ConditionalCommands:
+    """Serves the order on one sheep."""
+
+    def __init__(self, vdis: Vdis, together: GroupSnapshots, unmapped: UnmappedObjects) -> None:
+        self._vdis = vdis
+        self._together = together
+        self._unmapped = unmapped
+        self._steps: dict[object, Callable[[Sequence[bytes], Fields, Prepare], Awaitable[Fields]]] = {
+            None: self._nothing,
+            "create": self._create,
+            "renew": self._renew,
+            "rollback": self._roll_back,
+            "size": self._size,
+            "snapshot": self._snapshot,
+        }
+
+    async def serve(self, fields: Fields) -> Fields:
+        """The answer to the order."""
+        expected = _expected(fields.get("expect"))
+        changes = unpack_changes(fields.get("changes", []))
+        step = self._steps.get(messages.text(fields, "then") if "then" in fields else None)
+        if step is None:
+            raise InvalidParameters(f"this sheep does not know the step {fields['then']!r:.40}; update it")
+
+        async def prepare(section: Section) -> None:
+            differ = [one.name for one in expected if not await self._holds(section, one, bool(fields.get("unused")))]
+            if differ:
+                raise _Differ(differ)
+            if changes:
+                await self._vdis.settings.change(changes)
+
+        try:
+            answer = await step([one.name for one in expected], fields, prepare)
+        except _Differ as error:
+            return {"differ": error.names}
+        await self._vdis.barrier.wait()
+        return answer
+
+    async def _holds(self, section: Section, expected: _Expected, unused: bool) -> bool:
+        found = await self._vdis.lookup(section, expected.name)
+        vid = found.vid if found.outcome is Outcome.FOUND else 0
+        if expected.vid not in (None, vid) and not (expected.vid == ANY_VOLUME and vid):
+            return False
+        if expected.note not in (None, self._vdis.settings.text(INCOMPLETE, expected.name) or ""):
+            return False
+        if unused and vid:
+            await self._vdis.users.refuse(vid)
+        return True
+
+    async def _nothing(self, names: Sequence[bytes], fields: Fields, prepare: Prepare) -> Fields:
+        async with self._vdis.sections.exclusive() as section:
+            await prepare(section)
+        return {}
+
+    async def _create(self, names: Sequence[bytes], fields: Fields, prepare: Prepare) -> Fields:
+        wanted = VdiRequest(
+            vdi_size=messages.integer(fields, "size"),
+            copies=messages.integer(fields, "copies"),
+            copy_policy=messages.integer(fields, "policy"),
+            block_size_shift=messages.integer(fields, "shift"),
+        )
+        header, _ = await self._vdis.make(check_name(names[0]), wanted, prepare=prepare)
+        return {"vid": header.vdi_id}
+
+    async def _renew(self, names: Sequence[bytes], fields: Fields, prepare: Prepare) -> Fields:
+        vdis = self._vdis
+        async with vdis.sections.exclusive() as section:
+            await prepare(section)
+            now = await vdis.lookup(section, names[0])
+            header = await vdis.renew(section, now)
+            await vdis.deletions.begin(section, now, heir=True)
+            await self._unmapped.free(now.vid, header)
+        return {"vid": header.vdi_id}
+
+    async def _roll_back(self, names: Sequence[bytes], fields: Fields, prepare: Prepare) -> Fields:
+        vdis = self._vdis
+        async with vdis.sections.exclusive() as section:
+            _, snapshot = (await vdis.lookup(section, names[0], messages.octets(fields, "tag"))).found()
+            if not snapshot.is_snapshot:
+                raise TagNotFound("no snapshot is named to go back to")
+            await prepare(section)
+            now = await vdis.lookup(section, names[0])
+            header, gone = await vdis.roll_back(section, names[0], snapshot)
+            if gone:
+                await vdis.deletions.begin(section, now, heir=True)
+                await self._unmapped.free(gone)
+        return {"vid": header.vdi_id}
+
+    async def _size(self, names: Sequence[bytes], fields: Fields, prepare: Prepare) -> Fields:
+        vdis, size = self._vdis, messages.integer(fields, "size")
+        async with vdis.sections.exclusive() as section:
+            await prepare(section)
+            vid, header = (await vdis.lookup(section, names[0])).found()
+            if vdis.settings.text(INCOMPLETE, names[0]) is None:
+                raise InvalidParameters("only an incomplete volume gets its size in this way")
+            if size > flat_bytes_max(header.block_size_shift):
+                raise InvalidParameters(f"{size} bytes, at most {flat_bytes_max(header.block_size_shift)} are possible")
+            await vdis.objects.write(inode_oid(vid), VDI_SIZE_OFFSET, size.to_bytes(8, "little"))
+            await section.finish(CHANGED, vid=vid)
+        return {"vid": vid}
+
+    async def _snapshot(self, names: Sequence[bytes], fields: Fields, prepare: Prepare) -> Fields:
+        tags = fields.get("tags")
+        if not isinstance(tags, list) or len(tags) != len(names) or not all(isinstance(tag, bytes) for tag in tags):
+            raise ProtocolError("each volume needs a tag")
+        twins = await self._together.make(names, [check_name(tag, "tag") for tag in tags], prepare=prepare)
+        return {"vids": [[twin.child.vdi_id, twin.frozen.vdi_id] for twin in twins]}
+
+
+def _expected(value: object) -> list[_Expected]:
+    """:raises ProtocolError: this is no list of expectations, or an empty one."""
+    if not isinstance(value, list) or not value:
+        raise ProtocolError("the order does not say what it expects")
+    found = []
+    for one in value:
+        match one:
+            case [bytes(name), int() | None as vid, str() | None as note] if name:
+                found.append(_Expected(name, vid, note))
+            case _:
+                raise ProtocolError(f"{one!r:.100} is no expectation")
+    return found

@@ -1,0 +1,271 @@
+"""Deletions that go on by themselves.
+
+A deletion has two halves. The first is one write, which takes the name out of the inode, and one change that tells all
+members (``vdi.DELETING``): from then on the volume does not exist, and its name is free. In the second the volume gives
+back what it holds. The sheep that took the request does that, and if it leaves the cluster, the oldest member goes on;
+nobody who asked needs to stay for it. The last step sets the size in the inode to 0 (``vdi.DELETED``).
+
+So an inode without a name but with a size still holds something. After a restart of all sheep the oldest of them looks
+at the inodes of deleted volumes for such.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from typing import Any
+
+import anyio
+
+from sheepdog.daemon.catalog.unavailable_volumes import presumed
+from sheepdog.daemon.catalog.vdi_reclaim import Reclaimer
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.barrier import Barrier
+from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.cluster.sections import Section, Sections
+from sheepdog.daemon.interfaces import Objects, Spawn
+from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.vdi_table import Going
+from sheepdog.errors import ObjectNotFound, ProtocolError, SheepdogError
+from sheepdog.model.clusterinfo import ClusterStatus
+from sheepdog.model.ids import inode_oid
+from sheepdog.model.inode import FIELDS_BYTES, InodeHeader
+from sheepdog.model.node import NodeId
+from sheepdog.model.vdi_lookup import LookupResult
+from sheepdog.wire.results import Result
+
+logger = logging.getLogger(__name__)
+
+DELETING = "vdi.deleting"  # the volume is no more, but still holds something
+DELETED = "vdi.deleted"
+SEARCHED = "vdi.searched"  # the inodes of deleted volumes were looked at
+
+AT_ONCE_MAX = 4  # volumes that one sheep frees at the same time
+RETRY_S = 1.0
+RETRY_S_MAX = 60.0
+ATTEMPTS_MAX = 5  # to read an inode that nobody has now
+LOOK_S = 0.2
+
+
+def to_delete(found: LookupResult) -> int:
+    """The number of the volume that was found. One that cannot be read can be deleted all the same.
+
+    :raises RequestError: none was found.
+    """
+    return found.vid if found.unreadable is not None else found.found()[0]
+
+
+class Deletions:
+    """Gives back what deleted volumes hold, and knows how far that is."""
+
+    def __init__(
+        self,
+        state: SheepState,
+        membership: Membership,
+        sections: Sections,
+        barrier: Barrier,
+        objects: Objects,
+        reclaimer: Reclaimer,
+        spawn: Spawn,
+    ) -> None:
+        self._state = state
+        self._membership = membership
+        self._sections = sections
+        self._barrier = barrier
+        self._objects = objects
+        self._reclaimer = reclaimer
+        self._spawn = spawn
+        self._running: set[int] = set()
+        self._searching = False
+        self._unsearched = False  # replicated: there may be more than ``state.vdis.going`` says
+        self._ended = anyio.Event()
+        self._places: anyio.Semaphore | None = None
+        sections.register(SEARCHED, self._apply_searched)
+        membership.extra("going", self._export, self._restore)
+        membership.on_left(self._member_left)
+        state.observe(self._resume)
+
+    # ---- for orders
+
+    async def begin(
+        self, section: Section, found: LookupResult, *, batch: int = 0, pause_ms: int = 0, heir: bool = False
+    ) -> None:
+        """The volume is deleted for good and its name is free; what it holds goes by and by, or is gone already.
+
+        :param found: the volume, be it readable or not. What nobody can read the map of is found by the search for what
+            deleted volumes left.
+        :param batch: map entries cleared by one write, 0 for as many as is usual.
+        :param pause_ms: between two of them.
+        :param heir: another volume has the name by now.
+        :raises SheepdogError: the volume is as it was, unless the session was lost.
+        """
+        vid, header = found.vid, found.header
+        assert header is not None, "a volume that was not found"
+        name = b"" if heir or header.is_snapshot else header.name  # nobody has it any more
+        if found.unreadable is not None or await self._reclaimer.is_empty(header):
+            await self._reclaimer.wipe(vid, header)
+            await section.change(DELETED, vid=vid, free=name)
+        else:
+            await self._reclaimer.unname(vid)
+            await section.change(DELETING, vid=vid, free=name, batch=batch, pause=pause_ms)
+        # Inside the section: a number that is given back must not be taken before everybody has cleaned up behind it.
+        await self._barrier.wait()
+
+    async def wait(self, vid: int, seconds: float) -> bool:
+        """Whether the deleted volume holds nothing any more, at once or after so long at the most."""
+        with anyio.move_on_after(seconds):
+            while vid in self._state.vdis.going:
+                await self._ended.wait()
+        return vid not in self._state.vdis.going
+
+    def freed(self) -> tuple[int, int]:
+        """Objects that this sheep has freed of the deleted volumes that it frees now, and how many they had."""
+        progress = self._reclaimer.progress.values()
+        return sum(done for done, _ in progress), sum(total for _, total in progress)
+
+    async def finished(self, vid: int) -> None:
+        """The deleted volume holds nothing any more, or this sheep stops serving."""
+        while self._state.status is ClusterStatus.OK and not await self.wait(vid, LOOK_S):
+            pass
+
+    # ---- steps on every member
+
+    def began(self, vid: int, fields: Fields, sender: NodeId) -> None:
+        """DELETING was delivered: ``sender`` frees what the volume holds."""
+        batch, pause = messages.integer(fields, "batch"), messages.integer(fields, "pause")
+        self._state.vdis.going[vid] = Going(sender, batch, pause)
+        self._resume()
+
+    def ended(self, vid: int) -> None:
+        """DELETED was delivered."""
+        self._state.vdis.going.pop(vid, None)
+        ended, self._ended = self._ended, anyio.Event()
+        ended.set()
+
+    async def _apply_searched(self, fields: Fields, sender: NodeId) -> None:
+        self._unsearched = False
+
+    def _member_left(self, node: NodeId) -> None:
+        heir = self._membership.members()[0].node.id
+        going = self._state.vdis.going
+        for vid, how in list(going.items()):
+            if how.runner == node:
+                going[vid] = replace(how, runner=heir)
+        self._resume()
+
+    # ---- the work
+
+    def _resume(self) -> None:
+        """What is this sheep's to do is being done."""
+        if self._state.status is not ClusterStatus.OK or not self._membership.admitted:
+            return
+        for vid, how in self._state.vdis.going.items():
+            if how.runner == self._state.me.id and vid not in self._running:
+                self._running.add(vid)
+                self._spawn(self._run, vid)
+        if self._unsearched and not self._searching and self._membership.oldest:
+            self._searching = True
+            self._spawn(self._search)
+
+    def _mine(self, vid: int) -> Going | None:
+        how = self._state.vdis.going.get(vid)
+        return how if how is not None and how.runner == self._state.me.id else None
+
+    async def _run(self, vid: int) -> None:
+        if self._places is None:
+            self._places = anyio.Semaphore(AT_ONCE_MAX)
+        failures = 0
+        try:
+            while self._mine(vid):
+                try:
+                    async with self._places:
+                        await self._free(vid)
+                except SheepdogError as error:
+                    logger.info("what vid=%x holds cannot be freed yet: %s", vid, error)
+                    failures += 1
+                    if failures >= ATTEMPTS_MAX and error.result in (Result.NO_OBJ, Result.EIO):
+                        await self._give_up(vid)
+                    await anyio.sleep(min(RETRY_S * 2**failures / 2, RETRY_S_MAX))
+        finally:
+            self._running.discard(vid)
+
+    async def _free(self, vid: int) -> None:
+        how = self._mine(vid)
+        if how is None:
+            return
+        header = await self._header(vid)
+        await self._reclaimer.reclaim(
+            header, batch=how.batch, pause_s=how.pause_ms / 1000, wanted=lambda: self._mine(vid) is not None
+        )
+        await self._end(vid, header)
+
+    async def _end(self, vid: int, header: InodeHeader) -> None:
+        async with self._sections.exclusive() as section:
+            if self._mine(vid):
+                await self._reclaimer.wipe(vid, header)
+                await section.change(DELETED, vid=vid)
+                await self._barrier.wait()
+
+    async def _give_up(self, vid: int) -> None:
+        """All who had the inode are away. What it referred to is found by the search for what deleted volumes left."""
+        known = self._state.vdis.get(vid)
+        if known is not None:
+            logger.warning("nobody has the inode of vid=%x any more; its deletion ends without it", vid)
+            try:
+                await self._end(vid, presumed(known))
+            except SheepdogError as error:
+                logger.info("vid=%x: %s", vid, error)
+
+    async def _header(self, vid: int) -> InodeHeader:
+        return InodeHeader.unpack(await self._objects.read(inode_oid(vid), 0, FIELDS_BYTES))
+
+    async def _search(self) -> None:
+        """Deletions that a stop of all sheep interrupted go on."""
+        try:
+            for vid in list(self._state.vdis.deleted):
+                try:
+                    header = await self._header(vid)
+                except ObjectNotFound:
+                    continue
+                if header.is_deleted and header.vdi_size and vid not in self._state.vdis.going:
+                    logger.info("the deletion of vid=%x was interrupted and goes on", vid)
+                    async with self._sections.exclusive() as section:
+                        if vid in self._state.vdis.deleted:
+                            await section.finish(DELETING, vid=vid)
+            await self._sections.submit(SEARCHED)
+        except SheepdogError as error:
+            logger.info("deletions that were interrupted cannot be looked for yet: %s", error)
+            await anyio.sleep(RETRY_S)
+            self._spawn(self._again)
+        finally:
+            self._searching = False
+
+    async def _again(self) -> None:
+        self._resume()
+
+    # ---- state transfer
+
+    def _export(self) -> dict[str, Any]:
+        going = self._state.vdis.going
+        return {
+            "search": self._unsearched,
+            "vids": [[vid, how.runner.pack(), how.batch, how.pause_ms] for vid, how in sorted(going.items())],
+        }
+
+    def _restore(self, value: Any) -> None:
+        going = self._state.vdis.going
+        going.clear()
+        if value is None:
+            self._unsearched = True  # we found the cluster, and know only what lies on disks
+            return
+        try:
+            self._unsearched = bool(value["search"])
+            for vid, runner, batch, pause in value["vids"]:
+                going[int(vid)] = Going(NodeId.unpack(runner), int(batch), int(pause))
+        except (KeyError, TypeError, ValueError) as error:
+            raise ProtocolError(f"the deletions that go on are malformed: {error!r}") from None
+
+    def reset(self) -> None:
+        """The cluster was formatted."""
+        self._unsearched = False

@@ -1,0 +1,150 @@
+"""Snapshots of several volumes at one moment: the disks of one guest, or of guests that belong together.
+
+All volumes are frozen before the first of them goes on. So a write that somebody made because another one had been
+acknowledged, on whichever of the disks, is in no snapshot without that other one. Writers wait meanwhile, about as long
+as for a snapshot of one volume. All snapshots are there afterwards, or none.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+import anyio
+
+from sheepdog.daemon.catalog.pending_children import CREATED, PREPARE
+from sheepdog.daemon.catalog.vdi import Vdis, child_of
+from sheepdog.daemon.catalog.vdi_child import PendingChild
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.local_volumes import state_of
+from sheepdog.daemon.cluster.sections import Section
+from sheepdog.errors import InvalidParameters, RequestError, SheepdogError, VdiExists
+from sheepdog.model.inode import InodeHeader
+from sheepdog.model.vdi_lookup import Outcome
+from sheepdog.wire.results import Result
+
+VOLUMES_MAX = 256
+AT_ONCE = 16
+
+
+class Twin(NamedTuple):
+    """A volume, and the child that goes on in its place."""
+
+    frozen: InodeHeader
+    child: InodeHeader
+
+
+class GroupSnapshots:
+    """Makes them."""
+
+    def __init__(self, vdis: Vdis) -> None:
+        self._vdis = vdis
+
+    async def make(
+        self,
+        names: Sequence[bytes],
+        tags: Sequence[bytes],
+        *,
+        prepare: Callable[[Section], Awaitable[None]] | None = None,
+    ) -> list[Twin]:
+        """Each of the volumes has a snapshot with its tag, all of the same moment.
+
+        :param prepare: runs first in the section, and may refuse by raising.
+        :raises VdiExists: one has such a snapshot already.
+        :raises SheepdogError: no snapshot was made.
+        """
+        if not 0 < len(names) <= VOLUMES_MAX:
+            raise InvalidParameters(f"snapshots of 1 to {VOLUMES_MAX} volumes are made at once, not {len(names)}")
+        if len(set(names)) < len(names):
+            raise InvalidParameters("a volume is named twice")
+        async with self._vdis.sections.exclusive() as section:
+            if prepare is not None:
+                await prepare(section)
+            twins = [await self._plan(section, name, tag) for name, tag in zip(names, tags, strict=True)]
+            twins = self._numbered(twins)
+            for twin, tag in zip(twins, tags, strict=True):
+                await self._vdis.set_tag(section, twin.frozen, tag)
+            await self._make(section, twins)
+        await self._vdis.barrier.wait()
+        return twins
+
+    async def _plan(self, section: Section, name: bytes, tag: bytes) -> Twin:
+        vdis = self._vdis
+        text = name.decode(errors="replace")
+        result = await vdis.lookup(section, name)
+        try:
+            _, now = result.found()
+        except RequestError as error:
+            raise type(error)(f"{text}: {error}", result=error.result) from None
+        if not result.free:
+            raise RequestError("every vdi number is in use", result=Result.FULL_VDI)
+        if tag and (await vdis.lookup(section, name, tag)).outcome is Outcome.FOUND:
+            raise VdiExists(f"{text}: a snapshot of the volume has that tag")
+        return Twin(now, vdis.children.new_header(child_of(now), name, result, now))
+
+    def _numbered(self, twins: Iterable[Twin]) -> list[Twin]:
+        """No two children have one number: names whose numbers lie side by side would get the same free one."""
+        taken: set[int] = set()
+        found = []
+        for frozen, child in twins:
+            number: int | None = child.vdi_id
+            while number in taken:
+                number = self._vdis.state.vdis.in_use.first_clear(number + 1)
+            if number is None:
+                raise RequestError("every vdi number is in use", result=Result.FULL_VDI)
+            taken.add(number)
+            found.append(Twin(frozen, replace(child, vdi_id=number)))
+        return found
+
+    async def _make(self, section: Section, twins: Sequence[Twin]) -> None:
+        vdis = self._vdis
+        group = [twin.child.vdi_id for twin in twins]
+        pending: dict[int, PendingChild] = {}
+
+        async def begin(twin: Twin) -> None:
+            child, frozen = twin.child, twin.frozen.vdi_id
+            pending[child.vdi_id] = await vdis.children.create_pending(child, frozen, frozen)
+
+        async def end(twin: Twin) -> None:
+            child, frozen = twin.child, twin.frozen.vdi_id
+            await vdis.children.complete(child.vdi_id, pending[child.vdi_id])
+            state = messages.pack_state(state_of(child.vdi_id, child))
+            await section.change(CREATED, vid=child.vdi_id, base=frozen, retired=frozen, state=state)
+
+        try:
+            for frozen, child in twins:
+                state = messages.pack_state(state_of(child.vdi_id, child))
+                base = frozen.vdi_id
+                await section.change(PREPARE, vid=child.vdi_id, base=base, retired=base, state=state, group=group)
+            await _each(twins, lambda twin: vdis.barrier.wait(drain_vid=twin.frozen.vdi_id))
+            await _each(twins, begin)
+        except SheepdogError:
+            for vid in group:
+                if vid in vdis.half_done.known:
+                    await vdis.half_done.take_back(section, vid)
+            raise
+        # A failure from here on leaves them half done: the next section completes them.
+        await _each(twins, end)
+
+
+async def _each(twins: Iterable[Twin], work: Callable[[Twin], Awaitable[object]]) -> None:
+    """``work`` is done for all, a few at a time.
+
+    :raises SheepdogError: the first that failed; the others have ended, too.
+    """
+    places = anyio.Semaphore(AT_ONCE)
+    errors: list[SheepdogError] = []
+
+    async def one(twin: Twin) -> None:
+        async with places:
+            try:
+                await work(twin)
+            except SheepdogError as error:
+                errors.append(error)
+
+    async with anyio.create_task_group() as tasks:
+        for twin in twins:
+            tasks.start_soon(one, twin)
+    if errors:
+        raise errors[0]

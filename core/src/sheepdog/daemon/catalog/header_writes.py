@@ -1,0 +1,147 @@
+"""What clients write into the header of an inode, applied as what it means to the present state.
+
+Clients change a header by writing it back as they read it, with one field changed. Somebody may have changed the volume
+in between, so the rest of what they write can be out of date: it would make a snapshot writable again, take a tag away,
+or bring an old size or number of copies back. So the header is read again inside a section, and of what was written
+only this counts:
+
+* a tag, which is also remembered for the snapshot that follows (``pending_tags``);
+* a larger size, also if the volume goes on with another number since a snapshot: then that one grows;
+* the vm state and the counter of a hyper volume's tree.
+
+The number of copies changes with ALTER_VDI_COPY, which the client sends next. What is meant for a working volume and
+cannot be told from what is out of date is refused when that has become a snapshot. Numbers, times, the parent and the
+name belong to the sheep.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import TypeAlias
+
+import anyio
+
+from sheepdog.contracts.services import Buffer
+from sheepdog.daemon.catalog.vdi import CHANGED, Vdis
+from sheepdog.daemon.cluster.sections import Section
+from sheepdog.daemon.interfaces import Objects, Spawn
+from sheepdog.errors import ClusterUnavailable, ReadOnlyObject, SessionLost, SheepdogError, VdiNotFound
+from sheepdog.model.ids import INODE_BIT, VID_MASK, VID_SHIFT, inode_oid, is_inode, vid_of
+from sheepdog.model.inode import (
+    BTREE_COUNTER_OFFSET,
+    FIELDS_BYTES,
+    NAME_BYTES,
+    TAG_OFFSET,
+    VDI_SIZE_OFFSET,
+    InodeHeader,
+)
+
+RETRY_S = 0.2
+
+Write: TypeAlias = Callable[[Buffer], Awaitable[int]]  # stores the bytes where the client wanted them; a result code
+
+
+class HeaderWrites:
+    """Stands between clients and the headers of volumes that this cluster knows."""
+
+    def __init__(self, vdis: Vdis, objects: Objects, spawn: Spawn) -> None:
+        self._vdis = vdis
+        self._objects = objects
+        self._spawn = spawn
+
+    def concerns(self, oid: int, offset: int) -> bool:
+        """Whether a client's write has to go through ``submit``."""
+        return (
+            offset < BTREE_COUNTER_OFFSET
+            and is_inode(oid)
+            and not oid & ~(INODE_BIT | VID_MASK << VID_SHIFT)
+            and self._vdis.state.vdis.get(vid_of(oid)) is not None
+        )
+
+    def submit(
+        self,
+        oid: int,
+        offset: int,
+        data: Buffer,
+        write: Write,
+        wanted: Callable[[], bool],
+        done: Callable[[int], None],
+        connection: int = 0,
+    ) -> None:
+        """``done(result)`` once the change is made, or refused.
+
+        :param wanted: false when the client has gone: then nothing is tried again.
+        :param connection: the number of the client's.
+        """
+        apply = partial(self.apply, oid=oid, offset=offset, data=data, write=write, connection=connection)
+        self._spawn(self._run, apply, wanted, done)
+
+    async def _run(
+        self, apply: Callable[[Section], Awaitable[int]], wanted: Callable[[], bool], done: Callable[[int], None]
+    ) -> None:
+        while True:
+            try:
+                async with self._vdis.sections.exclusive() as section:
+                    result = await apply(section)
+            except (ClusterUnavailable, SessionLost) as error:
+                if wanted():
+                    await anyio.sleep(RETRY_S)
+                    continue
+                result = error.result
+            except SheepdogError as error:
+                result = error.result
+            break
+        done(result)
+
+    async def apply(
+        self, section: Section, oid: int, offset: int, data: Buffer, write: Write, connection: int = 0
+    ) -> int:
+        """The header is changed as far as the write means to. Returns the result of storing it.
+
+        :raises VdiNotFound: the volume is deleted.
+        :raises ReadOnlyObject: the volume has become a snapshot, and the change is none that can go on elsewhere.
+        """
+        vid = vid_of(oid)
+        stored = bytes(await self._objects.read(oid, 0, FIELDS_BYTES))
+        now = InodeHeader.unpack(stored)
+        if now.is_deleted:
+            raise VdiNotFound(f"vid={vid:x} is deleted")
+        end = min(FIELDS_BYTES, offset + len(data))
+        written = InodeHeader.unpack(stored[:offset] + bytes(data[: end - offset]) + stored[end:])
+        tag_alone = offset == TAG_OFFSET and len(data) == NAME_BYTES
+        if now.is_snapshot and (tag_alone or not written.is_snapshot):
+            if tag_alone:  # the volume was still the working one when the client looked
+                self._vdis.tags.put(now.vdi_id, written.tag, connection)
+            else:
+                await self._elsewhere(section, now, written)
+            return 0
+        if not now.is_snapshot and (tag_alone or written.tag not in (b"", now.tag)):
+            self._vdis.tags.put(vid, written.tag, connection)
+        merged = replace(
+            now,
+            tag=written.tag if tag_alone or written.tag else now.tag,
+            vdi_size=max(now.vdi_size, written.vdi_size),
+            vm_state_size=written.vm_state_size,
+            vm_clock_nsec=written.vm_clock_nsec,
+            btree_counter=written.btree_counter,
+        )
+        result = await write(merged.pack()[offset:end] + bytes(data[end - offset :]))
+        if not result and (merged.vdi_size != now.vdi_size or (now.is_snapshot and merged.tag != now.tag)):
+            await section.finish(CHANGED, vid=vid)
+        return result
+
+    async def _elsewhere(self, section: Section, now: InodeHeader, written: InodeHeader) -> None:
+        """The volume was still the working one when the client looked."""
+        if written.vdi_size > now.vdi_size:
+            vid, working = (await self._vdis.lookup(section, now.name)).found()
+            await self.grow(section, vid, working, written.vdi_size)
+        else:
+            raise ReadOnlyObject(f"vid={now.vdi_id:x} has become a snapshot")
+
+    async def grow(self, section: Section, vid: int, working: InodeHeader, size: int) -> None:
+        """The volume has at least that size, and whoever has it open knows."""
+        if size > working.vdi_size:
+            await self._objects.write(inode_oid(vid), VDI_SIZE_OFFSET, size.to_bytes(8, "little"))
+            await section.finish(CHANGED, vid=vid)

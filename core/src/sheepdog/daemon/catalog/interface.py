@@ -1,0 +1,124 @@
+"""The interface between the catalogue and the open volumes above it.
+
+Open volumes call ``VdiControl``, which ``control.Control`` implements. The catalogue calls back through
+``MapLeaseListener`` and ``VolumeListener`` when the cluster changes a volume.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol
+
+from sheepdog.model.inode import InodeHeader
+
+
+class ListedVdi(NamedTuple):
+    """``own``, ``shared``: objects that it does not share with its ancestors, and those that it does; ``first``: the
+    volume whose the first object is, 0 if there is none. All are ``None`` if nobody looked."""
+
+    vid: int
+    header: InodeHeader
+    own: int | None = None
+    shared: int | None = None
+    first: int | None = None
+
+
+class VdiControl(Protocol):
+    """Names, numbers, locks and maps of VDIs."""
+
+    async def lookup(self, name: bytes, tag: bytes, snapid: int) -> tuple[int, int, int]:
+        """(vid, copies, block size shift). Never falls between the two halves of a snapshot.
+
+        :raises VdiNotFound: no such name.
+        :raises TagNotFound: no such snapshot of the name.
+        """
+
+    def present_name(self, name: bytes) -> bytes:
+        """What the VDI is called that had the name last; the name itself, if one has it now or never had."""
+
+    async def present(self, vid: int) -> int:
+        """The number that a working VDI has now: another one than ``vid`` if snapshots were made since.
+
+        :raises VdiNotFound: it was deleted, whether or not there is another one of its name.
+        """
+
+    async def lock(self, name: bytes) -> tuple[int, int, int]:
+        """As ``lookup`` of the working VDI, which is locked for this sheep now (in clusters formatted with locks).
+
+        The lock follows the working VDI when a snapshot gives it a new number; ``release`` of either number ends it.
+
+        :raises VdiLocked: it is locked already.
+        """
+
+    async def keep_lock(self, vid: int) -> None:
+        """The lock that ``lock`` took is this sheep's still, or again after it was no member for a while.
+
+        :raises VdiLocked: somebody else has it now.
+        """
+
+    async def release(self, vid: int) -> None:
+        """The lock that ``lock`` took is given back; harmless when there is none."""
+
+    def unlocked(self, vid: int) -> bool:
+        """Whether nobody holds a lock of the VDI, as far as this sheep knows."""
+
+    async def list_vdis(self) -> Sequence[ListedVdi]:
+        """Every VDI and snapshot that is not deleted."""
+
+    def readonly(self, vid: int) -> bool:
+        """Whether this sheep knows by now that the VDI is a snapshot."""
+
+    def serving(self) -> bool:
+        """Whether this sheep is certainly a member: what it knows of volumes holds."""
+
+    def now(self) -> float:
+        """The monotonic clock, in seconds."""
+
+    def map_right(self, vid: int) -> int:
+        """0 while this gateway must not change the VDI's map; else a number that is another one each time that it got
+        the right."""
+
+    def map_contended(self, vid: int) -> bool:
+        """Whether others wait for the right, which is this gateway's."""
+
+    async def take_map(self, vid: int, *, wait: bool = True) -> bool:
+        """This gateway may change the VDI's map, as nobody else may. With ``wait`` off: if that is so at once.
+
+        :raises SheepdogError: it is no working VDI, or this sheep no member.
+        """
+
+    async def give_map(self, vid: int) -> None:
+        """Somebody else may change the map. Harmless without the right."""
+
+
+class MapLeaseListener:
+    """Somebody here who changes maps of volumes (``map_leases``), and what they must hear. This one does not listen."""
+
+    def map_wanted(self, vid: int) -> None:
+        """Another party waits for the right to change the map of the VDI, which is ours."""
+
+    def rejoined(self) -> None:
+        """This sheep was no member for a while: it has no right any more, and anything may have happened to VDIs."""
+
+
+class VolumeListener(MapLeaseListener):
+    """What open volumes must hear of the cluster as well, at once and in the order in which all members see it."""
+
+    def retiring(self, vid: int) -> None:
+        """The VDI is becoming a snapshot."""
+
+    def deleted(self, vid: int) -> None:
+        """The VDI is no more."""
+
+    def formatted(self) -> None:
+        """No VDI is any more: the cluster was formatted."""
+
+    def renamed(self, name: bytes, target: bytes) -> None:
+        """The working volume that had the name has another one."""
+
+    def changed(self, vid: int) -> None:
+        """Size or number of copies of the VDI are others."""
+
+    def users(self, vid: int) -> Sequence[str]:
+        """Names the clients that have the VDI open through this sheep."""
+        return ()

@@ -1,0 +1,218 @@
+"""Which gateway may change the map of which volume: one at a time, in the order in which they asked.
+
+The table is replicated like all changes (``sections``). A gateway asks when somebody opens a volume there, and gets the
+right at once if nobody has it; else it asks when it must allocate, copy or free an object, and waits until the others
+have handed it on. Who leaves the cluster has no right any more, and with the epoch that begins then nothing that it had
+under way is applied. Nothing here is stored: when all sheep end, so does every open volume.
+
+Clients that keep the inode themselves (QEMU's old driver, tgt, dog) know nothing of this. The sheep that they talk to
+asks in their name (``classic_map_writes``), as another *party* than its own open volumes.
+"""
+
+from __future__ import annotations
+
+import logging
+from enum import IntEnum
+from typing import Any, TypeAlias
+
+import anyio
+
+from sheepdog.daemon.catalog.interface import MapLeaseListener
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.cluster.sections import Sections
+from sheepdog.daemon.state import SheepState
+from sheepdog.errors import ClusterUnavailable, ProtocolError, SessionLost, VdiNotFound
+from sheepdog.model.node import NODE_ID_BYTES, NodeId
+
+logger = logging.getLogger(__name__)
+
+TAKEN = "map.taken"
+GIVEN = "map.given"
+RETRY_S = 0.1  # while the cluster service does not answer
+
+
+class Party(IntEnum):
+    """Who changes maps through a gateway."""
+
+    OPEN_VOLUMES = 0
+    CLASSIC_CLIENTS = 1
+
+
+Holder: TypeAlias = tuple[NodeId, Party]
+
+
+class MapLeases:
+    """The table, and those who wait here."""
+
+    def __init__(self, state: SheepState, sections: Sections, membership: Membership) -> None:
+        self._state = state
+        self._sections = sections
+        self._queues: dict[int, list[Holder]] = {}  # the first has the right, the others wait
+        self._got = 0
+        self._ours: dict[tuple[int, Party], int] = {}  # what this sheep has, numbered
+        self._giving: set[tuple[int, Party]] = set()  # on their way back: the table still says that they are ours
+        self._turns: dict[tuple[int, Party], anyio.Event] = {}
+        self.listeners: dict[Party, MapLeaseListener] = {}
+        sections.register(TAKEN, self._apply_taken)
+        sections.register(GIVEN, self._apply_given)
+        membership.extra("map_rights", self._export, self._restore)
+        membership.on_left(self._member_left)
+
+    # ---- here
+
+    def right(self, vid: int, party: Party) -> int:
+        """0 without the right; else a number that is another one each time that the party got it."""
+        return self._ours.get((vid, party), 0)
+
+    def contended(self, vid: int, party: Party) -> bool:
+        """Whether others wait for the right, which is this party's."""
+        return (vid, party) in self._ours and len(self._queues.get(vid, ())) > 1
+
+    async def take(self, vid: int, party: Party, *, wait: bool = True) -> bool:
+        """The party has the right. With ``wait`` off: if it can have it at once.
+
+        :raises VdiNotFound: nothing of that number can be changed.
+        :raises SessionLost: this sheep left the cluster.
+        :raises ClusterUnavailable: it is no member.
+        """
+        key = (vid, party)
+        while key not in self._ours:
+            if key in self._giving:
+                await self._turn(key)
+                continue
+            await self._sections.submit(TAKEN, vid=vid, party=int(party), wait=wait)
+            # What is ours by that may be on its way back by now, because another caller here had it.
+            if key not in self._ours and not wait:
+                return False
+            while key not in self._ours and (self._state.me.id, party) in self._queues.get(vid, ()):
+                await self._turn(key)
+        return True
+
+    async def _turn(self, key: tuple[int, Party]) -> None:
+        """Something has changed for the party."""
+        await self._turns.setdefault(key, anyio.Event()).wait()
+
+    async def give(self, vid: int, party: Party) -> None:
+        """The next has the right, however long the cluster service takes for that; harmless without one."""
+        if self._ours.pop((vid, party), 0):
+            self._giving.add((vid, party))
+            try:
+                await self._tell_given(vid, party)
+            finally:
+                self._giving.discard((vid, party))
+                self._wake(vid, party)
+
+    async def _tell_given(self, vid: int, party: Party) -> None:
+        while True:
+            try:
+                await self._sections.submit(GIVEN, vid=vid, party=int(party))
+                return
+            except SessionLost:
+                return  # who leaves has no right any more
+            except ClusterUnavailable:
+                # Nobody has heard of it: the others would wait for ever.
+                await anyio.sleep(RETRY_S)
+
+    # ---- on every member alike
+
+    async def _apply_taken(self, fields: Fields, sender: NodeId) -> bool:
+        vid, holder = _holder(fields, sender)
+        if self._state.vdis.readonly(vid) or vid in self._state.vdis.deleted:
+            raise VdiNotFound(f"vid={vid:x} is a snapshot or deleted")
+        queue = self._queues.setdefault(vid, [])
+        if holder not in queue and (not queue or messages.integer(fields, "wait")):
+            queue.append(holder)
+        self._look(vid)
+        return queue[0] == holder
+
+    async def _apply_given(self, fields: Fields, sender: NodeId) -> None:
+        vid, holder = _holder(fields, sender)
+        self._drop(vid, holder)
+
+    def _drop(self, vid: int, holder: Holder) -> None:
+        queue = self._queues.get(vid, [])
+        if holder in queue:
+            queue.remove(holder)
+            self._look(vid)
+
+    def _member_left(self, node: NodeId) -> None:
+        for vid in list(self._queues):
+            for party in Party:
+                self._drop(vid, (node, party))
+
+    def retired(self, vid: int, heir: int) -> None:
+        """The volume goes on as ``heir``, and who had the right has it there."""
+        queue = self._queues.pop(vid, None)
+        if queue:
+            self._queues[heir] = queue
+            self._look(heir)
+        self._forget(vid)
+
+    def deleted(self, vid: int) -> None:
+        """There is no map any more."""
+        self._queues.pop(vid, None)
+        self._forget(vid)
+
+    def _look(self, vid: int) -> None:
+        """What the queue means for us."""
+        queue = self._queues[vid]
+        if not queue:
+            del self._queues[vid]
+            return
+        node, party = queue[0]
+        if node != self._state.me.id or (vid, party) in self._giving:
+            return
+        if (vid, party) not in self._ours:
+            self._got += 1
+            self._ours[vid, party] = self._got
+            self._wake(vid, party)
+        if len(queue) > 1 and party in self.listeners:
+            self.listeners[party].map_wanted(vid)
+
+    def _wake(self, vid: int, party: Party) -> None:
+        turn = self._turns.pop((vid, party), None)
+        if turn is not None:
+            turn.set()
+
+    def _forget(self, vid: int) -> None:
+        for party in Party:
+            self._ours.pop((vid, party), None)
+            self._wake(vid, party)
+
+    def reset(self) -> None:
+        """The cluster was formatted: there is no volume."""
+        for vid in list(self._queues):
+            self.deleted(vid)
+
+    # ---- state transfer
+
+    def _export(self) -> list[Any]:
+        return [
+            [vid, [[node.pack(), int(party)] for node, party in queue]] for vid, queue in sorted(self._queues.items())
+        ]
+
+    def _restore(self, value: Any) -> None:
+        queues: dict[int, list[Holder]] = {}
+        try:
+            for vid, queue in value or ():
+                queues[int(vid)] = [(NodeId.unpack(node), Party(party)) for node, party in queue]
+        except (TypeError, ValueError) as error:
+            raise ProtocolError(f"the rights to change maps are malformed: {error}") from None
+        self._queues = queues
+        self._ours.clear()
+        for vid, party in list(self._turns):
+            self._wake(vid, party)
+        for listener in self.listeners.values():
+            listener.rejoined()
+
+
+def _holder(fields: Fields, sender: NodeId) -> tuple[int, Holder]:
+    try:
+        return messages.integer(fields, "vid"), (sender, Party(messages.integer(fields, "party")))
+    except ValueError as error:
+        raise ProtocolError(str(error)) from None
+
+
+assert NODE_ID_BYTES == 40, "what the table of a joiner is made of"

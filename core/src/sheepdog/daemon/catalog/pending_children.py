@@ -1,0 +1,205 @@
+"""Children that are being made, as all members remember them, and what becomes of them when their maker dies.
+
+The next section on any volume completes a child whose inode exists, and takes back one that has none. Snapshots that
+are made together are all there or none is: one inode that is missing takes the others back. (Only the death of all
+sheep at that moment breaks a group up: the marks in the inodes say nothing of it.)
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+from sheepdog.daemon.catalog.vdi_child import ChildMaker, PendingChild, read_pending
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.local_volumes import state_of
+from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.cluster.sections import Section, Sections
+from sheepdog.daemon.interfaces import Objects, Spawn
+from sheepdog.daemon.state import SheepState
+from sheepdog.errors import ObjectNotFound, ProtocolError, SheepdogError
+from sheepdog.model.ids import inode_oid
+from sheepdog.model.node import NodeId
+from sheepdog.model.vdi_state import VdiState
+
+logger = logging.getLogger(__name__)
+
+PREPARE = "vdi.prepare"  # a child gets its number; the volume it is split off becomes a snapshot
+CREATED = "vdi.created"
+UNDONE = "vdi.undone"  # takes PREPARE back
+
+
+class PendingChildren:
+    """What a crashed sheep left is settled here."""
+
+    def __init__(
+        self,
+        state: SheepState,
+        membership: Membership,
+        sections: Sections,
+        objects: Objects,
+        children: ChildMaker,
+        spawn: Spawn,
+        retire: Callable[[int], None],
+    ) -> None:
+        """:param retire: the volume is a snapshot from now on, on this member."""
+        self._state = state
+        self._membership = membership
+        self._sections = sections
+        self._objects = objects
+        self._children = children
+        self._spawn = spawn
+        self._retire = retire
+        self._groups: dict[int, tuple[int, ...]] = {}  # child -> all that are made together with it
+        membership.extra("half_done", self._export, self._restore)
+        membership.extra("groups", lambda: [list(group) for group in set(self._groups.values())], self._restore_groups)
+        membership.inventory = self._inventory
+        membership.merge_unfinished = self._merge_unfinished
+        membership.known.unfinished = lambda: (
+            set(self.known),
+            {retired for _, retired in self.known.values() if retired},
+        )
+        membership.on_left(self._member_left)
+
+    @property
+    def known(self) -> dict[int, tuple[int, int]]:
+        """See ``VdiTable.half_done``."""
+        return self._state.vdis.half_done
+
+    # ---- in a section
+
+    async def settle(self, section: Section) -> None:
+        """Nothing is half done any more; the holder of the section is the only one who acts."""
+        for group in sorted(set(self._groups.values())):
+            await self._settle_group(section, [vid for vid in group if vid in self.known])
+        for vid, (_, retired) in sorted(self.known.items()):
+            try:
+                _, pending = await read_pending(self._objects, vid)
+            except ObjectNotFound:
+                logger.warning("vid=%x was prepared but never created, taking it back", vid)
+                await self.undo(section, vid, retired)
+                continue
+            if pending is None:
+                await section.change(CREATED, vid=vid, retired=retired)
+            else:
+                await self.complete(section, vid, pending)
+
+    async def _settle_group(self, section: Section, group: Sequence[int]) -> None:
+        """If an inode is missing, none was completed: all are taken back."""
+        for vid in group:
+            try:
+                await read_pending(self._objects, vid)
+            except ObjectNotFound:
+                logger.warning("snapshots of %d volumes were not all begun, taking them back", len(group))
+                for other in group:
+                    await self.take_back(section, other)
+                return
+
+    async def complete(self, section: Section, vid: int, pending: PendingChild) -> None:
+        """What is left to do of the child is done."""
+        logger.warning("vid=%x was left half done, completing it", vid)
+        header = await self._children.complete(vid, pending)
+        state = messages.pack_state(state_of(vid, header))
+        await section.change(CREATED, vid=vid, retired=pending.retired, state=state)
+
+    async def undo(self, section: Section, vid: int, retired: int) -> None:
+        """The child is forgotten, and the volume that was to become a snapshot is writable unless it is one by now."""
+        writable = bool(retired) and not (await read_pending(self._objects, retired))[0].is_snapshot
+        await section.change(UNDONE, vid=vid, retired=retired if writable else 0)
+
+    async def take_back(self, section: Section, vid: int) -> None:
+        """As ``undo``, of a child that may have an inode, and nothing that refers to it."""
+        try:
+            await self._objects.remove(inode_oid(vid))
+        except ObjectNotFound:
+            pass
+        await self.undo(section, vid, self.known[vid][1])
+
+    # ---- steps on every member
+
+    def prepared(self, vid: int, base: int, retired: int, group: Sequence[int]) -> None:
+        """PREPARE was delivered. ``group``: what is made together with it."""
+        self.known[vid] = (base, retired)
+        if group:
+            self._groups[vid] = tuple(group)
+
+    def ended(self, vid: int) -> bool:
+        """Whether it was half done. Now it is not."""
+        self._groups.pop(vid, None)
+        return self.known.pop(vid, None) is not None
+
+    def _member_left(self, node: NodeId) -> None:
+        if self.known and self._membership.oldest:
+            self._spawn(self._settle_soon)
+
+    async def _settle_soon(self) -> None:
+        try:
+            async with self._sections.exclusive() as section:
+                await self.settle(section)
+        except SheepdogError as error:
+            logger.warning("a half-done volume could not be settled yet: %s", error)
+
+    # ---- state transfer
+
+    def _inventory(self) -> tuple[list[VdiState], list[Any]]:
+        """What we may tell a cluster that we join again: half-done volumes apart, for they may be undone by now."""
+        vdis = self._state.vdis
+        unfinished = []
+        retired = set()
+        for vid, (base, old) in sorted(self.known.items()):
+            state = vdis.get(vid)
+            if state is not None:
+                unfinished.append([vid, base, old, messages.pack_state(state)])
+                retired.add(old)
+        return [
+            replace(state, snapshot=False) if state.vid in retired else state
+            for state in vdis.states()
+            if state.vid not in self.known
+        ], unfinished
+
+    def _merge_unfinished(self, entries: tuple[Any, ...]) -> None:
+        """A joiner knows volumes that were half done when it left. Those that are known here were completed."""
+        for entry in entries:
+            if not isinstance(entry, list) or len(entry) != 4:
+                raise ProtocolError("a half-done volume is malformed")
+            state = messages.unpack_state(entry[3])
+            (_, base, retired), vid = number_lists([entry[:3]], 3)[0], state.vid
+            if vid in self._state.vdis.in_use:
+                continue
+            self._state.vdis.put(state)
+            self._state.vdis.use(vid)
+            if retired:
+                self._retire(retired)
+            self.known[vid] = (base, retired)
+
+    def _export(self) -> list[list[int]]:
+        return [[vid, *pair] for vid, pair in sorted(self.known.items())]
+
+    def _restore(self, value: Any) -> None:
+        self._state.vdis.half_done = {vid: (base, retired) for vid, base, retired in number_lists(value, 3)}
+
+    def _restore_groups(self, value: Any) -> None:
+        self._groups = {vid: tuple(group) for group in number_lists(value) for vid in group}
+
+    def reset(self) -> None:
+        """The cluster was formatted."""
+        self._state.vdis.half_done = {}
+        self._groups = {}
+
+
+def number_lists(value: Any, width: int = 0) -> list[list[int]]:  # Any: what CBOR carries
+    """Lists of ``width`` numbers each, 0 for any; ``None`` means none.
+
+    :raises ProtocolError: this is something else.
+    """
+    entries = [] if value is None else value
+    if not isinstance(entries, list) or not all(
+        isinstance(entry, list)
+        and len(entry) in (width, width or len(entry))
+        and all(isinstance(number, int) for number in entry)
+        for entry in entries
+    ):
+        raise ProtocolError("a list of numbers is malformed")
+    return entries

@@ -1,0 +1,139 @@
+"""``dog vdi rename``: a volume, with all of its snapshots, gets another name. Its numbers and its data stay.
+
+A name is found by the number that its hash gives, and a renamed volume has another one: ``strays`` says where it is.
+All members keep that as a setting. (Sheep of the original list such a volume, and do not find it by its name.)
+
+What is begun is written down before, so that the next section ends it, whoever dies. Whoever has the volume open keeps
+it, and may open it by its former name as long as no other volume has that.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from dataclasses import replace
+
+from sheepdog.daemon.catalog.object_search import ObjectSearch
+from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.cluster.sections import Section
+from sheepdog.errors import InvalidParameters, ObjectNotFound, SheepdogError, VdiExists
+from sheepdog.model.attribute import ATTRIBUTE_BYTES, Attribute
+from sheepdog.model.hashing import vdi_hash
+from sheepdog.model.ids import INDEX_MASK, inode_oid
+from sheepdog.model.inode import NAME_BYTES
+from sheepdog.model.node import NodeId
+from sheepdog.model.settings import RENAMED, RENAMING, Change
+from sheepdog.model.vid_lists import pack_numbers, unpack_numbers
+from sheepdog.toolkit.volume_info import decode_name, encode_name
+
+logger = logging.getLogger(__name__)
+
+RENAME = "vdi.renamed"
+
+
+class Renames:
+    """Of one sheep."""
+
+    def __init__(self, vdis: Vdis, attributes: ObjectSearch) -> None:
+        self._vdis = vdis
+        self._state = vdis.state
+        self.attributes = attributes
+        vdis.sections.register(RENAME, self._apply)
+        vdis.settings.follow(RENAMED, self._strayed)
+        vdis.settle_names = self._settle
+
+    async def rename(self, name: bytes, target: bytes) -> None:
+        """The volume and its snapshots are called ``target``.
+
+        :raises VdiExists: others are called so.
+        :raises SheepdogError: nothing has changed, or it will be ended by the next section.
+        """
+        vdis = self._vdis
+        if not target or len(target) >= NAME_BYTES or b"\0" in target:
+            raise InvalidParameters(f"no name for a volume: {target[:40]!r}")
+        async with vdis.sections.exclusive() as section:
+            found = await vdis.lookup(section, name)
+            if not found.vid:
+                found.found()
+            if target == name:
+                return
+            if (await vdis.lookup(section, target)).vid or self._called(target):
+                raise VdiExists("a volume or a snapshot of one has that name")
+            await self._check(self._called(name))
+            await vdis.settings.change([Change(RENAMING, name, decode_name(target))])
+            await self._carry_out(section, name, target)
+        await vdis.barrier.wait()
+
+    def _called(self, name: bytes) -> list[int]:
+        return [known.vid for known in self._state.vdis.states() if known.name == name and not known.deleted]
+
+    async def _check(self, vids: Iterable[int]) -> None:
+        """:raises SheepdogError: an inode cannot be read, and so not be written either."""
+        for vid in vids:
+            await self._vdis.header(vid)
+
+    async def _settle(self, section: Section) -> None:
+        """What somebody began, who died then, is done."""
+        for name, setting in list(self._vdis.settings.of(RENAMING).items()):
+            try:
+                logger.warning("the renaming of %s is completed", decode_name(name))
+                await self._carry_out(section, name, encode_name(setting.text or ""))
+            except SheepdogError as error:  # whoever wants something else must not wait for that
+                logger.warning("the renaming of %s cannot be completed yet: %s", decode_name(name), error)
+
+    async def _carry_out(self, section: Section, name: bytes, target: bytes) -> None:
+        vids = sorted({*self._called(name), *self._called(target)})
+        for vid in vids:
+            await self._vdis.objects.write(inode_oid(vid), 0, target.ljust(NAME_BYTES, b"\0"))
+        await self._move_attributes(name, target)
+        await section.change(RENAME, old=name, new=target, vids=vids)
+
+    # ---- attributes: they lie where the hash of the name says
+
+    async def _move_attributes(self, name: bytes, target: bytes) -> None:
+        objects = self._vdis.objects
+        for oid in await self.attributes.find([vdi_hash(name)]):
+            attribute = Attribute.unpack(bytes(await objects.read(oid, 0, ATTRIBUTE_BYTES)))
+            if attribute.name != name:
+                continue
+            moved = replace(attribute, name=target)
+            place = moved.first_id
+            while not await self._free(moved, place):
+                place = place + 1 & INDEX_MASK
+            await objects.create(moved.oid_at(place), 0, moved.pack_header() + moved.value)
+            await objects.write(oid, 0, b"\0")
+
+    async def _free(self, wanted: Attribute, place: int) -> bool:
+        """The slot has nothing, or what was moved there before."""
+        try:
+            data = await self._vdis.objects.read(wanted.oid_at(place), 0, ATTRIBUTE_BYTES)
+        except ObjectNotFound:
+            return True
+        there = Attribute.unpack(bytes(data))
+        return there.is_tombstone or there.same_slot(wanted)
+
+    # ---- on every member
+
+    async def _apply(self, fields: Fields, sender: NodeId) -> None:
+        name, target = messages.octets(fields, "old"), messages.octets(fields, "new")
+        vids = [vid for vid in fields.get("vids", []) if isinstance(vid, int)]
+        table = self._state.vdis
+        for vid in vids:
+            known = table.get(vid)
+            if known is not None and not known.deleted:
+                table.put(replace(known, name=target))
+            self._vdis.snapshot_names.forget(vid)
+        self._vdis.settings.volume_renamed(name, target, pack_numbers(vids))
+        self._vdis.opened.renamed(name, target)
+
+    def _strayed(self, name: bytes | None) -> None:
+        strays = self._state.vdis.strays
+        known = self._vdis.settings.of(RENAMED)
+        for one in [name] if name is not None else {*strays, *known}:
+            text = self._vdis.settings.text(RENAMED, one)
+            if text:
+                strays[one] = unpack_numbers(text)
+            else:
+                strays.pop(one, None)

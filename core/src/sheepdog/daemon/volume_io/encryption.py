@@ -1,0 +1,393 @@
+"""The volumes as front ends are given them: what is stored encrypted is plain here (docs/encryption.md).
+
+A volume that is not encrypted goes through as it is; around an encrypted one there is a ``PlainVolume``. Everything
+below, down to the disks, sees cipher text.
+
+The inode records which of the two a volume is, because the guest of a plain volume can write a LUKS2 header. A volume
+without a record, such as one of release 1.1, is judged by its first bytes and gets its record before a guest may write.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, TypeAlias
+
+import anyio
+
+from sheepdog.contracts.services import Buffer, Done, Executor, Volume, VolumeInfo, completed
+from sheepdog.daemon.catalog.interface import ListedVdi
+from sheepdog.daemon.catalog.volume_keys import VolumeKeys
+from sheepdog.daemon.volume_io.block_device import read_header
+from sheepdog.daemon.volume_io.block_map import load_map
+from sheepdog.daemon.volume_io.cipher_block_locks import CipherBlockLocks
+from sheepdog.daemon.volume_io.object_io import ObjectIO, error_of, read_object
+from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes, OpenVolume
+from sheepdog.encryption.luks import HEAD_BYTES, Header
+from sheepdog.encryption.mark import HEADER_BYTES_MIN, MARK_BYTES, is_marked
+from sheepdog.encryption.sectors import BLOCK_BYTES, SectorCipher
+from sheepdog.errors import InvalidParameters, SheepdogError, StoreError
+from sheepdog.model.ids import data_oid, inode_oid
+from sheepdog.model.inode import (
+    ENCRYPTED,
+    ENCRYPTION_BYTES,
+    ENCRYPTION_OFFSET,
+    MAP_ENTRY_BYTES,
+    PLAIN,
+    UNRECORDED,
+    InodeHeader,
+    encryption_record,
+    map_offset,
+)
+from sheepdog.toolkit.volume_info import encode_name, info_of
+
+logger = logging.getLogger(__name__)
+
+INLINE_BYTES = 64 << 10  # more is encrypted on a worker thread: this much takes 0.1 ms, a hop to a thread the half
+LOOKS_MAX = 32  # at volumes, at once
+EDGE = BLOCK_BYTES - 1
+
+ZeroIt: TypeAlias = Callable[[int, int, Done], None]  # discard or write_zeroes of what is stored
+
+
+class PlainVolumes:
+    """``Volumes`` for front ends."""
+
+    def __init__(
+        self,
+        volumes: GatewayVolumes,
+        io: ObjectIO,
+        keys: VolumeKeys,
+        executor: Executor,
+        refuse: Callable[[bytes], None] = lambda name: None,
+        present: Callable[[int], Awaitable[int]] | None = None,
+    ) -> None:
+        """
+        :param refuse: raises ``VdiLocked`` for a volume that is being filled.
+        :param present: the number that a working volume has now, after any snapshots.
+        """
+        self._present = present
+        self._volumes = volumes
+        self._io = io
+        self._keys = keys
+        self._executor = executor
+        self._refuse = refuse
+        self._seen: dict[tuple[int, int], Header | None] = {}  # by vid and time of creation, for listings
+
+    async def list(self) -> Sequence[VolumeInfo]:
+        vdis = await self._volumes.listed()
+        seen: dict[tuple[int, int], Header | None] = {}
+        rest = iter(vdis)
+
+        async def look() -> None:
+            for vdi in rest:  # shared by all who look
+                key = vdi.vid, vdi.header.create_time
+                if key in self._seen:
+                    seen[key] = self._seen[key]
+                    continue
+                try:
+                    seen[key] = await self._read(vdi.header, vdi.first, many=True)
+                except SheepdogError as error:
+                    logger.debug("the beginning of vid=%x: %s", vdi.vid, error)
+
+        async with anyio.create_task_group() as tasks:
+            for _ in range(min(LOOKS_MAX, len(vdis))):
+                tasks.start_soon(look)
+        self._seen = seen
+
+        def info(vdi: ListedVdi) -> VolumeInfo:
+            return self._info(info_of(vdi.header, vdi.own), seen.get((vdi.vid, vdi.header.create_time)))
+
+        return await self._volumes.describe(vdis, info)
+
+    def _info(self, info: VolumeInfo, header: Header | None) -> VolumeInfo:
+        if header is None:
+            return info
+        return plain_info(info, header, locked=not self._keys.can_open(header.mark, info.name))
+
+    async def header(self, vid: int) -> Header | None:
+        """That of the volume if it is encrypted.
+
+        :raises SheepdogError: it cannot be read.
+        """
+        return await self._read(await read_header(self._io, vid))
+
+    async def settle(self, vid: int) -> bool:
+        """Whether the working volume is encrypted. Its inode records that, so a client may write to a plain one.
+
+        :raises SheepdogError: it cannot be read, or its LUKS2 header makes no sense.
+        """
+        begin = await self._begin(await read_header(self._io, vid))
+        return await self._judge(vid, begin, writable=True) is not None
+
+    async def seen(self, info: VolumeInfo) -> VolumeInfo:
+        """A volume as guests see it, by what is stored."""
+        return self._info(info, await self.header(info.vid))
+
+    async def _read(self, header: InodeHeader, owner: int | None = None, *, many: bool = False) -> Header | None:
+        """
+        :param owner: of the first object, if that is known.
+        :param many: as of most volumes little is read, and a damaged header is taken for none.
+        """
+        begin = await self._begin(header, owner, many=many)
+        return await self._judge(header.vdi_id, begin, writable=False) if begin else None
+
+    async def _begin(self, header: InodeHeader, owner: int | None = None, *, many: bool = False) -> Buffer:
+        """The bytes that would be the LUKS2 header; none if they cannot be one."""
+        if header.vdi_size <= HEADER_BYTES_MIN:
+            return b""
+        if owner is None and header.is_hypervolume:
+            owner = (await load_map(self._io, header)).owners[0]
+        elif owner is None:
+            entry = await read_object(self._io, inode_oid(header.vdi_id), map_offset(0), MAP_ENTRY_BYTES)
+            owner = int.from_bytes(entry, "little")
+        if not owner or (many and not is_marked(await read_object(self._io, data_oid(owner, 0), 0, MARK_BYTES))):
+            return b""
+        return await read_object(self._io, data_oid(owner, 0), 0, HEAD_BYTES)
+
+    async def _judge(self, vid: int, begin: Buffer, *, writable: bool) -> Header | None:
+        """The header if the volume is encrypted.
+
+        :param begin: its first bytes, read before this call: if a guest has forged them, the record is there by now.
+        :param writable: a guest is about to get the volume, so a missing record is written.
+        :raises InvalidParameters: it is encrypted, and the header is gone or makes no sense.
+        """
+        record = encryption_record(await read_object(self._io, inode_oid(vid), ENCRYPTION_OFFSET, ENCRYPTION_BYTES))
+        header = None if record == PLAIN else Header.read(begin)
+        if record == ENCRYPTED and header is None:
+            raise InvalidParameters("its LUKS2 header is gone")
+        if record == UNRECORDED and writable:
+            try:
+                await self._record(vid, PLAIN if header is None else ENCRYPTED)
+            except SheepdogError as error:  # a guest must be able to start on full disks, to free space
+                logger.warning("vid=%x: cannot record whether it is encrypted: %s", vid, error)
+        return header
+
+    async def _record(self, vid: int, record: bytes) -> None:
+        def start(done: Done) -> None:
+            self._io.submit_write(inode_oid(vid), ENCRYPTION_OFFSET, record, lambda code, _: done(error_of(code), None))
+
+        await completed(start)
+        # A snapshot that was taken meanwhile may have copied the inode without the record.
+        if self._present is not None and (heir := await self._present(vid)) != vid:
+            await self._record(heir, record)
+
+    async def open(
+        self, name: str, *, snapshot: str | int | None = None, read_only: bool = False, user: str = ""
+    ) -> Volume:
+        if snapshot is None:
+            self._refuse(encode_name(name))
+        volume = await self._volumes.open(name, snapshot=snapshot, read_only=read_only, user=user)
+        try:
+            header = await self._header(volume)
+            if header is None:
+                return volume
+
+            async def read(offset: int, length: int) -> bytes:
+                return bytes(await completed(lambda done: volume.read(offset, length, done)))
+
+            key = await self._keys.find(name, header, read)
+            return PlainVolume(volume, header, header.cipher(key), self._executor, volume.shared.edges)
+        except BaseException:
+            with anyio.CancelScope(shield=True):
+                await volume.aclose()
+            raise
+
+    async def _header(self, volume: OpenVolume) -> Header | None:
+        """:raises SheepdogError: it is encrypted in a way that is not known here; or nobody can tell whether it is."""
+        name = volume.info.name
+        begin = b""
+        try:
+            if volume.info.size_bytes > HEADER_BYTES_MIN:
+                begin = await completed(lambda done: volume.read(0, HEAD_BYTES, done))
+        except StoreError as error:
+            if volume.read_only:
+                return None  # whoever wants to save what is left
+            raise StoreError(
+                f"the beginning of volume {name} cannot be read, and may say that it is encrypted: "
+                f"it opens for reading only ({error})"
+            ) from error
+        try:
+            return await self._judge(volume.info.vid, begin, writable=not volume.read_only)
+        except InvalidParameters as error:
+            raise InvalidParameters(f"volume {name} is encrypted, and cannot be opened: {error}") from None
+
+
+def plain_info(info: VolumeInfo, header: Header, *, locked: bool = False) -> VolumeInfo:
+    """An encrypted volume as guests see it."""
+    return replace(info, size_bytes=header.payload_bytes(info.size_bytes), encrypted=True, locked=locked)
+
+
+class PlainVolume:
+    """One open of an encrypted volume. Offsets are those of its payload."""
+
+    def __init__(
+        self, volume: OpenVolume, header: Header, cipher: SectorCipher, executor: Executor, edges: CipherBlockLocks
+    ) -> None:
+        """:param edges: those of all who have the volume open in this sheep."""
+        self.info = plain_info(volume.info, header)
+        self.read_only = volume.read_only
+        self._volume = volume
+        self._header = header
+        self._base = header.payload_offset
+        self._cipher = cipher
+        self._executor = executor
+        self._edges = edges
+
+    # ---- requests
+
+    def read(self, offset: int, length: int, done: Done) -> None:
+        if not self._inside(offset, length, done):
+            return
+        begin = offset & ~EDGE
+        end = (offset + length + EDGE) & ~EDGE
+
+        def decrypted(error: Exception | None, data: Any) -> None:  # Any: the bytes on success
+            done(error, None if error is not None else data[offset - begin : offset - begin + length])
+
+        self._read_blocks(begin, end - begin, done if end - begin == length else decrypted)
+
+    def write(self, offset: int, data: Buffer, done: Done) -> None:
+        length = len(data)
+        if not self._inside(offset, length, done):
+            return
+        begin = offset & ~EDGE
+        end = (offset + length + EDGE) & ~EDGE
+        if end - begin == length or not length:
+            self._edges.change(begin, end, done, lambda ended: self._write_blocks(begin, data, ended))
+            return
+
+        def merge(ended: Done, error: Exception | None, old: Any) -> None:  # Any: the bytes on success
+            if error is not None:
+                ended(error, None)
+                return
+            blocks = bytearray(old)
+            blocks[offset - begin : offset - begin + length] = data
+            self._write_blocks(begin, blocks, ended)
+
+        self._edges.change(
+            begin, end, done, lambda ended: self._read_blocks(begin, end - begin, partial(merge, ended)), alone=True
+        )
+
+    def discard(self, offset: int, length: int, done: Done) -> None:
+        self._zero(offset, length, done, self._volume.discard)
+
+    def write_zeroes(self, offset: int, length: int, may_free: bool, done: Done) -> None:
+        self._zero(offset, length, done, lambda at, count, then: self._volume.write_zeroes(at, count, may_free, then))
+
+    def flush(self, done: Done) -> None:
+        self._volume.flush(done)
+
+    def extents(self, offset: int, length: int) -> Sequence[tuple[int, bool]]:
+        """:raises InvalidParameters: the range is not inside the volume."""
+        if offset < 0 or length < 0 or offset + length > self.info.size_bytes:
+            raise self._outside(offset, length)
+        return self._volume.extents(self._base + offset, length)
+
+    async def refresh(self) -> None:
+        await self._volume.refresh()
+        self.info = plain_info(self._volume.info, self._header)
+
+    def stop_waiting(self) -> None:
+        self._volume.stop_waiting()
+
+    def watch(self, is_there: Callable[[], bool]) -> None:
+        self._volume.watch(is_there)
+
+    def abandon(self) -> None:
+        self._volume.abandon()
+
+    async def aclose(self) -> None:
+        await self._volume.aclose()
+
+    # ---- how
+
+    def _inside(self, offset: int, length: int, done: Done) -> bool:
+        """Whether the range is; else ``done`` was called."""
+        if offset < 0 or length < 0 or offset + length > self.info.size_bytes:
+            done(self._outside(offset, length), None)
+            return False
+        return True
+
+    def _outside(self, offset: int, length: int) -> InvalidParameters:
+        return InvalidParameters(f"bytes {offset}+{length} of a volume of {self.info.size_bytes} bytes")
+
+    def _compute(self, length: int, work: Callable[[], Buffer], done: Done) -> None:
+        """``done(None, work())``, here or on a worker thread."""
+        if length <= INLINE_BYTES:
+            done(None, work())
+        else:
+            self._executor.submit(work, done)
+
+    def _read_blocks(self, offset: int, length: int, done: Done) -> None:
+        def stored(error: Exception | None, data: Any) -> None:  # Any: the bytes on success
+            if error is not None:
+                done(error, None)
+            else:
+                self._compute(length, partial(self._cipher.decrypt, offset, data), done)
+
+        self._volume.read(self._base + offset, length, stored)
+
+    def _write_blocks(self, offset: int, data: Buffer, done: Done) -> None:
+        def encrypted(error: Exception | None, stored: Any) -> None:  # Any: the bytes on success
+            if error is not None:
+                done(error, None)
+            else:
+                self._volume.write(self._base + offset, stored, done)
+
+        self._compute(len(data), partial(self._cipher.encrypt, offset, data), encrypted)
+
+    def _zero(self, offset: int, length: int, done: Done, zero: ZeroIt) -> None:
+        """Whole blocks are zeros where they are stored. Of others the rest stays, unless it is zeros as well."""
+        if not self._inside(offset, length, done):
+            return
+        end = offset + length
+        first, last = (offset + EDGE) & ~EDGE, end & ~EDGE
+        edges = [(offset, first), (last, end)] if first <= last else [(offset, end)]
+        starts = [partial(self._zero_edge, begin, stop, zero) for begin, stop in edges if begin < stop]
+        if first < last or not starts:
+            starts.append(partial(self._zero_blocks, first, max(first, last), zero))
+        together(starts, done)
+
+    def _zero_blocks(self, begin: int, end: int, zero: ZeroIt, done: Done) -> None:
+        self._edges.change(begin, end, done, lambda ended: zero(self._base + begin, end - begin, ended))
+
+    def _zero_edge(self, begin: int, end: int, zero: ZeroIt, done: Done) -> None:
+        block = begin & ~EDGE
+
+        def merge(ended: Done, error: Exception | None, old: Any) -> None:  # Any: the bytes on success
+            if error is not None:
+                ended(error, None)
+                return
+            left = bytearray(old)
+            left[begin - block : end - block] = bytes(end - begin)
+            if any(left):
+                self._write_blocks(block, left, ended)
+            else:
+                zero(self._base + block, BLOCK_BYTES, ended)
+
+        self._edges.change(
+            block, block + BLOCK_BYTES, done,
+            lambda ended: self._read_blocks(block, BLOCK_BYTES, partial(merge, ended)), alone=True,
+        )  # fmt: skip
+
+
+def together(starts: Sequence[Callable[[Done], None]], done: Done) -> None:
+    """Starts all, and is done when the last one is, with the first error."""
+    if len(starts) == 1:
+        starts[0](done)
+        return
+    left = len(starts)
+    failure: Exception | None = None
+
+    def one(error: Exception | None, _: object) -> None:
+        nonlocal left, failure
+        failure = failure or error
+        left -= 1
+        if not left:
+            done(failure, None)
+
+    for start in starts:
+        start(one)

@@ -1,0 +1,291 @@
+"""Hypervolumes, for front ends that keep tables of blocks. The contract is ``sheepdog.contracts.hypervolumes``.
+
+An open hypervolume is an ordinary ``BlockDevice``, through which it learns of its deletion and shares the map lease.
+Blocks are read and written by their index alone: a hypervolume has no snapshots, so it owns all its blocks. While a
+front end holds the volume, the device counts as busy and does not release the lease.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
+from contextlib import asynccontextmanager
+from itertools import count
+from typing import Any, Protocol
+
+from sheepdog.contracts.hypervolumes import BLOCKS_MAX
+from sheepdog.contracts.services import Buffer, Done, completed
+from sheepdog.daemon.volume_io.block_device import BlockDevice
+from sheepdog.daemon.volume_io.object_io import ObjectIO, error_of
+from sheepdog.daemon.volume_io.object_requests import Waiting
+from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes, Opener, OpenVolume
+from sheepdog.errors import ClusterUnavailable, InvalidParameters, SheepdogError
+from sheepdog.toolkit.volume_info import encode_name
+from sheepdog.wire.results import Result
+
+REMOVALS_MAX = 64  # at once
+
+
+class VolumeMaker(Protocol):
+    """What the control plane does for hypervolumes."""
+
+    async def create_hypervolume(self, name: bytes) -> None:
+        """There is an empty one of that name. :raises VdiExists: there is a volume of that name."""
+
+    async def delete_volume(self, name: bytes) -> None:
+        """It does not exist any more, even if somebody has it open. :raises VdiNotFound: no such name."""
+
+    async def open_elsewhere(self, vid: int) -> bool:
+        """Whether anybody may have it open through another sheep."""
+
+
+class GatewayHypervolumes:
+    """The hypervolumes, through the gateway of this sheep."""
+
+    def __init__(self, volumes: GatewayVolumes, io: ObjectIO, maker: VolumeMaker) -> None:
+        self._volumes = volumes
+        self._io = io
+        self._maker = maker
+
+    async def create(self, name: str) -> None:
+        await self._maker.create_hypervolume(encode_name(name))
+
+    async def delete(self, name: str) -> None:
+        await self._maker.delete_volume(encode_name(name))
+
+    async def elsewhere(self, vid: int) -> bool:
+        return await self._maker.open_elsewhere(vid)
+
+    async def open(self, name: str, *, user: str = "") -> OpenHypervolume:
+        # read-only, because the lock of a volume is for one sheep alone, and this is for many
+        opened = await self._volumes.open(name, read_only=True, user=user)
+        head = opened.shared.head
+        if not head.header.is_hypervolume:
+            await opened.aclose()
+            raise InvalidParameters(f"volume {name} is no hypervolume")
+        return OpenHypervolume(opened, head, self._io)
+
+
+class OpenHypervolume:
+    """One open of a hypervolume."""
+
+    def __init__(self, opened: OpenVolume, head: BlockDevice, io: ObjectIO) -> None:
+        self.name = opened.info.name
+        self.vid = head.vid
+        self._opened = opened
+        self._head = head
+        self._io = io
+        self._client = Opener(head)
+
+    @property
+    def deleted(self) -> bool:
+        return self._head.ended is not None
+
+    async def read(self, block: int, offset: int, length: int, *, still: bool = False) -> Buffer | None:
+        whole = bool(self._head.policy) and not still
+        submit = self._io.submit_read_whole if whole else self._io.submit_read
+        outcome: list[int] = []
+
+        def start(done: Done) -> None:
+            def told(result: int, data: Any) -> None:  # Any: the bytes on success
+                outcome.append(result)
+                done(None if result == Result.NO_OBJ else error_of(result), data)
+
+            submit(self._oid(block), offset, length, told)
+
+        data: Buffer | None = await completed(start)
+        if outcome[0] == Result.NO_OBJ:
+            self._check()  # its blocks go one by one when the volume is deleted
+            return None
+        return data
+
+    async def create(self, block: int, data: Buffer) -> None:
+        head, oid = self._head, self._oid(block)
+        await self._change(
+            lambda done: self._io.submit_create(
+                oid, 0, data, done, copies=head.copies, policy=head.policy, client=self._client
+            )
+        )
+
+    async def write(self, block: int, offset: int, data: Buffer) -> None:
+        head, oid = self._head, self._oid(block)
+        await self._change(
+            lambda done: self._io.submit_write(
+                oid, offset, data, done, copies=head.copies, policy=head.policy, client=self._client
+            )
+        )
+
+    async def remove(self, blocks: Collection[int]) -> None:
+        self._check()
+        await completed(_Removal(self._io, self.vid, blocks, self._client).start)
+
+    @asynccontextmanager
+    async def hold(self) -> AsyncIterator[HeldBlocks]:
+        self._check()
+        head = self._head
+        turn = _Turn(head)
+        try:
+            await completed(turn.wait)
+            yield HeldBlocks(head, self._client, turn.exact)
+        finally:
+            turn.end()
+
+    async def aclose(self) -> None:
+        await self._opened.aclose()
+
+    async def _change(self, submit: Callable[[Callable[[int, Any], None]], None]) -> None:
+        client = self._client
+        ended = False
+        try:
+            await completed(lambda done: submit(lambda result, _: done(error_of(result), None)))
+            ended = True
+        except SheepdogError:
+            ended = True
+            raise
+        finally:
+            if not ended and client is self._client:
+                # Cancelled: what waits for the cluster must not be done later, when the block may be somebody else's.
+                client.open = False
+                self._client = Opener(self._head)
+
+    def _check(self) -> None:
+        if self._head.ended is not None:
+            raise self._head.ended
+
+    def _oid(self, block: int) -> int:
+        self._check()
+        if not 0 <= block < BLOCKS_MAX:
+            raise InvalidParameters(f"block {block} of a hypervolume")
+        return self.vid << 32 | block
+
+
+class _Turn(Waiting):
+    """Somebody who waits to hold the volume, and what keeps the head busy afterwards: a mark that is no index."""
+
+    _marks: Iterator[int] = count(-1, -1)
+
+    def __init__(self, head: BlockDevice) -> None:
+        super().__init__(head, _nobody)
+        self.exact = 0  # that of the head when the turn came
+        self._mark = next(self._marks)
+        self._ended = False
+
+    def wait(self, done: Done) -> None:
+        self.done = done
+        self.start()
+
+    def start(self) -> None:
+        head = self.head
+        if self._ended:
+            return  # nobody waits any more
+        if head.exact:
+            self.exact = head.exact
+            head.busy[self._mark] = []  # no await before: the right is handed on as soon as nothing keeps the head busy
+            self.done(None, None)
+        else:
+            head.claim(self)
+
+    def end(self) -> None:
+        """The head may hand the right on; harmless when the turn never came."""
+        self._ended = True
+        if self._mark in self.head.busy:
+            self.head.release(self._mark)
+
+
+def _nobody(error: Exception | None, data: Any) -> None:  # Any: as Done has it
+    """Nobody waits yet."""
+
+
+class HeldBlocks:
+    """The map while it is held."""
+
+    def __init__(self, head: BlockDevice, client: Opener, turn: int) -> None:
+        self._head = head
+        self._client = client
+        self.turn = turn
+
+    def blocks(self, first: int = 0, last: int = BLOCKS_MAX) -> Sequence[int]:
+        self._check()
+        return [index for index, _ in self._head.map.allocated(first, last)]
+
+    def has(self, block: int) -> bool:
+        self._check()
+        return bool(self._head.owners[block])
+
+    async def add(self, blocks: Collection[int]) -> None:
+        self._check()
+        vid = self._head.vid
+        await self._store([block for block in blocks if self._head.owners[block] != vid], vid)
+
+    async def drop(self, blocks: Collection[int]) -> None:
+        self._check()
+        await self._store([block for block in blocks if self._head.owners[block]], 0)
+
+    async def _store(self, blocks: Sequence[int], owner: int) -> None:
+        if not blocks:
+            return
+        head = self._head
+        if any(block in head.busy for block in blocks):
+            raise InvalidParameters(f"a block of volume {head.label} is being added or removed already")
+        left = len(blocks)
+        worst = 0
+
+        def start(done: Done) -> None:
+            def stored(block: int, result: int) -> None:
+                nonlocal left, worst
+                worst = worst or result
+                head.release(block)
+                left -= 1
+                if not left:
+                    done(error_of(worst), None)
+
+            for block in blocks:
+                head.busy[block] = []
+            head.change_all(dict.fromkeys(blocks, owner), stored, self._client)
+
+        await completed(start)
+
+    def _check(self) -> None:
+        head = self._head
+        if head.ended is not None:
+            raise head.ended
+        if not head.still_exact(self.turn):
+            raise ClusterUnavailable(f"this sheep does not hold volume {head.label} any more")
+
+
+class _Removal:
+    """Blocks that go, so many at a time."""
+
+    def __init__(self, io: ObjectIO, vid: int, blocks: Collection[int], client: Opener) -> None:
+        self._io = io
+        self._vid = vid
+        self._blocks = iter(blocks)
+        self._client = client
+        self._left = 1
+        self._worst = 0
+        self._done: Done = _nobody
+
+    def start(self, done: Done) -> None:
+        self._done = done
+        for _ in range(REMOVALS_MAX):
+            if not self._next():
+                break
+        self._one()
+
+    def _next(self) -> bool:
+        block = next(self._blocks, None)
+        if block is None or self._worst:
+            return False
+        self._left += 1
+        self._io.submit_remove(self._vid << 32 | block, self._removed, client=self._client)
+        return True
+
+    def _removed(self, result: int) -> None:
+        if result != Result.NO_OBJ:
+            self._worst = self._worst or result
+        self._next()
+        self._one()
+
+    def _one(self) -> None:
+        self._left -= 1
+        if not self._left:
+            self._done(error_of(self._worst), None)

@@ -1,0 +1,445 @@
+"""The part of a request that concerns one data object, and requests that consist of many such parts.
+
+A part looks up the owner of its object in the block map:
+
+* the volume's own vid: reads and writes go straight to the object, with no task and no future;
+* 0, a hole: reads return zeros, and a write creates the object;
+* another vid: reads go to that volume's object, and a write copies it first (copy-on-write).
+
+The map in memory is trusted only while it is *exact* (``block_device``). Otherwise the inode decides: a read consults
+the inode first, a write to an own object succeeds only if the inode still names the object afterwards, and every other
+change waits for the map lease. That an object exists proves nothing, because a fault can delay or prevent its removal.
+
+A write that creates an object is complete only when the map entry is stored in the inode. While an index is *busy* with
+that, or is being freed, other changes to it wait. Reads use the old owner until the entry is being stored. From then on
+they wait too, because another gateway may already have seen the entry and written to the new object.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, Protocol, TypeAlias
+
+from sheepdog.contracts.services import Buffer, Done
+from sheepdog.daemon.requests.client import Client
+from sheepdog.daemon.requests.retries import RETRYABLE, Retries
+from sheepdog.daemon.volume_io.block_map import FlatMap, Owners, TreeMap
+from sheepdog.daemon.volume_io.object_io import ObjectIO
+from sheepdog.daemon.volume_io.shared_discards import SharedDiscards
+from sheepdog.errors import TransportError
+from sheepdog.wire.results import Result, error_for
+
+logger = logging.getLogger(__name__)
+
+MiB = 1024 * 1024
+ZEROS = memoryview(bytes(4 * MiB))
+LATE_S = 2.0  # a client may have given up on a change that has waited this long, and repeated it through another sheep
+ANY_CLIENT = Client()  # stands in for the client of a request that changes nothing
+
+ChangeStored: TypeAlias = Callable[[int], None]
+"""Told the result code of one map change; READONLY: it does not count, begin again."""
+
+
+class Disk(Protocol):
+    """The open volume, as its parts see it (``block_device.BlockDevice``)."""
+
+    io: ObjectIO
+    vid: int
+    snapshot: bool
+    look: int  # another number each time that everything known of the volume became void
+    exact: int  # 0, or a number that is another one each time that the map became exact
+    owners: Owners
+    map: FlatMap | TreeMap
+    busy: dict[int, list[Waiting]]
+    changing: set[int]  # busy indexes whose entries are on their way into the inode
+    copies: int
+    policy: int
+    object_bytes: int
+    serving: Callable[[], bool]
+    now: Callable[[], float]
+    ended: Exception | None
+    shared_discards: SharedDiscards
+
+    def log_failure(self, request: str, error: Exception) -> None:
+        """The log says why the client gets an error."""
+
+    def ask(self, part: Read) -> None:
+        """``part.found(owner)`` with what the inode says now."""
+
+    def confirm(self, part: Write) -> None:
+        """The part has ended if the inode names the object that it wrote to; else it starts again."""
+
+    def claim(self, part: Waiting) -> None:
+        """The part starts again when the map is exact here."""
+
+    def doubt(self, part: Waiting, pause_s: float = 0.0) -> None:
+        """The part starts again after the pause, and after the volume was looked at again."""
+
+    def change(self, index: int, owner: int, vid: int, stored: ChangeStored, client: Client) -> None:
+        """The entry of a busy index becomes ``owner``; ``stored(result)`` once that is in the inode of ``vid``."""
+
+    def freed(self, index: int) -> None:
+        """The primary of the object has cleared its entry in the inode."""
+
+    def bytes_of(self, index: int) -> int:
+        """How much of the object lies in the volume."""
+
+    def give_back(self, part: Write) -> bool:
+        """Whether some of the object that the part just copied had been discarded. If so that is given back, and then
+        the part is told that it has ended."""
+
+    def release(self, index: int) -> None:
+        """The index is not busy any more; what waited for it starts."""
+
+    def cut(self, offset: int, length: int) -> Iterator[tuple[int, int, int, int]]:
+        """(index, start in the object, start in the request, bytes) of each part."""
+
+
+class Waiting:
+    """A request, or a part of one, that may have to wait before it can start."""
+
+    __slots__ = ("client", "done", "head", "waits_since")
+
+    def __init__(self, head: Disk, done: Done, client: Client = ANY_CLIENT) -> None:
+        self.head = head
+        self.done = done
+        self.client = client
+        self.waits_since = math.inf
+
+    def start(self) -> None:
+        """One attempt."""
+        raise AssertionError("a request says how it starts")
+
+    def wait_in(self, queue: list[Waiting]) -> None:
+        """The owner of the queue will call ``resume`` or ``fail``."""
+        self.waits_since = min(self.waits_since, self.head.now())
+        queue.append(self)
+
+    def resume(self) -> None:
+        """Starts after a wait. A late change starts only if its client is known to be waiting for it: otherwise it
+        could overwrite what that client has written through another sheep since."""
+        if self.head.now() - self.waits_since < LATE_S or self.client.may_resume():
+            self.start()
+        elif self.client.open and self.client.patient:
+            self.head.doubt(self, LATE_S / 10)
+        else:
+            self.fail(TransportError("the client closed its connection while the request had to wait"))
+
+    def fail(self, error: Exception) -> None:
+        """The client gets the error."""
+        self.head.log_failure(str(self), error)
+        self.done(error, None)
+
+    def __str__(self) -> str:
+        return "a request"
+
+
+class Part(Waiting):
+    """What a request does to one data object."""
+
+    __slots__ = ("begin", "data", "index", "look", "owner", "retries", "vid")
+
+    def __init__(self, head: Disk, index: int, begin: int, data: Buffer, done: Done, client: Client) -> None:
+        self.head = head
+        self.index = index
+        self.begin = begin  # in the object
+        self.data = data
+        self.done = done
+        self.client = client
+        self.waits_since = math.inf
+        self.retries: Retries | None = None
+        self.look = self.vid = self.owner = 0  # what the last attempt went by
+
+    def failed(self, result: int) -> None:
+        """An attempt ended with an error: either another follows, or the request fails."""
+        head, index, now = self.head, self.index, self.head.now()
+        if head.ended is not None:
+            self.fail(head.ended)
+            return
+        changing = index in head.changing
+        outdated = changing or (self.look, self.vid, self.owner) != (head.look, head.vid, head.owners[index])
+        retries = self.retries = self.retries or Retries(now)
+        # The gateway hands back a retryable result only after it has stopped trying, which can take any time.
+        self.waits_since = -math.inf if result in RETRYABLE else min(self.waits_since, now)
+        if not retries.allow(result, now, outdated=outdated, mapped=True):
+            self.fail(error_for(result))
+        elif changing:
+            self.wait_in(head.busy[index])
+        elif outdated or not (self.client.open and (self.client.patient or result not in RETRYABLE)):
+            self.resume()
+        else:
+            head.doubt(self, retries.pause_s)
+
+    def __str__(self) -> str:
+        return f"{type(self).__name__.lower()} at byte {self.index * self.head.object_bytes + self.begin}"
+
+
+class Read(Part):
+    """Bytes of one object."""
+
+    __slots__ = ("length",)
+
+    def __init__(self, head: Disk, index: int, begin: int, length: int, done: Done) -> None:
+        self.head = head
+        self.index = index
+        self.begin = begin
+        self.length = length
+        self.done = done
+        self.client = ANY_CLIENT
+        self.waits_since = math.inf
+        self.retries = None
+
+    def start(self) -> None:
+        head = self.head
+        self.look = head.look
+        vid = self.vid = head.vid
+        owner = self.owner = head.owners[self.index]
+        if owner != vid and self.index in head.changing:
+            self.wait_in(head.busy[self.index])
+        elif owner and (head.exact or (owner == vid and not head.map.frees)):
+            head.io.submit_read(owner << 32 | self.index, self.begin, self.length, self._got)
+        elif head.exact and head.serving():
+            self._hole()
+        else:
+            head.ask(self)
+
+    def found(self, owner: int) -> None:
+        """The inode names ``owner``."""
+        if owner:
+            self.head.io.submit_read(owner << 32 | self.index, self.begin, self.length, self._got)
+        else:
+            self._hole()
+
+    def _hole(self) -> None:
+        length = self.length
+        self.done(None, ZEROS[:length] if length <= len(ZEROS) else bytes(length))
+
+    def _got(self, result: int, data: Any) -> None:  # Any: the bytes on success
+        if result:
+            self.failed(result)
+        elif self.look != self.head.look and self.head.ended is None:
+            self.start()  # it may have waited while this sheep was no member, and gone by the map from before
+        else:
+            self.done(None, data)
+
+
+class Write(Part):
+    """Bytes of one object are replaced."""
+
+    __slots__ = ("exact",)  # of the head, when the last attempt began
+
+    def start(self) -> None:
+        head = self.head
+        index = self.index
+        if index in head.busy:
+            self.wait_in(head.busy[index])
+            return
+        self.look = head.look
+        vid = self.vid = head.vid
+        owner = self.owner = head.owners[index]
+        if owner == vid:
+            self.exact = head.exact
+            head.io.submit_write(
+                vid << 32 | index, self.begin, self.data, self._written, copies=head.copies, policy=head.policy,
+                client=self.client,
+            )  # fmt: skip
+        elif head.exact:
+            self._create()
+        else:
+            head.claim(self)
+
+    def _written(self, result: int, _: object) -> None:
+        head, index = self.head, self.index
+        if result:
+            self.failed(result)
+        elif self.exact and self.exact == head.exact and index not in head.busy and head.owners[index] == self.vid:
+            self.done(None, None)
+        else:
+            head.confirm(self)
+
+    def _create(self) -> None:
+        whole = len(self.data) == self.head.object_bytes
+        self._submit_create(self.begin, self.data, 0 if whole else self.owner)
+
+    def _submit_create(self, begin: int, data: Buffer, source: int) -> None:
+        head, index = self.head, self.index
+        head.busy[index] = []
+        head.io.submit_create(
+            self.vid << 32 | index, begin, data, self._created,
+            cow_oid=source << 32 | index if source else 0, copies=head.copies, policy=head.policy, client=self.client,
+        )  # fmt: skip
+
+    def _created(self, result: int, _: object) -> None:
+        if result:
+            self._stored(result)
+        else:
+            self.head.change(self.index, self.vid, self.vid, self._stored, self.client)
+
+    def _stored(self, result: int) -> None:
+        if result or self.owner in (0, self.vid) or not self.head.give_back(self):
+            self.ended(result)
+
+    def ended(self, result: int) -> None:
+        """The index is not busy any more."""
+        self.head.release(self.index)
+        if result:
+            self.failed(result)
+        else:
+            self.done(None, None)
+
+
+class Zero(Write):
+    """Bytes of one object read as zeros; a hole may stay one."""
+
+    __slots__ = ()
+
+    def start(self) -> None:
+        head = self.head
+        if head.exact and not head.owners[self.index] and self.index not in head.busy:
+            self._hole()
+        else:
+            super().start()
+
+    def _hole(self) -> None:
+        self.done(None, None)
+
+    def _create(self) -> None:
+        if not self.owner or len(self.data) == self.head.object_bytes:
+            self._submit_create(0, b"", 0)  # a new object is all zeros
+        else:
+            super()._create()
+
+
+class ZeroAllocated(Zero):
+    """Bytes of one object read as zeros, and later writes there need no new space."""
+
+    __slots__ = ()
+
+    def _hole(self) -> None:
+        Write.start(self)
+
+
+class Free(Part):
+    """The volume has a hole in place of one object."""
+
+    __slots__ = ()
+
+    def start(self) -> None:
+        head = self.head
+        index = self.index
+        if index in head.busy:
+            self.wait_in(head.busy[index])
+            return
+        if not head.exact:
+            head.claim(self)
+            return
+        self.look, self.vid = head.look, head.vid
+        self.owner = head.owners[index]
+        if not self.owner:
+            self.done(None, None)
+            return
+        head.busy[index] = []
+        head.change(index, 0, self.vid, self._stored, self.client)
+
+    def _stored(self, result: int) -> None:
+        head = self.head
+        if result:
+            head.release(self.index)
+            self.failed(result)
+        elif head.map.frees or self.owner != self.vid:
+            self._freed(0)
+        else:
+            head.io.submit_remove(self.vid << 32 | self.index, self._freed, client=self.client)
+
+    def _freed(self, result: int) -> None:
+        if result and result != Result.NO_OBJ:
+            logger.warning("oid=%06x%08x is left behind: result=0x%02x", self.vid, self.index, result)
+        self.head.release(self.index)
+        self.done(None, None)
+
+
+class ReadAll:
+    """A read over several objects: each part lands in one buffer."""
+
+    __slots__ = ("_buffer", "_done", "_error", "_left")
+
+    def __init__(self, head: Disk, offset: int, length: int, done: Done) -> None:
+        self._buffer = memoryview(bytearray(length))
+        self._done = done
+        self._error: Exception | None = None
+        holes = head.exact and head.serving()
+        cuts = list(head.cut(offset, length))
+        self._left = len(cuts) + 1
+        for index, start, at, count in cuts:
+            if holes and not head.owners[index] and index not in head.changing:
+                self._left -= 1
+            else:
+                Read(head, index, start, count, partial(self._one, at)).start()
+        self._one(0, None, b"")
+
+    def _one(self, at: int, error: Exception | None, data: Any) -> None:  # Any: the bytes on success
+        if error is not None:
+            self._error = self._error or error
+        else:
+            self._buffer[at : at + len(data)] = data
+        self._left -= 1
+        if not self._left:
+            self._done(self._error, None if self._error else self._buffer)
+
+
+class Window(Waiting):
+    """A request of many parts, a bounded number of them in flight. After an error no more are started."""
+
+    __slots__ = ("_error", "_inflight", "_make", "_max", "_parts", "_pumping")
+
+    def __init__(
+        self,
+        head: Disk,
+        parts: Callable[[], Iterator[tuple[type[Part], int, int, Buffer]]],
+        inflight_max: int,
+        done: Done,
+        client: Client,
+    ) -> None:
+        """:param parts: says, once it starts, what to do to which object."""
+        super().__init__(head, done, client)
+        self._make = parts
+        self._parts: Iterator[tuple[type[Part], int, int, Buffer]] | None = None
+        self._max = inflight_max
+        self._error: Exception | None = None
+        self._inflight = 0
+        self._pumping = False
+
+    def start(self) -> None:
+        """The first parts are on their way."""
+        self._parts = self._make()
+        self._pump()
+
+    def start_exact(self) -> None:
+        """As ``start``, for what must know the whole map before it begins."""
+        if self.head.exact:
+            self.start()
+        else:
+            self.head.claim(self)
+
+    def _pump(self) -> None:
+        self._pumping = True  # a part that ends at once must not recurse
+        while self._parts is not None and self._inflight < self._max:
+            part = next(self._parts, None)
+            if part is None or self._error is not None:
+                self._parts = None
+                break
+            kind, index, begin, data = part
+            self._inflight += 1
+            kind(self.head, index, begin, data, self._one, self.client).start()
+        self._pumping = False
+        if self._parts is None and not self._inflight:
+            self.done(self._error, None)
+
+    def _one(self, error: Exception | None, _: object) -> None:
+        self._error = self._error or error
+        self._inflight -= 1
+        if not self._pumping:
+            self._pump()

@@ -1,0 +1,279 @@
+"""Encrypted volumes, by the checks of all volumes and by what is stored of them."""
+
+import functools
+import os
+import random
+import threading
+
+import anyio
+import pytest
+
+from sheepdog.contracts.orders import Orders
+from sheepdog.contracts.services import completed
+from sheepdog.daemon.catalog.volume_keys import VolumeKeys
+from sheepdog.daemon.volume_io.encrypted_commands import EncryptedCommands
+from sheepdog.daemon.volume_io.encryption import PlainVolumes
+from sheepdog.encryption.luks import Header
+from sheepdog.encryption.mark import HEADER_BYTES_MIN
+from sheepdog.encryption.passphrases import Passphrases
+from sheepdog.errors import InvalidParameters, KeyMissing, StoreError
+from sheepdog.testing.fakes.volumes import VolumesKit
+from sheepdog.testing.kits.frontend import ThreadExecutor
+from sheepdog.toolkit.volume_info import info_of
+
+from .conftest import Control
+from .test_kit import GatewayCase
+
+MiB = 1024 * 1024
+BASE = HEADER_BYTES_MIN
+PASSPHRASE = "correct horse"
+
+
+@functools.cache
+def made_header():
+    """A header with its changes and its key: making one takes a while."""
+    header, changes = Header.make(PASSPHRASE.encode(), BASE, random.Random(1).randbytes)
+    material = next(bytes(change.data) for change in changes if change.offset == header.area(0)[0])
+    return header, changes, header.open(0, material, PASSPHRASE.encode())
+
+
+async def put_header(volumes, name):
+    stored = await volumes.open(name)
+    for change in made_header()[1]:
+        await completed(lambda done, change=change: stored.write(change.offset, change.data, done))
+    await stored.aclose()
+
+
+def plain(volumes, io, passphrases=None, *, key=True):
+    keys = VolumeKeys(passphrases)
+    if key:
+        keys.give(made_header()[0].mark, made_header()[2])
+    return PlainVolumes(volumes, io, keys, ThreadExecutor())
+
+
+async def write(volume, offset, data):
+    await completed(lambda done: volume.write(offset, data, done))
+
+
+async def read(volume, offset, length):
+    return bytes(await completed(lambda done: volume.read(offset, length, done)))
+
+
+class EncryptedCase(GatewayCase):
+    def __init__(self, cluster, volumes):
+        super().__init__(cluster, plain(volumes, cluster))
+        self.stored = volumes
+
+    async def create(self, name, size_bytes):
+        await super().create(name, BASE + size_bytes)
+        await put_header(self.stored, name)
+
+    async def resize(self, name, size_bytes):
+        await super().resize(name, BASE + size_bytes)
+
+    def users(self, vid):
+        return self.stored.users(vid)
+
+
+@pytest.fixture(params=["asyncio", "trio"])
+def anyio_backend(request):
+    return request.param
+
+
+class TestEncryptedVolumes(VolumesKit):
+    @pytest.fixture(params=[None, 1], ids=["at-once", "later"])
+    async def case(self, request, make_cluster):
+        return EncryptedCase(*make_cluster(request.param))
+
+
+@pytest.mark.parametrize("seed", range(4))
+async def test_any_ranges_through_two_gateways(make_cluster, seed):
+    """Whatever is written and zeroed at once, byte by byte beside each other, is there as on a plain disk, and nothing
+    of it is stored. Through different gateways neighbours may share a sector, not a block of the cipher."""
+    rng = random.Random(seed)
+    cluster, here = make_cluster(seed)
+    there = Control(cluster, here.spawn).volumes
+    cluster.create_vdi("vm", BASE + 9 * MiB)
+    await put_header(here, "vm")
+    disks = [await plain(volumes, cluster).open("vm") for volumes in (here, here, there)]
+    model = bytearray(9 * MiB)
+
+    async def change(disk, offset, length):
+        kind = rng.randrange(4)
+        if kind == 0:
+            await completed(lambda done: disk.write_zeroes(offset, length, rng.random() < 0.5, done))
+            model[offset : offset + length] = bytes(length)
+        else:
+            data = rng.choice(b"PQRS").to_bytes() * length
+            await write(disk, offset, data)
+            model[offset : offset + length] = data
+
+    for _ in range(30):
+        at = rng.choice([0, 4 * MiB - 3008, 4096 * rng.randrange(2000)])
+        async with anyio.create_task_group() as tasks:
+            for owner in (0, 2):
+                # One gateway has the first 1600 bytes, the other what follows.
+                offset, end = at + (1600 if owner else 0), at + (3200 if owner else 1600)
+                while offset < end:
+                    length = min(rng.choice([1, 3, 16, 100, 512, 700]), end - offset)
+                    tasks.start_soon(change, disks[owner or rng.randrange(2)], offset, length)
+                    offset += length
+        some = rng.randrange(at, at + 3000)
+        assert await read(rng.choice(disks), some, 333) == model[some : some + 333]
+
+    assert await read(disks[0], 0, 9 * MiB) == model
+    stored = cluster.content("vm")
+    assert all(letter * 16 not in stored for letter in (b"P", b"Q", b"R", b"S"))
+
+
+async def test_discards_in_odd_pieces_free_space(make_cluster):
+    """An object that was discarded in pieces of any length is a hole again, and so is one that got zeros."""
+    cluster, stored = make_cluster()
+    cluster.create_vdi("vm", BASE + 8 * MiB)
+    await put_header(stored, "vm")
+    disk = await plain(stored, cluster).open("vm")
+    await write(disk, 0, b"x" * 8 * MiB)
+
+    for begin, end in ((0, 1001), (1001, 1003), (1003, 4 * MiB)):
+        await completed(lambda done, begin=begin, end=end: disk.discard(begin, end - begin, done))
+    await completed(lambda done: disk.write_zeroes(4 * MiB, 4 * MiB, True, done))
+
+    assert list(disk.extents(0, 8 * MiB)) == [(8 * MiB, False)]
+    assert list(cluster.stored_map(cluster.working("vm"))) == [0]
+
+
+async def test_zeros_of_a_guest_do_not_show(make_cluster):
+    """What a guest writes is stored as if it were random, also zeros; that it gives up space is seen."""
+    cluster, stored = make_cluster()
+    cluster.create_vdi("vm", BASE + 4 * MiB)
+    await put_header(stored, "vm")
+    disk = await plain(stored, cluster).open("vm")
+
+    await write(disk, 0, bytes(4096))
+
+    assert bytes(16) not in cluster.content("vm")[BASE : BASE + 4096]
+    assert await read(disk, 0, 4096) == bytes(4096)
+
+
+async def test_locked_volumes(make_cluster, tmp_path):
+    """Without a key the volume is listed as locked and does not open, and the error says what to do. A passphrase where
+    the sheep was told to look unlocks it, also for its snapshots."""
+    cluster, stored = make_cluster()
+    cluster.create_vdi("open", 20 * MiB)
+    cluster.create_vdi("teams/vm", BASE + 5 * MiB)
+    await put_header(stored, "teams/vm")
+    locked = plain(stored, cluster, key=False)
+    by_file = plain(stored, cluster, Passphrases(str(tmp_path)), key=False)
+
+    assert [(info.name, info.size_bytes, info.encrypted, info.locked) for info in await locked.list()] == [
+        ("open", 20 * MiB, False, False),
+        ("teams/vm", 5 * MiB, True, True),
+    ]
+    with pytest.raises(KeyMissing, match=r"--volume-keys.*dog vdi key load"):
+        await locked.open("teams/vm")
+    with pytest.raises(KeyMissing, match="cannot read passphrase file"):
+        await by_file.open("teams/vm")
+    assert stored.users(cluster.working("teams/vm")) == ()
+
+    (tmp_path / "teams").mkdir()
+    (tmp_path / "teams" / "vm").write_text("wrong")
+    with pytest.raises(KeyMissing, match="opens none"):
+        await by_file.open("teams/vm")
+    (tmp_path / "teams" / "vm").write_bytes(b"\xef\xbb\xbf" + PASSPHRASE.encode() + b"\r\n")
+    disk = await by_file.open("teams/vm")
+    await write(disk, 7, b"secret")
+    await cluster.snapshot_vdi("teams/vm", "monday")
+    snapshot = await by_file.open("teams/vm", snapshot="monday")
+
+    assert await read(snapshot, 0, 14) == b"\0" * 7 + b"secret\0"
+    assert [info.locked for info in await by_file.list() if info.encrypted] == [False, False]
+
+
+async def test_slow_passphrases(make_cluster):
+    """While a passphrase is waited for, volumes whose key is known open as ever."""
+    cluster, stored = make_cluster()
+    cluster.create_vdi("vm", BASE + 4 * MiB)
+    await put_header(stored, "vm")
+    asked, answer = threading.Event(), threading.Event()
+
+    class Slow(Passphrases):
+        def of(self, name):
+            asked.set()
+            assert answer.wait(20)
+            return PASSPHRASE.encode()
+
+    keys = VolumeKeys(Slow("/"))
+    volumes = PlainVolumes(stored, cluster, keys, ThreadExecutor())
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(volumes.open, "vm")
+        while not asked.is_set():
+            await anyio.sleep(0.01)
+        keys.give(made_header()[0].mark, made_header()[2])
+        with anyio.fail_after(10):
+            await (await volumes.open("vm")).aclose()
+        answer.set()
+
+
+async def test_guests_own_encryption(make_cluster):
+    """A guest that encrypts its whole disk has a LUKS header at its beginning, too: the volume is what it was."""
+    cluster, stored = make_cluster()
+    cluster.create_vdi("vm", 20 * MiB)
+    own = bytearray(made_header()[1][-1].data)
+    own[own.index(b"sheepdog") : own.index(b"sheepdog") + 8] = bytes(8)
+    volumes = plain(stored, cluster)
+    await write(await volumes.open("vm"), 0, own)
+
+    disk = await volumes.open("vm")
+    assert (disk.info.size_bytes, disk.info.encrypted) == (20 * MiB, False)
+    assert await read(disk, 0, len(own)) == own
+
+
+async def test_damaged_headers(make_cluster):
+    """One copy of the header is enough. Without any the volume is not taken for a plain one."""
+    cluster, stored = make_cluster()
+    cluster.create_vdi("vm", BASE + 4 * MiB)
+    await put_header(stored, "vm")
+    volumes = plain(stored, cluster)
+    await write(await volumes.open("vm"), 0, b"secret")
+    raw = await stored.open("vm")
+
+    await write(raw, 0, os.urandom(4096))
+    assert await read(await volumes.open("vm"), 0, 6) == b"secret"
+    await write(raw, 16384 + 4096, b"?")
+    with pytest.raises(InvalidParameters, match=r"volume vm is encrypted.*damaged in both copies"):
+        await volumes.open("vm")
+
+
+async def test_unreadable_beginning(make_cluster):
+    """A volume whose first bytes cannot be read may be an encrypted one: nobody writes there what a guest means for
+    another place. It can be read, to save the rest."""
+    cluster, stored = make_cluster()
+    cluster.create_vdi("vm", 12 * MiB)
+    volumes = plain(stored, cluster)
+    disk = await volumes.open("vm")
+    await write(disk, 0, b"first")
+    await write(disk, 8 * MiB, b"rest")
+
+    del cluster.objects[cluster.working("vm") << 32]
+    with pytest.raises(StoreError, match="may say that it is encrypted"):
+        await volumes.open("vm")
+    assert await read(await volumes.open("vm", read_only=True), 8 * MiB, 4) == b"rest"
+
+
+async def test_orders_of_front_ends(make_cluster):
+    """A volume that a front end makes larger has the size that was asked for behind its header."""
+    cluster, stored = make_cluster()
+    cluster.create_vdi("vm", BASE + 8 * MiB)
+    cluster.create_vdi("open", 8 * MiB)
+    await put_header(stored, "vm")
+
+    class Plain(Orders):
+        async def resize(self, name, size_bytes):
+            cluster.put_header(cluster.working(name), vdi_size=size_bytes)
+            return info_of(cluster.header(cluster.working(name)))
+
+    orders = EncryptedCommands(Plain(), plain(stored, cluster), cluster.lookup)
+
+    assert (await orders.resize("vm", 10 * MiB)).size_bytes == 10 * MiB
+    assert (await orders.resize("open", 10 * MiB)).size_bytes == 10 * MiB
+    assert cluster.header(cluster.working("vm")).vdi_size == BASE + 10 * MiB

@@ -1,0 +1,268 @@
+"""One volume that several gateways have open is one disk."""
+
+import random
+from functools import partial
+
+import anyio
+import pytest
+
+from sheepdog.contracts.services import completed
+from sheepdog.errors import SheepdogError, VdiNotFound
+from sheepdog.model.ids import is_inode
+from sheepdog.testing.simulation.history import History
+
+from .conftest import Control
+
+MiB = 1024 * 1024
+BLOCK = 4096
+
+
+async def write(volume, offset, data):
+    await completed(lambda done: volume.write(offset, data, done))
+
+
+async def read(volume, offset, length):
+    return bytes(await completed(lambda done: volume.read(offset, length, done)))
+
+
+@pytest.fixture
+def make_gateways(make_cluster):
+    """``cluster, gateways = make_gateways(count, seed)``."""
+
+    def make(count, seed=None, **options):
+        cluster, first = make_cluster(seed, **options)
+        return cluster, [first, *(Control(cluster, first.spawn).volumes for _ in range(count - 1))]
+
+    return make
+
+
+async def test_live_migration(make_gateways):
+    """The destination opened the disk early: what the source writes until its end is there, and all around it too."""
+    cluster, (here, there) = make_gateways(2)
+    cluster.create_vdi("vm", 16 * MiB)
+    await write(await here.open("vm"), 0, b"template")
+    await cluster.snapshot_vdi("vm", "gold")
+    source, destination = await here.open("vm"), await there.open("vm")
+
+    await write(source, 0, b"S" * 4)  # a copy of the snapshot's object
+    await write(source, 8 * MiB, b"S" * 8192)  # and a new one
+    await source.aclose()
+    assert await read(destination, 0, 8) == b"SSSSlate"
+    assert await read(destination, 8 * MiB, 4) == b"SSSS"
+    await write(destination, 8 * MiB, b"D" * 4096)
+    await write(destination, 12 * MiB, b"D")
+
+    assert await read(destination, 8 * MiB + 4095, 2) == b"DS"
+    assert cluster.content("vm")[12 * MiB] == ord("D")
+
+
+async def test_closed_while_an_object_is_made(make_gateways, monkeypatch):
+    """A guest's connection breaks while it writes, and it connects again: nobody else may change the map until what was
+    begun has ended, and all of it counts."""
+    cluster, (here, there) = make_gateways(2)
+    cluster.create_vdi("vm", 16 * MiB)
+    first, other = await here.open("vm"), await there.open("vm")
+    held, real = [], cluster.submit_create
+
+    def submit_create(oid, offset, data, done, **options):
+        if not held:
+            real(oid, offset, data, lambda *answer: held.append(lambda: done(*answer)), **options)
+        else:
+            real(oid, offset, data, done, **options)
+
+    monkeypatch.setattr(cluster, "submit_create", submit_create)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(write, first, 0, b"a")
+        while not held:
+            await anyio.lowlevel.checkpoint()
+        await first.aclose()
+        again = await here.open("vm")
+        tasks.start_soon(write, other, 8 * MiB, b"b")
+        await anyio.sleep(0.3)
+        assert not cluster.stored_map(cluster.working("vm"))
+
+        held[0]()
+
+    assert [await read(volume, 0, 1) for volume in (again, other)] == [b"a"] * 2
+    assert await read(again, 8 * MiB, 1) == b"b"
+
+
+async def test_alone_nothing_is_asked(make_gateways):
+    """Where one gateway has the volume open, holes cost no request and the map is not read again."""
+    cluster, (here, _) = make_gateways(2)
+    cluster.create_vdi("vm", 64 * MiB)
+    volume = await here.open("vm")
+    await write(volume, 0, b"x")
+    cluster.log.clear()
+
+    assert await read(volume, 32 * MiB, 10) == bytes(10)
+    assert volume.extents(0, 8 * MiB) == [(4 * MiB, True), (4 * MiB, False)]
+    await write(volume, 10, b"y")
+
+    assert cluster.log == [("write", cluster.working("vm") << 32)]
+
+
+async def test_extents_without_the_right(make_gateways):
+    """Who does not know the map for certain calls nothing a hole."""
+    cluster, (here, there) = make_gateways(2)
+    cluster.create_vdi("vm", 64 * MiB)
+    first, second = await here.open("vm"), await there.open("vm")
+    await write(first, 0, b"x")
+
+    assert second.extents(0, 64 * MiB) == [(64 * MiB, True)]
+    await first.aclose()
+    await write(second, 8 * MiB, b"x")
+    assert second.extents(0, 12 * MiB) == [(4 * MiB, True), (4 * MiB, False), (4 * MiB, True)]
+
+
+async def test_others_write_before_the_map_is_stored(make_gateways, monkeypatch):
+    """Others may write to a new object before the gateway that made it hears that the map names it. What they wrote is
+    no hole there."""
+    cluster, (here, there) = make_gateways(2)
+    cluster.create_vdi("vm", 16 * MiB)
+    first, second = await here.open("vm"), await there.open("vm")
+    answers, found, real = [], [], cluster.submit_write
+
+    def submit_write(oid, offset, data, done, **options):
+        real(oid, offset, data, (lambda *answer: answers.append((done, answer))) if is_inode(oid) else done, **options)
+
+    async def read_here(offset, length):
+        found.append(await read(first, offset, length))
+
+    monkeypatch.setattr(cluster, "submit_write", submit_write)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(write, first, 0, b"a")
+        while not answers:
+            await anyio.lowlevel.checkpoint()
+        assert await read(second, 0, 1) == b"a"
+        await write(second, BLOCK, b"b")
+
+        assert first.extents(0, 8 * MiB) == [(4 * MiB, True), (4 * MiB, False)]
+        tasks.start_soon(read_here, BLOCK, 1)
+        tasks.start_soon(read_here, BLOCK, 4 * MiB)
+        await anyio.wait_all_tasks_blocked()
+        ((done, answer),) = answers
+        done(*answer)
+
+    assert [data[:1] for data in found] == [b"b", b"b"]
+
+
+async def test_right_that_comes_back(make_gateways, monkeypatch):
+    """A snapshot brings the right back to the gateway that was about to give it: who waits gets it nevertheless."""
+    cluster, (here, there) = make_gateways(2)
+    cluster.create_vdi("vm", 16 * MiB)
+    await here.open("vm")
+    second = await there.open("vm")
+    real, given = cluster.gateways[0].give_map, []
+
+    async def give_map(vid):
+        given.append(vid)
+        if len(given) > 1:
+            await real(vid)
+
+    monkeypatch.setattr(cluster.gateways[0], "give_map", give_map)
+    with anyio.fail_after(10):
+        await write(second, 0, b"x")
+
+    assert len(given) == 2
+
+
+async def test_deleted_for_everybody(make_gateways):
+    """A deletion ends the volume at each gateway at once, also for requests that wait."""
+    cluster, gateways = make_gateways(3)
+    vid = cluster.create_vdi("vm", 16 * MiB)
+    volumes = [await gateway.open("vm") for gateway in gateways]
+    cluster.delete_vdi(vid)
+    cluster.create_vdi("vm", 16 * MiB)
+
+    for volume in volumes:
+        with pytest.raises(VdiNotFound):
+            await write(volume, 0, b"x")
+        with pytest.raises(VdiNotFound):
+            await read(volume, 0, 1)
+    assert not any(cluster.content("vm"))
+
+
+async def test_a_gateway_that_was_away(make_gateways):
+    """A gateway that was no member for a while believes nothing that it knew, and goes on with the present volume."""
+    cluster, (here, there) = make_gateways(2)
+    cluster.create_vdi("vm", 16 * MiB)
+    volume = await here.open("vm")
+    assert await read(volume, 0, 1) == b"\0"
+
+    control = cluster.gateways[0]
+    control.member = False
+    await control.give_map(cluster.working("vm"))
+    other = await there.open("vm")
+    await write(other, 0, b"1")
+    cluster.gateways.remove(control)  # it does not hear of the snapshot
+    await cluster.snapshot_vdi("vm", "s")
+    await write(other, 0, b"2")
+    cluster.gateways.append(control)
+    here.rejoined()
+    control.member = True
+
+    assert await read(volume, 0, 1) == b"2"
+    assert volume.shared.head.vid == cluster.working("vm")
+
+
+@pytest.mark.parametrize("seed", range(12))
+async def test_random_requests_have_an_order(make_gateways, seed, monkeypatch):
+    """Whatever clients of three gateways write, free, and read at once, with snapshots and reopenings in between: each
+    read is explained by some order of the writes."""
+    monkeypatch.setattr("sheepdog.daemon.volume_io.block_device.HOLD_S", 0.001)
+    chance = random.Random(seed)
+    cluster, gateways = make_gateways(3, seed, shift=16)
+    history = History()
+    objects, blocks, size = 5, 3, 1 << 16  # of each object the first blocks
+    cluster.create_vdi("vm", objects * size)
+    values = iter(range(1, 1 << 30))
+
+    async def client(gateway, rounds):
+        volume = await gateway.open("vm")
+        for _ in range(rounds):
+            index, block = chance.randrange(objects), chance.randrange(blocks)
+            at, name = index * size + block * BLOCK, index * blocks + block
+            action = chance.random()
+            if action < 0.45:
+                began = history.now()
+                data = await read(volume, at, 8)
+                history.read(name, began, int.from_bytes(data, "little"))
+            elif action < 0.85:
+                value = next(values)
+                written = history.begin(name, value)
+                await write(volume, at, value.to_bytes(8, "little"))
+                history.acknowledged(written)
+            elif action < 0.93:
+                freed = [history.begin(index * blocks + each, 0) for each in range(blocks)]
+                await completed(partial(volume.discard, index * size, size))
+                for written in freed:
+                    history.acknowledged(written)
+            elif action < 0.96:
+                await volume.aclose()
+                volume = await gateway.open("vm")
+            else:
+                await cluster.snapshot_vdi("vm", f"s{next(values)}")
+        await volume.aclose()
+
+    with anyio.fail_after(60):
+        async with anyio.create_task_group() as tasks:
+            for gateway in gateways:
+                for _ in range(2):
+                    tasks.start_soon(client, gateway, 60)
+
+
+async def test_failing_look_ends_in_an_error(make_gateways):
+    """When the volume cannot be read after a snapshot, requests get that error, and later ones try again."""
+    cluster, (here, _) = make_gateways(2)
+    cluster.create_vdi("vm", 16 * MiB)
+    volume = await here.open("vm")
+    await write(volume, 0, b"x")
+    cluster.faults += [("read", 0x03)] * 2
+
+    await cluster.snapshot_vdi("vm", "s")
+    with pytest.raises(SheepdogError):
+        await read(volume, 0, 1)
+    cluster.faults.clear()
+
+    assert await read(volume, 0, 1) == b"x"
