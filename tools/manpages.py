@@ -46,14 +46,14 @@ sheep \\- storage daemon of Sheepdog
 .SH DESCRIPTION
 Sheepdog is a distributed block store for virtual machines. Each host runs
 .BR sheep ;
-together they keep volumes in several copies, and serve them to QEMU and others.
+together they store volumes redundantly and serve them to QEMU and other clients.
 .PP
 .B sheep init
-makes a host the first one of a new cluster, and
+creates a new cluster on a host, and
 .B sheep join
-a member of one. Both write the configuration and start the sheep; with
+adds a host to an existing cluster. Both write the configuration and start the sheep; with
 .B \\-\\-help
-they list their options. A directory of that name is
+they list their options. To use a directory with such a name, write
 .IR ./init .
 .PP
 .I PATH
@@ -63,7 +63,7 @@ by default. With
 .IR BASE , D1 [, D2 ...]
 metadata is in
 .I BASE
-and objects are only in the directories behind it. Each is made if only its last component is missing.
+and objects are only in the directories that follow it. Each is created if only its last component is missing.
 .PP
 Options may follow
 .IR PATH ,
@@ -74,19 +74,19 @@ SHEEP_END = """\
 .SH SIGNALS
 .TP
 .B SIGTERM
-finish what is in flight, leave the cluster, and end
+finish the requests in flight, leave the cluster, and exit
 .TP
 .B SIGHUP
-rename the log and begin a new one
+rotate the log
 .SH EXIT STATUS
 .TP
 .B 0
-an orderly end; without
+clean shutdown; without
 .B \\-f
-the sheep in the background is a member of its cluster, or waits for others
+the sheep runs in the background and has joined its cluster or is waiting for other nodes
 .TP
 .B 1
-wrong usage, or it could not start; the reason is on stderr
+usage error, or the sheep could not start; the reason is on stderr
 .SH FILES
 .TP
 .I PATH/sheep.log
@@ -116,28 +116,27 @@ dog \\- administration of a Sheepdog cluster
 .RI [ ARGUMENT ]...
 .SH DESCRIPTION
 .B dog
-talks to one sheep, and through it to the cluster. Options may stand anywhere, and long ones may be shortened to a
+talks to one sheep, and through it to the cluster. Options may appear anywhere, and long ones may be shortened to a
 unique prefix.
 .B \\-h
-behind a subcommand prints its usage.
+after a subcommand prints its usage.
 """
 
 DOG_END = """\
 .SH ENVIRONMENT
 .TP
 .BR SHEEPDOG_DOG_ADDR ", " SHEEPDOG_DOG_PORT
-what
+the defaults of
 .B \\-a
 and
 .B \\-p
-are when they are not given
 .SH EXIT STATUS
 .TP
 .B 0
 success
 .TP
 .B 1
-refused, or the thing does not exist
+the cluster refused the request, or its target does not exist
 .TP
 .B 2
 no connection, or an error of dog itself
@@ -149,7 +148,7 @@ the key exists
 no such key or vdi
 .TP
 .B 64
-wrong command line
+usage error
 .TP
 .B 255
 refused by the daemon

@@ -44,7 +44,7 @@ def test_help(words: tuple[str, ...]) -> None:
         "",
         "Available commands:",
     ]
-    assert lines[4] == "  vdi check               compare the copies of a vdi and repair them"
+    assert lines[4] == "  vdi check               compare the replicas of a volume and repair them"
     assert [line.split()[:2] for line in lines[4 : 4 + len(COMMANDS)]] == [[row.family, row.name] for row in COMMANDS]
     rest = lines[4 + len(COMMANDS) :]
     assert [line.split()[0] for line in rest[: len(SINGLE)]] == [row.family for row in SINGLE]
@@ -129,9 +129,9 @@ def test_usage_block() -> None:
         "Available subcommands:\n"
         "  set                     change the number of virtual nodes\n"
         "Options:\n"
-        "  -a, --address           sheep to contact\n"
-        "  -p, --port              its TCP port\n"
-        "  -h, --help              this text\n"
+        "  -a, --address           address of the sheep\n"
+        "  -p, --port              TCP port of the sheep\n"
+        "  -h, --help              show this help\n"
     )
 
 
@@ -141,7 +141,7 @@ def test_usage_with_nested_words_and_long_names() -> None:
     snapshot_usage = dog("vdi", "snapshot").stdout.decode()
 
     assert object_usage.startswith("Usage: dog vdi object {location|map|dump-inode} [-i index] [-s snapshot] [-a ")
-    assert "\n  -R, --reduce-identical-snapshotsno snapshot" in snapshot_usage
+    assert "\n  -R, --reduce-identical-snapshotsskip the" in snapshot_usage
     raw_at = next(at for at, line in enumerate(snapshot_usage.split("\n")) if line.startswith("  -r, --raw"))
     assert snapshot_usage.split("\n")[raw_at + 1].startswith(" " * 26)
 

@@ -13,55 +13,70 @@ OPTIONS = (
     Option("c", "cluster", "DRIVER", "cluster driver and its options"),
     Option("D", "directio", "", "bypass the page cache for data objects"),
     Option("f", "foreground", "", "stay in the foreground"),
-    Option("g", "gateway", "", "store no objects"),
-    Option("h", "help", "", "this text"),
+    Option("g", "gateway", "", "run as a gateway that stores no objects"),
+    Option("h", "help", "", "show this help"),
     Option("i", "ioaddr", "LIST", "second network for traffic between sheep"),
-    Option("j", "journal", "LIST", "journal writes"),
+    Option("j", "journal", "LIST", "enable the write journal"),
     Option("l", "log", "LIST", "log level, format, directory and destination"),
-    Option("n", "nosync", "", "do not wait for the disk"),
-    Option("p", "port", "PORT", "TCP port (7000)"),
+    Option("n", "nosync", "", "do not flush writes to disk; a power loss can lose data"),
+    Option("p", "port", "PORT", "TCP port (default 7000)"),
     Option("P", "pidfile", "PATH", "write the process id to a file"),
-    Option("r", "http", "LIST", "serve objects by HTTP", repeats=True),
-    Option("R", "recovery", "LIST", "slow recovery down"),
-    Option("u", "upgrade", "", "upgrade an older store layout, or say how to"),
+    Option("r", "http", "LIST", "serve S3 and Swift objects over HTTP", repeats=True),
+    Option("R", "recovery", "LIST", "throttle recovery"),
+    Option("u", "upgrade", "", "upgrade an older store layout, or print the steps to upgrade it"),
     Option("v", "version", "", "print the version"),
     Option("V", "vnodes", "NUMBER", "fixed number of virtual nodes"),
-    Option("w", "wq-threads", "LIST", "fixed numbers of threads"),
-    Option("W", "wildcard-recovery", "", "ask every node in the first recovery"),
-    Option("x", "max-dynamic-threads", "NUMBER", "most threads of a pool"),
+    Option("w", "wq-threads", "LIST", "accepted for compatibility; the thread counts are only logged"),
+    Option("W", "wildcard-recovery", "", "query every node for objects during the first recovery"),
+    Option("x", "max-dynamic-threads", "NUMBER", "maximum number of worker threads"),
     Option("y", "myaddr", "ADDRESS", "address announced to other sheep"),
     Option("z", "zone", "NUMBER", "failure zone"),
 )  # fmt: skip
 
 # Additions of this implementation; they have no letters.
 EXTENSIONS = (
-    Option("", "config", "FILE", "take options from a TOML file, too; those given here outweigh it"),
+    Option("", "config", "FILE", "read options from a TOML file; the command line overrides it"),
     Option("", "store", "NAME", "store plugin"),
     Option("", "redundancy", "NAME", "erasure code plugin"),
-    Option("", "transport", "NAME[:OPTIONS]", "transport plugin (tcp); tls:cert=FILE encrypts, and asks who is there"),
-    Option("", "nbd", "[HOST:]PORT", "serve volumes by NBD at [HOST:]PORT or unix:PATH; may be repeated", repeats=True),
     Option(
-        "", "local-access", "MODE", "socket: local programs need a Unix socket or a certificate; loopback: they do not"
+        "", "transport", "NAME[:OPTIONS]", "transport plugin (default tcp); tls:cert=FILE encrypts and authenticates"
     ),
-    Option("", "metrics", "[HOST:]PORT", "tell Prometheus what the sheep does; for this host alone without HOST"),
-    Option("", "traces", "URL[,every=N]", "tell an OpenTelemetry collector what becomes of one of N requests (1000)"),
-    Option("", "web", "[HOST:]PORT", "show a web page of the cluster; to this host alone without HOST"),
     Option(
-        "", "frontend", "NAME[:OPTIONS]", "serve volumes by another front end plugin; may be repeated", repeats=True
+        "", "nbd", "[HOST:]PORT", "serve volumes over NBD at [HOST:]PORT or unix:PATH; may be repeated", repeats=True
     ),
-    Option("", "processes", "", "a sheep in a process of its own for each of several PATHs, at ports from PORT on"),
-    Option("", "recovery-delay", "SECONDS", "wait before moving data when a node left, it may be back soon (0)"),
-    Option("", "resume-after", "SECONDS", "after an outage, go on without absent nodes if no data is lost (0: never)"),
-    Option("", "disk-vnodes", "", "vnodes belong to disks, in proportion to their sizes; for every sheep of a cluster"),
+    Option(
+        "", "local-access", "MODE", "socket: local clients need a Unix socket or a certificate; loopback: they do not"
+    ),
+    Option("", "metrics", "[HOST:]PORT", "serve Prometheus metrics; on loopback only unless HOST is given"),
+    Option(
+        "", "traces", "URL[,every=N]", "send a trace of one in N requests to an OpenTelemetry collector (default 1000)"
+    ),
+    Option("", "web", "[HOST:]PORT", "serve the cluster's web page; on loopback only unless HOST is given"),
+    Option(
+        "",
+        "frontend",
+        "NAME[:OPTIONS]",
+        "serve volumes through another front end plugin; may be repeated",
+        repeats=True,
+    ),
+    Option("", "processes", "", "run one sheep process per PATH, on consecutive ports from PORT"),
+    Option("", "recovery-delay", "SECONDS", "seconds to wait for a node that left before recovery starts (default 0)"),
+    Option(
+        "",
+        "resume-after",
+        "SECONDS",
+        "seconds after an outage to resume without absent nodes, if no data is lost (0: never)",
+    ),
+    Option("", "disk-vnodes", "", "assign vnodes to disks in proportion to their size; set it on every sheep or none"),
     Option("", "volume-keys", "PATH|command:PROGRAM", "passphrases of encrypted volumes"),
-    Option("", "scrub", "LIST", "how often and how fast to look for corrupt objects"),
+    Option("", "scrub", "LIST", "interval and read rate of the scrub, which detects corrupt objects"),
 )
 
 ALL_OPTIONS = OPTIONS + EXTENSIONS
 
 SETUP = {
-    "init": "makes this host the first one of a new cluster; see 'sheep init --help'",
-    "join": "makes this host a member of a cluster; see 'sheep join --help'",
+    "init": "creates a new cluster on this host; see 'sheep init --help'",
+    "join": "adds this host to an existing cluster; see 'sheep join --help'",
 }
 """Commands, where they are the first word; a directory of that name is ``./init``."""
 
@@ -75,13 +90,13 @@ Example:
 \t$ sheep -b 192.168.1.1 /srv/sheep
 """,
     "cluster": """\
--c DRIVER[:OPTIONS]   how sheep find each other
+-c DRIVER[:OPTIONS]   cluster driver, which tracks membership
 Examples:
 \t$ sheep -c local /srv/sheep
 \t$ sheep -c zookeeper:10.0.0.1:2181,10.0.0.2:2181/prod,timeout=3000 /srv/sheep
 """,
     "config": """\
---config FILE   options by their long names, PATH as directory and disks
+--config FILE   keys are the long option names; directory and disks replace PATH
 Example:
 \t$ cat /etc/sheepdog/sheep.toml
 \tcluster = "zookeeper:10.0.0.1:2181,10.0.0.2:2181/prod"
@@ -92,13 +107,13 @@ Example:
 \t$ sheep --config /etc/sheepdog/sheep.toml
 """,
     "ioaddr": """\
--i host=ADDRESS[,port=PORT]   listen here for other sheep, too (port 7000)
+-i host=ADDRESS[,port=PORT]   also listen here for other sheep (default port 7000)
 Example:
 \t$ sheep -i host=10.1.0.5,port=7001 /srv/sheep
 """,
     "journal": """\
--j size=SIZE[,dir=DIRECTORY][,skip]   journal writes in files of SIZE together (at least 64M);
-skip: do not replay what a crash left
+-j size=SIZE[,dir=DIRECTORY][,skip]   write journal with a total size of SIZE (at least 64M);
+skip: do not replay the journal after a crash
 Example:
 \t$ sheep -j size=256M,dir=/ssd/journal /srv/sheep
 """,
@@ -112,7 +127,7 @@ Example:
 """,
     "http": """\
 -r host=HOST,port=PORT,buffer=SIZE,swift,s3   in any order, all optional
-anonymous, anonymous=read: clients without keys may change, or only read, every object
+anonymous, anonymous=read: give clients without keys write, or read-only, access to every object
 The port speaks HTTP, and FastCGI to a web server.
 Example:
 \t$ sheep -r host=localhost,port=8000,buffer=32M,swift /srv/sheep
@@ -123,15 +138,15 @@ Example:
 \t$ sheep -R max=50,interval=1000 /srv/sheep
 """,
     "scrub": """\
---scrub interval=TIME,rate=MB/s   look at everything stored once in so long (7d), reading at most so much (32)
-TIME: seconds, or a number with s, m, h or d; 0: only when 'dog node scrub start' asks for it
+--scrub interval=TIME,rate=MB/s   scrub all objects once per TIME (default 7d), at up to this rate (default 32)
+TIME: seconds, or a number with s, m, h or d; 0: scrub only on 'dog node scrub start'
 Example:
 \t$ sheep --scrub interval=14d,rate=50 /srv/sheep
 """,
     "volume-keys": """\
 --volume-keys FILE              the passphrase of all encrypted volumes
---volume-keys DIRECTORY         a file for each volume, by its name
---volume-keys command:PROGRAM   PROGRAM prints the passphrase; {} in its words is the name of the volume
+--volume-keys DIRECTORY         one passphrase file per volume, named after the volume
+--volume-keys command:PROGRAM   PROGRAM prints the passphrase; {} in its arguments becomes the volume name
 Examples:
 \t$ sheep --volume-keys /etc/sheepdog/keys /srv/sheep
 \t$ sheep --volume-keys 'command:vault kv get -field=passphrase secret/sheepdog/{}' /srv/sheep
@@ -142,12 +157,12 @@ Example:
 \t$ sheep -V 100 /srv/sheep
 """,
     "myaddr": """\
--y ADDRESS   address that other sheep and clients reach this one at
+-y ADDRESS   address at which other sheep and clients reach this sheep
 Example:
 \t$ sheep -y 192.168.1.1 /srv/sheep
 """,
     "zone": """\
--z NUMBER   failure zone, 0 to 4294967295; no two copies of an object are in one zone
+-z NUMBER   failure zone, 0 to 4294967295; the replicas of an object go to different zones
 Example:
 \t$ sheep -z 1 /srv/sheep
 """,

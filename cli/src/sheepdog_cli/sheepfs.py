@@ -21,15 +21,15 @@ TRY = "Try 'sheepfs --help' for help."
 USAGE = "Usage: sheepfs [OPTION]... [HOST:PORT] MOUNTPOINT"
 
 OPTIONS = (
-    Option("a", "address", "address", "sheep to contact (default 127.0.0.1)"),
-    Option("p", "port", "port", "its TCP port (default 7000)"),
+    Option("a", "address", "address", "address of the sheep (default 127.0.0.1)"),
+    Option("p", "port", "port", "TCP port of the sheep (default 7000)"),
     Option("f", "foreground", "", "stay in the foreground, with messages on stderr"),
-    Option("d", "debug", "", "print what the kernel asks; stays in the foreground"),
-    Option("k", "pagecache", "", "the kernel may keep what volumes held"),
-    Option("", "objectcache", "", "taken for scripts that give it; there is no such cache"),
-    Option("o", "options", "option,...", "as those of mount(8), such as allow_other or uid=USER"),
+    Option("d", "debug", "", "print FUSE requests; implies --foreground"),
+    Option("k", "pagecache", "", "let the kernel cache volume data"),
+    Option("", "objectcache", "", "accepted for compatibility; has no effect"),
+    Option("o", "options", "option,...", "mount(8) options, such as allow_other or uid=USER"),
     CERTIFICATE,
-    Option("h", "help", "", "this text"),
+    Option("h", "help", "", "show this help"),
 )
 
 
@@ -61,7 +61,7 @@ def run(argv: Sequence[str]) -> int:
         if len(places) == 2:
             values.apply(chosen, "", "a", "address", places.pop(0))
         if len(places) != 1:
-            complain("A mount point is needed" if not places else f"There is no use for {places[-1]}")
+            complain("A mount point is required" if not places else f"Unexpected argument {places[-1]}")
             complain(TRY)
             return 1
         given += [name for name in ("pagecache", "debug") if name in chosen]

@@ -74,59 +74,67 @@ _PLACE = re.compile(r"<[^>]+>|\[\w+\]")  # <vdiname>, <a name of store format>, 
 RAW_HELP = "raw output: no headings, sizes in bytes,\n" + " " * 26 + "words separated by single blanks"
 
 COMMON = {
-    "a": Option("a", "address", "address", "sheep to contact"),
-    "p": Option("p", "port", "port", "its TCP port"),
+    "a": Option("a", "address", "address", "address of the sheep"),
+    "p": Option("p", "port", "port", "TCP port of the sheep"),
     "r": Option("r", "raw", "", RAW_HELP),
-    "v": Option("v", "verbose", "", "print more"),
+    "v": Option("v", "verbose", "", "print more detail"),
     "T": Option("T", "time", "", "print the elapsed time at the end"),
-    "h": Option("h", "help", "", "this text"),
+    "h": Option("h", "help", "", "show this help"),
 }
 
-CERTIFICATE = Option("", "certificate", "file", "show this certificate to the sheep, and speak TLS")
+CERTIFICATE = Option("", "certificate", "file", "connect with TLS and present this certificate")
 JSON = Option("", "json", "", "print one JSON document")
-REDUNDANCY = Option("", "redundancy", "name", "the plugin that makes the strips, where several can")
+REDUNDANCY = Option("", "redundancy", "name", "erasure code plugin to use, if several are installed")
 HTTP_USER = (
-    Option("", "account", "account", "whose containers the user sees; s3 unless said"),
-    Option("", "access-key", "key", "the user's, instead of a drawn one"),
-    Option("", "secret-file", "file", "has the secret key, instead of a drawn one; - for stdin"),
-    Option("", "read-only", "", "the user may change nothing"),
+    Option("", "account", "account", "account whose containers the user can access (default s3)"),
+    Option("", "access-key", "key", "access key to use (default: a random one)"),
+    Option("", "secret-file", "file", "read the secret key from a file, or - for stdin (default: a random one)"),
+    Option("", "read-only", "", "give the user read-only access"),
 )
-LABEL = Option("", "label", "key[=value]", "the vdis with that label; may be repeated", repeats=True)
-NEW_LABEL = Option("", "label", "key[=value]", "put that label on the vdi; may be repeated", repeats=True)
+LABEL = Option("", "label", "key[=value]", "select the volumes with this label; may be repeated", repeats=True)
+NEW_LABEL = Option("", "label", "key[=value]", "add this label to the volume; may be repeated", repeats=True)
 LIMITS = (
-    Option("", "iops", "number", "requests per second; none for no limit"),
-    Option("", "bandwidth", "size", "bytes per second, as 50M; none for no limit"),
-    Option("", "burst", "time", "what is not used is saved up for so long, as 10s"),
+    Option("", "iops", "number", "requests per second, or none for no limit"),
+    Option("", "bandwidth", "size", "bytes per second, such as 50M, or none for no limit"),
+    Option("", "burst", "time", "let unused allowance accumulate for this long, such as 10s"),
 )
 RETENTION = (
-    Option("", "hourly", "number", "keep the last of each of so many hours"),
-    Option("", "daily", "number", "of so many days"),
-    Option("", "weekly", "number", "of so many weeks"),
-    Option("", "monthly", "number", "of so many months"),
-    Option("", "yearly", "number", "of so many years"),
-    Option("", "last", "number", "keep so many, whenever they were made"),
+    Option("", "hourly", "number", "keep the newest of each hour, for this many hours"),
+    Option("", "daily", "number", "keep the newest of each day, for this many days"),
+    Option("", "weekly", "number", "keep the newest of each week, for this many weeks"),
+    Option("", "monthly", "number", "keep the newest of each month, for this many months"),
+    Option("", "yearly", "number", "keep the newest of each year, for this many years"),
+    Option("", "last", "number", "keep this many of the newest, regardless of age"),
 )
 EVERY = (
-    Option("", "every", "period", "hour, day, week, month, year, or a time such as 15m"),
-    Option("", "at", "time", "as 02:30; 'sun 02:30' in a week, '15 02:30' in a month, :30 in an hour"),
-    Option("", "skip-missed", "", "what was due while nothing ran is not made up for"),
+    Option("", "every", "period", "period: hour, day, week, month, year, or a duration such as 15m"),
+    Option("", "at", "time", "when to run: :30 (hourly), 02:30 (daily), 'sun 02:30' (weekly), '15 02:30' (monthly)"),
+    Option("", "skip-missed", "", "do not catch up on runs missed while the cluster was down"),
 )
-TOGETHER = Option("", "together", "", "the snapshots of all these vdis are of one moment")
-OF_CLUSTER = Option("", "cluster", "id", "only the backups of this cluster, where several share the place")
-REPLACED = Option("", "replaced", "", "let the last backup of an earlier volume with the same name expire too")
-ENDPOINT = Option("", "endpoint", "url", "the S3 server; else as AWS_ENDPOINT_URL or the files of AWS tools say")
-DRY_RUN = Option("", "dry-run", "", "say what is wrong and repair nothing")
+TOGETHER = Option("", "together", "", "make the snapshots crash-consistent across the volumes")
+OF_CLUSTER = Option("", "cluster", "id", "use only this cluster's backups, if several clusters share the repository")
+REPLACED = Option("", "replaced", "", "also expire the last backup of an earlier volume with the same name")
+ENDPOINT = Option(
+    "", "endpoint", "url", "URL of the S3 server (default: AWS_ENDPOINT_URL or the AWS configuration files)"
+)
+DRY_RUN = Option("", "dry-run", "", "report problems without repairing them")
 
-AS_IT_IS = Option("", "raw", "", "write the file as it is, also a qcow2 or a compressed one")
-ENCRYPTED = Option("", "encrypted", "", "encrypt what is in the vdi")
-AS_STORED = Option("", "encrypted", "", "not what is in an encrypted vdi, but the LUKS2 disk that it is")
-LINKED = Option("", "linked", "", "read also the other files that the image names, as its backing file")
-FORMAT = Option("", "format", "format", "raw, qcow2, vmdk, vhdx, ... instead of what the file says")
-WRITTEN = Option("", "format", "format", "raw, qcow2, vmdk, vhdx, vdi or vhd, instead of what the file's name says")
-REPLACE = Option("f", "force", "", "replace a file, and try it also where space may be short")
-ANEW = Option("f", "force", "", "begin anew what was killed")
-PASSPHRASE = Option("", "passphrase-file", "file", "has the passphrase; also directory, command:PROGRAM")
-NEW_PASSPHRASE = Option("", "new-passphrase-file", "file", "has the new passphrase, likewise")
+AS_IT_IS = Option("", "raw", "", "write the input unchanged, even if it is a qcow2 or compressed file")
+ENCRYPTED = Option("", "encrypted", "", "encrypt the volume")
+AS_STORED = Option("", "encrypted", "", "transfer the LUKS2 image of an encrypted volume instead of its plaintext")
+LINKED = Option("", "linked", "", "also read files that the image refers to, such as its backing file")
+FORMAT = Option(
+    "", "format", "format", "image format: raw, qcow2, vmdk, vhdx, ... (default: detected from the content)"
+)
+WRITTEN = Option(
+    "", "format", "format", "image format: raw, qcow2, vmdk, vhdx, vdi or vhd (default: from the file name)"
+)
+REPLACE = Option("f", "force", "", "overwrite an existing file, and skip the check for free space")
+ANEW = Option("f", "force", "", "discard an interrupted import and start again")
+PASSPHRASE = Option("", "passphrase-file", "file", "read the passphrase from a file, a directory or command:PROGRAM")
+NEW_PASSPHRASE = Option(
+    "", "new-passphrase-file", "file", "read the new passphrase from a file, a directory or command:PROGRAM"
+)
 
 
 def _options(*rows: Option) -> dict[str, Option]:
@@ -135,53 +143,53 @@ def _options(*rows: Option) -> dict[str, Option]:
 
 FAMILY_OPTIONS: dict[str, dict[str, Option]] = {
     "vdi": _options(
-        Option("P", "prealloc", "", "write every object at once"),
+        Option("P", "prealloc", "", "preallocate all objects"),
         Option("n", "no-share", "", "copy the objects instead of sharing them"),
         Option("i", "index", "index", "index of a data object"),
         Option("s", "snapshot", "snapshot", "snapshot, by id or tag"),
         Option("x", "exclusive", "", "fail if the key exists"),
         Option("d", "delete", "", "delete the key"),
         Option("w", "writeback", "", "allow write-back caching"),
-        Option("c", "copies", "copies", "redundancy: N copies, or D:P strips"),
-        Option("m", "max-reclaim", "max", "clear at most that many entries"),
+        Option("c", "copies", "copies", "redundancy: N replicas, or D:P data and parity shards"),
+        Option("m", "max-reclaim", "max", "maximum number of block map entries to reclaim"),
         Option("F", "from", "snapshot", "the snapshot to compare with"),
-        Option("f", "force", "", "ask nothing; also if somebody has the vdi open"),
-        Option("y", "hyper", "", "a hyper volume (up to 16 PB)"),
+        Option("f", "force", "", "do not prompt, and proceed even if a client has the volume open"),
+        Option("y", "hyper", "", "create a hyper volume (up to 16 PB)"),
         Option("o", "oid", "oid", "object id, in hex"),
-        Option("e", "exist", "", "only look whether objects exist"),
+        Option("e", "exist", "", "only check that the objects exist"),
         Option("z", "block_size_shift", "shift", "log2 of the object size, 20 to 31"),
-        Option("R", "reduce-identical-snapshots", "", "no snapshot if nothing changed since the last"),
-        Option("B", "nr-batched-reclamation", "number", "entries cleared per request"),
-        Option("I", "reclamation-interval", "seconds", "pause between those requests"),
+        Option("R", "reduce-identical-snapshots", "", "skip the snapshot if nothing changed since the last one"),
+        Option("B", "nr-batched-reclamation", "number", "block map entries to reclaim per request"),
+        Option("I", "reclamation-interval", "seconds", "seconds to pause between reclaim requests"),
     ),
     "node": _options(
-        Option("A", "all", "", "all nodes, not only the contacted one"),
-        Option("P", "progress", "", "follow the recovery of the node"),
+        Option("A", "all", "", "apply to all nodes, not only the contacted one"),
+        Option("P", "progress", "", "show the progress of the node's recovery"),
         Option("w", "watch", "", "repeat every second"),
-        Option("l", "local", "", "the contacted node itself"),
-        Option("R", "rate", "MB/s", "read at most so much"),
-        Option("f", "force", "", "ask nothing"),
+        Option("l", "local", "", "apply to the contacted node"),
+        Option("R", "rate", "MB/s", "maximum read rate in MB/s"),
+        Option("f", "force", "", "do not prompt for confirmation"),
     ),
     "cluster": _options(
         Option("b", "store", "store", "store driver of all nodes"),
-        Option("c", "copies", "copies", "default redundancy: N copies, or D:P strips"),
-        Option("f", "force", "", "ask nothing"),
+        Option("c", "copies", "copies", "default redundancy: N replicas, or D:P data and parity shards"),
+        Option("f", "force", "", "do not prompt for confirmation"),
         Option("F", "avoid-diskfull", "", "skip recovery that would fill a disk"),
-        Option("l", "lock", "", "enforce the locking of vdis"),
+        Option("l", "lock", "", "enforce volume locks"),
         Option("m", "multithread", "", "use several threads"),
-        Option("R", "recyclevid", "", "use the ids of deleted vdis again"),
-        Option("t", "strict", "", "refuse writes while zones are fewer than copies"),
+        Option("R", "recyclevid", "", "reuse the ids of deleted volumes"),
+        Option("t", "strict", "", "refuse writes while there are fewer zones than replicas"),
         Option("z", "block_size_shift", "shift", "default log2 of the object size, 20 to 31"),
-        Option("V", "fixedvnodes", "", "all sheep have fixed numbers of vnodes"),
+        Option("V", "fixedvnodes", "", "use a fixed number of vnodes on every node"),
         Option("d", "diff", "", "show what changed from epoch to epoch"),
-        Option("w", "watch", "", "go on, and tell what changes"),
+        Option("w", "watch", "", "keep running and print changes"),
     ),
     "upgrade": _options(Option("o", "orig-version", "version", "version that wrote the file, v0.7 or v0.8")),
     "benchmark": _options(
         Option("t", "total", "number", "number of writes"),
-        Option("w", "workqueue", "type", "ordered, dynamic or fixed"),
-        Option("n", "nr-threads", "number", "threads of a fixed queue"),
-        Option("f", "force", "", "ask nothing"),
+        Option("w", "workqueue", "type", "type of work queue: ordered, dynamic or fixed"),
+        Option("n", "nr-threads", "number", "number of threads of a fixed queue"),
+        Option("f", "force", "", "do not prompt for confirmation"),
     ),
     "backup": {},
     "trace": {},
@@ -189,11 +197,11 @@ FAMILY_OPTIONS: dict[str, dict[str, Option]] = {
     "http": {},
     "plugin": {},
     "mount": _options(
-        Option("o", "options", "option,...", "as those of mount(8), such as allow_other or uid=USER", repeats=True),
+        Option("o", "options", "option,...", "mount(8) options, such as allow_other or uid=USER", repeats=True),
         Option("f", "foreground", "", "stay in the foreground, with messages on stderr"),
-        Option("k", "pagecache", "", "the kernel may keep what volumes held"),
+        Option("k", "pagecache", "", "let the kernel cache volume data"),
     ),
-    "umount": _options(Option("l", "lazy", "", "also if something there is in use: it goes when that ends")),
+    "umount": _options(Option("l", "lazy", "", "detach now, and finish unmounting when no file is in use")),
 }
 
 _OBJECT = (
@@ -202,26 +210,26 @@ _OBJECT = (
     Nested("dump-inode", "print an inode object from a file", takes=1),
 )
 _LOCK = (
-    Nested("list", "list the locked vdis"),
+    Nested("list", "list the locked volumes"),
     Nested("unlock", "release a lock by force", True, takes=1),
 )
 _MIRROR = (
-    Nested("run", "bring copies in another cluster up to these vdis", takes=ANY_NUMBER),
-    Nested("list", "show the copies that a cluster has, and how old they are"),
-    Nested("promote", "make a copy an ordinary vdi of its cluster", True, takes=ANY_NUMBER),
+    Nested("run", "update the mirrors of these volumes in another cluster", takes=ANY_NUMBER),
+    Nested("list", "list the mirrors in a cluster and their lag"),
+    Nested("promote", "turn a mirror into an ordinary volume", True, takes=ANY_NUMBER),
 )
 _KEY = (
-    Nested("list", "show the keys, and whether the sheep has one", True, takes=1),
-    Nested("add", "let one more passphrase open the vdi", True, takes=1),
-    Nested("change", "put a new passphrase in the place of another", True, takes=1),
-    Nested("remove", "let a passphrase, or the key of a number, open it no more", True, takes=2),
-    Nested("load", "let the sheep serve the vdi, until it ends", True, takes=1),
-    Nested("unload", "let the sheep forget the key", True, takes=1),
+    Nested("list", "list the keys, and show whether the sheep has one loaded", True, takes=1),
+    Nested("add", "add a passphrase", True, takes=1),
+    Nested("change", "replace a passphrase", True, takes=1),
+    Nested("remove", "remove a key, by passphrase or by number", True, takes=2),
+    Nested("load", "load the key into the sheep, which can then serve the volume until it exits", True, takes=1),
+    Nested("unload", "remove the key from the sheep's memory", True, takes=1),
 )
 _LOG = (
     Nested(
         "level",
-        "the log level of the daemon",
+        "show or set the log level of the sheep",
         True,
         nested=(
             Nested("set", "change the level", True, takes=1),
@@ -233,199 +241,211 @@ _LOG = (
 _MD = (
     Nested("info", "show the disks", nodes=True),
     Nested("plug", "add disks", True, takes=1),
-    Nested("unplug", "take disks out", True, takes=1),
+    Nested("unplug", "remove disks", True, takes=1),
 )
 _SCRUB = (
-    Nested("status", "show what the scrub does and has found (default)", nodes=True),
-    Nested("start", "look at everything that is stored", nodes=True),
-    Nested("stop", "interrupt it", nodes=True),
+    Nested("status", "show the progress and findings of the scrub (default)", nodes=True),
+    Nested("start", "start a scrub of all stored objects", nodes=True),
+    Nested("stop", "stop the running scrub", nodes=True),
 )
 _RECOVERY = (
     Nested("info", "show the nodes in recovery (default)"),
-    Nested("set-throttle", "slow recovery down", takes=2),
+    Nested("set-throttle", "throttle recovery", takes=2),
     Nested("get-throttle", "show the throttle"),
 )
 _RECOVER = (
-    Nested("force", "run a waiting cluster with the nodes present"),
-    Nested("enable", "recover automatically"),
-    Nested("disable", "do not recover automatically"),
+    Nested("force", "force a waiting cluster to start with the nodes that are present"),
+    Nested("enable", "enable automatic recovery"),
+    Nested("disable", "disable automatic recovery"),
 )
 _USER = (
-    Nested("add", "let somebody in, and print his keys", True, takes=1),
-    Nested("remove", "let somebody in no more", True, takes=1),
-    Nested("list", "show who may come in"),
+    Nested("add", "add a user and print its keys", True, takes=1),
+    Nested("remove", "remove a user", True, takes=1),
+    Nested("list", "list the users"),
 )
 _CERTIFICATE = (
-    Nested("show", "say whose certificates these are, and how long they are valid", takes=ANY_NUMBER),
-    Nested("authority", "make the authority of a cluster", takes=1),
-    Nested("node", "make the certificate of a sheep", takes=1),
-    Nested("administrator", "make a certificate for dog", True, takes=1),
-    Nested("client", "make one that reads and writes the named vdis only", True, takes=ANY_NUMBER),
-    Nested("renew", "make new ones in place of these, for as long again", takes=ANY_NUMBER),
-    Nested("split", "write a certificate into a directory as the three files that QEMU wants", True, takes=2),
+    Nested("show", "show the role, name and expiry of certificates", takes=ANY_NUMBER),
+    Nested("authority", "create the certificate authority of a cluster", takes=1),
+    Nested("node", "issue a certificate for a sheep", takes=1),
+    Nested("administrator", "issue a certificate for dog", True, takes=1),
+    Nested("client", "issue a certificate that can read and write only the named volumes", True, takes=ANY_NUMBER),
+    Nested("renew", "reissue certificates with the same lifetime", takes=ANY_NUMBER),
+    Nested("split", "write a certificate to a directory as the three files that QEMU expects", True, takes=2),
 )
 _SNAPSHOT = (
     Nested("save", "save all snapshots of the cluster", True, nodes=True, takes=ANY_NUMBER),
-    Nested("list", "list what is saved", True, takes=1),
-    Nested("load", "load into a new cluster", True, nodes=True, takes=ANY_NUMBER),
-    Nested("show", "list the vdis of one saved state", True, nodes=True, takes=ANY_NUMBER),
+    Nested("list", "list the saved cluster snapshots", True, takes=1),
+    Nested("load", "load a cluster snapshot into a new cluster", True, nodes=True, takes=ANY_NUMBER),
+    Nested("show", "list the volumes in a cluster snapshot", True, nodes=True, takes=ANY_NUMBER),
 )
 
 COMMANDS: tuple[Command, ...] = (
-    Command("vdi", "check", "compare the copies of a vdi and repair them", "seaphT", "vdi_check",
+    Command("vdi", "check", "compare the replicas of a volume and repair them", "seaphT", "vdi_check",
             "<vdiname>", True, True, long=(DRY_RUN,)),
-    Command("vdi", "create", "make a new vdi", "PycaphrvzT", "vdi_create", "<vdiname> <size>", True, True,
+    Command("vdi", "create", "create a volume", "PycaphrvzT", "vdi_create", "<vdiname> <size>", True, True,
             long=(REDUNDANCY, ENCRYPTED, PASSPHRASE, NEW_LABEL)),
-    Command("vdi", "import", "make a vdi of an image: a file, a URL, or - for stdin", "caphzT", "vdi_import",
+    Command("vdi", "import", "create a volume from an image: a file, a URL, or - for stdin", "caphzT", "vdi_import",
             "<image> <vdiname>", True, True,
             long=(ANEW, FORMAT, LINKED, REDUNDANCY, ENCRYPTED, PASSPHRASE, NEW_LABEL)),
-    Command("vdi", "export", "make an image of a vdi or snapshot: a file, or - for stdout", "saphT", "vdi_export",
-            "<vdiname> <file>", True, True, long=(REPLACE, WRITTEN, PASSPHRASE)),
-    Command("vdi", "snapshot", "freeze the state of a vdi, or of several at one moment", "saphrvTR", "vdi_snapshot",
-            "<vdiname> ...", long=(LABEL,)),
-    Command("vdi", "clone", "make a vdi from a snapshot", "sPnaphrvT", "vdi_clone", "<src vdi> <dst vdi>", False, True),
-    Command("vdi", "rename", "give a vdi and its snapshots another name", "aphT", "vdi_rename",
+    Command("vdi", "export", "write a volume or snapshot as an image: to a file, or - for stdout", "saphT",
+            "vdi_export", "<vdiname> <file>", True, True, long=(REPLACE, WRITTEN, PASSPHRASE)),
+    Command("vdi", "snapshot", "snapshot a volume, or several volumes at the same point in time", "saphrvTR",
+            "vdi_snapshot", "<vdiname> ...", long=(LABEL,)),
+    Command("vdi", "clone", "create a volume from a snapshot", "sPnaphrvT", "vdi_clone", "<src vdi> <dst vdi>", False,
+            True),
+    Command("vdi", "rename", "rename a volume and its snapshots", "aphT", "vdi_rename",
             "<vdiname> <new name>", False, True),
-    Command("vdi", "delete", "delete a vdi or a snapshot", "safphTBIm", "vdi_delete", "<vdiname> ...", long=(LABEL,)),
-    Command("vdi", "rollback", "go back to a snapshot", "saphfrvTBI", "vdi_rollback", "<vdiname>", False, True),
-    Command("vdi", "list", "list vdis and snapshots", "aprhoT", "vdi_list", "[vdiname]", json=True, long=(LABEL,)),
-    Command("vdi", "schedule", "let the cluster make snapshots, and delete old ones; or list what is scheduled",
+    Command("vdi", "delete", "delete a volume or a snapshot", "safphTBIm", "vdi_delete", "<vdiname> ...",
+            long=(LABEL,)),
+    Command("vdi", "rollback", "roll a volume back to a snapshot", "saphfrvTBI", "vdi_rollback", "<vdiname>", False,
+            True),
+    Command("vdi", "list", "list volumes and snapshots", "aprhoT", "vdi_list", "[vdiname]", json=True, long=(LABEL,)),
+    Command("vdi", "schedule", "schedule snapshots and their retention, or list the schedules",
             "aprhvT", "schedules", "<vdiname|pattern|list|remove> ...", json=True,
             long=(*RETENTION, *EVERY, TOGETHER, LABEL)),
-    Command("vdi", "limit", "limit what guests may ask of a vdi, or show the limits", "aprhT", "vdi_limit",
+    Command("vdi", "limit", "set or show the IOPS and bandwidth limits of a volume", "aprhT", "vdi_limit",
             "[vdiname] ...", json=True, long=(*LIMITS, LABEL)),
-    Command("vdi", "label", "put labels on a vdi, such as team=web, or show them", "daphT", "vdi_label",
+    Command("vdi", "label", "set or show the labels of a volume, such as team=web", "daphT", "vdi_label",
             "<vdiname> [label] ...", False, True, json=True),
     Command("vdi", "tree", "show snapshots as a tree", "aphT", "vdi_tree", json=True),
-    Command("vdi", "graph", "show the family of all vdis for Graphviz", "aphT", "vdi_tree"),
-    Command("vdi", "object", "look at objects", "isaphT", "vdi_object", "<vdiname>", False, True, _OBJECT, True),
+    Command("vdi", "graph", "print the snapshot and clone graph in Graphviz format", "aphT", "vdi_tree"),
+    Command("vdi", "object", "inspect the objects of a volume", "isaphT", "vdi_object", "<vdiname>", False, True,
+            _OBJECT, True),
     Command("vdi", "track", "show where an object was in each epoch", "isaphoT", "vdi_track",
             "<vdiname>", True, True, json=True),
     Command("vdi", "setattr", "store an attribute", "dxaphT", "vdi_attr", "<vdiname> <key> [value]", False, True),
     Command("vdi", "getattr", "print an attribute", "aphT", "vdi_attr", "<vdiname> <key>", False, True),
-    Command("vdi", "resize", "make a vdi larger", "aphT", "vdi_resize", "<vdiname> <new size>", False, True),
-    Command("vdi", "read", "copy data to stdout", "saphT", "vdi_io", "<vdiname> [<offset> [<len>]]", False, True,
-            long=(AS_STORED, PASSPHRASE)),
-    Command("vdi", "write", "copy data from stdin", "apwhT", "vdi_io", "<vdiname> [<offset> [<len>]]", False, True,
-            long=(AS_IT_IS, AS_STORED, PASSPHRASE)),
-    Command("vdi", "backup", "write the difference of two snapshots", "sFaphT", "vdi_backup", "<vdiname>", True, True),
-    Command("vdi", "restore", "make a snapshot from a backup", "saphTBI", "vdi_restore", "<vdiname>", True, True),
-    Command("vdi", "alter-copy", "change the number of copies", "caphTf", "vdi_alter_copy", "<vdiname>", True, True),
-    Command("vdi", "lock", "look at locks", "saphT", "vdi_lock", "<vdiname>", False, True, _LOCK, True),
-    Command("vdi", "mirror", "keep copies of vdis in another cluster", "caphT", "vdi_mirror",
+    Command("vdi", "resize", "enlarge a volume", "aphT", "vdi_resize", "<vdiname> <new size>", False, True),
+    Command("vdi", "read", "copy data from a volume to stdout", "saphT", "vdi_io", "<vdiname> [<offset> [<len>]]",
+            False, True, long=(AS_STORED, PASSPHRASE)),
+    Command("vdi", "write", "copy data from stdin to a volume", "apwhT", "vdi_io", "<vdiname> [<offset> [<len>]]",
+            False, True, long=(AS_IT_IS, AS_STORED, PASSPHRASE)),
+    Command("vdi", "backup", "write the difference between two snapshots to stdout", "sFaphT", "vdi_backup",
+            "<vdiname>", True, True),
+    Command("vdi", "restore", "create a snapshot from the output of 'dog vdi backup'", "saphTBI", "vdi_restore",
+            "<vdiname>", True, True),
+    Command("vdi", "alter-copy", "change the number of replicas of a volume", "caphTf", "vdi_alter_copy", "<vdiname>",
+            True, True),
+    Command("vdi", "lock", "list or release volume locks", "saphT", "vdi_lock", "<vdiname>", False, True, _LOCK, True),
+    Command("vdi", "mirror", "mirror volumes to another cluster", "caphT", "vdi_mirror",
             "<vdiname> ...", False, True, _MIRROR, True, long=(
-                Option("", "to", "host[:port]", "a sheep of the other cluster"),
-                Option("", "to-certificate", "file", "show this certificate there"),
-                Option("", "replace", "", "what was written to such a vdi there is lost"),
+                Option("", "to", "host[:port]", "address of a sheep in the other cluster"),
+                Option("", "to-certificate", "file", "certificate to present to the other cluster"),
+                Option("", "replace", "", "overwrite a target volume that was written to; its changes are lost"),
                 LABEL,
             )),
-    Command("vdi", "key", "change who can open an encrypted vdi", "aphT", "vdi_key", "<vdiname>", False, True, _KEY,
+    Command("vdi", "key", "manage the keys of an encrypted volume", "aphT", "vdi_key", "<vdiname>", False, True, _KEY,
             True, long=(PASSPHRASE, NEW_PASSPHRASE)),
     Command("node", "kill", "stop a node", "aprhlT", "node_kill", "<node id>", True),
     Command("node", "list", "list the nodes", "aprhT", "node_list", nodes=True, json=True),
-    Command("node", "info", "show the space on each node", "aprhT", "node_info", nodes=True, json=True),
+    Command("node", "info", "show the disk usage of each node", "aprhT", "node_info", nodes=True, json=True),
     Command("node", "recovery", "show or throttle recovery", "aphPrT", "node_recovery",
             "[<max> <interval>]", True, False, _RECOVERY, True),
-    Command("node", "md", "look at or change the disks", "aprAfhT", "node_md", "[disks]", False, True, _MD, True),
-    Command("node", "scrub", "look for corrupt objects and repair them", "aprARhT", "node_scrub",
+    Command("node", "md", "list, add or remove disks", "aprAfhT", "node_md", "[disks]", False, True, _MD, True),
+    Command("node", "scrub", "detect and repair corrupt objects", "aprARhT", "node_scrub",
             "", False, False, _SCRUB, True),
     Command("node", "stat", "show the counters of a node", "aprwhT", "node_stat", json=True),
-    Command("node", "log", "look at or change the log level", "aphT", "node_log", "", False, True, _LOG, True),
+    Command("node", "log", "show or set the log level", "aphT", "node_log", "", False, True, _LOG, True),
     Command("node", "vnodes", "change the number of virtual nodes", "aph", "node_vnodes",
             "<num of vnodes>", False, True,
             (Nested("set", "change the number of virtual nodes", True, takes=1),)),
-    Command("node", "format", "write the store format of a node", "aphT", "node_format",
+    Command("node", "format", "set the store format of a node", "aphT", "node_format",
             "<directory of sheep> <a name of store format>", False, True),
     Command("cluster", "info", "show the cluster and its epochs", "aprhvTd", "cluster_info", nodes=True, json=True),
-    Command("cluster", "format", "make a new, empty cluster", "bcltaphzTVRfF", "cluster_format", nodes=True,
+    Command("cluster", "format", "create a new, empty cluster", "bcltaphzTVRfF", "cluster_format", nodes=True,
             long=(REDUNDANCY,)),
-    Command("cluster", "shutdown", "stop all nodes", "aphT", "cluster_admin"),
-    Command("cluster", "snapshot", "save and load the cluster", "aphTm", "cluster_snapshot",
+    Command("cluster", "shutdown", "shut down all nodes", "aphT", "cluster_admin"),
+    Command("cluster", "snapshot", "save or load a snapshot of the whole cluster", "aphTm", "cluster_snapshot",
             "<tag|idx> <path> [vdi1] [vdi2] ...", False, True, _SNAPSHOT, True),
     Command("cluster", "recover", "control recovery", "afphT", "cluster_admin", "", False, True, _RECOVER),
-    Command("cluster", "reweight", "measure all disks again", "aphT", "cluster_admin"),
-    Command("cluster", "check", "check and repair all vdis", "aphT", "cluster_check", nodes=True,
+    Command("cluster", "reweight", "recompute node weights from the current disk sizes", "aphT", "cluster_admin"),
+    Command("cluster", "check", "check and repair all volumes", "aphT", "cluster_check", nodes=True,
             long=(DRY_RUN,)),
-    Command("cluster", "alter-copy", "change the default number of copies", "aphTcf", "cluster_alter_copy", nodes=True),
-    Command("cluster", "health", "say what is wrong and what to do; exit code 0, 1 degraded, 2 broken", "aprhvTw",
+    Command("cluster", "alter-copy", "change the default number of replicas", "aphTcf", "cluster_alter_copy",
+            nodes=True),
+    Command("cluster", "health", "report problems and remedies; exit code 0 healthy, 1 degraded, 2 broken", "aprhvTw",
             "cluster_health", nodes=True, json=True),
-    Command("cluster", "schedule", "let the cluster run a command of dog again and again; or list what is scheduled",
+    Command("cluster", "schedule", "run a dog command periodically, or list the schedules",
             "aprhvT", "schedules", "<name|list|remove> ...", False, True, json=True, long=EVERY),
-    Command("cluster", "jobs", "show the long work that is under way, and how far it is", "aprhTw", "cluster_jobs",
+    Command("cluster", "jobs", "show long-running jobs and their progress", "aprhTw", "cluster_jobs",
             nodes=True, json=True),
-    Command("cluster", "driver", "show what keeps the cluster together", "aprhT", "cluster_driver",
-             nested=(Nested("status", "show its state; also without this word"),), json=True),
-    Command("cluster", "certificate", "make, renew and show certificates for TLS", "h", "cluster_certificate",
+    Command("cluster", "driver", "show the state of the cluster driver", "aprhT", "cluster_driver",
+             nested=(Nested("status", "show the state of the cluster driver (default)"),), json=True),
+    Command("cluster", "certificate", "issue, renew and show TLS certificates", "h", "cluster_certificate",
             "[<file> [<vdiname> ...]]", False, False, _CERTIFICATE, True, long=(
-                Option("", "authority", "file", "the authority that signs (authority.pem, where sheep init puts it)"),
-                Option("", "days", "number", "how long it is valid (365)"),
-                Option("", "name", "text", "whom it is for, as logs show it"),
-                Option("", "host", "names", "names and addresses for NBD clients, with commas between them"),
+                Option("", "authority", "file",
+                       "certificate authority file (default: the authority.pem that sheep init wrote)"),
+                Option("", "days", "number", "validity in days (default 365)"),
+                Option("", "name", "text", "name of the certificate's owner, as shown in logs"),
+                Option("", "host", "names", "comma-separated host names and addresses that NBD clients connect to"),
             )),
-    Command("cluster", "revoke", "refuse certificates from now on, and end their connections", "afphT",
+    Command("cluster", "revoke", "revoke certificates and close their connections", "afphT",
             "cluster_revoke", "[<file> ...]", True, json=True, long=(
-                Option("", "name", "text", "every certificate of a client or administrator with this name"),
-                Option("", "host", "address", "those of a host that is retired, lost or stolen"),
+                Option("", "name", "text", "revoke all client and administrator certificates with this name"),
+                Option("", "host", "address", "revoke the certificates of a retired, lost or stolen host"),
             )),
-    Command("cluster", "rotate", "replace a secret of the cluster while it runs", "aphT", "cluster_rotate",
+    Command("cluster", "rotate", "rotate a secret while the cluster runs", "aphT", "cluster_rotate",
             "", True, True, (
-                Nested("authority", "the authority, and the certificates of all sheep"),
-                Nested("secret", "the secret of the Raft cluster driver"),
+                Nested("authority", "replace the certificate authority and the certificates of all sheep"),
+                Nested("secret", "replace the secret of the Raft cluster driver"),
             ), long=(
-                Option("", "authority", "file", "where it is kept (authority.pem, where sheep init puts it)"),
-                Option("", "prepare", "", "only let the sheep accept the new authority, to renew clients first"),
+                Option("", "authority", "file",
+                       "certificate authority file (default: the authority.pem that sheep init wrote)"),
+                Option("", "prepare", "",
+                       "only make the sheep trust the new authority, so that clients can be renewed first"),
             )),
-    Command("cluster", "local-access", "show or set how programs on a sheep's own host reach it", "aphT",
+    Command("cluster", "local-access", "show or set how local clients connect to their sheep", "aphT",
             "cluster_local_access", "", True, False, (
-                Nested("socket", "by Unix sockets or with a certificate"),
-                Nested("loopback", "also by TCP without a certificate, whoever they are"),
-            ), long=(Option("", "group", "group", "its members may use the NBD socket"),)),
-    Command("cluster", "add-voter", "give a vote to one more Raft server", "aphT", "cluster_voters",
+                Nested("socket", "require a Unix socket or a certificate"),
+                Nested("loopback", "also accept any local user over TCP without a certificate"),
+            ), long=(Option("", "group", "group", "group that may use the NBD socket"),)),
+    Command("cluster", "add-voter", "add a Raft server to the voters", "aphT", "cluster_voters",
             "<host:port>", False, True),
-    Command("cluster", "replace-voter", "give the vote of a Raft server to another", "aphT", "cluster_voters",
+    Command("cluster", "replace-voter", "replace a Raft voter with another server", "aphT", "cluster_voters",
             "<old host:port> <new host:port>", False, True),
-    Command("backup", "run", "save volumes in a directory or s3://BUCKET/PREFIX: what changed since the last run",
-            "aphT", "backup_run", "<place> [vdiname] ...", False, True, json=True, long=(
+    Command("backup", "run", "back up volumes incrementally to a directory or s3://BUCKET/PREFIX",
+            "aphT", "backup_run", "<repository> [vdiname] ...", False, True, json=True, long=(
                 LABEL, PASSPHRASE, ENDPOINT, *RETENTION,
-                Option("", "read-all", "", "read also what has not changed, and store what is missing there"),
-                Option("", "snapshots", "", "save the snapshots of each volume too"),
-                Option("", "new-repository", "", "begin anew in an empty place that had backups of this cluster"),
+                Option("", "read-all", "", "also read unchanged data, and store any chunks that the repository lacks"),
+                Option("", "snapshots", "", "also back up the snapshots of each volume"),
+                Option("", "new-repository", "",
+                       "create a new repository at an empty location that held this cluster's backups"),
                 REPLACED,
             )),
-    Command("backup", "list", "show which volumes have backups, or all backups of one", "rhT", "backup_list",
-            "<place> [vdiname]", False, True, json=True, long=(OF_CLUSTER, PASSPHRASE, ENDPOINT)),
-    Command("backup", "restore", "make volumes from backups; existing ones stay as they are", "aphT", "backup_restore",
-            "<place> [vdiname] ...", False, True, long=(
-                Option("", "at", "time", "as it was then, or the id of a backup"),
-                Option("", "as", "vdiname", "give the volume this name"),
-                Option("", "all", "", "every volume that has a backup"),
-                Option("", "damaged-as-zeros", "", "restore what is left of a damaged backup"),
-                Option("", "snapshots", "", "restore the snapshots that the backup has too"),
+    Command("backup", "list", "list the volumes that have backups, or all backups of one volume", "rhT", "backup_list",
+            "<repository> [vdiname]", False, True, json=True, long=(OF_CLUSTER, PASSPHRASE, ENDPOINT)),
+    Command("backup", "restore", "restore volumes from backups; existing volumes are not changed", "aphT",
+            "backup_restore", "<repository> [vdiname] ...", False, True, long=(
+                Option("", "at", "time", "point in time to restore, or the id of a backup"),
+                Option("", "as", "vdiname", "restore the volume under this name"),
+                Option("", "all", "", "restore every volume that has a backup"),
+                Option("", "damaged-as-zeros", "", "restore a damaged backup, with zeros in place of the lost data"),
+                Option("", "snapshots", "", "also restore the snapshots in the backup"),
                 OF_CLUSTER,
                 PASSPHRASE, ENDPOINT,
             )),
-    Command("backup", "check", "see whether backups are complete, and what a damage costs", "aphT", "backup_check",
-            "<place>", False, True, json=True, long=(
-                Option("", "read-all", "", "read the content, too"),
-                Option("", "remove-damaged", "", "remove files that are of no use any more"),
+    Command("backup", "check", "verify backups, and report the data that any damage affects", "aphT", "backup_check",
+            "<repository>", False, True, json=True, long=(
+                Option("", "read-all", "", "also read and verify the data"),
+                Option("", "remove-damaged", "", "remove damaged files from the repository"),
                 Option("", "against-cluster", "", "compare the newest backups with their snapshots in the cluster"),
                 PASSPHRASE, ENDPOINT,
             )),
-    Command("backup", "forget", "keep some backups of each period, and free what no other needs", "hT", "backup_forget",
-            "<place> [vdiname] ...", False, True, long=(
+    Command("backup", "forget", "remove backups according to a retention policy, and free their space", "hT",
+            "backup_forget", "<repository> [vdiname] ...", False, True, long=(
                 *RETENTION, Option("", "all", "", "forget all backups of the named volumes"), REPLACED, OF_CLUSTER,
                 PASSPHRASE, ENDPOINT,
             )),
-    Command("backup", "passphrase", "give encrypted backups another passphrase", "hT", "backup_passphrase",
-            "<place>", False, True, long=(PASSPHRASE, NEW_PASSPHRASE, ENDPOINT)),
+    Command("backup", "passphrase", "change the passphrase of an encrypted repository", "hT", "backup_passphrase",
+            "<repository>", False, True, long=(PASSPHRASE, NEW_PASSPHRASE, ENDPOINT)),
     Command("trace", "enable", "start a tracer", "aph", "trace", "<tracer>", False, True),
-    Command("trace", "disable", "stop a tracer and fetch what it saw", "aph", "trace", "<tracer>", False, True),
+    Command("trace", "disable", "stop a tracer and fetch its trace", "aph", "trace", "<tracer>", False, True),
     Command("trace", "status", "show the tracers", "aph", "trace"),
-    Command("trace", "graph", "show what the function tracer saw", "aph", "trace", "", False, True,
+    Command("trace", "graph", "show the function trace", "aph", "trace", "", False, True,
             (Nested("cat", "print every call"), Nested("stat", "print the time per function"))),
-    Command("nfs", "create", "export a vdi by NFS", "aph", "nfs", "<vdiname>", False, True),
-    Command("nfs", "delete", "end the export of a vdi", "aph", "nfs", "<vdiname>", False, True),
-    Command("http", "user", "say who may use the cluster over HTTP", "aprhT", "http_user", "<name>", False, True, _USER,
+    Command("nfs", "create", "export a volume over NFS", "aph", "nfs", "<vdiname>", False, True),
+    Command("nfs", "delete", "stop exporting a volume", "aph", "nfs", "<vdiname>", False, True),
+    Command("http", "user", "manage S3 and Swift users", "aprhT", "http_user", "<name>", False, True, _USER,
             True, long=HTTP_USER),
     Command("upgrade", "inode-convert", "convert an inode object", "ohT", "upgrade",
             "<old file> <new file>", False, True),
@@ -433,23 +453,24 @@ COMMANDS: tuple[Command, ...] = (
             "<old file> <new file>", False, True),
     Command("upgrade", "config-convert", "convert a config file", "hT", "upgrade",
             "<old file> <new file>", False, True),
-    Command("upgrade", "object-location", "show the first holder of an object", "hT", "upgrade",
+    Command("upgrade", "object-location", "show the first replica node of an object", "hT", "upgrade",
             "<epoch file> <oid>", False, True),
-    Command("upgrade", "store-convert", "move the objects of a stopped sheep to another store", "hT", "upgrade",
+    Command("upgrade", "store-convert", "convert the objects of a stopped sheep to another store", "hT", "upgrade",
             "<path> <plain|tree>", False, True),
-    Command("benchmark", "io", "measure writes to a vdi", "aprhTfwtn", "benchmark", "<vdiname>", True, True),
+    Command("benchmark", "io", "measure write performance on a volume", "aprhTfwtn", "benchmark", "<vdiname>", True,
+            True),
     Command("plugin", "list", "list the installed plugins", "rh", "plugin", json=True),
-    Command("plugin", "file", "print a file that a plugin brings, such as alert rules; without <file>, list them", "h",
-            "plugin_file", "<plugin> [file]", False, True),
-    Command("plugin", "new", "begin a plugin of your own: a small project that works", "h", "plugin_new",
+    Command("plugin", "file", "print a file shipped with a plugin, such as alert rules; without <file>, list the files",
+            "h", "plugin_file", "<plugin> [file]", False, True),
+    Command("plugin", "new", "generate a working project for a new plugin", "h", "plugin_new",
             "<cluster|store|redundancy|transport|frontend|observer> <name> [directory]", False, True),
 )  # fmt: skip
 
 # Commands of one word; what follows it is their argument.
 SINGLE: tuple[Command, ...] = (
-    Command("mount", "", "show the volumes of the cluster as files in a directory", "apofkh", "mount",
-            "<directory>", False, True, long=(Option("", "read-only", "", "nothing can be changed there"),)),
-    Command("umount", "", "take the volumes out of the directory again", "lh", "umount", "<directory>", False, True),
+    Command("mount", "", "mount the cluster's volumes as files in a directory", "apofkh", "mount",
+            "<directory>", False, True, long=(Option("", "read-only", "", "mount read-only"),)),
+    Command("umount", "", "unmount the volumes", "lh", "umount", "<directory>", False, True),
 )  # fmt: skip
 
 

@@ -27,7 +27,7 @@ def overview() -> str:
         "Available commands:",
     ]
     lines += [_row(command.title, command.help) for command in (*COMMANDS, *SINGLE)]
-    lines += ["", f"{OPTIONS} Those that ask a sheep take --certificate <file>, too, and speak TLS."]
+    lines += ["", f"{OPTIONS} Commands that contact a sheep also accept --certificate <file> to use TLS."]
     return "\n".join(lines) + "\n"
 
 

@@ -15,38 +15,38 @@ from sheepdog_cli.setup.choices import Given
 COLUMN = 22
 
 _HOST = (
-    Option("", "address", "ADDRESS", "of this host on the storage network; the only one where its sheep listens"),
-    Option("", "directory", "DIRECTORY", "for the data"),
-    Option("", "disk", "DIRECTORY", "on a further disk; objects are only on these then; may be repeated"),
-    Option("", "processes", "", "a sheep in a process of its own on each --disk, at ports from --port on"),
-    Option("", "port", "PORT", "TCP port of the sheep (7000)"),
-    Option("", "zone", "NUMBER", "failure zone: no two copies are in one (each host is one)"),
-    Option("", "config", "FILE", "where the configuration is written"),
-    Option("", "nbd-group", "GROUP", "its members may use the NBD socket (sheepdog-nbd, made for a system service)"),
-    Option("", "no-service", "", "start the sheep in the background, not as a service of systemd"),
-    Option("", "yes", "", "ask nothing, take the defaults"),
+    Option("", "address", "ADDRESS", "address on the storage network; the sheep listens only on this address"),
+    Option("", "directory", "DIRECTORY", "data directory"),
+    Option("", "disk", "DIRECTORY", "store objects on this disk instead of in the data directory; may be repeated"),
+    Option("", "processes", "", "run one sheep process per --disk, on consecutive ports from --port"),
+    Option("", "port", "PORT", "TCP port of the sheep (default 7000)"),
+    Option("", "zone", "NUMBER", "failure zone; replicas go to different zones (default: one zone per host)"),
+    Option("", "config", "FILE", "path of the configuration file to write"),
+    Option("", "nbd-group", "GROUP", "group that may use the NBD socket (default for a system service: sheepdog-nbd)"),
+    Option("", "no-service", "", "start the sheep in the background instead of as a systemd service"),
+    Option("", "yes", "", "accept the defaults without prompting"),
 )
 _CLUSTER = (
-    Option("", "driver", "DRIVER", "raft[:PORT] (default), or another one with its options, as 'sheep -c' takes it"),
-    Option("", "copies", "NUMBER", "of everything that is stored (3), or DATA:PARITY for an erasure code"),
-    Option("", "no-tls", "", "hosts talk to each other without certificates and encryption"),
+    Option("", "driver", "DRIVER", "cluster driver: raft[:PORT] (default), or another driver as for 'sheep -c'"),
+    Option("", "copies", "NUMBER", "number of replicas (default 3), or DATA:PARITY for erasure coding"),
+    Option("", "no-tls", "", "do not authenticate or encrypt the traffic between hosts"),
     Option("", "local-access", "MODE", "socket: guarded by file permissions; loopback: open to all local users"),
-    Option("", "show-token", "", "print the token of this host's cluster, and do nothing else"),
+    Option("", "show-token", "", "print the join token of this host's cluster and exit"),
 )
-_NEW_KEYS = Option("", "new-keys", "", "only replace the secrets of a host that was away while they were rotated")
-_HELP = Option("h", "help", "", "this text")
+_NEW_KEYS = Option("", "new-keys", "", "only update the secrets of a host that was down during a rotation")
+_HELP = Option("h", "help", "", "show this help")
 OPTIONS = {"init": (*_HOST, *_CLUSTER, _HELP), "join": (*_HOST, _NEW_KEYS, _HELP)}
 
 _WHAT = {
     "init": """\
 Usage: sheep init [OPTION]...
-Makes this host the first one of a new cluster, and prints what to type on the others.
+Creates a new cluster on this host, and prints the command that joins other hosts to it.
 """,
     "join": """\
 Usage: sheep join [OPTION]... TOKEN
-Makes this host a member of the cluster that TOKEN is of: 'sheep init' printed it, and 'sheep init --show-token' on any
-member does. Whoever has it can read and change every volume. With - it is read from stdin, so that no list of processes
-shows it.
+Adds this host to the cluster that TOKEN identifies. 'sheep init' prints the token, and 'sheep init --show-token' on any
+member prints it again. The token grants read and write access to every volume. If TOKEN is -, it is read from stdin,
+which keeps it out of the process list.
 """,
 }
 
@@ -56,7 +56,11 @@ def help_text(verb: str) -> str:
     lines = [f"      --{option.name:<{COLUMN}}{option.help}" for option in OPTIONS[verb] if not option.letter]
     lines.append(f"  -h, --{_HELP.name:<{COLUMN}}{_HELP.help}")
     defaults = f"By default the configuration is in {config_path()} and the data in {store_path()}."
-    return f"{_WHAT[verb]}\n" + "\n".join(lines) + f"\n\nWhat is not given is asked on a terminal.\n{defaults}\n"
+    return (
+        f"{_WHAT[verb]}\n"
+        + "\n".join(lines)
+        + f"\n\nOn a terminal, the command prompts for missing values.\n{defaults}\n"
+    )
 
 
 def _check_meant(name: str) -> None:
