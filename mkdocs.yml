@@ -54,10 +54,14 @@ nav:
       - Checksums and scrub: scrub.md
       - Performance: performance.md
       - Compatibility: compatibility.md
+      - Wire protocol: reference/wire-protocol.md
+      - Data model and placement: reference/data-model.md
+      - On-disk formats: reference/on-disk.md
       - Plugin API: api.md
+      - Glossary: glossary.md
       - Changes: changelog.md
   - Internals:
       - Architecture: architecture.md
       - Testing: testing.md
-      - Requirements: requirements.md
+      - Test coverage: requirements.md
       - Contributing: contributing.md
