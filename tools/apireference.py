@@ -66,8 +66,8 @@ CHAPTERS = {
         "sheepdog.model.http_users",
         "sheepdog.toolkit.httpusers",
     ),
-    "What core hands to plugins": ("sheepdog.contracts.services", "sheepdog.toolkit.textfiles"),
-    "Nodes, objects and where they belong": (
+    "Services of core": ("sheepdog.contracts.services", "sheepdog.toolkit.textfiles"),
+    "Nodes, objects and placement": (
         "sheepdog.model.node",
         "sheepdog.model.ids",
         "sheepdog.model.hashing",
@@ -79,10 +79,11 @@ CHAPTERS = {
 HEAD = """\
 <!-- Made by tools/apireference.py from the docstrings; changes are lost. -->
 
-# What plugins may import
+# Plugin API
 
-`sheepdog.api` has everything on this page, and plugins use nothing else of Sheepdog. [plugins.md](plugins.md) shows how
-the parts go together, and says how long they stay as they are.
+`sheepdog.api` exports everything on this page, and a plugin imports nothing else from Sheepdog. The
+[plugin guide](plugins.md) shows how the parts fit together, and which compatibility they promise. A *mutator* is a
+method of a store that changes a shard; core never runs two of them at once for one key.
 """
 
 
@@ -255,7 +256,7 @@ def page() -> str:
                 above = f", from `{first.bases[0]}`" if first.bases else ""
                 parts.append(f"### {name}\n\n`{first.form}`{above}\n\n{markdown(first.text)}\n")
                 for member in members:
-                    said = textwrap.indent(markdown(member.text), "  ")
+                    said = textwrap.indent(markdown(member.text), "    ")  # MkDocs needs four spaces
                     parts.append(f"* **`{member.form}`**\n\n{said}\n")
     return "\n".join(parts)
 

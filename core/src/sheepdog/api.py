@@ -156,7 +156,7 @@ if TYPE_CHECKING:
     from sheepdog.toolkit.textfiles import read_secret, write_text
 
 API_VERSION = (1, 2)
-"""(major, minor). A plugin runs when its major number is the same and its minor number is not larger."""
+"""(major, minor). A plugin loads if it has the same major number, and a minor number that is not larger."""
 
 # Halves of plugins. They bring an event loop and other libraries, so they are loaded when first asked for.
 _LATE = {
@@ -205,10 +205,10 @@ def __getattr__(name: str) -> Any:  # Any: whatever the name stands for
 
 @contextmanager
 def map_errors(mapping: Mapping[type[BaseException], type[SheepdogError]]) -> Iterator[None]:
-    """Foreign exceptions leave the block as ours: the one boundary that each backend has.
+    """Translates a backend's exceptions into Sheepdog's as they leave the block.
 
-    The first entry whose class fits wins, so put subclasses before their bases. The original stays as ``__cause__``;
-    its text becomes the message. Exceptions of the Sheepdog tree pass unchanged.
+    The first matching entry wins, so put subclasses before their bases. The original exception becomes ``__cause__``,
+    and its text becomes the message. Sheepdog's own exceptions pass unchanged.
     """
     try:
         yield

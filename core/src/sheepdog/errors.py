@@ -38,19 +38,19 @@ from typing import ClassVar
 
 
 class SheepdogError(Exception):
-    """Root of the tree."""
+    """The base class of all Sheepdog errors."""
 
     result: int = 0x06  # SYSTEM_ERROR
     """The result code that the wire carries for it."""
 
     exit_code: ClassVar[int] = 1
-    """What a command ends with because of it."""
+    """The exit code of a command that fails with it."""
 
     retryable: ClassVar[bool] = False
-    """Trying the same thing again can help."""
+    """Whether a retry can succeed."""
 
     unwritten: int = 0
-    """The id of the object that could not be written, where that was it."""
+    """The id of the object that could not be written, if that was the cause."""
 
 
 class ConfigError(SheepdogError):
@@ -80,7 +80,7 @@ class PluginIncompatible(PluginError):
 
 
 class ProtocolError(SheepdogError):
-    """Bytes that no correct peer sends. The connection is closed; nothing else is lost."""
+    """A peer sent malformed data. Only its connection is closed."""
 
     result = 0x05
     exit_code = 2
@@ -100,13 +100,13 @@ class ClusterUnavailable(ClusterError):
 
 
 class SessionLost(ClusterError):
-    """The other members have seen, or will see, our ``Left``. Stop serving, then join again."""
+    """The other members have seen, or will see, this node's ``Left``. Stop serving, then join again."""
 
     retryable = True
 
 
 class JoinRefused(ClusterError):
-    """The members refuse this sheep; the message is what the log must say."""
+    """The members refuse this node. The message gives the reason for the log."""
 
     result = 0x18
 
@@ -124,13 +124,13 @@ class StoreError(SheepdogError):
 
 
 class ObjectNotFound(StoreError):
-    """No such object here."""
+    """The object does not exist here."""
 
     result = 0x02
 
 
 class ObjectExists(StoreError):
-    """An object of that name is there already."""
+    """The object exists already."""
 
     result = 0x8E
 
@@ -150,9 +150,10 @@ class StoreDeviceError(StoreError):
 
 
 class ShardCorrupt(StoreError):
-    """What was read is not what was stored: nothing of it may be used. Other holders may have the object.
+    """The data differs from what was stored, and must not be used. Other nodes may have a good copy.
 
-    :param index: as in ``ShardKey``; ``epoch`` names a version that was set aside, ``None`` the live shard.
+    :param index: as in ``ShardKey``.
+    :param epoch: that of a stale version, or ``None`` for the live shard.
     """
 
     def __init__(self, oid: int, index: int, reason: str, *, epoch: int | None = None) -> None:
@@ -182,7 +183,7 @@ class RequestError(SheepdogError):
 
 
 class InvalidParameters(RequestError):
-    """The request makes no sense, or names something outside of the volume."""
+    """The request is invalid, or refers to a range outside the volume."""
 
     result = 0x05
 
@@ -206,7 +207,7 @@ class VdiExists(RequestError):
 
 
 class VdiLocked(RequestError):
-    """Somebody else has the volume open."""
+    """Another client has the volume open or locked."""
 
     result = 0x07
 
@@ -218,13 +219,13 @@ class ReadOnlyObject(RequestError):
 
 
 class Halted(RequestError):
-    """Too few sheep run for changes, in a cluster that was formatted to refuse them then."""
+    """The cluster is strict, and has too few nodes to accept writes."""
 
     result = 0x19
 
 
 class KeyMissing(RequestError):
-    """The volume is encrypted, and whoever was asked for it has no key, or must not show what is in it."""
+    """The volume is encrypted, and the node has no key or must not show this client the plain text."""
 
     result = 0xD1
 
@@ -238,6 +239,6 @@ class TransportError(SheepdogError):
 
 
 class NotTrusted(TransportError):
-    """Somebody answers there, and cannot prove to be who he should be (since API 1.1)."""
+    """The peer cannot prove the required identity (since API 1.1)."""
 
     retryable = False

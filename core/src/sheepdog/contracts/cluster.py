@@ -21,12 +21,12 @@ from sheepdog.errors import ConfigError
 from sheepdog.model.node import Node, NodeId
 
 PAYLOAD_BYTES_MAX = 128 * 1024
-"""The most that a broadcast or a greeting has."""
+"""The largest size of a broadcast or a greeting."""
 
 
 @dataclass(frozen=True, slots=True)
 class Joined:
-    """``node`` is a member now. ``view`` lists all members, oldest first, ``node`` last."""
+    """``node`` has become a member. ``view`` lists all members, oldest first, with ``node`` last."""
 
     node: Node
     greeting: bytes
@@ -35,7 +35,7 @@ class Joined:
 
 @dataclass(frozen=True, slots=True)
 class Left:
-    """``node`` is no member any more, by its own will or because it died."""
+    """``node`` is no longer a member, because it left or failed."""
 
     node: Node
     view: tuple[Node, ...]
@@ -58,24 +58,24 @@ class Updated:
 
 
 Event: TypeAlias = Joined | Left | Delivered | Updated
-"""What the members of a cluster see, all in the same order."""
+"""An event of the cluster. All members see the events in the same order."""
 
 
 class ClusterSession(ABC):
-    """Membership of one sheep, from its ``Joined`` to its ``Left``."""
+    """The membership of one node, from its ``Joined`` event to its ``Left`` event."""
 
     @abstractmethod
     def events(self) -> AsyncIterator[Event]:
-        """All events from our own ``Joined`` on. Called once.
+        """Yields all events, starting with this node's ``Joined``. Called once.
 
-        :raises SessionLost: instead of the next event; nothing more will come.
+        :raises SessionLost: the session has ended, and no more events will come.
         """
 
     @abstractmethod
     async def broadcast(self, payload: bytes) -> None:
-        """The payload has its place in the order. Its ``Delivered`` may be seen before or after this returns.
+        """Appends the payload to the total order. Its ``Delivered`` may be seen before or after this returns.
 
-        Cancelled, the payload is delivered to everybody or to nobody.
+        If the call is cancelled, the payload is delivered either to all members or to none.
 
         :param payload: at most ``PAYLOAD_BYTES_MAX`` bytes.
         :raises PayloadTooLarge: nothing was sent.
@@ -85,18 +85,18 @@ class ClusterSession(ABC):
 
     @abstractmethod
     async def update(self, node: Node) -> None:
-        """Everybody sees ``Updated`` with this record of ours. Errors as ``broadcast``."""
+        """Announces this node's new record to all members as ``Updated``. Raises as ``broadcast`` does."""
 
     def alive(self) -> bool:
-        """Whether this session certainly still stands at this moment. Cheap enough for every receive pass.
+        """Whether this session is certainly still valid. Must be cheap, since the data path calls it.
 
-        Must be False, without waiting for anything, once the process was paused or cut off for so long that the others
-        may have seen our ``Left``.
+        Must return False, without waiting, once the process has been paused or partitioned for so long that the other
+        members may have seen its ``Left``.
         """
         return True
 
     async def status(self) -> dict[str, Any]:  # Any: each driver reports fields of its own
-        """What an operator wants to know: leader or ensemble, session state. Keys are lower-case words."""
+        """Returns facts for the operator, such as the leader and the session state. Keys are lower-case words."""
         return {}
 
     async def expel(self, node: NodeId, is_dead: Callable[[], Awaitable[bool]]) -> None:
@@ -108,36 +108,36 @@ class ClusterSession(ABC):
         """
 
     async def replace_server(self, old: str | None, new: str) -> str:
-        """Of the servers that keep the order, ``new`` has taken the place of ``old``, while all members go on.
+        """Replaces the coordination server ``old`` with ``new`` while the cluster keeps running.
 
-        :param old: None: ``new`` is one more.
-        :returns: all of them, for the operator.
-        :raises ConfigError: that cannot be; nothing was changed.
-        :raises ClusterUnavailable: it takes too long; doing it again goes on where it is.
+        :param old: None adds ``new`` as a further server.
+        :returns: the list of all servers, for the operator.
+        :raises ConfigError: the change is not possible; nothing was changed.
+        :raises ClusterUnavailable: the change timed out; repeating the call resumes it.
         """
         raise ConfigError("this cluster driver has no servers of its own; those of its service are changed there")
 
 
 class ClusterDriver(ABC):
-    """Made from the text after ``name:`` of ``sheep -c``. Nothing is opened before ``join``."""
+    """Provides membership and totally ordered broadcasts. It opens nothing before ``join``."""
 
     name: str = ""
-    """What ``sheep -c`` calls it; for operators."""
+    """The name by which ``sheep -c`` selects the driver."""
 
     detection_s: float = 1.0
-    """Upper bound, in seconds, between a death and the ``Left`` that the others see."""
+    """The longest time, in seconds, between a node's failure and the ``Left`` that the others see."""
 
     silence_s: float | None = None
-    """After so many seconds a member that hangs counts as dead, where that is later than ``detection_s``."""
+    """The seconds after which a hanging member counts as failed, if that is longer than ``detection_s``."""
 
     expels: bool = False
-    """Its sessions implement ``expel``. Worth it where the driver needs more than a second to notice a killed sheep."""
+    """Whether sessions implement ``expel``. Useful if the driver needs over a second to notice a killed node."""
 
     default_host: str | None = None
     """The address that a sheep announces without ``-y``; ``None`` means the first address that is not loopback."""
 
     has_secret: bool = False
-    """Its members share a secret, and it implements ``rotate_secret`` (since API 1.2)."""
+    """Whether members share a secret, and the driver implements ``rotate_secret`` (since API 1.2)."""
 
     def rotate_secret(self, step: str, secret: str) -> None:
         """One step towards a new secret, which survives a restart (since API 1.2). Called from a worker thread.
@@ -151,9 +151,9 @@ class ClusterDriver(ABC):
 
     @abstractmethod
     def join(self, me: Node, greeting: bytes) -> AbstractAsyncContextManager[ClusterSession]:
-        """A session, left in order when the context ends.
+        """Joins the cluster and yields the session. The node leaves cleanly when the context ends.
 
-        :param greeting: at most ``PAYLOAD_BYTES_MAX`` bytes, handed to everybody with our ``Joined``.
-        :raises ConfigError: the options make no sense, or another live process uses our identity.
+        :param greeting: at most ``PAYLOAD_BYTES_MAX`` bytes, which all members receive with this node's ``Joined``.
+        :raises ConfigError: the options are invalid, or another live process has this node's identity.
         :raises ClusterUnavailable: the service does not answer within a bounded time.
         """

@@ -30,24 +30,25 @@ class FrontEndContext:
     services: Services
     volumes: Volumes
     measure: Measure = nothing_measured
-    """What the sheep counts and measures of itself (since API 1.1)."""
+    """Returns the node's metrics (since API 1.1)."""
     overview: Overview = field(default_factory=Overview)
-    """How the cluster is (since API 1.1)."""
+    """Reports the state of the cluster (since API 1.1)."""
     orders: Orders = field(default_factory=Orders)
-    """Volumes are made, changed and deleted (since API 1.1)."""
+    """Creates, changes and deletes volumes (since API 1.1)."""
     hypervolumes: Hypervolumes | None = None
-    """Large tables of blocks; a sheep always has them (since API 1.1)."""
+    """Gives access to hypervolumes as tables of blocks; always set inside a node (since API 1.1)."""
     trace: Trace = nothing_traced
-    """Single requests are followed across sheep (since API 1.1)."""
+    """Traces single requests across nodes (since API 1.1)."""
 
 
 class FrontEnd(ABC):
-    """Made from the text that the operator gave for it, for example the argument of ``sheep --nbd``."""
+    """Serves the cluster by another protocol. It is built from the operator's text, as in ``sheep --nbd TEXT``."""
 
     @property
     def permits(self) -> str:
-        """What whoever reaches its addresses may do without proving who he is, as words that follow "may"; the log
-        says it at the start. Empty: nothing, or it is not known.
+        """What an unauthenticated client may do, as words that follow "may". The node logs it at its start.
+
+        Empty means nothing, or unknown.
         """
         return ""
 
@@ -62,8 +63,8 @@ class FrontEnd(ABC):
         """
 
     def serve_outside(self, context: OutsideContext) -> None:
-        """Serves in a process of its own, and returns when that is over. Blocking. Few front ends can (since API 1.1).
+        """Serves in a separate process, and blocks until it ends. Optional (since API 1.1).
 
-        :raises ConfigError: this one cannot.
+        :raises ConfigError: this front end does not support it.
         """
         raise ConfigError(f"{type(self).__name__} serves inside a sheep only")

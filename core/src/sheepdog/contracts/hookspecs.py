@@ -31,7 +31,7 @@ F = TypeVar("F", bound=Callable[..., Any])  # Any: hooks differ in their signatu
 
 
 def hookimpl(function: F) -> F:
-    """``function`` implements the hook that has its name."""
+    """Marks ``function`` as the implementation of the hook with the same name."""
     options = {
         "wrapper": False,
         "hookwrapper": False,
@@ -55,18 +55,18 @@ def _hookspec(function: F) -> F:
 
 @_hookspec
 def sheepdog_cluster_driver(options: str, directory: str) -> ClusterDriver:  # type: ignore[empty-body]  # a specification
-    """A cluster driver that has not opened anything yet.
+    """Returns a cluster driver that has not opened anything yet.
 
-    :param options: the text after ``name:`` of ``sheep -c``, unchanged; empty when there is none.
-    :param directory: the base directory of the sheep, absolute. A driver that must remember something keeps it in a
-        subdirectory that has the driver's name.
-    :raises ConfigError: the options make no sense; the message says what to write instead.
+    :param options: the text after ``name:`` of ``sheep -c``, unchanged; empty if there is none.
+    :param directory: the absolute base directory of the node. A driver keeps its persistent state in a subdirectory
+        with its own name.
+    :raises ConfigError: the options are invalid; the message says what to write instead.
     """
 
 
 @_hookspec
 def sheepdog_object_store(options: StoreOptions) -> ObjectStore:  # type: ignore[empty-body]  # a specification
-    """An open store over the given disks.
+    """Returns an open store on the given disks.
 
     :raises StoreError: no disk is usable.
     """
@@ -74,25 +74,25 @@ def sheepdog_object_store(options: StoreOptions) -> ObjectStore:  # type: ignore
 
 @_hookspec
 def sheepdog_redundancy() -> RedundancyFactory:  # type: ignore[empty-body]  # a specification has no body
-    """A maker of redundancy schemes; it needs nothing and opens nothing."""
+    """Returns a factory of redundancy schemes, without opening anything."""
 
 
 @_hookspec
 def sheepdog_transport(options: str) -> Transport:  # type: ignore[empty-body]  # a specification has no body
-    """A transport, made inside the event loop that will use it.
+    """Returns a transport. Called inside the event loop that will use it.
 
-    :param options: the text after ``name:`` of ``sheep --transport``, unchanged; empty when there is none. Who takes
-        none leaves it out (since API 1.1).
-    :raises ConfigError: the options make no sense.
+    :param options: the text after ``name:`` of ``sheep --transport``, unchanged; empty if there is none. A plugin
+        without options may omit the parameter (since API 1.1).
+    :raises ConfigError: the options are invalid.
     """
 
 
 @_hookspec
 def sheepdog_frontend(options: str) -> FrontEnd:  # type: ignore[empty-body]  # a specification has no body
-    """A front end that does not listen yet.
+    """Returns a front end that does not listen yet.
 
-    :param options: what the operator wrote for it, for example the argument of ``sheep --nbd``.
-    :raises ConfigError: the options make no sense.
+    :param options: the operator's text for it, for example the argument of ``sheep --nbd``.
+    :raises ConfigError: the options are invalid.
     """
 
 
@@ -101,27 +101,30 @@ def sheepdog_frontend(options: str) -> FrontEnd:  # type: ignore[empty-body]  # 
 
 @_hookspec
 def sheepdog_started(node: Node, epoch: int) -> None:
-    """This sheep is a member of the cluster and serves requests. ``epoch`` is 0 while the cluster is not formatted."""
+    """Announces that this node has joined and serves requests. ``epoch`` is 0 in an unformatted cluster."""
 
 
 @_hookspec
 def sheepdog_stopped(node: Node) -> None:
-    """This sheep serves no requests any more."""
+    """Announces that this node no longer serves requests."""
 
 
 @_hookspec
 def sheepdog_epoch_changed(epoch: int, nodes: tuple[Node, ...]) -> None:
-    """The cluster's membership is ``nodes`` from ``epoch`` on; requests of older epochs are refused."""
+    """Announces that ``nodes`` are the members from ``epoch`` on. Requests of older epochs are refused."""
 
 
 @_hookspec
 def sheepdog_recovery_progressed(epoch: int, done: int, total: int) -> None:
-    """``done`` of ``total`` objects are where ``epoch`` wants them on this sheep. Both equal: recovery is over."""
+    """Announces that this node has recovered ``done`` of ``total`` objects for ``epoch``.
+
+    Recovery is complete when the two are equal.
+    """
 
 
 @_hookspec
 def sheepdog_object_corrupt(oid: int, index: int, reason: str) -> None:
-    """A stored shard is not what it should be. ``index`` is -1 for a whole copy."""
+    """Announces a corrupt replica or shard. ``index`` is -1 for a replica."""
 
 
 MAKERS = (

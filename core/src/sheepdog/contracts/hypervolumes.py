@@ -19,10 +19,10 @@ BLOCKS_MAX = 1 << 32
 
 
 class HeldMap(Protocol):
-    """The map of a hypervolume that this sheep holds. Not to be used after the block that gave it."""
+    """The block map of a hypervolume while this node holds its lock. Valid only inside the ``hold`` block."""
 
     turn: int
-    """Another number each time that another sheep may have held the volume since."""
+    """Changes whenever another node may have held the lock meanwhile."""
 
     def blocks(self, first: int = 0, last: int = BLOCKS_MAX) -> Sequence[int]:
         """Numbers of all blocks that the map names, ``first`` <= number < ``last``, ascending."""
@@ -31,99 +31,98 @@ class HeldMap(Protocol):
         """Whether the map names the block."""
 
     async def add(self, blocks: Collection[int]) -> None:
-        """The map names these blocks, whether or not they were created yet.
+        """Adds these blocks to the map, whether or not they exist yet.
 
-        :raises SheepdogError: it may name some of them.
+        :raises SheepdogError: some of them may have been added.
         """
 
     async def drop(self, blocks: Collection[int]) -> None:
-        """The map does not name these blocks. Remove them before: nobody finds a block that the map does not name.
+        """Takes these blocks out of the map. Remove the blocks first, because an unmapped block cannot be found.
 
-        :raises SheepdogError: it may name some of them.
+        :raises SheepdogError: some of them may still be in the map.
         """
 
 
 class Hypervolume(Protocol):
-    """An open hypervolume. Everything raises ``VdiNotFound`` once the volume was deleted.
+    """An open hypervolume. Every method raises ``VdiNotFound`` once the volume is deleted.
 
-    A change that is cancelled is not made later: it has been made by then, or is on its way to the disks, or never will
-    be. Others that this opener has under way then may fail, and can be tried again.
+    A cancelled change is never started later: it is either done, on its way to the disks, or dropped. Other changes in
+    flight through this object may then fail, and can be retried.
     """
 
     name: str
-    """Of the volume."""
+    """The name of the volume."""
 
     vid: int
-    """Its number, which another volume of that name does not have."""
+    """The volume's id, which distinguishes it from other volumes that had or will have its name."""
 
     @property
     def deleted(self) -> bool:
-        """Whether it was deleted. Every sheep knows that before whoever ordered it."""
+        """Whether it was deleted. Every node knows that before the deletion returns."""
 
     async def read(self, block: int, offset: int, length: int, *, still: bool = False) -> Buffer | None:
-        """``length`` bytes of the block, as they were at one moment between the call and its end, whoever changes it
-        meanwhile with ``create``; ``None``: there is no such block.
+        """Reads ``length`` bytes of the block, atomically with respect to ``create``. Returns ``None`` if it is
+        missing.
 
-        :param still: nobody changes the block meanwhile, so it may be read in a faster way.
+        :param still: the caller guarantees that the block does not change meanwhile, which allows a faster read.
         :raises SheepdogError: it cannot be read now.
         """
 
     async def create(self, block: int, data: Buffer) -> None:
-        """The block holds ``data`` and zeros behind it, instead of whatever it held: all at once, for every reader.
+        """Atomically replaces the block with ``data``, followed by zeros.
 
-        It does not change the map. ``data`` is lent until the end.
+        It does not change the map. The caller must not change ``data`` until the call ends.
 
         :raises SheepdogError: the block may be the old or the new one.
         """
 
     async def write(self, block: int, offset: int, data: Buffer) -> None:
-        """Bytes of the block are replaced where they lie.
+        """Replaces bytes of the block in place.
 
         :raises ObjectNotFound: there is no such block.
         :raises SheepdogError: some of them may be replaced.
         """
 
     async def remove(self, blocks: Collection[int]) -> None:
-        """The blocks do not exist any more; what never did is no error. It does not change the map.
+        """Removes the blocks, ignoring those that do not exist. It does not change the map.
 
         :raises SheepdogError: some of them may be gone.
         """
 
     def hold(self) -> AbstractAsyncContextManager[HeldMap]:
-        """No other sheep holds the volume inside the block. Any number of tasks of this sheep may hold it together.
+        """Locks the volume against other nodes inside the block. Tasks of this node share the lock.
 
-        A sheep that nobody asks to give it up need not ask again. Keep it short: others wait meanwhile.
+        The node keeps the lock until another node asks for it. Keep the block short, because other nodes wait.
 
-        :raises SheepdogError: this sheep is no member of the cluster at present.
+        :raises SheepdogError: this node is not a member of the cluster now.
         """
 
     async def aclose(self) -> None:
-        """It is not open any more for who called it."""
+        """Closes this handle."""
 
 
 class Hypervolumes(Protocol):
-    """The hypervolumes of the cluster. Their names are those of all volumes, so ``Volumes.list`` shows them."""
+    """The hypervolumes of the cluster. They share one namespace with all volumes, so ``Volumes.list`` shows them."""
 
     async def create(self, name: str) -> None:
-        """There is an empty hypervolume of that name, as redundant as the cluster has volumes by default.
+        """Creates an empty hypervolume with the cluster's default redundancy.
 
-        :raises VdiExists: there is a volume of that name.
+        :raises VdiExists: the name is taken.
         """
 
     async def open(self, name: str, *, user: str = "") -> Hypervolume:
-        """Any number of sheep may have it open, also in clusters that lock volumes.
+        """Opens a hypervolume. Any number of nodes may do so, even in a cluster that enforces locks.
 
-        :param user: for whom, as ``Volumes.open`` has it.
+        :param user: as for ``Volumes.open``.
         :raises VdiNotFound: no such name.
-        :raises InvalidParameters: it is no hypervolume.
+        :raises InvalidParameters: it is not a hypervolume.
         """
 
     async def elsewhere(self, vid: int) -> bool:
-        """Whether anybody may have the volume of that number open through another sheep. One that does not answer
-        counts as if."""
+        """Whether that volume may be open on another node. A node that does not answer counts as having it open."""
 
     async def delete(self, name: str) -> None:
-        """The volume does not exist any more, whoever has it open; its space comes back by and by.
+        """Deletes the volume, even if it is open. Its space is freed in the background.
 
         :raises VdiNotFound: no such name.
         """

@@ -11,24 +11,24 @@ Buffer: TypeAlias = bytes | bytearray | memoryview
 
 
 class Incoming(ABC):
-    """The coming content of one shard, of which nobody sees anything until it is finished.
+    """The content of one shard while it arrives. It is invisible until ``finish``.
 
-    Used from worker threads. Errors are those of the store.
+    Used from worker threads. It raises the errors of the store.
     """
 
     @abstractmethod
     def write(self, data: Buffer, *, offset_bytes: int) -> None:
-        """A piece of the content, also beside others.
+        """Writes one chunk. Several calls may run at once.
 
-        :param offset_bytes: a multiple of 4 KiB; no two pieces overlap.
+        :param offset_bytes: a multiple of 4 KiB; chunks never overlap.
         :raises StoreFull: there is no space for it.
         """
 
     def take(self, source: ShardKey) -> bool:
-        """Instead of pieces: the content is that of another live shard, which has the same size and does not change.
+        """Copies the content from another live shard, which has the same size and does not change.
 
-        False where the store has no quick way for that, or the other shard is not as it must be: the caller discards
-        this one then, and brings pieces.
+        Returns False if the store has no fast way to do so, or the source is unsuitable. The caller then discards this
+        object and sends chunks.
 
         :raises ObjectNotFound: no live shard under that key.
         :raises StoreFull: there is no space for it.
@@ -37,7 +37,7 @@ class Incoming(ABC):
 
     @abstractmethod
     def finish(self, *, durable: bool) -> None:
-        """The shard exists with all pieces, zeros between them. As ``ObjectStore.create``: atomic, and a mutator.
+        """Creates the shard from the chunks, with zeros between them. Atomic and a mutator, as ``ObjectStore.create``.
 
         :raises StoreFull: nothing changed.
         :raises StoreBusy: the store was emptied or has other disks now; nothing changed.
@@ -45,7 +45,7 @@ class Incoming(ABC):
 
     @abstractmethod
     def discard(self) -> None:
-        """It is not wanted any more; has no effect after ``finish``."""
+        """Abandons the content. Has no effect after ``finish``."""
 
 
 class _Creates(Protocol):
@@ -57,7 +57,7 @@ class _Creates(Protocol):
 
 
 class Gathered(Incoming):
-    """For any store: the pieces are gathered in memory and make a shard when all are there."""
+    """An ``Incoming`` for any store. It buffers the chunks in memory, and creates the shard at the end."""
 
     def __init__(self, store: _Creates, key: ShardKey, size_bytes: int, *, sparse: bool) -> None:
         self._store = store

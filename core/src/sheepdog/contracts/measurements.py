@@ -13,30 +13,30 @@ from typing import Any, TypeAlias
 
 @dataclass(frozen=True, slots=True)
 class Durations:
-    """How long things took, and how many there were."""
+    """A histogram of durations."""
 
     counts: tuple[int, ...] = ()
-    """``counts[k]`` took less than 2**k microseconds and no less than half of that; the last one has all above, too."""
+    """``counts[k]`` counts durations from 2**(k-1) up to 2**k microseconds. The last bucket includes longer ones."""
 
     seconds: float = 0.0
-    """All of them together."""
+    """The sum of all durations."""
 
     @property
     def count(self) -> int:
-        """How many there were."""
+        """The number of durations."""
         return sum(self.counts)
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """Requests of one kind that clients have had answered: ``read``, ``write`` or ``discard``."""
+    """The completed client requests of one kind: ``read``, ``write`` or ``discard``."""
 
     durations: Durations = field(default_factory=Durations)
-    """From the moment in which the sheep had the whole request to that of the answer."""
+    """The time from receiving the whole request to sending the response."""
 
     bytes: int = 0
     failed: int = 0
-    """Answered with an error. They count in everything else as well."""
+    """The requests that failed. The other fields include them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,22 +53,22 @@ class ProtocolCounters:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryProgress:
-    """As ``dog node recovery`` and ``dog cluster health`` tell it."""
+    """The progress that ``dog node recovery`` and ``dog cluster health`` show."""
 
     active: bool = False
     unfinished: bool = False
-    """Something is missing here, even if recovery is switched off or can do no more at present."""
+    """Whether this node lacks objects, even if recovery is disabled or cannot proceed."""
 
     disabled: bool = False
     finished: int = 0
-    """Objects, of ``total``."""
+    """The recovered objects, out of ``total``."""
 
     total: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class ScrubProgress:
-    """Of the last pass, or the one that runs. Times are seconds since 1970, 0 for never."""
+    """The progress of the current or last scrub. Times are seconds since 1970, or 0 for never."""
 
     running: bool = False
     started: float = 0.0
@@ -77,7 +77,7 @@ class ScrubProgress:
     total: int = 0
     bytes: int = 0
     found: int = 0
-    """Corrupt shards, with those that were met outside of the pass."""
+    """The number of corrupt shards, including those that were found outside the scrub."""
 
     repaired: int = 0
     unrepairable: int = 0
@@ -91,19 +91,19 @@ class DiskUse:
     size_bytes: int = 0
     free_bytes: int = 0
     failure: str = ""
-    """Why it was taken out; empty while it is used."""
+    """Why the disk was removed; empty while it is in use."""
 
 
 @dataclass(frozen=True, slots=True)
 class Measurements:
-    """One sheep at one moment. What counts up begins with 0 when the sheep starts, or when it is first measured."""
+    """The metrics of one node at one moment. Counters start at 0 when the node starts or is first measured."""
 
     node: str = ""
-    """``address:port``, by which the cluster knows it."""
+    """The node's ``address:port``."""
 
     version: str = ""
     time: float = 0.0
-    """Of the host's clock, in seconds since 1970."""
+    """The host's time, in seconds since 1970."""
 
     status: str = ""
     """``OK``, ``WAIT``, ``SHUTDOWN`` or ``KILLED``."""
@@ -113,52 +113,56 @@ class Measurements:
     epoch: int = 0
     members: int = 0
     zones: int = 0
-    """In which members have disks."""
+    """The number of zones with storage."""
 
     awaited: Sequence[str] = ()
-    """Members of the last epoch without whom the cluster does not go on."""
+    """The members of the last epoch for which the cluster is waiting."""
 
     short_volumes: int = 0
     """Volumes and snapshots that need more zones than there are."""
 
     loads: Mapping[str, Load] = field(default_factory=dict)
-    """By kind: what clients asked for through this sheep, by whatever protocol."""
+    """The client requests through this node by kind, over all protocols."""
 
     volumes: Mapping[str, Mapping[str, Load]] = field(default_factory=dict)
-    """The same by the name of the volume, with its snapshots. At most 256 have a place of their own, and one that was
-    idle for ten minutes loses it when others want it; what has none is under the empty name.
+    """The same by volume name, including its snapshots.
+
+    At most 256 volumes are tracked, and one that was idle for ten minutes may be evicted. The rest is counted under the
+    empty name.
     """
 
     protocol: Mapping[str, ProtocolCounters] = field(default_factory=dict)
-    """``clients``: from clients; ``sheep``: from other sheep."""
+    """Request counters: ``clients`` for those from clients, and ``sheep`` for those from other nodes."""
 
     queues: Mapping[str, int] = field(default_factory=dict)
-    """How much there is now: ``connections``; ``retries``: requests that wait to be tried again; ``limited``: requests
-    that wait because their volume has a limit; ``changes`` of objects under way; ``tasks``: control requests;
-    ``tasks_waiting`` for others to end; ``work``: for the worker threads.
+    """Current queue lengths.
+
+    The keys are ``connections``, ``retries`` (requests waiting to be retried), ``limited`` (requests held by a volume's
+    limit), ``changes`` (object changes in flight), ``tasks`` and ``tasks_waiting`` (running and queued control
+    requests), and ``work`` (jobs for worker threads).
     """
 
     loop_delay: Durations = field(default_factory=Durations)
-    """How much too late the event loop came to something, looked at four times a second."""
+    """The lag of the event loop, sampled four times a second."""
 
     recovery: RecoveryProgress = field(default_factory=RecoveryProgress)
     scrub: ScrubProgress = field(default_factory=ScrubProgress)
     disks: Sequence[DiskUse] = ()
     driver: Mapping[str, Any] = field(default_factory=dict)  # Any: words and numbers
-    """What the cluster driver says of itself; each has its own words."""
+    """The status of the cluster driver. The keys depend on the driver."""
 
     stale: bool = False
-    """Disks or cluster driver did not answer within a second: what is said of them and of ``short_volumes`` is old."""
+    """Whether the disks or the driver took over a second to answer. Their data and ``short_volumes`` are then old."""
 
     last_good: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
     """``backup`` and ``mirror``: by volume, the time of its last good state, in seconds since 1970."""
 
 
 Measure: TypeAlias = Callable[[], Awaitable[Measurements]]
-"""``await measure()``: what the sheep says now. It takes a second at most, however many ask at once.
+"""``await measure()`` returns the node's current metrics, within a second even under concurrent calls.
 
-Volumes, durations and the delay of the event loop are measured from the first call on. A front end that shows them
-calls it when it begins to serve.
+Volumes, durations and the lag of the event loop are measured from the first call on, so a front end that shows them
+calls it when it starts.
 """
 
 

@@ -17,67 +17,66 @@ from sheepdog.errors import ClusterUnavailable
 
 
 class Orders:
-    """Takes orders. This one belongs to no cluster and refuses all; core hands in one that does."""
+    """Runs management commands on volumes. This base class refuses all; core passes a working subclass."""
 
     async def create(self, name: str, size_bytes: int, *, copies: str = "") -> VolumeInfo:
-        """An empty volume exists.
+        """Creates an empty volume.
 
-        :param copies: as ``dog vdi create -c``: ``3``, ``4:2``, or empty for what is usual in the cluster.
-        :raises VdiExists: one of that name exists already.
-        :raises InvalidParameters: no volume can be like that.
+        :param copies: as ``dog vdi create -c``: ``3``, ``4:2``, or empty for the cluster's default.
+        :raises VdiExists: the name is taken.
+        :raises InvalidParameters: the name, size or redundancy is invalid.
         """
         raise _nobody()
 
     async def snapshot(self, name: str, tag: str) -> VolumeInfo:
-        """The present content of the volume is kept as a snapshot, which is returned; the volume goes on.
+        """Takes a snapshot of the volume, and returns it.
 
         :raises VdiExists: another snapshot of the volume has the tag.
         """
         raise _nobody()
 
     async def snapshot_together(self, names: Sequence[str], tag: str) -> Sequence[VolumeInfo]:
-        """As ``snapshot``, of several volumes at one moment: what somebody wrote because another write had been
-        acknowledged is in none of the snapshots without that one. All are there afterwards, or none.
+        """Takes snapshots of several volumes that are crash-consistent with each other: all of them, or none.
 
         :raises VdiExists: another snapshot of one of the volumes has the tag.
         """
         raise _nobody()
 
     async def clone(self, name: str, snapshot: str | int, target: str) -> VolumeInfo:
-        """A new volume begins with the content of a snapshot.
+        """Creates a volume from a snapshot.
 
-        :raises VdiExists: there is a volume ``target``.
+        :raises VdiExists: the name ``target`` is taken.
         """
         raise _nobody()
 
     async def resize(self, name: str, size_bytes: int) -> VolumeInfo:
-        """The volume has that size, and whoever has it open knows. It never shrinks.
+        """Grows the volume, and notifies the clients that have it open. A volume never shrinks.
 
-        :raises InvalidParameters: it is larger now, or cannot be that large.
+        :raises InvalidParameters: it is already larger, or cannot be that large.
         """
         raise _nobody()
 
     async def roll_back(self, name: str, snapshot: str | int, *, vid: int = 0, force: bool = False) -> VolumeInfo:
-        """The volume has the content of that snapshot again; what was written since is gone.
+        """Rolls the volume back to a snapshot, and discards what was written since.
 
-        :param vid: number of the volume whose present content is to go. If it has another one by now, nothing is done:
-            somebody made a snapshot, or went back. 0 for whatever it has.
-        :param force: also if somebody has it open.
-        :raises VdiLocked: somebody has; the message says who.
+        :param vid: the expected vid of the working volume, or 0 for any. If a snapshot or rollback has changed the vid,
+            nothing is done.
+        :param force: proceed even if a client has the volume open.
+        :raises VdiLocked: a client has it open; the message names the client.
         """
         raise _nobody()
 
     async def delete(self, name: str, snapshot: str | int | None = None, *, vid: int = 0, force: bool = False) -> None:
-        """The volume or snapshot is gone and its name free. The space it took is given back by and by.
+        """Deletes a volume or snapshot. Its name is free at once, and its space is freed in the background.
 
-        :param vid: as ``roll_back``.
-        :param force: also if somebody has it open.
-        :raises VdiLocked: somebody has; the message says who.
+        :param vid: as for ``roll_back``.
+        :param force: proceed even if a client has it open.
+        :raises VdiLocked: a client has it open; the message names the client.
         """
         raise _nobody()
 
     async def users(self, name: str, snapshot: str | int | None = None) -> Sequence[str]:
-        """Who has the volume or snapshot open, anywhere in the cluster, as text for people."""
+        """Describes the clients that have the volume or snapshot open on any node."""
         raise _nobody()
 
 

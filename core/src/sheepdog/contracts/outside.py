@@ -20,54 +20,54 @@ class VolumeSummary:
 
     info: VolumeInfo
     used_bytes: int
-    """What its objects may hold, those that it shares with its ancestors included."""
+    """The size of its objects, including those that it shares with its ancestors."""
 
 
 class RemoteVolume(Protocol):
-    """An open volume or snapshot. What was written through it is read through every other way to the volume at once."""
+    """An open volume or snapshot. A completed write is visible at once to all other clients."""
 
     size_bytes: int
     """As of the last ``refresh``."""
 
     object_bytes: int
-    """Its holes have this size, or a multiple."""
+    """The object size. Holes are multiples of it."""
 
     def read(self, offset: int, length: int) -> Buffer:
-        """Exactly ``length`` bytes; holes read as zeros."""
+        """Reads exactly ``length`` bytes. Holes read as zeros."""
         data = bytearray(length)
         self.read_into(offset, memoryview(data))
         return data
 
     def read_into(self, offset: int, buffer: memoryview) -> None:
-        """As ``read``, into memory of the caller's."""
+        """As ``read``, into the caller's buffer."""
 
     def write(self, offset: int, data: Buffer) -> None:
-        """Every current holder has the data (on stable storage unless ``sheep -n``)."""
+        """Writes, and returns when every current replica has the data (on stable storage unless ``sheep -n``)."""
 
     def write_zeroes(self, offset: int, length: int, *, may_free: bool) -> None:
-        """The range reads as zeros; with ``may_free`` its space is given back, otherwise all of it has space."""
+        """Zeroes the range. With ``may_free`` its space is freed; otherwise it is fully allocated."""
 
     def flush(self) -> None:
-        """Everything that was answered before is on stable storage."""
+        """Returns when all acknowledged writes are on stable storage."""
 
     def extents(self, offset: int, length: int) -> Sequence[tuple[int, bool]]:
-        """(length, whether it may be data) of pieces from ``offset`` on; perhaps not up to the end of the range."""
+        """Returns (length, may hold data) for the extents from ``offset`` on. They may cover less than the range."""
 
     def refresh(self) -> None:
-        """``size_bytes`` is what the cluster has now."""
+        """Reads ``size_bytes`` from the cluster again."""
 
     def close(self) -> None:
-        """The volume is not open any more; repeating it is harmless."""
+        """Closes the volume. Repeating it is harmless."""
 
 
 class RemoteVolumes(Protocol):
     """The volumes of a cluster."""
 
     address: str
-    """The sheep that is asked first, ``host:port``. Setting it moves everything that is open to that one."""
+    """The ``host:port`` of the node that is asked first. Setting it moves all open volumes to that node."""
 
     patience_s: float
-    """For so long requests wait until some sheep answers."""
+    """How long a request waits for any node to answer."""
 
     def list(self) -> Sequence[VolumeSummary]:
         """Every volume and snapshot that can be read, ordered by name and snapshot id."""
@@ -80,28 +80,28 @@ class RemoteVolumes(Protocol):
         """
 
     def open(self, name: str, *, snapshot: str | int | None = None, read_only: bool = False) -> RemoteVolume:
-        """The volume is open, until ``close``. Errors as ``find``."""
+        """Opens the volume until ``close``. Raises as ``find`` does."""
 
     def create(self, name: str, size_bytes: int) -> None:
-        """A new volume exists, with the redundancy that is usual in the cluster.
+        """Creates a volume with the cluster's default redundancy.
 
-        :raises VdiExists: there is one of that name.
+        :raises VdiExists: the name is taken.
         """
 
     def grow(self, name: str, size_bytes: int) -> None:
-        """The volume has at least that size.
+        """Grows the volume to at least that size.
 
-        :raises InvalidParameters: more than a volume of its kind can have.
+        :raises InvalidParameters: the size exceeds the volume's limit.
         """
 
     def delete(self, name: str, *, snapshot: str | int | None = None) -> None:
-        """The volume or snapshot does not exist any more.
+        """Deletes the volume or snapshot.
 
-        :raises VdiLocked: somebody has it open; the message says who.
+        :raises VdiLocked: a client has it open; the message names the client.
         """
 
     def space(self) -> tuple[int, int]:
-        """Bytes of storage of all sheep together, and how many of them are free."""
+        """The total and the free bytes of all nodes together."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,12 +109,12 @@ class OutsideContext:
     """What a front end outside of a sheep may use."""
 
     place: str
-    """Where it serves; for a file system the directory that it is mounted on."""
+    """Where the front end serves; for a file system, the mount point."""
 
     volumes: RemoteVolumes
 
     report: Callable[[Sequence[str]], bytes]
-    """What ``dog`` prints when it is run with these words, for the same cluster."""
+    """Runs ``dog`` with these arguments against the same cluster, and returns its output."""
 
     started: Callable[[], None]
-    """To be called once it serves."""
+    """The front end calls this once it serves."""

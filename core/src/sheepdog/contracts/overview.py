@@ -11,7 +11,7 @@ from sheepdog.model.health import Problem
 
 @dataclass(frozen=True, slots=True)
 class MemberState:
-    """A member of the cluster, as it says itself. Who does not answer has a name and a zone, and nothing else."""
+    """A member's report about itself. A member that does not answer has only a name and a zone."""
 
     name: str
     """Address and port, as dog writes them."""
@@ -24,27 +24,27 @@ class MemberState:
     disks: tuple[DiskUse, ...] = ()
     recovery: RecoveryProgress = field(default_factory=RecoveryProgress)
     loads: Mapping[str, Load] = field(default_factory=dict)
-    """As ``Measurements.loads`` of that sheep; empty from one of an older release."""
+    """``Measurements.loads`` of that node; empty if it runs an older release."""
 
 
 @dataclass(frozen=True, slots=True)
 class JobState:
-    """Long work of a program outside, such as a backup or an import."""
+    """A long-running job of an external program, such as a backup or an import."""
 
     what: str
     who: str
     began: float
     """Seconds since 1970."""
     unit: str
-    """``bytes``, or what else is counted."""
+    """``bytes``, or the name of another unit."""
     done: int
     total: int
-    """0 while nobody knows it."""
+    """0 while it is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class EpochState:
-    """A time in which the members were the same."""
+    """One epoch: a period with the same members."""
 
     epoch: int
     began: float
@@ -61,34 +61,33 @@ class ClusterState:
     epoch: int = 0
     """0: the cluster is not formatted, or this sheep has not found it yet."""
     serving: bool = False
-    """Volumes can be read and written through this sheep."""
+    """Whether volumes can be read and written through this node."""
     health: str = "broken"
     """``healthy``, ``degraded`` or ``broken``, as ``dog cluster health`` says."""
     problems: tuple[Problem, ...] = ()
-    """What is wrong, the worst first, in the same words."""
+    """The problems that ``dog cluster health`` reports, the worst first."""
     members: tuple[MemberState, ...] = ()
-    """By address."""
+    """The members, ordered by address."""
     copies: str = ""
-    """Redundancy of volumes for which nothing else is said: ``3``, or ``4:2`` for an erasure code."""
+    """The default redundancy: ``3``, or ``4:2`` for an erasure code."""
     freeing: int = 0
-    """Deleted volumes whose space is not given back yet."""
+    """The number of deleted volumes whose space has not been freed yet."""
     freed: tuple[int, int] = (0, 0)
-    """Objects of these that are gone, and how many there were; of those volumes that are being worked on."""
+    """(freed objects, all objects) of the volumes that are being freed now."""
     jobs: tuple[JobState, ...] = ()
-    """What ``dog cluster jobs`` lists of programs, the oldest first."""
+    """The jobs of external programs that ``dog cluster jobs`` lists, the oldest first."""
 
 
 class Overview:
-    """What a sheep can tell of the cluster. This one belongs to no cluster; core hands in one that does."""
+    """Reports the state of the cluster. This base class has no cluster; core passes a working subclass."""
 
     async def look(self) -> ClusterState:
-        """The present state. All members are asked, which takes as long as the slowest of them, 5 s at most.
+        """Returns the current state. It asks all members, and waits at most 5 s for the slowest.
 
-        Who asks more often than once a second gets the same answer again, so it may be asked as often as one likes.
-        Without a cluster it says so; it raises nothing.
+        The result is cached for a second, so frequent calls are cheap. It never raises, even without a cluster.
         """
         return ClusterState()
 
     async def history(self, count: int) -> Sequence[EpochState]:
-        """The newest epochs, the last first; at most ``count``, and fewer where nobody remembers more."""
+        """Returns up to ``count`` epochs, the newest first; fewer if no node has the older ones."""
         return ()

@@ -45,17 +45,17 @@ class RedundancyScheme(ABC):
     @property
     @abstractmethod
     def shards(self) -> int:
-        """Shards of an object when zones suffice, 1..31. What an inode calls nr_copies."""
+        """The number of shards of an object, 1..31, given enough zones. An inode calls it nr_copies."""
 
     @property
     @abstractmethod
     def shards_to_read(self) -> int:
-        """How many shards must be had to know the content, 1..shards."""
+        """The number of shards needed to decode the content, 1..shards."""
 
     @property
     @abstractmethod
     def identical(self) -> bool:
-        """Every shard is the whole object: placement order does not matter and names carry no index."""
+        """Whether every shard is a full replica. Placement order then does not matter, and names have no index."""
 
     @abstractmethod
     def shard_bytes(self, object_bytes: int) -> int:
@@ -81,11 +81,11 @@ class RedundancyScheme(ABC):
 
     @abstractmethod
     def join(self, parts: Mapping[ShardRange, Buffer], *, offset_bytes: int, length_bytes: int) -> Buffer:
-        """The bytes of the range, from everything that ``plan_read`` asked for."""
+        """Assembles the bytes of the range from the reads that ``plan_read`` asked for."""
 
     @abstractmethod
     def rebuild(self, index: int, parts: Mapping[int, Buffer]) -> Buffer:
-        """The whole shard ``index`` from ``shards_to_read`` other whole shards."""
+        """Computes the whole shard ``index`` from ``shards_to_read`` other whole shards."""
 
     def verify(self, parts: Mapping[int, Buffer]) -> bool:
         """Whether whole shards agree with each other (all shards given)."""
@@ -93,13 +93,13 @@ class RedundancyScheme(ABC):
 
 
 class RedundancyFactory(ABC):
-    """What a redundancy plugin makes: schemes by policy byte and number of shards."""
+    """The product of a redundancy plugin. It returns schemes by policy byte and number of shards."""
 
     @property
     def form(self) -> int:
-        """The number of the form that its shards have: another one as soon as a policy comes to mean other bytes.
+        """The version of the shard format. Change it whenever a policy would produce other bytes.
 
-        The cluster has it on record beside the plugin's name; sheep with another one cannot join.
+        The cluster records it with the plugin's name, and refuses nodes that have another version.
         """
         return 1
 

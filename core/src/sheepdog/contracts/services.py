@@ -21,7 +21,7 @@ Called on the loop; never raises.
 
 
 class Clock(Protocol):
-    """Time as an argument, so that a simulation can own it."""
+    """The source of time. It is passed in, so that a simulation can control it."""
 
     def monotonic(self) -> float:
         """Seconds that never run backwards."""
@@ -34,10 +34,10 @@ class Executor(Protocol):
     """Runs blocking work away from the event loop; completions come back on the loop in batches."""
 
     def submit(self, work: Callable[[], T], done: Callable[[Exception | None, T | None], None]) -> None:
-        """``work()`` runs on a worker thread, then ``done(error, result)`` on the loop. Callable from the loop only."""
+        """Runs ``work()`` on a worker thread, then ``done(error, result)`` on the loop. Call it only from the loop."""
 
     async def run(self, work: Callable[[], T]) -> T:
-        """The result of ``work()``, run on a worker thread. Cancelled, the work still ends, its result is dropped."""
+        """Runs ``work()`` on a worker thread and returns its result. If cancelled, the work still finishes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,8 +49,10 @@ class Services:
     executor: Executor
     transport: Transport
     shares_ports: bool = False
-    """``transport`` listens where that of other sheep of this host does, with ``SO_REUSEPORT``; whoever binds addresses
-    by himself does the same (since API 1.1)."""
+    """Whether ``transport`` shares its ports with other nodes of this host by ``SO_REUSEPORT``.
+
+    A plugin that binds its own sockets must then do the same (since API 1.1).
+    """
     access: AccessPolicy = field(default_factory=AccessPolicy)
     """Which certificates and local connections the listeners accept (since API 1.2)."""
 
@@ -67,78 +69,82 @@ class VolumeInfo:
     tag: str
     snap_id: int
     since: float = 0.0
-    """When a snapshot was made; when a volume was, or went on from its newest snapshot. Seconds since 1970 (since API
-    1.1, as what follows)."""
+    """The time of a snapshot. For a working volume, the time of its creation or of its newest snapshot.
+
+    In seconds since 1970 (this and the following fields since API 1.1).
+    """
     parent_vid: int = 0
-    """The snapshot that it goes on from; 0 for none."""
+    """The snapshot that it derives from; 0 for none."""
     copies: str = ""
     """``3``, or ``4:2`` for an erasure code."""
     own_bytes: int | None = None
-    """What the objects take that it does not share with its ancestors, without copies; ``None`` where nobody counted,
-    as for open volumes."""
+    """The size of its unshared objects, without redundancy; ``None`` if not counted, as for open volumes."""
     encrypted: bool = False
-    """It is stored encrypted. What is read and written here is plain."""
+    """Whether it is stored encrypted. Reads and writes through this API use plain text."""
     locked: bool = False
-    """This sheep has no key for it: it cannot be opened here."""
+    """Whether this node lacks its key, and so cannot open it."""
 
 
 class Volume(Protocol):
-    """An open volume. The callback methods make no task; ``done`` may be called before they return.
+    """An open volume. The callback methods start no task, and may call ``done`` before they return.
 
-    Offsets and lengths are bytes; a range beyond the end is the caller's error and answers ``InvalidParameters``.
-    Requests run concurrently; a caller that needs an order waits for the first before it submits the second.
+    Offsets and lengths are bytes, and a range beyond the end fails with ``InvalidParameters``. Requests run
+    concurrently. To order two requests, wait for the first before submitting the second.
     """
 
     info: VolumeInfo
     """As of the last ``refresh``."""
 
     read_only: bool
-    """It was opened so, or is a snapshot: every change ends with ``ReadOnlyObject``."""
+    """Whether it is a snapshot or was opened read-only. Every change then fails with ``ReadOnlyObject``."""
 
     def read(self, offset: int, length: int, done: Done) -> None:
         """``done(None, buffer)`` with exactly ``length`` bytes; holes read as zeros."""
 
     def write(self, offset: int, data: Buffer, done: Done) -> None:
-        """``done(None, None)`` when every current holder has the data (on stable storage unless ``sheep -n``)."""
+        """``done(None, None)`` when every current replica has the data (on stable storage unless ``sheep -n``)."""
 
     def discard(self, offset: int, length: int, done: Done) -> None:
-        """Nobody needs the bytes of the range any more.
+        """Tells the cluster that the range is no longer needed.
 
-        Objects that are discarded as a whole, at once or in pieces, are freed and read as zeros. What else was
-        discarded may read as zeros at any time until it is written again.
+        Objects that are discarded completely, at once or in parts, are freed and read as zeros. Other discarded bytes
+        may read as zeros at any time until they are written again.
         """
 
     def write_zeroes(self, offset: int, length: int, may_free: bool, done: Done) -> None:
-        """The range reads as zeros; with ``may_free`` its space is given back, otherwise all of it has space."""
+        """Zeroes the range. With ``may_free`` its space is freed; otherwise it is fully allocated."""
 
     def flush(self, done: Done) -> None:
-        """Everything acknowledged before is on stable storage."""
+        """Completes when all acknowledged writes are on stable storage."""
 
     def extents(self, offset: int, length: int) -> Sequence[tuple[int, bool]]:
-        """(length, allocated) pieces covering the range, from the map in memory."""
+        """Returns (length, allocated) extents that cover the range, from the map in memory."""
 
     async def refresh(self) -> None:
-        """``info`` and the map are read again (size may have grown)."""
+        """Reads ``info`` and the map again. The size may have grown."""
 
     def stop_waiting(self) -> None:
-        """Whoever this was opened for asks for nothing more, and may have gone already: a change that cannot be made
-        now, because it would wait for the cluster, fails from now on. Everything else still ends as ever.
+        """Call this when the client has stopped sending requests, and may be gone.
+
+        From now on, a change that would have to wait for the cluster fails. Other requests complete as usual.
         """
 
     def watch(self, is_there: Callable[[], bool]) -> None:
-        """Changes that had to wait for the cluster are made only while ``is_there()`` (since API 1.1): whoever this was
-        opened for could have gone unseen, and go on elsewhere. Of a connection: its channel's method of that name.
+        """Makes delayed changes depend on ``is_there()``, usually that of the client's channel (since API 1.1).
+
+        A change that had to wait for the cluster is applied only while it returns True, because the client may have
+        reconnected through another node.
         """
 
     def abandon(self) -> None:
-        """Whoever this was opened for has gone without a farewell, and may go on elsewhere: a change that is not on its
-        way to the disks yet, because it waits for the cluster, fails instead of being made after what is done there.
+        """Call this when the client has disconnected abruptly, and may reconnect through another node.
 
-        New changes fail, too. What is under way still ends. ``aclose`` follows.
+        Changes that still wait for the cluster fail, so that they cannot overwrite the client's newer writes. New
+        changes fail too, and those in flight complete. Call ``aclose`` afterwards.
         """
 
     async def aclose(self) -> None:
-        """The lock (if any) is released once the last user closed it."""
+        """Closes the volume. The last user's call releases its lock, if it has one."""
 
 
 class Volumes(Protocol):
@@ -150,15 +156,14 @@ class Volumes(Protocol):
     async def open(
         self, name: str, *, snapshot: str | int | None = None, read_only: bool = False, user: str = ""
     ) -> Volume:
-        """An open volume; snapshots are read-only. Opens of one volume in one sheep share state.
+        """Opens a volume, or a snapshot for reading. All opens of one volume in one node share their state.
 
-        :param user: for whom, as operators are told who ask for something that an open volume forbids, for example
-            ``nbd 10.0.0.7:51234``.
+        :param user: describes the client to operators whose commands it blocks, for example ``nbd 10.0.0.7:51234``.
         :raises VdiNotFound: no such name.
         :raises TagNotFound: no such snapshot.
-        :raises KeyMissing: it is encrypted, and this sheep has no key for it; the message says what to do.
-        :raises VdiLocked: somebody else holds it (clusters formatted with locks). Volumes may also open then, as the
-            target of a live migration must; changes wait for the lock, and end with this error.
+        :raises KeyMissing: it is encrypted, and this node has no key for it; the message says what to do.
+        :raises VdiLocked: another node has locked it. The open may also succeed, as the target of a live migration
+            needs; changes then wait for the lock, and may fail with this error.
         """
 
 

@@ -39,13 +39,14 @@ class DiskInfo:
 
 @dataclass(frozen=True, slots=True)
 class StoreOptions:
-    """What ``sheep`` tells a store plugin.
+    """The options that ``sheep`` passes to a store plugin.
 
-    ``disks`` are absolute directories that exist; ``direct_io`` asks for O_DIRECT where offset and length allow.
-    ``replacing`` says that everything on the disks will be wiped: otherwise a store that sees objects of another one
-    there, which it would never find, refuses them by a ``ConfigError`` before it changes anything.
-    ``node`` is given where vnodes belong to disks: an object then has its place on the disk whose vnode of this node
-    comes first after it (``DiskRing``), so that a disk that goes takes no more than its own share with it.
+    :param disks: absolute paths of existing directories.
+    :param direct_io: use O_DIRECT where offset and length allow it.
+    :param replacing: the disks will be wiped. Otherwise a store that finds objects of another layout must raise
+        ``ConfigError`` before it changes anything.
+    :param node: set if vnodes belong to disks. The store must then place objects by the ``DiskRing`` of this node, so
+        that the loss of a disk moves only that disk's objects.
     """
 
     disks: tuple[str, ...]
@@ -55,16 +56,17 @@ class StoreOptions:
 
 
 class Verified(NamedTuple):
-    """What ``ObjectStore.verify`` looked at: so many bytes, and whether each of them had a checksum."""
+    """The result of ``ObjectStore.verify``: the number of bytes, and whether all of them had checksums."""
 
     count: int  # type: ignore[assignment]  # hides tuple.count(), which means nothing here
     complete: bool
 
 
 class Staged(NamedTuple):
-    """A new content of a whole shard that lies ready beside it.
+    """New content for a whole shard, prepared beside the live one.
 
-    ``new`` and ``old`` name it and what was live when it was staged; a store that is opened later knows the same names.
+    ``new`` and ``old`` identify the new content and the content that was live. They stay valid when the store is
+    reopened.
     """
 
     key: ShardKey
@@ -73,25 +75,25 @@ class Staged(NamedTuple):
 
 
 class ObjectStore(ABC):
-    """Holds the shards of one sheep.
+    """Stores the shards of one node. In this API a replica also counts as a shard.
 
-    Errors common to all methods: ``StoreDeviceError`` (a disk is failing; some bytes may have been written),
-    ``StoreBusy`` (transient). Whatever reads contents may raise ``ShardCorrupt``, if the store can tell.
+    Any method may raise ``StoreDeviceError`` (a disk is failing; some bytes may have been written) or ``StoreBusy``
+    (transient). A method that reads content may raise ``ShardCorrupt``.
 
-    A store need not know about checksums: core keeps them for every store (``daemon/storage/checksums.py``). One that
-    has its own overrides the methods of the section on checksums.
+    A store need not implement checksums, because core keeps them for every store. A store with its own checksums
+    overrides ``verify`` and the methods after it, up to ``doubt``.
     """
 
     @property
     def flushes_apart(self) -> bool:
-        """Whether several threads with a part of the shards each make them durable sooner than one ``sync`` of all."""
+        """Whether several threads that each ``sync`` some shards finish sooner than one ``sync`` of all."""
         return True
 
     @abstractmethod
     def create(
         self, key: ShardKey, data: Buffer, *, offset_bytes: int, size_bytes: int, sparse: bool, durable: bool
     ) -> None:
-        """The shard exists with ``size_bytes`` bytes: ``data`` at ``offset_bytes``, else zeros. Replaces an old one.
+        """Creates or replaces a shard of ``size_bytes`` bytes, with ``data`` at ``offset_bytes`` and zeros elsewhere.
 
         Atomic: a crash leaves the old shard (or none) or the new one, never a part.
 
@@ -102,9 +104,11 @@ class ObjectStore(ABC):
         """
 
     def receive(self, key: ShardKey, size_bytes: int, *, sparse: bool) -> Incoming:
-        """A shard that comes in pieces; nothing of it is there before it is finished. Quick: waits for no disk.
+        """Starts a shard that arrives in chunks, and stays invisible until it is finished. Does not wait for a disk.
 
-        A store overrides it to write pieces down as they come. :param sparse: as for ``create``.
+        A store overrides this to write the chunks as they arrive.
+
+        :param sparse: as for ``create``.
         """
         return Gathered(self, key, size_bytes, sparse=sparse)
 
@@ -117,7 +121,7 @@ class ObjectStore(ABC):
         """
 
     def discard(self, key: ShardKey, *, offset_bytes: int, length_bytes: int, durable: bool) -> None:
-        """The range of an existing shard reads as zeros, and takes no space where the store can give it back.
+        """Zeroes a range of an existing shard, and frees its space if the store can.
 
         :raises ObjectNotFound: no live shard under this key.
         """
@@ -127,7 +131,7 @@ class ObjectStore(ABC):
             self.write(key, zeros[: end - at], offset_bytes=at, durable=durable)
 
     def blank(self, key: ShardKey) -> bool:
-        """Whether every byte of the live shard is zero. Reads no more than it takes to know that.
+        """Whether every byte of the live shard is zero. Reads no more than necessary.
 
         :raises ObjectNotFound: no live shard under this key.
         """
@@ -147,26 +151,26 @@ class ObjectStore(ABC):
         """
 
     def try_read_into(self, key: ShardKey, buffer: memoryview, *, offset_bytes: int) -> int | None:
-        """As ``read_into`` if that needs no disk access, else ``None``. Called on the event loop: must never block.
+        """As ``read_into``, but returns ``None`` if that would need disk access.
 
-        Worker threads call it, too.
+        Called on the event loop and from worker threads. Must never block.
         """
         return None
 
     @abstractmethod
     def remove(self, key: ShardKey) -> None:
-        """The live shard is gone. That this survives power loss is for ``sync``.
+        """Removes the live shard. The removal is durable only after ``sync``.
 
         :raises ObjectNotFound: there was none.
         """
 
     @abstractmethod
     def exists(self, key: ShardKey) -> bool:
-        """Whether a live shard is there. Looks at the medium, not at a cache of names."""
+        """Whether the live shard exists. Checks the medium, not a cache of names."""
 
     @abstractmethod
     def size(self, key: ShardKey) -> int:
-        """Bytes of the live shard.
+        """The size of the live shard in bytes.
 
         :raises ObjectNotFound: there is none.
         """
@@ -181,17 +185,17 @@ class ObjectStore(ABC):
 
     @abstractmethod
     def digest(self, key: ShardKey, *, epoch: int | None = None, cache: bool = False) -> bytes:
-        """SHA-1 (20 bytes) of the live shard, or of the stale version of ``epoch``.
+        """The SHA-1 (20 bytes) of the live shard, or of the stale version of ``epoch``.
 
-        :param cache: the object is read-only now, so the digest may be remembered beside it.
-        :raises ObjectNotFound: there is none.
+        :param cache: the object is read-only, so the store may cache the digest.
+        :raises ObjectNotFound: there is no such shard.
         """
 
     def extents(self, key: ShardKey, *, epoch: int | None = None) -> Sequence[tuple[int, int]]:
-        """(offset, length) of all that may be something else than zeros, ascending: of the live shard, or of the stale
-        version of ``epoch``.
+        """The (offset, length) of all ranges that may hold data, in ascending order.
 
-        It is quick, and reads nothing. A store that knows of holes overrides it.
+        They describe the live shard, or the stale version of ``epoch``. The call must be quick and read no content. A
+        store that knows its holes overrides it.
 
         :raises ObjectNotFound: there is none.
         """
@@ -199,14 +203,14 @@ class ObjectStore(ABC):
 
     @abstractmethod
     def retire(self, key: ShardKey, epoch: int) -> None:
-        """The live shard is moved to the stale area under ``epoch``, replacing an older one of the same name.
+        """Moves the live shard to the stale area under ``epoch``, replacing a version with the same name.
 
         :raises ObjectNotFound: no live shard.
         """
 
     @abstractmethod
     def revive(self, key: ShardKey, epoch: int) -> None:
-        """The stale version of ``epoch`` is live again (and still in the stale area). A live shard wins.
+        """Makes the stale version of ``epoch`` live, unless a live shard exists. It also stays in the stale area.
 
         :raises ObjectNotFound: no such stale version.
         """
@@ -217,187 +221,187 @@ class ObjectStore(ABC):
 
     @abstractmethod
     def stale_size(self, key: ShardKey, epoch: int) -> int:
-        """Bytes of the stale version of ``epoch``."""
+        """The size in bytes of the stale version of ``epoch``."""
 
     @abstractmethod
     def purge_stale(self) -> None:
-        """The stale area is empty."""
+        """Empties the stale area."""
 
     def drop_stale(self, key: ShardKey, epoch: int) -> None:
-        """That version is not needed any more, and its space is. A store may keep it until ``purge_stale``."""
+        """Asks the store to free that stale version now. A store may keep it until ``purge_stale``."""
 
     @abstractmethod
     def wipe(self) -> None:
-        """No shard is left, live or stale (format)."""
+        """Removes all shards, live and stale. Formatting calls this."""
 
     @abstractmethod
     def sync(self, keys: Iterable[ShardKey]) -> None:
-        """Everything written to these keys so far survives power loss, with one flush each at most (group commit).
+        """Makes all writes to these keys durable, with at most one flush for each (group commit).
 
-        Of keys that were removed the absence survives.
+        For a removed key, it makes the removal durable.
         """
 
     @abstractmethod
     def usage(self) -> Usage:
-        """Sums over all disks. Measures, which can take a while: not for the event loop."""
+        """Measures the usage of all disks together. May be slow, so it is not called on the event loop."""
 
     @abstractmethod
     def disks(self) -> tuple[DiskInfo, ...]:
-        """The disks in use, in path order. A store without disks of its own reports one with its path.
+        """The disks in use, in path order. A store without separate disks reports one, with its path.
 
-        Never fails for a failing disk: that one is listed with nothing used and nothing free.
+        Never raises for a failing disk, but lists it with no used and no free space.
         """
 
     def weights(self) -> dict[str, int]:
         """The recorded size in bytes of each disk in use, in path order.
 
-        Asked on the event loop when a disk came or went; a store whose ``disks`` measures overrides it.
+        Called on the event loop when a disk was added or removed. A store whose ``disks`` is slow overrides it.
         """
         return {disk.path: disk.usage.weight_bytes for disk in self.disks()}
 
     def misplaced(self) -> Iterable[ShardKey]:
-        """Live shards that lie on another disk than they belong on, because disks came or went.
+        """The live shards that are on the wrong disk, because disks were added or removed.
 
-        They can be used where they are. ``exists`` brings one to its place, if there is space.
+        They stay usable. ``exists`` moves one to the right disk if there is space.
         """
         return ()
 
     def add_disk(self, path: str) -> None:
-        """A new, emptied directory takes its share of the objects from now on.
+        """Empties a directory and adds it as a disk.
 
-        :raises StoreError: unusable, or in use already; nothing changed.
+        :raises StoreError: it is unusable or already in use; nothing changed.
         """
         from sheepdog.errors import StoreError
 
         raise StoreError(f"this store cannot take another disk: {path}")
 
     def remove_disk(self, path: str) -> None:
-        """The disk is not used any more. Its objects are not moved; recovery brings them back from other nodes.
+        """Stops using a disk. Its objects are not moved; recovery fetches them from other nodes.
 
-        :raises StoreError: not one of ours; nothing changed.
+        :raises StoreError: the store does not use that disk; nothing changed.
         """
         from sheepdog.errors import StoreError
 
         raise StoreError(f"this store has no disk {path}")
 
     def reweigh(self) -> Usage:
-        """The recorded weights are measured again; returns the new usage."""
+        """Measures and records the weights again, and returns the new usage."""
         return self.usage()
 
     # ---- whole contents that take each other's place
 
     def stage(self, key: ShardKey, data: Buffer, *, durable: bool) -> Staged | None:
-        """``data`` lies ready to be the whole content of the live shard, which is as it was.
+        """Prepares ``data`` as the new whole content of the live shard, without changing the shard.
 
-        ``None``: it has to be written in place here, because the store cannot do this, has no space for it, or the live
-        shard has another size or is missing.
+        Returns ``None`` if the caller must write in place instead: the store cannot stage, has no space, or the live
+        shard is missing or has another size.
 
-        :param durable: on return it survives power loss, also its name.
+        :param durable: on return the staged content and its name survive power loss.
         """
         return None
 
     def unstage(self, staged: Staged) -> None:
-        """Nobody wants it any more. Also where it was used or given up already."""
+        """Discards staged content. Harmless if it was already used or discarded."""
 
     def exchange(self, staged: Staged) -> None:
-        """What was staged is live, and what was live is kept until it is released. A mutator, quick; not durable.
+        """Makes the staged content live, and keeps the old content until ``release``. A quick mutator.
 
-        Atomic, also when the power fails: the one or the other, until ``sync`` of the shard makes it sure.
+        It is atomic but not durable: until ``sync`` of the shard, a power loss leaves either version.
 
         :raises ObjectNotFound: no live shard under this key.
-        :raises StoreBusy: the shard was replaced since; what was staged is given up.
+        :raises StoreBusy: the shard was replaced meanwhile; the staged content is discarded.
         """
         raise AssertionError(f"{staged} was not staged here")
 
     def put_back(self, key: ShardKey, old: int, *, durable: bool) -> bool:
-        """What an exchange replaced is live again, if it is not already; False when it is not kept here. A mutator.
+        """Rolls back an exchange, unless that is done already. Returns False if ``old`` is not kept. A mutator.
 
         :raises ObjectNotFound: no live shard under this key.
         """
         return False
 
     def release(self, versions: Iterable[tuple[ShardKey, int]] | None = None) -> None:
-        """Contents that exchanges replaced (``old``) are not asked for any more: these, or all."""
+        """Frees the given contents that exchanges replaced (``old``), or all of them."""
 
     def finish_exchanges(self, exchanges: Sequence[Staged], kept: Iterable[tuple[ShardKey, int]]) -> list[ShardKey]:
-        """The exchanges are made, after a crash that may have come before or after; which shards were touched.
+        """Replays exchanges after a crash, and returns the shards that it touched.
 
-        Before the store is used for anything else. Those whose new content is not found were made, and the shard has
-        become another one since.
+        Called before any other use of the store. If the new content of an exchange is not found, the exchange was done
+        and the shard has been replaced since.
 
-        :param exchanges: the last one of each shard, in their order.
-        :param kept: what may be put back later.
+        :param exchanges: the last exchange of each shard, in order.
+        :param kept: the old contents that ``put_back`` may still need.
         """
         return []
 
     # ---- checksums
 
     def verify(self, key: ShardKey, *, offset_bytes: int, length_bytes: int) -> Verified:
-        """The bytes of the live shard are those that were stored, as far as the store has checksums of them.
+        """Verifies a range of the live shard against the checksums that the store has.
 
-        The count is short only at the end of the shard. Reads from the medium only what it has checksums of.
+        The count is short only at the end of the shard. Blocks without checksums are not read.
 
-        :raises ShardCorrupt: they are not.
+        :raises ShardCorrupt: a checksum does not match.
         :raises ObjectNotFound: no live shard under this key.
         """
         return Verified(max(0, min(length_bytes, self.size(key) - offset_bytes)), False)
 
     def stored_digest(self, key: ShardKey) -> bytes:
-        """SHA-1 (20 bytes) of what lies on the medium now, be it right or not; nothing remembered is believed."""
+        """The SHA-1 (20 bytes) of what is on the medium now, even if it is corrupt. Uses no cached digest."""
         return self.digest(key)
 
     def accept(self, key: ShardKey, digest: bytes) -> bool:
-        """If the live shard has this SHA-1 it is right, and checksums are made of it; says whether it has.
+        """Computes new checksums for the live shard if it has this SHA-1, and returns whether it has.
 
-        A mutator. The caller has compared the shard with other holders'.
+        A mutator. The caller has compared the shard with those on other nodes.
 
         :raises ObjectNotFound: no live shard under this key.
         """
         return self.stored_digest(key) == digest
 
     def vouched(self, key: ShardKey, *, offset_bytes: int, length_bytes: int, epoch: int | None = None) -> bool:
-        """Whether checksums tell what was stored in this range of the live shard, or of the stale version of ``epoch``.
+        """Whether checksums cover this range of the live shard, or of the stale version of ``epoch``.
 
-        It was read just now; the question itself reads nothing.
+        The caller has just read the range; this call reads nothing.
         """
         return False
 
     def summary(self, key: ShardKey) -> int:
-        """32 bits that shards of the same bytes have in common, made of checksums; 0 without all of them. May block.
+        """A 32-bit digest of the shard's checksums, or 0 if some are unknown. May block.
 
         :raises ObjectNotFound: no live shard under this key.
         """
         return 0
 
     def known(self, key: ShardKey) -> bool:
-        """Whether the store has checksums of the live shard; a store that never has any says yes. May block."""
+        """Whether the store has checksums of the live shard. A store without any returns True. May block."""
         return True
 
     def doubt(self, key: ShardKey) -> None:
-        """What was just stored came from where nobody vouches for it: no checksums are made of it. A mutator."""
+        """Marks the shard that was just stored as unverified, so that it gets no checksums. A mutator."""
 
     def modified_ns(self, key: ShardKey, *, epoch: int | None = None) -> int | None:
-        """When the bytes of the live shard, or of the stale version of ``epoch``, were changed last, by whomever.
+        """The modification time of the live shard, or of the stale version of ``epoch``.
 
-        In nanoseconds since 1970, on the clock of the medium; ``None`` if the store cannot tell. It stays the same when
-        the shard is set aside, comes back or is moved, and when the store is opened again.
+        It is in nanoseconds since 1970 by the medium's clock, or ``None`` if unknown, and includes changes by other
+        programs. Marking the shard stale, reviving or moving it, and reopening the store do not change it.
 
         :raises ObjectNotFound: there is none.
         """
         return None
 
     def ready(self, key: ShardKey) -> bool:
-        """Whether a small change of the live shard that need not be durable yet would wait for no disk.
+        """Whether a small, non-durable change of the live shard could be made without waiting for a disk.
 
-        Asked on the event loop, which makes such changes itself; others go to a worker thread. The answer counts for
-        this moment only and promises nothing.
+        The event loop makes such changes itself, and passes others to a worker thread. The result is only a hint.
         """
         return True
 
     def try_write(self, key: ShardKey, data: Buffer, *, offset_bytes: int) -> bool:
-        """As ``write``, not durable, if that waits for no disk; else nothing has happened, and the answer is false.
+        """Writes without durability if that needs no disk wait. Otherwise changes nothing and returns False.
 
-        Called on the event loop for every small write. A store overrides it to save the two calls.
+        Called on the event loop for every small write. A store overrides it to save the calls of ``ready`` and
+        ``write``.
         """
         if not self.ready(key):
             return False
@@ -405,7 +409,7 @@ class ObjectStore(ABC):
         return True
 
     def upkeep(self) -> None:
-        """Called every half minute from a worker thread: time to write down what was only in memory."""
+        """Called every 30 s from a worker thread, so that the store can save what it holds only in memory."""
 
     def close(self) -> None:
-        """Nothing is used after this; whatever was written is handed to the operating system."""
+        """Closes the store, and hands all written data to the operating system."""

@@ -9,26 +9,26 @@ from typing import TypeAlias
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """What one sheep did for a request, from the beginning to the end. Numbers and kinds are those of OpenTelemetry."""
+    """The work of one node for one request. Ids and kinds are those of OpenTelemetry."""
 
     trace_id: int
-    """128 bits, the same for everything that one request of a client caused, on whatever sheep."""
+    """128 bits, shared by all spans that one client request caused on any node."""
 
     span_id: int
     """64 bits."""
 
     parent_id: int
-    """The span that this one belongs to, perhaps of another sheep; 0: a client asked."""
+    """The parent span, which may be on another node; 0 for a client's request."""
 
     node: str
     """The sheep, as ``address:port``."""
 
     name: str
     server: bool
-    """It answers a request; otherwise it waits for the answer of another sheep."""
+    """True if the span serves a request, and False if it waits for another node's response."""
 
     began_ns: int
-    """Since 1970, as the next."""
+    """Nanoseconds since 1970, as is the end."""
 
     ended_ns: int
     failed: bool = False
@@ -36,13 +36,13 @@ class Span:
 
 
 Told: TypeAlias = Callable[[Span], None]
-"""Called on the event loop when a span has ended. Returns quickly, and raises nothing."""
+"""Called on the event loop when a span has ended. Must return quickly and never raise."""
 
 Trace: TypeAlias = Callable[[int, Told | None], None]
-"""``trace(every, told)``: one of so many requests of clients is followed from now on, on average, and ``told`` hears of
-it. So it does of what this sheep does for requests that other sheep follow. ``trace(0, None)`` ends that.
+"""``trace(every, told)`` samples one in ``every`` client requests on average, and passes the spans to ``told``.
 
-One front end at a time: the last one counts.
+It also passes this node's spans of requests that other nodes sample. ``trace(0, None)`` stops tracing. Only the last
+front end that called it receives spans.
 """
 
 

@@ -16,18 +16,18 @@ from sheepdog.contracts.access import AccessPolicy
 from sheepdog.model.identity import Identity
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
-"""Bytes that are lent; a memoryview is C-contiguous."""
+"""Borrowed bytes. A memoryview is C-contiguous."""
 
 Address: TypeAlias = str
 """``host:port`` or ``[v6]:port``, or ``unix:/path`` for a Unix socket."""
 
 
 class Receiver(Protocol):
-    """What core gives a transport for each connection. Calls never overlap.
+    """The handler that core gives a transport for each connection. Calls never overlap.
 
-    One that has a method ``finished()`` besides can still answer when the other side sends nothing more: a transport
-    that can tell this calls it once, after all bytes, and keeps the connection until the receiver closes the channel.
-    Without that method, or with a transport that cannot tell, the end of what comes in ends the connection.
+    A receiver may also have a method ``finished()``, to support half-closed connections. A transport that can detect
+    the end of input calls it once, after all bytes, and keeps the connection open until the receiver closes the
+    channel. Otherwise the end of input closes the connection.
     """
 
     def get_buffer(self, size_hint: int) -> memoryview:
@@ -37,7 +37,7 @@ class Receiver(Protocol):
         """``count`` (>= 1) bytes are in the buffer that ``get_buffer`` returned last. Never raises."""
 
     def closed(self, error: Exception | None) -> None:
-        """The connection is gone, exactly once, and nothing else follows. ``None`` means an orderly end."""
+        """Reports the end of the connection. It is the last call, and is made once. ``None`` means a clean close."""
 
     def writable(self) -> None:
         """A channel that was congested has drained below its low-water mark."""
@@ -56,15 +56,15 @@ class Channel(ABC):
     @property
     @abstractmethod
     def congested(self) -> bool:
-        """More than the high-water mark is queued. Core then stops reading from whoever causes the writes."""
+        """Whether the queue is above its high-water mark. Core then stops reading the requests that fill it."""
 
     @abstractmethod
     def pause_reading(self) -> None:
-        """No more ``buffer_updated`` until ``resume_reading``. Repeating it is harmless."""
+        """Suspends ``buffer_updated`` until ``resume_reading``. Repeating it is harmless."""
 
     @abstractmethod
     def resume_reading(self) -> None:
-        """What came meanwhile follows. Harmless for a channel that is not paused."""
+        """Resumes delivery, starting with the bytes that arrived meanwhile. Harmless if not paused."""
 
     @abstractmethod
     def close(self) -> None:
@@ -85,17 +85,18 @@ class Channel(ABC):
         """This side, for logs."""
 
     def is_there(self) -> bool:
-        """Whether the other side was certainly there within the last few seconds (since API 1.1).
+        """Whether the peer was certainly alive within the last few seconds (since API 1.1).
 
-        Where that cannot be said, its host is asked, which either confirms the connection or ends it: ask again soon.
+        If that is unknown, the transport probes the peer's host, which confirms or resets the connection. Ask again
+        soon.
         """
         return True
 
     @property
     def identity(self) -> Identity | None:
-        """Who the other side has proved to be, and so what it may do (since API 1.1).
+        """The authenticated identity of the peer, which decides what it may do (since API 1.1).
 
-        ``None``: the transport does not ask, and whoever is there may do everything. It never changes.
+        ``None`` means that the transport does not authenticate, and the peer may do everything. It never changes.
         """
         return None
 
@@ -119,15 +120,15 @@ class Listener(ABC):
 
 @dataclass(frozen=True, slots=True)
 class Proof:
-    """How a transport's connections prove who is at their ends (since API 1.1).
+    """The credentials with which a transport authenticates its connections (since API 1.1).
 
-    :param certificate: path of the file with our own.
-    :param due_s: from when on it should be renewed, in seconds since 1970.
-    :param ends_s: when it runs out.
-    :param needed: nobody from another host is served without one.
-    :param issuer: the name of the authority that issued it (since API 1.2, as what follows).
-    :param key: the entry of a revocation list that refuses it.
-    :param authority: path of the authority with which the sheep renews it; empty if it does not.
+    :param certificate: the path of this node's certificate.
+    :param due_s: when it should be renewed, in seconds since 1970.
+    :param ends_s: when it expires.
+    :param needed: clients on other hosts must present a certificate.
+    :param issuer: the name of the issuing authority (this and the following fields since API 1.2).
+    :param key: the entry that would revoke it in a revocation list.
+    :param authority: the path of the authority with which the node renews it; empty if it does not.
     """
 
     certificate: str
@@ -144,40 +145,40 @@ class Transport(ABC):
 
     @property
     def proof(self) -> Proof | None:
-        """What it asks for besides an address, as it is now; ``None`` if nothing (since API 1.1)."""
+        """The transport's current credentials, or ``None`` if it uses none (since API 1.1)."""
         return None
 
     @property
     def for_front_ends(self) -> Transport:
-        """What front ends listen with: they have protocols of their own, also for encryption (since API 1.1)."""
+        """The transport for front ends, which bring their own protocols and encryption (since API 1.1)."""
         return self
 
     def enforce(self, policy: AccessPolicy) -> None:
-        """From now on the transport goes by the sheep's policy. Called once, before any connection (since API 1.2)."""
+        """Makes the transport apply the node's policy. Called once, before any connection (since API 1.2)."""
 
     def sharing_ports(self) -> Transport:
-        """One that listens where other processes of this host do, too: the kernel deals connections out among them.
+        """Returns a transport that shares its ports with other processes; the kernel distributes connections.
 
-        It is closed on its own. Where there is none this transport is returned, which refuses a second process (since
-        API 1.1).
+        Close it separately. A transport that cannot share ports returns itself, and a second process then fails to bind
+        (since API 1.1).
         """
         return self
 
     @abstractmethod
     async def connect(self, address: Address, make_receiver: Accept) -> Channel:
-        """A connection is open; ``make_receiver(channel)`` was called and receives its bytes.
+        """Opens a connection, and calls ``make_receiver(channel)`` for the receiver of its bytes.
 
-        The caller puts a deadline around it; cancelled, it leaves nothing open.
+        The caller sets the deadline. A cancelled call leaves nothing open.
 
         :raises TransportError: refused, unreachable or not understood.
         """
 
     @abstractmethod
     async def listen(self, address: Address, accept: Accept) -> Listener:
-        """``accept(channel)`` is called for each new connection and returns its receiver.
+        """Listens, and calls ``accept(channel)`` for the receiver of each new connection.
 
         :raises TransportError: the address is in use or cannot be bound.
         """
 
     async def aclose(self) -> None:
-        """Everything this transport opened is closed. Called once, at the end."""
+        """Closes everything that this transport opened. Called once, at the end."""

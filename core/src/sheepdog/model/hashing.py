@@ -53,7 +53,7 @@ def hash_chain(start: int, count: int) -> tuple[int, ...]:
 
 
 def sd_hash(data: bytes | bytearray | memoryview) -> int:
-    """Two passes: ``next_hash(fnv1a(data))``. Positions on rings."""
+    """The hash for ring positions: ``next_hash(fnv1a(data))``."""
     return next_hash(fnv1a(data))
 
 

@@ -33,7 +33,7 @@ WRONG = (
 
 
 class Problem(NamedTuple):
-    """``severity`` 0 is worth knowing, and no problem. ``about`` is one word for scripts."""
+    """One finding of a health check. ``severity`` 0 is only a notice. ``about`` is one word for scripts."""
 
     severity: int
     about: str

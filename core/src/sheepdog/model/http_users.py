@@ -27,13 +27,13 @@ HEAD_BYTES = _HEAD.size
 
 @dataclass(frozen=True, slots=True)
 class HttpUser:
-    """Somebody with a key.
+    """A user of the HTTP service.
 
-    :param name: as Swift's clients give it; unique.
-    :param access_key: as S3's clients give it; unique.
-    :param secret: proves both.
-    :param account: whose containers the user sees.
-    :param read_only: he changes nothing.
+    :param name: the unique user name for Swift.
+    :param access_key: the unique access key for S3.
+    :param secret: the secret for both.
+    :param account: the account whose containers the user sees.
+    :param read_only: the user may change nothing.
     """
 
     name: str

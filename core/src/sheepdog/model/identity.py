@@ -18,7 +18,7 @@ VOLUME = f"{SCHEME}volume:"
 
 
 class Role(Enum):
-    """What somebody may do."""
+    """The role of an authenticated peer, which decides what it may do."""
 
     NODE = "node"
     """A sheep, gateways included: everything."""
@@ -35,10 +35,10 @@ class Role(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Somebody who has proved who he is.
+    """An authenticated peer.
 
-    :param name: for people, in logs and listings; nothing depends on it.
-    :param volumes: of a client, as the cluster stores their names.
+    :param name: shown in logs and listings; no permission depends on it.
+    :param volumes: the names of the volumes that a client may use.
     """
 
     role: Role
@@ -50,18 +50,18 @@ class Identity:
         return f"{self.role.value} {self.name}".rstrip()
 
     def may_use(self, volume: str) -> bool:
-        """Whether he may read and write the volume of that name, and read its snapshots."""
+        """Whether the peer may read and write the volume of that name, and read its snapshots."""
         return self.role in (Role.NODE, Role.ADMINISTRATOR) or os.fsencode(volume) in self.volumes
 
     def uris(self) -> list[str]:
-        """How a certificate says it."""
+        """The URIs that express this identity in a certificate."""
         from urllib.parse import quote_from_bytes
 
         return [SCHEME + self.role.value, *(VOLUME + quote_from_bytes(name, safe="") for name in sorted(self.volumes))]
 
     @classmethod
     def of(cls, certificate: Mapping[str, Any] | None) -> Identity | None:  # Any: as ssl shows certificates
-        """What the certificate says, as ``ssl.SSLSocket.getpeercert`` shows it; ``None`` if it names no single role."""
+        """The identity in a certificate from ``ssl.SSLSocket.getpeercert``; ``None`` unless it names one role."""
         if not certificate:
             return None
         uris = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]

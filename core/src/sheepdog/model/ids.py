@@ -28,7 +28,7 @@ LEDGER_BIT = 1 << 59
 TYPE_BITS = INODE_BIT | VMSTATE_BIT | ATTRIBUTE_BIT | BTREE_BIT | LEDGER_BIT
 REPLICATED_BITS = INODE_BIT | BTREE_BIT | LEDGER_BIT
 SPARSE_BITS = INODE_BIT | LEDGER_BIT
-"""The type bits of what ``is_sparse`` is true for."""
+"""The type bits of the objects for which ``is_sparse`` is true."""
 
 VID_SHIFT = 32
 VID_MASK = (1 << 24) - 1
@@ -46,7 +46,7 @@ REPLICA = -1
 
 
 class ShardKey(NamedTuple):
-    """Names one stored shard: a whole copy (index ``REPLICA``) or erasure-coded strip ``index`` (0-based)."""
+    """Names one stored replica (index ``REPLICA``) or erasure-coded shard (``index`` from 0)."""
 
     oid: int
     index: int = REPLICA  # type: ignore[assignment]  # hides tuple.index(), which means nothing for a key
@@ -98,42 +98,42 @@ def index_of(oid: int) -> int:
 
 
 def is_data(oid: int) -> bool:
-    """No type bit is set."""
+    """Whether it is a data object, which has no type bit."""
     return not oid & TYPE_BITS
 
 
 def is_inode(oid: int) -> bool:
-    """The head of a volume: its name, size, parents, and which objects it has."""
+    """Whether it is an inode, which has a volume's name, size, parent and block map."""
     return bool(oid & INODE_BIT)
 
 
 def is_vmstate(oid: int) -> bool:
-    """A part of the state of a virtual machine, saved with a snapshot."""
+    """Whether it is a part of a virtual machine's state, saved with a snapshot."""
     return bool(oid & VMSTATE_BIT)
 
 
 def is_attribute(oid: int) -> bool:
-    """What ``dog vdi setattr`` stored under one key."""
+    """Whether it is an attribute that ``dog vdi setattr`` stored."""
     return bool(oid & ATTRIBUTE_BIT)
 
 
 def is_btree(oid: int) -> bool:
-    """A leaf of the map of a hyper volume."""
+    """Whether it is a leaf of a hypervolume's block map."""
     return bool(oid & BTREE_BIT)
 
 
 def is_ledger(oid: int) -> bool:
-    """The reference counts of a data object."""
+    """Whether it is a ledger, which has the reference counts of a data object."""
     return bool(oid & LEDGER_BIT)
 
 
 def always_replicated(oid: int) -> bool:
-    """Inodes, B-tree nodes and ledgers are whole copies even in erasure-coded VDIs."""
+    """Whether it is an inode, B-tree node or ledger. These are replicated even in erasure-coded volumes."""
     return bool(oid & REPLICATED_BITS)
 
 
 def is_sparse(oid: int) -> bool:
-    """Inodes and ledgers: zeros in them need no disk space."""
+    """Whether it is an inode or ledger, whose zeros need no disk space."""
     return bool(oid & SPARSE_BITS)
 
 

@@ -71,7 +71,7 @@ def default_zone(address: bytes) -> int:
 
 @dataclass(frozen=True, slots=True, order=True)
 class NodeId:
-    """Who a node is. Equality, hash and order look at (address, port) only.
+    """The identity of a node. Equality, hash and order use only (address, port).
 
     :param address: 16 bytes.
     :param port: 0..65535.
@@ -166,10 +166,10 @@ class NodeDisk(NamedTuple):
 class Node:
     """A member's record.
 
-    :param vnodes: share of the ring; 0 marks a gateway, which stores nothing. At most 65535.
-    :param zone: u32; no two copies of an object are in one zone.
+    :param vnodes: its share of the ring, at most 65535; 0 marks a gateway-only node.
+    :param zone: u32; an object has at most one replica or shard in each zone.
     :param space: bytes of storage.
-    :param disks: what the vnodes belong to, at most 32; always empty where they belong to nodes.
+    :param disks: the disks that own the vnodes, at most 32; empty if vnodes belong to nodes.
     """
 
     id: NodeId
@@ -190,7 +190,7 @@ class Node:
 
     @property
     def gateway(self) -> bool:
-        """It stores nothing."""
+        """Whether the node stores nothing."""
         return self.vnodes == 0
 
     @property
@@ -199,7 +199,7 @@ class Node:
         return frozenset((disk.id, disk.vnodes) for disk in self.disks) if self.disks else NO_SHARES
 
     def pack(self) -> bytes:
-        """80 bytes, the first 24 zero, and 16 more for each disk: the record on its own."""
+        """Encodes the record as 80 bytes, the first 24 of them zero, and 16 more for each disk."""
         node_id = self.id
         record = _NODE.pack(
             node_id.address, node_id.port, node_id.io_address, node_id.io_port, self.vnodes, self.zone, self.space
@@ -208,9 +208,9 @@ class Node:
 
     @classmethod
     def unpack(cls, buffer: bytes | bytearray | memoryview, offset: int = 0) -> Node:
-        """The record that goes from ``offset`` to the end, either on its own or out of an array.
+        """Decodes the record from ``offset`` to the end of the buffer. It may be padded as in an array.
 
-        :raises ProtocolError: there are fewer than 80 bytes, or no whole disks behind them, or more than 32.
+        :raises ProtocolError: there are fewer than 80 bytes, a partial disk entry, or more than 32 disks.
         """
         if offset < 0 or len(buffer) - offset < NODE_BYTES:
             raise ProtocolError(f"a node record has 80 bytes, {len(buffer) - offset} are left")

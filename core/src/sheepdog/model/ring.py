@@ -125,9 +125,9 @@ class Ring:
     storage: tuple[Node, ...]
     """The members that store objects."""
     with_disks: tuple[Node, ...]
-    """Those, and members that may have stored some before: a disk that is small beside the mean rounds to no vnodes."""
+    """The members that have disks. This includes those whose disks are so small that they round to no vnodes."""
     zones: int
-    """Distinct zones among ``storage``, at most 31: the most holders an object can have."""
+    """The number of zones among ``storage``, at most 31. No object has more replicas or shards."""
 
     def __init__(self, nodes: Iterable[Node]) -> None:
         self.nodes = tuple(sorted(nodes, key=lambda node: (node.id.address, node.id.port)))
@@ -149,7 +149,7 @@ class Ring:
 
     @property
     def places(self) -> object:
-        """One and the same object for all rings in which the same nodes store."""
+        """An object that is identical for all rings with the same storage nodes."""
         return self._circle
 
     @property
@@ -158,9 +158,9 @@ class Ring:
         return self._circle.positions
 
     def holders(self, oid: int, copies: int) -> tuple[Node, ...]:
-        """The nodes that hold ``oid``, the first (the primary) first.
+        """The nodes that store ``oid``, with the primary first.
 
-        min(copies, zones) nodes, each in another zone; empty when no node stores anything.
+        These are min(copies, zones) nodes, each in another zone; none if no node has storage.
         """
         caches = self._circle.caches
         cache = caches.get(copies)
@@ -174,7 +174,7 @@ class Ring:
         return found
 
     def walk(self, position: int, copies: int) -> tuple[tuple[Node, int], ...]:
-        """As ``holders``, from any position, with the vnode position that each holder was met at."""
+        """As ``holders``, from any position, with the position of the vnode that selected each node."""
         positions, owners = self._circle.positions, self._circle.owners
         wanted = min(copies, self.zones)
         count = len(positions)
@@ -192,7 +192,7 @@ class Ring:
         return tuple(found)
 
     def holders_from(self, position: int, copies: int) -> tuple[Node, ...]:
-        """As ``holders``, of whatever has that hash."""
+        """As ``holders``, for an object with that hash."""
         circle = self._circle
         start = bisect_left(circle.positions, position)
         walk = circle.walks.get((start, copies))
@@ -235,16 +235,17 @@ def disk_vnodes(nodes: Iterable[Node]) -> tuple[Node, ...]:
 
 
 class DiskRing:
-    """Which of a node's disks holds an object. Immutable.
+    """Says which of a node's disks stores an object. Immutable.
 
-    :param disks: (path as the operator gave it, recorded size in bytes) pairs. Trailing slashes do not count.
-    :param node: whose disks they are, where vnodes belong to disks: the positions are then those of its vnodes.
+    :param disks: pairs of the path as the operator gave it and the recorded size in bytes. Trailing slashes are
+        ignored.
+    :param node: set if vnodes belong to disks. The positions are then those of that node's vnodes.
     """
 
     __slots__ = ("_owners", "positions")
 
     positions: tuple[int, ...]
-    """On the circle of hashes, in order."""
+    """All positions on the ring, ascending."""
 
     def __init__(self, disks: Iterable[tuple[str, int]], node: NodeId | None = None) -> None:
         places: list[tuple[Sequence[int], str]] = []

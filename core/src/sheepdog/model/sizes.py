@@ -71,9 +71,9 @@ def disk_bytes(text: str, size: int) -> int:
 
 
 def volume_bytes(text: str) -> int:
-    """The size that somebody typed for a volume, in bytes: ``20G``, ``1.5 TiB``, ``1,5T``.
+    """Parses a volume size as a user types it, such as ``20G``, ``1.5 TiB`` or ``1,5T``.
 
-    :raises InvalidParameters: it is none, or hardly what was meant; the message says what to type instead.
+    :raises InvalidParameters: it is invalid or implausible; the message says what to type instead.
     """
     size = parse_size(text)
     if size is None or size >= U64 or text.strip().startswith("-"):

@@ -13,7 +13,7 @@ FIRST_BYTES = 4096
 
 
 async def read_http_users(volumes: Volumes) -> Sequence[HttpUser]:
-    """Everybody that ``dog http user add`` has added, as of now; nobody if that was never done.
+    """Reads the current list of the users that ``dog http user add`` has added. It may be empty.
 
     :raises SheepdogError: the list cannot be read.
     """

@@ -73,16 +73,16 @@ class _Pinned:
 
 
 def new_strips(length: int) -> memoryview:
-    """Memory of any content, for who overwrites all of it; of a kind that is cheap to send (since API 1.1)."""
+    """Allocates an uninitialised buffer that is cheap to send. Overwrite all of it (since API 1.1)."""
     return huge_pages.take(length) or memoryview(new_buffer(length))
 
 
 def gather_strips(target: memoryview, stripes: Buffer, strips: int, strip_bytes: int, distance: int) -> None:
-    """``target`` begins with strip 0 of every stripe, strip 1 of each follows, and so on (since API 1.1).
+    """Copies unit 0 of every stripe to the start of ``target``, then unit 1, and so on (since API 1.1).
 
-    :param stripes: whole ones, of ``strips * strip_bytes`` bytes each.
-    :param distance: from the begin of one row of strips to that of the next, in bytes.
-    :raises ValueError: these do not fit together.
+    :param stripes: whole stripes of ``strips * strip_bytes`` bytes each.
+    :param distance: the bytes from the start of one shard in ``target`` to the start of the next.
+    :raises ValueError: the sizes do not fit together.
     """
     _gather(target, stripes, strips, strip_bytes, distance)
 
@@ -99,11 +99,11 @@ def _gather_by_interpreter(target: memoryview, stripes: Buffer, strips: int, str
 
 
 def scatter_strip(target: memoryview, strip: Buffer, index: int, strips: int, strip_bytes: int) -> None:
-    """The strips of one shard are at their places in ``target`` (since API 1.1).
+    """Copies the units of one shard to their positions in the stripes of ``target`` (since API 1.1).
 
     :param target: whole stripes of ``strips * strip_bytes`` bytes, writable.
-    :param strip: as many strips as ``target`` has stripes.
-    :raises ValueError: these do not fit together.
+    :param strip: one unit for each stripe of ``target``.
+    :raises ValueError: the sizes do not fit together.
     """
     _scatter(target, strip, index, strips, strip_bytes)
 

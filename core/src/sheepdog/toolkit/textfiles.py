@@ -34,10 +34,10 @@ def read_text(path: str) -> str:
 
 
 def read_secret(path: str, what: str) -> str:
-    """The first line of a file, without blanks around it: a password or the like. It can be empty.
+    """Reads a secret: the first line of a file, without surrounding white space. It can be empty.
 
-    :param what: what the file is to the operator, as in ``raft password file``.
-    :raises ConfigError: it cannot be read, or is no text.
+    :param what: the name of the file in messages, such as ``raft password file``.
+    :raises ConfigError: the file cannot be read, or is not text.
     """
     try:
         return read_text(path).partition("\n")[0].strip()
@@ -46,9 +46,9 @@ def read_secret(path: str, what: str) -> str:
 
 
 def write_text(path: str, text: str, *, mode: int = 0o644) -> None:
-    """The file has the text, all of it or what it had before; nobody whom ``mode`` excludes could ever read it.
+    """Replaces a file atomically. Users that ``mode`` excludes cannot read it at any time.
 
-    One that was there keeps its owner. Directories that are missing are made.
+    An existing file keeps its owner. Missing directories are created.
 
     :raises ConfigError: it cannot be written.
     """

@@ -65,15 +65,15 @@ class DiskReplaced(StoreDeviceError):
 
 
 class Layout(ABC):
-    """In which directory of a disk the file of an object lies. This is all that a file-per-object store has to say."""
+    """Says in which directory of a disk each object's file is. A ``FileStore`` plugin defines only this."""
 
     @abstractmethod
     def directory(self, oid: int) -> str:
-        """Relative to the disk, ``""`` for the disk itself. Asked once in a while for each object, then remembered."""
+        """The object's directory relative to the disk, or ``""`` for the disk itself. The result is cached."""
 
     @abstractmethod
     def directories(self) -> tuple[str, ...]:
-        """Everything that ``directory`` may return. Made when a disk is taken into use."""
+        """Every value that ``directory`` may return. They are created when a disk is opened."""
 
 
 class Disk:

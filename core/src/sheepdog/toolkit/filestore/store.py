@@ -64,11 +64,11 @@ _NO_NOWAIT = frozenset({errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS})
 
 
 class FileStore(ObjectStore):
-    """One file per shard below one or several disk directories.
+    """A store with one file per shard, on one or more disk directories.
 
-    Construction takes every usable disk into use, removes what was never finished and logs the disks it had to drop.
+    The constructor opens every usable disk, removes unfinished files, and logs the disks that it had to drop.
 
-    :raises ConfigError: no disk is usable, or one has objects in the places of another layout.
+    :raises ConfigError: no disk is usable, or one has objects in another layout.
     """
 
     def __init__(self, options: StoreOptions, layout: Layout) -> None:
@@ -365,9 +365,9 @@ class FileStore(ObjectStore):
     # ---- open files
 
     def open_file(self, key: ShardKey, *, writing: bool) -> Handle:
-        """Transfers by it may stand for ``try_write`` or ``try_read_into``, after one of these. For core alone.
+        """Returns a handle for direct transfers, after a successful ``try_write`` or ``try_read_into``. For core only.
 
-        A write counts if the handle still has its ticket afterwards: the next flush is told of its loss then.
+        A write is valid if the handle still has its ticket afterwards, because the next flush then reports its loss.
         """
         if self._direct or not is_data(key[0]):
             return CLOSED
@@ -376,7 +376,7 @@ class FileStore(ObjectStore):
         return handle if self._paths is paths else CLOSED
 
     def file_range(self, key: ShardKey, offset: int, length: int) -> FileRange | None:
-        """May stand for ``read_into``, unless that goes past the page cache. For core alone."""
+        """Returns a file range that can replace ``read_into``, unless direct I/O is used. For core only."""
         return None if self._direct else self._anywhere(key, lambda path: cached_range(path, offset, length))
 
     def _drop(self, path: str) -> None:

@@ -29,7 +29,7 @@ RECORD_VERSION = 1
 
 
 class RecordDamaged(Exception):
-    """Bytes in a log that no member writes. The driver turns it into ``ConfigError`` or ``SessionLost``."""
+    """A log record is malformed. The driver turns this into ``ConfigError`` or ``SessionLost``."""
 
 
 class Kind(IntEnum):
@@ -42,11 +42,11 @@ class Kind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class GroupMember:
-    """A session that joined.
+    """A session that has joined.
 
-    :param session: chosen at random by the session itself; never used twice.
-    :param notes: what the driver of this member tells the drivers of the others.
-    :param number: of its last broadcast or update that counted.
+    :param session: a random id that the session chooses; never reused.
+    :param notes: data that this member's driver passes to the other drivers.
+    :param number: the sequence number of its last applied broadcast or update.
     """
 
     session: bytes
@@ -66,7 +66,7 @@ class GroupState:
         """Whose record was applied last."""
 
     def copy(self) -> GroupState:
-        """The same state, to be carried on separately."""
+        """Returns an independent copy."""
         twin = GroupState()
         twin.members = dict(self.members)
         twin.snapshot_at = self.snapshot_at
@@ -83,34 +83,40 @@ class GroupState:
 
     @staticmethod
     def join_record(member: GroupMember, greeting: bytes) -> bytes:
-        """``member`` asks to join. Counts if nobody has its identity when the record is read."""
+        """Encodes a join. It takes effect if no member has the same identity when it is applied."""
         return cbor2.dumps([RECORD_VERSION, Kind.JOIN, member.session, _fields(member), greeting])
 
     @staticmethod
     def leave_record(session: bytes) -> bytes:
-        """A leave, or the report of a death."""
+        """Encodes a leave, or the report of a failed member."""
         return cbor2.dumps([RECORD_VERSION, Kind.LEAVE, session])
 
     @staticmethod
     def send_record(session: bytes, number: int, payload: bytes) -> bytes:
-        """:param number: 1 or more, larger than that of any record of this session appended before."""
+        """Encodes a broadcast.
+
+        :param number: at least 1, and larger than in any earlier record of this session.
+        """
         return cbor2.dumps([RECORD_VERSION, Kind.SEND, session, number, payload])
 
     @staticmethod
     def update_record(session: bytes, number: int, node: Node) -> bytes:
-        """:param number: as ``send_record``; one sequence for both."""
+        """Encodes a new node record.
+
+        :param number: from the same sequence as in ``send_record``.
+        """
         return cbor2.dumps([RECORD_VERSION, Kind.UPDATE, session, number, node.pack()])
 
     def snapshot_record(self, session: bytes, position: int) -> bytes:
-        """This state, which holds at ``position``, as a record."""
+        """Encodes this state, which is valid at ``position`` of the log."""
         fields = [_fields(member) for member in self.members.values()]
         return cbor2.dumps([RECORD_VERSION, Kind.SNAPSHOT, session, position, fields])
 
     @classmethod
     def from_snapshot(cls, record: bytes) -> tuple[GroupState, int]:
-        """The state in a snapshot record, and the position where it holds.
+        """Decodes a snapshot record into the state and its position.
 
-        :raises RecordDamaged: it is none.
+        :raises RecordDamaged: it is not a snapshot record.
         """
         kind, _, rest = _parse(record)
         if kind is not Kind.SNAPSHOT:
@@ -125,9 +131,9 @@ class GroupState:
         return state, state.snapshot_at
 
     def apply(self, record: bytes) -> Event | None:
-        """The event that this record is, or None if it means nothing to members.
+        """Applies a record, and returns its event, or None if it has no effect on members.
 
-        :raises RecordDamaged: no member writes such a record.
+        :raises RecordDamaged: the record is malformed.
         """
         kind, session, rest = _parse(record)
         self.session = session

@@ -38,15 +38,18 @@ GOODBYE_S = 2.0  # for telling the others that we leave; they find out by themse
 
 
 def check_size(payload: bytes, kind: str) -> None:
-    """:raises PayloadTooLarge: no driver takes that much as a ``kind``, ``broadcast`` or ``greeting``."""
+    """Checks the size of a payload. ``kind`` is ``broadcast`` or ``greeting``.
+
+    :raises PayloadTooLarge: it exceeds ``PAYLOAD_BYTES_MAX``.
+    """
     if len(payload) > PAYLOAD_BYTES_MAX:
         raise PayloadTooLarge(f"a {kind} of {len(payload)} bytes; {PAYLOAD_BYTES_MAX} are allowed")
 
 
 class EventStream(AsyncIterator[Event]):
-    """Events as ``next_event`` gives them, which loses none when it is cancelled.
+    """Iterates over the results of ``next_event``, which must lose no event when it is cancelled.
 
-    Not a generator: a cancelled ``anext`` leaves it usable.
+    Unlike a generator, it stays usable after a cancelled ``anext``.
     """
 
     def __init__(self, next_event: Callable[[], Awaitable[Event]]) -> None:
@@ -58,10 +61,10 @@ class EventStream(AsyncIterator[Event]):
 
 
 class Mailbox:
-    """Calls from a library's threads, made on the event loop.
+    """Passes calls from a library's threads to the event loop.
 
-    ``post`` never blocks and never fails, whatever state the loop is in; so a callback of the library cannot hang its
-    thread. One task of the session sits in ``run``.
+    ``post`` never blocks or fails, whatever the state of the loop, so a callback cannot hang the library's thread. One
+    task of the session must be in ``run``.
     """
 
     def __init__(self) -> None:
@@ -72,7 +75,7 @@ class Mailbox:
         self._closed = False
 
     def post(self, call: Callable[[], object]) -> None:
-        """``call()`` runs on the loop soon; calls run in the order in which they were posted. Callable anywhere."""
+        """Schedules ``call()`` on the loop. Calls run in the order of posting. Safe in any thread."""
         self._calls.append(call)
         try:
             self._writer.send(b"\0")
@@ -80,9 +83,9 @@ class Mailbox:
             pass  # full: the loop is awake already; closed: nobody cares any more
 
     async def run(self) -> None:
-        """Makes the calls, until ``close``; also while the task around it is cancelled, since leaving needs answers.
+        """Runs the posted calls until ``close``. It is shielded from cancellation, since leaving needs responses.
 
-        To be started with ``start_soon``: asyncio's ``start`` would wait for a shielded task if it is cancelled.
+        Start it with ``start_soon``: a cancelled ``start`` would wait for the shielded task under asyncio.
         """
         with anyio.CancelScope(shield=True):
             while True:
@@ -100,7 +103,7 @@ class Mailbox:
         self._writer.close()
 
     def close(self) -> None:
-        """Nothing posted from now on is run; ``run`` ends soon."""
+        """Drops all calls that are posted from now on, and makes ``run`` return soon."""
         self.post(self._close)
 
     def _close(self) -> None:
@@ -128,19 +131,19 @@ class GroupSession(ClusterSession):
 
     @abstractmethod
     async def append(self, record: bytes) -> None:
-        """The record has its place in the log. It may stand there more than once.
+        """Appends the record to the log, at least once.
 
-        Cancelled, or on an error, it may appear there later or never; except for ``ClusterUnavailable``: never.
+        After a cancellation or an error, the record may still appear later. After ``ClusterUnavailable`` it never does.
 
-        :raises SessionLost: we are no member any more.
-        :raises ClusterUnavailable: it was not appended.
+        :raises SessionLost: this node is no longer a member.
+        :raises ClusterUnavailable: the record was not appended.
         """
 
     async def take(self, record: bytes) -> Event | None:
-        """The next record of the log took effect. Waits while the caller of ``events`` is too far behind.
+        """Applies the next record of the log. Waits while the consumer of ``events`` is too far behind.
 
-        :returns: the event that it was, also before we joined.
-        :raises RecordDamaged: no member writes such a record.
+        :returns: the resulting event, even one from before this node joined.
+        :raises RecordDamaged: the record is malformed.
         """
         event = self.state.apply(record)
         mine = self.state.session == self.id
@@ -164,9 +167,10 @@ class GroupSession(ClusterSession):
         return event
 
     async def enter(self, greeting: bytes, notes: tuple[int, ...] = ()) -> None:
-        """We are a member. Somebody else feeds ``take`` meanwhile.
+        """Makes this node a member. Another task must call ``take`` meanwhile.
 
-        The driver made sure before that no live session has our identity; one that is still among the members is dead.
+        The driver must have checked that no live session has this node's identity. A member that still has it is
+        treated as dead.
         """
         while True:
             self._refused = False
@@ -186,22 +190,25 @@ class GroupSession(ClusterSession):
 
     @property
     def joined(self) -> bool:
-        """Whether our ``Joined`` was read from the log."""
+        """Whether this node's ``Joined`` has been read from the log."""
         return self._joined
 
     def notify(self) -> None:
-        """Whoever waits for something looks again."""
+        """Wakes all tasks that wait on this session."""
         self._changed.set()
         self._changed = anyio.Event()
 
     def lose(self, reason: str) -> None:
-        """The session is over. The first reason counts."""
+        """Ends the session. The first reason is the one that is reported."""
         if self.lost is None:
             self.lost = reason
             self.notify()
 
     def check_lost(self) -> None:
-        """:raises SessionLost: the session is over."""
+        """Checks that the session is still valid.
+
+        :raises SessionLost: it has ended.
+        """
         if self.lost is not None:
             raise SessionLost(f"session of {self.me.id.text}: {self.lost}")
 
@@ -234,11 +241,14 @@ class GroupSession(ClusterSession):
             await self.report_death(member)
 
     async def report_death(self, member: GroupMember) -> None:
-        """All members see the ``Left`` of that session. Errors as ``append``."""
+        """Announces the ``Left`` of that session to all members. Raises as ``append`` does."""
         await self.append(GroupState.leave_record(member.session))
 
     async def next_event(self) -> Event:
-        """:raises SessionLost: instead of the next event, also while events wait that were read before."""
+        """Waits for the next event.
+
+        :raises SessionLost: the session has ended, even if earlier events are still queued.
+        """
         while True:
             self.check_lost()
             if self._events:
@@ -250,12 +260,11 @@ class GroupSession(ClusterSession):
 
 
 class ServiceSession(GroupSession):
-    """A session whose log is kept by a service, which a library with threads of its own talks to.
+    """A session whose log is kept by an external service, reached through a threaded client library.
 
-    :param service: what messages call it, with its address.
-    :param session_s: the service, or the other members, count us out when they did not hear of us for that long. To be
-        corrected when the service grants another time.
-    :param ended: sessions of this process that are over, though the service may not know yet.
+    :param service: the name and address of the service, for messages.
+    :param session_s: the session timeout. Correct it if the service grants another one.
+    :param ended: sessions of this process that have ended, although the service may not know yet.
     """
 
     disconnect_limit_s = 2.0
@@ -277,23 +286,23 @@ class ServiceSession(GroupSession):
 
     @abstractmethod
     async def begin(self, tasks: anyio.abc.TaskGroup, greeting: bytes) -> None:
-        """We are a member, and what works for the session is in ``tasks``. Ends in bounded time.
+        """Joins the cluster, and starts the session's background work in ``tasks``. Takes a bounded time.
 
         :raises ConfigError: as ``join``.
         :raises ClusterUnavailable: as ``join``.
-        :raises SessionLost: as soon as it began.
+        :raises SessionLost: the session ended at once.
         """
 
     async def say_goodbye(self) -> None:
-        """The others see our ``Left``. Called once, while we are a member."""
+        """Announces this node's ``Left``. Called once, while the node is a member."""
         await self.append(GroupState.leave_record(self.id))
 
     @abstractmethod
     async def disconnect(self) -> None:
-        """What ``begin`` opened is closed, whatever had come of it."""
+        """Closes whatever ``begin`` opened, even if it failed."""
 
     async def aclose(self) -> None:
-        """The others see our ``Left`` soon; nothing is open any more. Ends in bounded time."""
+        """Leaves the cluster and closes everything. Takes a bounded time."""
         if self._closed:
             return
         self._closed = True
@@ -310,26 +319,26 @@ class ServiceSession(GroupSession):
             logger.info("the connection to %s does not end; it is left behind", self.service)
 
     def contact(self, asked_s: float) -> None:
-        """What we asked at ``asked_s`` was answered: nobody can count us out before a session time from then."""
+        """Records the response to a request sent at ``asked_s``. The session is valid for one timeout from then."""
         self._contact_s = max(self._contact_s, asked_s)
         if not self._closed:
             self.deadline_s = self._contact_s + self.session_s * MARGIN
 
     def give_up(self) -> None:
-        """To be called now and then: the session is lost if there was no answer for too long."""
+        """Ends the session if the service has been silent for too long. Call it periodically."""
         if time.monotonic() - self._contact_s > GIVE_UP * self.session_s:
             self.lose(f"no answer from {self.service} for {GIVE_UP * self.session_s:.1f} s")
 
 
 class ServiceDriver(ClusterDriver):
-    """Joins with sessions that ``session`` makes."""
+    """A driver that joins with the sessions that ``session`` returns."""
 
     def __init__(self) -> None:
         self.ended: set[bytes] = set()
 
     @abstractmethod
     def session(self, me: Node) -> ServiceSession:
-        """A session that has not opened anything yet; ``ended`` is for it."""
+        """Returns a session that has not opened anything yet. Pass it this driver's ``ended``."""
 
     def join(self, me: Node, greeting: bytes) -> AbstractAsyncContextManager[ClusterSession]:
         return self._join(me, greeting)

@@ -394,7 +394,7 @@ class StreamListener(Listener):
 
 
 class StreamTransport(Transport):
-    """Connections are streams that ``connect`` opens and the listeners of ``listen`` accept."""
+    """A transport over the streams that ``connect`` opens and that the listeners of ``listen`` accept."""
 
     def __init__(self, connect: ConnectStream, listen: ListenStreams, remote_of: RemoteOf = remote_of_socket) -> None:
         self._connect = connect

@@ -392,7 +392,7 @@ class TcpListener(Listener):
 
 
 class TcpTransport(Transport):
-    """'host:port', '[v6]:port', ':port' (every interface) and 'unix:/path'."""
+    """The plain transport, for ``host:port``, ``[v6]:port``, ``:port`` (every interface) and ``unix:/path``."""
 
     def __init__(self, *, share_ports: bool = False) -> None:
         """:param share_ports: as ``sharing_ports`` says."""

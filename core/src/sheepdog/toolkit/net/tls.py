@@ -34,7 +34,7 @@ LEFTOVER_BYTES_MAX = 256 * KiB
 
 
 class NoTls(TransportError):
-    """The other side does not speak TLS, or ended the connection without a word."""
+    """The peer does not speak TLS, or closed the connection without sending anything."""
 
 
 class Switch:
@@ -59,11 +59,11 @@ class Switch:
 
 
 class TlsChannel(Channel, Receiver):
-    """TLS over ``plain``, whose receiver this is.
+    """TLS over the channel ``plain``, for which this object is the receiver.
 
-    When the handshake is done, ``accept(self)`` makes the receiver above, which hears only decrypted bytes; the channel
-    is not used before. It may refuse the other side with a ``TransportError``. An end without TLS's own farewell is a
-    ``TransportError`` in that receiver's ``closed``.
+    After the handshake, ``accept(self)`` returns the receiver of the decrypted bytes, or refuses the peer with a
+    ``TransportError``. The channel is not used before that. An end without TLS's close_notify reaches that receiver's
+    ``closed`` as a ``TransportError``.
 
     :param server_hostname: the name that the certificate must carry; clients only.
     :param failed: called once, instead of ``accept``, when the handshake fails or the connection ends before that.
@@ -169,7 +169,7 @@ class TlsChannel(Channel, Receiver):
 
     @property
     def identity(self) -> Identity | None:
-        """What a certificate of a cluster's own authority says; ``None`` for others, which name no role."""
+        """The identity in a certificate of the cluster's authority; ``None`` for a certificate without a role."""
         return Identity.of(self.peer_certificate())
 
     # what the channel below calls
@@ -183,7 +183,7 @@ class TlsChannel(Channel, Receiver):
             self._view = memoryview(bytearray(RECEIVE_BYTES))
 
     def feed(self, data: Buffer) -> None:
-        """``data`` came from the other side. Used directly for bytes that came in one receive with the upgrade."""
+        """Processes bytes from the peer. Call it for bytes that arrived together with the upgrade to TLS."""
         self._heard = True
         self._incoming.write(data)
         self._step()
@@ -191,7 +191,7 @@ class TlsChannel(Channel, Receiver):
             self._fail(TransportError(f"{self.remote} sends although it was not read from"))
 
     def finished(self) -> None:
-        """As ``Receiver`` says: whoever ended TLS in order may still be answered."""
+        """See ``Receiver``. A peer that has closed its side of TLS cleanly can still receive responses."""
         if not self._finished:  # else the receiver closes
             self._plain.close()
 
@@ -310,13 +310,13 @@ async def connect_tls(
     *,
     policy: AccessPolicy | None = None,
 ) -> Channel:
-    """A connection of ``inner`` with TLS from its first byte is open; otherwise as ``Transport.connect``.
+    """Opens a connection of ``inner`` that uses TLS from its first byte. Otherwise as ``Transport.connect``.
 
-    ``make_receiver`` is called when the handshake is done, and may refuse the server with a ``TransportError``.
+    ``make_receiver`` is called after the handshake, and may refuse the server with a ``TransportError``.
 
-    :param server_hostname: that the server's certificate must carry, where the context looks at that.
+    :param server_hostname: the name that the server's certificate must carry, if the context checks names.
     :param policy: as for ``TlsChannel`` (since API 1.2).
-    :raises TransportError: no connection, or the handshake failed; ``NoTls`` if somebody is there without TLS.
+    :raises TransportError: the connection or handshake failed; ``NoTls`` if the server does not speak TLS.
     """
     decided = anyio.Event()
     errors: list[Exception] = []

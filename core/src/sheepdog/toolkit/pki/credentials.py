@@ -51,17 +51,16 @@ class _Loaded:
 
 
 class Credentials:
-    """What proves who this program is, and tells whom it believes."""
+    """This program's certificate and key, and the authorities that it trusts."""
 
     def __init__(
         self, certificate: str, key: str | None = None, authority: str | None = None, renew: str | None = None
     ) -> None:
-        """
-        :param certificate: path of a file in PEM format.
+        """:param certificate: path of a file in PEM format.
         :param key: path of its private key; by default in the same file.
         :param authority: path of one or more certificates of authorities; by default in the same file.
-        :param renew: path of the authority itself, with its key: the certificate is renewed in time.
-        :raises ConfigError: a file cannot be used, they do not fit together, or the certificate has run out.
+        :param renew: path of the authority with its key, with which the certificate is renewed before it expires.
+        :raises ConfigError: a file cannot be used, the files do not match, or the certificate has expired.
         """
         self.certificate = certificate
         self._paths = (certificate, key or certificate, authority or certificate)
@@ -76,18 +75,18 @@ class Credentials:
         self._warn_if_early()
 
     def server(self) -> ssl.SSLContext:
-        """For a connection that comes in now. The other side must show a certificate of the authority."""
+        """The context for a new incoming connection. The peer must present a certificate of the authority."""
         self.refresh()
         return self._loaded.server
 
     def client(self) -> ssl.SSLContext:
-        """For a connection that is made now. Whose certificate the other side shows is for the caller to look at."""
+        """The context for a new outgoing connection. The caller must check the identity of the peer."""
         self.refresh()
         return self._loaded.client
 
     @property
     def identity(self) -> Identity | None:
-        """Whom the certificate stands for; ``None`` if it names no role."""
+        """The identity in the certificate; ``None`` if it names no role."""
         return self._loaded.identity
 
     @property
@@ -112,16 +111,16 @@ class Credentials:
 
     @property
     def due_s(self) -> float:
-        """From when on it should be renewed, in seconds since 1970."""
+        """When the certificate should be renewed, in seconds since 1970."""
         return self._loaded.due_s
 
     @property
     def ends_s(self) -> float:
-        """When the certificate runs out, or its authority's does, in seconds since 1970."""
+        """When the certificate or its authority expires, in seconds since 1970."""
         return self._loaded.ends_s
 
     def refresh(self) -> None:
-        """Files that have changed are in use, if they can be. It costs a few microseconds if they have not."""
+        """Reloads the files if they have changed and are usable. Otherwise it costs a few microseconds."""
         self._reload()
         if self._renew is not None and self._needs_renewal() and self._retry_s <= time.monotonic():
             self._renew_now(self._renew)
