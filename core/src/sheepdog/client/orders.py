@@ -5,13 +5,15 @@ A sheep of the original, or of release 0.1.0, knows no orders. Then the protocol
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar
 
 from sheepdog.client.admin import Call, refused
 from sheepdog.client.volume import unwritten
 from sheepdog.errors import ConfigError, ProtocolError, RequestError, VdiNotFound
 from sheepdog.model.settings import ANY_VOLUME, CHANGE_BYTES_MAX, Change
+
+T = TypeVar("T")
 
 OP_VOLUME_ORDER = 0xD8
 RESULT_SUCCESS = 0x00
@@ -139,17 +141,23 @@ def change_settings(call: Call, changes: Iterable[Change]) -> None:
     :raises OrderRefused: AGAIN if one has another version by now.
     :raises RequestError: as ``order``.
     """
-    piece: list[Change] = []
+    for batch in _batches(changes, _length):
+        _change(call, batch)
+
+
+def _batches(items: Iterable[T], length: Callable[[T], int]) -> Iterator[list[T]]:
+    """Splits the items into lists of at most ``CHANGE_BYTES_MAX``; a longer item gets a list of its own."""
+    batch: list[T] = []
     size = 0
-    for change in changes:
-        length = _length(change)
-        if piece and size + length > CHANGE_BYTES_MAX:
-            _change(call, piece)
-            piece, size = [], 0
-        piece.append(change)
-        size += length
-    if piece:
-        _change(call, piece)
+    for item in items:
+        item_size = length(item)
+        if batch and size + item_size > CHANGE_BYTES_MAX:
+            yield batch
+            batch, size = [], 0
+        batch.append(item)
+        size += item_size
+    if batch:
+        yield batch
 
 
 def _length(change: Change) -> int:
@@ -219,7 +227,7 @@ def change_each(call: Call, wanted: Mapping[Expected, Sequence[Change]]) -> list
     :raises RequestError: as ``order``.
     """
     differ: list[bytes] = []
-    for batch in _batches(wanted):
+    for batch in _batches(wanted, lambda one: sum(map(_length, wanted[one]))):
         while batch:
             try:
                 conditional(call, batch, [change for one in batch for change in wanted[one]])
@@ -228,20 +236,6 @@ def change_each(call: Call, wanted: Mapping[Expected, Sequence[Change]]) -> list
                 differ += error.names
                 batch[:] = [one for one in batch if one.name not in error.names]
     return differ
-
-
-def _batches(wanted: Mapping[Expected, Sequence[Change]]) -> Iterator[list[Expected]]:
-    batch: list[Expected] = []
-    size = 0
-    for expected, changes in wanted.items():
-        length = sum(map(_length, changes))
-        if batch and size + length > CHANGE_BYTES_MAX:
-            yield batch
-            batch, size = [], 0
-        batch.append(expected)
-        size += length
-    if batch:
-        yield batch
 
 
 def change_volume_settings(call: Call, changes: Sequence[Change]) -> None:
