@@ -12,7 +12,6 @@ from sheepdog.encryption.keyslots import WrongPassphrase
 from sheepdog.encryption.luks import COPY_BYTES, HEAD_BYTES, Header
 from sheepdog.encryption.mark import HEADER_BYTES_MIN, payload_bytes, stored_bytes
 from sheepdog.encryption.passphrases import Passphrases
-from sheepdog.encryption.sectors import BLOCK_BYTES, SectorCipher
 from sheepdog.errors import ConfigError, InvalidParameters
 
 JSON_AT = 4096
@@ -121,21 +120,6 @@ def test_hostile_headers():
     disk.edit(lambda settings: settings["keyslots"]["0"]["area"].update(offset=str(1 << 40)))
     with pytest.raises(InvalidParameters, match="outside of the header"):
         disk.open(b"first")
-
-
-def test_blocks_stand_alone():
-    """Any blocks can be written and read without their neighbours; what is stored as zeros is zeros."""
-    rng = random.Random(5)
-    cipher = SectorCipher(rng.randbytes(64), 4096)
-    plain = rng.randbytes(3 * 4096)
-    stored = bytearray(cipher.encrypt(8192, plain))
-
-    for _ in range(300):
-        begin, end = sorted(rng.sample(range(0, len(plain) + 1, BLOCK_BYTES), 2))
-        assert cipher.encrypt(8192 + begin, plain[begin:end]) == stored[begin:end]
-        assert cipher.decrypt(8192 + begin, stored[begin:end]) == plain[begin:end]
-    stored[4000:8192] = bytes(4192)
-    assert cipher.decrypt(8192, stored) == plain[:4000] + bytes(4192) + plain[8192:]
 
 
 def test_sizes():

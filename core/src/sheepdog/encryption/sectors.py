@@ -1,38 +1,47 @@
-"""The cipher of a volume's data: AES-XTS, as the Linux kernel has it for LUKS disks, on a disk that stays thin.
+"""The cipher of a volume's data: AES-XTS, as the Linux kernel uses it for LUKS disks, on a disk that stays thin.
 
-XTS encrypts blocks of 16 bytes, each by its place alone. So bytes can be replaced without reading their neighbours, as
-long as a request begins and ends between two blocks, which those of guests do. Two who write to neighbouring parts of
-one sector need not know of each other, then, on whichever sheep they are.
+XTS encrypts each block of 16 bytes by its position alone. A request that begins and ends on a block boundary, as those
+of guests do, therefore replaces bytes without reading their neighbours, and two writers of one sector need no lock.
 
-A block that is stored as zeros was never written, or was discarded: it reads as zeros and is not deciphered. That a
-written block looks so has a chance of 1 in 2**128.
+A block that is stored as zeros was never written, or was discarded: it reads as zeros. The chance that a written block
+looks like that is 1 in 2**128.
+
+The extension in C (``native/xts.c``) handles a whole request in one call. Without it, each sector needs a cipher object
+of the library ``cryptography``.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import Any
 
 from sheepdog.encryption import library
 
 Buffer = bytes | bytearray | memoryview
 
+_in_c: Callable[[bytes, int, int, int, Buffer, bool], bytearray] | None
+try:
+    from sheepdog.encryption._xts import transform as _in_c
+except ImportError:  # there was no compiler, or the system has no OpenSSL 3
+    _in_c = None
+
 BLOCK_BYTES = 16
-NUMBERED_BYTES = 512  # the kernel counts sectors of any size in these
+NUMBERED_BYTES = 512  # the kernel numbers sectors of any size in these units
 
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
 _ZERO_RUN = re.compile(rb"\0{16,}")
 
 
 class SectorCipher:
-    """Encrypts and decrypts ranges of a disk that begin and end between two blocks."""
+    """Encrypts and decrypts ranges of a disk that begin and end on a block boundary. Thread-safe."""
 
     def __init__(self, key: bytes, sector_bytes: int, *, first: int = 0) -> None:
         """:param first: the number of the first sector (``iv_tweak`` in LUKS2)."""
-        ciphers = library.load("ciphers")
+        self._key = bytes(key)
         self._aes: Any = library.load("ciphers.algorithms").AES(key)  # Any: the library may be missing
         self._mode: Any = library.load("ciphers.modes").XTS  # Any: as above
-        self._cipher: Any = ciphers.Cipher  # Any: as above
+        self._cipher: Any = library.load("ciphers").Cipher  # Any: as above
         self._sector_bytes = sector_bytes
         self._first = first
 
@@ -41,49 +50,36 @@ class SectorCipher:
 
         :param offset: in the disk; like the length a multiple of ``BLOCK_BYTES``.
         """
-        view = memoryview(data)
-        out = memoryview(bytearray(len(view) + BLOCK_BYTES - 1))  # the library wants room for a block more
-        at, size = 0, self._sector_bytes
-        while at < len(view):
-            begin = (offset + at) % size
-            end = min(at + size - begin, len(view))
-            cipher = self._cipher(self._aes, self._tweak(offset + at)).encryptor()
-            if begin:
-                out[at:end] = cipher.update(bytes(begin) + view[at:end])[begin:]
-            else:
-                cipher.update_into(view[at:end], out[at:])
-            at = end
-        return out[: len(view)]
+        return self._transform(offset, data, True)
 
     def decrypt(self, offset: int, data: Buffer) -> memoryview:
-        """What the bytes that are stored at ``offset`` mean. Arguments as of ``encrypt``."""
+        """The plain text of the bytes that are stored at ``offset``. Arguments as of ``encrypt``."""
+        return self._transform(offset, data, False)
+
+    def _transform(self, offset: int, data: Buffer, encrypt: bool) -> memoryview:
+        size = self._sector_bytes
+        if _in_c is not None:
+            return memoryview(_in_c(self._key, size, self._first, offset, data, encrypt))
         view = memoryview(data)
-        out = memoryview(bytearray(len(view) + BLOCK_BYTES - 1))
-        at, size = 0, self._sector_bytes
+        out = memoryview(bytearray(len(view)))
+        at = 0
         while at < len(view):
-            begin = (offset + at) % size
+            sector, begin = divmod(offset + at, size)
             end = min(at + size - begin, len(view))
-            stored = bytes(view[at:end])
-            has_zeros = _ZERO_BLOCK in stored
-            if not has_zeros or stored.strip(b"\0"):
-                cipher = self._cipher(self._aes, self._tweak(offset + at)).decryptor()
-                if begin:
-                    out[at:end] = cipher.update(bytes(begin) + stored)[begin:]
-                else:
-                    cipher.update_into(stored, out[at:])
+            piece = bytes(view[at:end])
+            has_zeros = not encrypt and _ZERO_BLOCK in piece
+            if not has_zeros or piece.strip(b"\0"):
+                tweak = (self._first + sector * (size // NUMBERED_BYTES)).to_bytes(16, "little")
+                cipher = self._cipher(self._aes, self._mode(tweak))
+                context = cipher.encryptor() if encrypt else cipher.decryptor()
+                out[at:end] = context.update(bytes(begin) + piece)[begin:]
                 if has_zeros:
-                    _clear(stored, out[at:end])
+                    _keep_zero_blocks(piece, out[at:end])
             at = end
-        out[len(view) :] = bytes(BLOCK_BYTES - 1)
-        return out[: len(view)]
-
-    def _tweak(self, offset: int) -> Any:  # Any: a mode of the library
-        sector = offset // self._sector_bytes * (self._sector_bytes // NUMBERED_BYTES)
-        return self._mode((self._first + sector).to_bytes(16, "little"))
+        return out
 
 
-def _clear(stored: bytes, plain: memoryview) -> None:
-    """What was stored as blocks of zeros is zeros."""
+def _keep_zero_blocks(stored: bytes, plain: memoryview) -> None:
     for run in _ZERO_RUN.finditer(stored):
         begin = -(-run.start() // BLOCK_BYTES) * BLOCK_BYTES
         end = run.end() // BLOCK_BYTES * BLOCK_BYTES

@@ -45,7 +45,7 @@ from sheepdog.toolkit.volume_info import encode_name, info_of
 
 logger = logging.getLogger(__name__)
 
-INLINE_BYTES = 64 << 10  # more is encrypted on a worker thread: this much takes 0.1 ms, a hop to a thread the half
+INLINE_BYTES = 256 << 10  # more is encrypted on a worker thread: this much takes about as long as the hand-over
 LOOKS_MAX = 32  # at volumes, at once
 EDGE = BLOCK_BYTES - 1
 
