@@ -1,10 +1,13 @@
-"""What ``scale.py --count`` counts: calls of the daemon's own functions, and bytes on the network, in a whole cluster
-that runs in this process on virtual time. One seed gives the same figures each time, whatever else the machine does.
+"""The work of the daemon for one object, snapshot, volume or node does not grow with their number.
+
+The tests count calls of the daemon's functions and bytes on the network in a simulated cluster, so they get the same
+figures in every run.
 """
 
 from __future__ import annotations
 
 import cProfile
+import math
 import struct
 import types
 from collections.abc import Awaitable, Callable, Iterator
@@ -12,6 +15,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
 import trio
 
 import sheepdog
@@ -22,6 +26,7 @@ from sheepdog.testing.simulation import Simulation, simulate
 
 SEED = 1
 MiB = 1 << 20
+CONSTANT, LINEAR = 0.3, 1.15  # the highest exponents of growth that count as such; sorting needs a little more than 1
 OURS = str(Path(sheepdog.__file__).parent)
 TESTING = str(Path(sheepdog.__file__).parent / "testing")
 
@@ -80,8 +85,8 @@ def objects(count: int) -> Figures:
             await simulation.restart(2)
             await simulation.settled()
         return {
-            "somebody dies, calls": death.calls,
-            "somebody dies, bytes": death.sent_bytes,
+            "a node dies, calls": death.calls,
+            "a node dies, bytes": death.sent_bytes,
             "it returns, calls": back.calls,
             "it returns, bytes": back.sent_bytes,
         }
@@ -150,9 +155,24 @@ def sheep(count: int) -> Figures:
             await simulation.settled()
         return {
             "a minute in which nothing happens: each sheep, calls": idle.calls / count,
-            "somebody dies: each other sheep, calls": death.calls / (count - 1),
+            "a node dies: each other sheep, calls": death.calls / (count - 1),
             "it returns: each sheep, calls": join.calls / count,
             "it returns: each sheep, bytes": join.sent_bytes / count,
         }
 
     return _run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("count_work", "size", "constant_figures"), [(objects, 20, 0), (snapshots, 5, 2), (volumes, 5, 0), (sheep, 5, 1)]
+)
+def test_growth(monkeypatch, count_work, size, constant_figures):
+    """No work grows faster than the cluster; that of an idle sheep and of a new snapshot does not grow at all."""
+    monkeypatch.setenv("SHEEPDOG_TEST_SETUP", "classic")  # the work of a consensus protocol grows with its members
+    small, large = count_work(size), count_work(3 * size)
+
+    exponents = {what: math.log(large[what] / small[what], 3) for what in small}
+    assert not {what: exponent for what, exponent in exponents.items() if exponent > LINEAR}
+    constant = [exponent for what, exponent in exponents.items() if "nothing happens" in what or "last snap" in what]
+    assert len(constant) == constant_figures
+    assert all(exponent < CONSTANT for exponent in constant)

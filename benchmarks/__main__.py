@@ -1,0 +1,193 @@
+"""Measures Sheepdog and prints the Markdown tables of docs/performance.md, which also describes the method.
+
+All subcommands except 'classic' need root and fio. Data goes to $TMPDIR; progress goes to standard error.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import signal
+import sys
+import tempfile
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+
+from . import ceph, recovery
+from .classic import classic_cluster
+from .fio import Volume
+from .product import Sheepdog
+from .programs import BenchmarkError, Checkout, hosts
+from .rows import CLASSIC_ROWS, FIO_ROWS, MiB, Plan, Row, relative, side_by_side, take_turns
+
+VOLUME_OPTIONS = {"encrypted volume": ["--encrypted"], "erasure code 2:1": ["-c", "2:1"]}
+
+
+@dataclass
+class Bench:
+    """One run of a subcommand. ``stack`` stops its clusters and removes their files."""
+
+    stack: ExitStack
+    plan: Plan
+    size_bytes: int
+    checkouts: Sequence[Path]
+
+    def directory(self) -> Path:
+        return Path(self.stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-")))
+
+    def sheepdog(self, checkout: Checkout, *init_options: str, host_count: int = 3) -> Sheepdog:
+        directory = self.directory()  # first, so that it is removed after the hosts
+        return Sheepdog(self.stack.enter_context(hosts(host_count)), directory, checkout, init_options)
+
+    def named_checkouts(self) -> dict[str, Checkout]:
+        checkouts = [Checkout(path) for path in self.checkouts] or [Checkout()]
+        return {one.name + " (again)" * (index > 0 and one.name == checkouts[0].name): one
+                for index, one in enumerate(checkouts)}  # fmt: skip
+
+    def ceph(self) -> str:
+        """Sheepdog beside Ceph RBD"""
+        ceph.check_installed()
+        directory = self.directory()
+        clusters = {
+            "Sheepdog": self.sheepdog(Checkout()),
+            "Ceph": ceph.Ceph(self.stack.enter_context(hosts(3)), directory, self.size_bytes),
+        }
+        volumes = {name: Volume(cluster, "bench", self.size_bytes) for name, cluster in clusters.items()}
+        return side_by_side(take_turns(volumes, self.plan))
+
+    def product(self) -> str:
+        """the same rows without Ceph, or for two checkouts"""
+        checkouts = self.named_checkouts()
+        volumes = {name: Volume(self.sheepdog(one), "bench", self.size_bytes) for name, one in checkouts.items()}
+        return side_by_side(take_turns(volumes, self.plan))
+
+    def options(self) -> str:
+        """options of the cluster and of volumes, relative to the defaults"""
+        cluster = self.sheepdog(Checkout())
+        volumes = {
+            "default": Volume(cluster, "bench", self.size_bytes),
+            "no TLS": Volume(self.sheepdog(Checkout(), "--no-tls"), "bench", self.size_bytes),
+        }
+        for number, (name, options) in enumerate(VOLUME_OPTIONS.items()):
+            volumes[name] = Volume(cluster, f"bench{number}", self.size_bytes, options)
+        return relative(take_turns(volumes, self.plan))
+
+    def recovery(self) -> str:
+        """the rebuild after a host failure, with and without a guest"""
+        cluster = self.sheepdog(Checkout(), host_count=recovery.HOSTS)
+        return recovery.measure_recovery(cluster, self.size_bytes, self.plan.seconds)
+
+    def classic(self) -> str:
+        """sheep -n with the classic protocol and cached data, also for two checkouts"""
+        clusters = {
+            name: self.stack.enter_context(classic_cluster(self.directory(), checkout, self.size_bytes))
+            for name, checkout in self.named_checkouts().items()
+        }
+        return side_by_side(take_turns(clusters, self.plan))
+
+
+@dataclass(frozen=True)
+class Subcommand:
+    """A measurement and its defaults, which are those of the published tables."""
+
+    measure: Callable[[Bench], str]
+    rows: Sequence[Row]
+    size_mib: int
+    seconds: float = 2
+    default_rows: str | None = None
+    takes_checkouts: bool = False
+
+
+SUBCOMMANDS = {
+    "ceph": Subcommand(Bench.ceph, FIO_ROWS, 1024),
+    "product": Subcommand(Bench.product, FIO_ROWS, 1024, takes_checkouts=True),
+    "options": Subcommand(Bench.options, FIO_ROWS, 512, 1, default_rows="w1,w16,r16,w1m,r1m"),
+    "recovery": Subcommand(Bench.recovery, (), 2048),
+    "classic": Subcommand(Bench.classic, CLASSIC_ROWS, 256, 1, takes_checkouts=True),
+}
+PUBLISHED = ("ceph", "options", "recovery", "classic")
+
+
+def positive(kind: Callable[[str], float]) -> Callable[[str], float]:
+    def number(text: str) -> float:
+        if (value := kind(text)) <= 0:
+            raise ValueError(text)
+        return value
+
+    return number
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
+    parser.set_defaults(rows=None, attach=None, checkouts=[])
+    common = argparse.ArgumentParser(add_help=False)
+    common.add_argument("--rounds", type=positive(int), default=3, help="of each row (default: 3)")
+    common.add_argument("--seconds", type=positive(float), help="of each load")
+    common.add_argument("--size", type=positive(int), metavar="MIB", help="of the volume, a multiple of 4")
+    common.add_argument("--update", type=Path, metavar="PAGE", help="also replace the table in this Markdown file")
+    subparsers = parser.add_subparsers(dest="name", required=True)
+    for name, subcommand in SUBCOMMANDS.items():
+        sub = subparsers.add_parser(name, parents=[common], help=subcommand.measure.__doc__)
+        if subcommand.takes_checkouts:
+            sub.add_argument("checkouts", nargs="*", type=Path, help="the changed source tree, then the baseline")
+        if subcommand.rows:
+            sub.add_argument("--rows", help="some of " + ",".join(row.name for row in subcommand.rows))
+            sub.add_argument(
+                "--attach",
+                metavar="COMMAND",
+                help="a profiler to run for each server during each load; {pid}, {server} and {row} are replaced",
+            )
+    subparsers.add_parser("all", parents=[common], help=f"every published table: {', '.join(PUBLISHED)}")
+    arguments = parser.parse_args()
+    if len(arguments.checkouts) > 2:
+        parser.error("name at most two checkouts")
+    if arguments.size and arguments.size % 4:
+        parser.error("--size must be a multiple of 4")
+    return arguments
+
+
+def choose_rows(subcommand: Subcommand, names: str | None) -> list[Row]:
+    known = {row.name: row for row in subcommand.rows}
+    names = names or subcommand.default_rows
+    try:
+        return [known[name] for name in (names.split(",") if names else known)]
+    except KeyError as error:
+        raise BenchmarkError(f"there is no row {error}; choose from {','.join(known)}") from None
+
+
+def update_page(page: Path, name: str, table: str) -> None:
+    """Replaces the table that follows the comment ``<!-- benchmarks NAME -->``."""
+    marker = f"<!-- benchmarks {name} -->\n\n"
+    text, count = re.subn(rf"{marker}(\|.*\n)*", lambda _: marker + table, page.read_text())
+    if not count:
+        raise BenchmarkError(f"{page} has no line {marker.strip()} with an empty line after it")
+    page.write_text(text)
+
+
+def main() -> int:
+    arguments = parse_arguments()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the clusters are stopped
+    status = 0
+    for name in PUBLISHED if arguments.name == "all" else [arguments.name]:
+        subcommand = SUBCOMMANDS[name]
+        try:
+            rows = choose_rows(subcommand, arguments.rows)
+            plan = Plan(rows, arguments.rounds, arguments.seconds or subcommand.seconds, arguments.attach)
+            size_bytes = (arguments.size or subcommand.size_mib) * MiB
+            with ExitStack() as stack:
+                table = subcommand.measure(Bench(stack, plan, size_bytes, arguments.checkouts))
+            print(f"## {name}\n\n{table}", flush=True)
+            if arguments.update:
+                update_page(arguments.update, name, table)
+        except (BenchmarkError, OSError) as error:
+            print(f"benchmarks {name}: {error}", file=sys.stderr)
+            status = 1
+        except KeyboardInterrupt:
+            return 130
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main())

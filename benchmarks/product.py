@@ -1,0 +1,67 @@
+"""Sheepdog as ``sheep init`` and ``sheep join`` set it up: raft, TLS, durable writes, NBD."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from sheepdog.testing.processes.network import Network
+
+from .fio import Cluster
+from .programs import Checkout, run
+
+
+class Sheepdog(Cluster):
+    """One sheep on each host."""
+
+    def __init__(self, network: Network, directory: Path, checkout: Checkout, init_options: Sequence[str] = ()) -> None:
+        super().__init__(network, directory)
+        self.checkout = checkout
+        token = re.findall(r"sheep1_\S+", self._set_up(0, "init", *init_options))[0]
+        for index in range(1, network.count):
+            self._set_up(index, "join", token)
+        self._nbd: str = tomllib.loads(self._config(0).read_text())["nbd"].partition(",")[0]
+
+    def data_directory(self, index: int) -> Path:
+        return self.directory / f"data{index}"
+
+    def _config(self, index: int) -> Path:
+        return self.directory / f"config{index}" / "sheep.toml"
+
+    def _set_up(self, index: int, verb: str, *words: str) -> str:
+        return run(
+            *self.network.command(index), self.checkout.sheep, verb, "--address", self.network.host(index),
+            "--directory", self.data_directory(index), "--config", self._config(index), "--no-service", "--yes", *words,
+            environment=self.checkout.environment,
+        )  # fmt: skip
+
+    def dog(self, *words: object) -> str:
+        environment = self.checkout.environment | {"SHEEPDOG_CONFIG": str(self._config(0))}
+        return run(*self.network.command(0), self.checkout.dog, *words, environment=environment)
+
+    def fio_options(self, volume: str) -> list[str]:
+        if self._nbd.startswith("unix:"):
+            return ["--ioengine=nbd", f"--uri=nbd+unix:///{volume}?socket={self._nbd.removeprefix('unix:')}"]
+        return ["--ioengine=nbd", f"--uri=nbd://{self._nbd}/{volume}"]
+
+    def create(self, volume: str, size_bytes: int, options: Sequence[object] = ()) -> None:
+        if "--encrypted" not in options:
+            self.dog("vdi", "create", *options, volume, size_bytes)
+            return
+        passphrase = self.directory / "passphrase"
+        passphrase.touch(0o600)
+        passphrase.write_text("for the benchmark only\n")
+        self.dog("vdi", "create", *options, "--passphrase-file", passphrase, volume, size_bytes)
+        self.dog("vdi", "key", "load", "--passphrase-file", passphrase, volume)
+
+    def delete(self, volume: str) -> None:
+        self.dog("vdi", "delete", volume)
+
+    @contextmanager
+    def snapshot(self, volume: str, tag: str) -> Iterator[None]:
+        self.dog("vdi", "snapshot", "-s", tag, volume)
+        yield
+        self.dog("vdi", "delete", "-s", tag, volume)

@@ -1,0 +1,111 @@
+"""Runs the programs that the benchmarks need, and accounts for their CPU time."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import shlex
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from sheepdog.testing.processes.network import Network, why_not
+
+TIMEOUT_S = 300
+_clock_of_process = ctypes.CDLL(None).clock_getcpuclockid
+
+
+class BenchmarkError(Exception):
+    """A measurement cannot be made. The message says why."""
+
+
+def run(*words: object, environment: Mapping[str, str] | None = None) -> str:
+    """The standard output of a command that succeeded."""
+    command = [str(word) for word in words]
+    try:
+        done = subprocess.run(
+            command, capture_output=True, text=True, stdin=subprocess.DEVNULL, timeout=TIMEOUT_S, env=environment
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise BenchmarkError(str(error)) from None
+    if done.returncode:
+        raise BenchmarkError(f"{shlex.join(command)[:300]} failed:\n{done.stdout[-500:]}{done.stderr[-500:]}")
+    return done.stdout
+
+
+class Checkout:
+    """The ``sheep`` and ``dog`` of one source tree; without a path, those of this interpreter.
+
+    A tree with a ``.venv`` runs in that environment. Any other tree runs in this one, with its own sources first on
+    the path and its own C extensions.
+    """
+
+    def __init__(self, path: Path | None = None) -> None:
+        self.name = "Sheepdog" if path is None else str(path)
+        self.environment = dict(os.environ)
+        programs = Path(sys.executable).parent
+        if path is not None:
+            path = path.resolve()
+            if not (path / "core" / "src").is_dir():
+                raise BenchmarkError(f"{path} has no core/src; name a checkout of Sheepdog")
+            sources = [source for pattern in ("core/src", "cli/src", "plugins/*/src") for source in path.glob(pattern)]
+            self.environment["PYTHONPATH"] = os.pathsep.join(map(str, sources))
+            if (path / ".venv" / "bin" / "sheep").exists():
+                programs = path / ".venv" / "bin"
+            else:
+                run(sys.executable, path / "core" / "native" / "build.py", path / "core")
+        self.sheep, self.dog = programs / "sheep", programs / "dog"
+
+
+@contextmanager
+def hosts(count: int) -> Iterator[Network]:
+    """Network namespaces with no route to the outside. All processes in them are killed at the end."""
+    if reason := why_not():
+        raise BenchmarkError(reason)
+    with Network(count) as network:
+        try:
+            yield network
+        finally:
+            for index in range(count):
+                kill_host(network, index)
+
+
+def kill_host(network: Network, index: int) -> None:
+    """No process is left in the namespace of this host."""
+    while pids := network.pids(index):
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        time.sleep(0.05)
+
+
+def cpu_s(pids: Iterable[int]) -> float:
+    """The CPU time of these processes so far. Their clocks are exact, whereas ``/proc`` counts in steps of 10 ms."""
+    total, clock = 0.0, ctypes.c_int()
+    for pid in pids:
+        if _clock_of_process(pid, ctypes.byref(clock)):
+            raise BenchmarkError(f"server process {pid} ended during the measurement")
+        total += time.clock_gettime(clock.value)
+    return total
+
+
+@contextmanager
+def attached(template: str | None, pids: Sequence[int], row: str) -> Iterator[None]:
+    """Runs one copy of a profiler for each process during the block, and ends them with SIGINT."""
+    profilers: list[subprocess.Popen[bytes]] = []
+    try:
+        for number, pid in enumerate(pids if template else ()):
+            command = shlex.split(str(template).format(pid=pid, server=number, row=row))
+            profilers.append(subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=sys.stderr))
+        if profilers:
+            time.sleep(1)  # they need a moment to attach
+        yield
+    finally:
+        for profiler in profilers:
+            profiler.send_signal(signal.SIGINT)
+        for profiler in profilers:
+            profiler.wait()
