@@ -6,6 +6,7 @@ own modules are imported after that.
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from collections.abc import Sequence
@@ -93,6 +94,7 @@ def main() -> None:
     if config.others:
         from sheepdog_cli.sheep_processes import start
     else:
+        gc.disable()  # imports make almost no garbage; keep_started() turns the collector on before the sheep serves
         from sheepdog_cli.sheep_start import start
     sys.exit(start(config, foreground=foreground))
 

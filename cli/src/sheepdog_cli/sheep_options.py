@@ -185,9 +185,9 @@ def help_text() -> str:
 
 def installed(kind: str) -> list[str]:
     """Names of the installed plugins of a kind, sorted; nothing is imported."""
-    from importlib.metadata import entry_points
+    from sheepdog.plugins import plugin_names
 
-    return sorted({entry.name for entry in entry_points(group=f"sheepdog.{kind}")})
+    return plugin_names(kind)
 
 
 def drivers_line() -> str:

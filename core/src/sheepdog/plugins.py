@@ -12,10 +12,13 @@ business writing to a home directory.
 
 from __future__ import annotations
 
+import functools
 import importlib.metadata
 import importlib.resources
 import logging
+import os
 import re
+import sys
 import types
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -84,8 +87,25 @@ class PluginRow:
 
 def _entry_points(kind: PluginKind) -> list[importlib.metadata.EntryPoint]:
     """Of a group, ordered by name, then distribution: what the file system happens to list first decides nothing."""
-    found = importlib.metadata.entry_points(group=kind.group)
-    return sorted(found, key=lambda entry: (entry.name, _distribution_name(entry)))
+    return list(_scan(tuple((place, _changed_ns(place)) for place in sys.path))[kind.name])
+
+
+def _changed_ns(place: str) -> int:
+    try:
+        return os.stat(place or ".").st_mtime_ns
+    except OSError:
+        return 0
+
+
+@functools.lru_cache(maxsize=1)
+def _scan(_path: tuple[tuple[str, int], ...]) -> dict[str, list[importlib.metadata.EntryPoint]]:
+    """The entry points of each kind. A scan reads files of every installed distribution, and a starting sheep asks a
+    dozen times, so the result is kept until a directory of the import path changes."""
+    found = importlib.metadata.entry_points()
+    return {
+        kind.name: sorted(found.select(group=kind.group), key=lambda entry: (entry.name, _distribution_name(entry)))
+        for kind in KINDS.values()
+    }
 
 
 def _distribution_name(entry: importlib.metadata.EntryPoint) -> str:
@@ -125,6 +145,11 @@ def list_plugins(kinds: Iterable[str] | None = None) -> list[PluginRow]:
             version = entry.dist.version if entry.dist is not None else ""
             rows.append(PluginRow(kind.name, entry.name, _distribution_name(entry), version, state))
     return rows
+
+
+def plugin_names(kind: str) -> list[str]:
+    """The sorted names of the installed plugins of a kind. Nothing is imported."""
+    return sorted({entry.name for entry in _entry_points(KINDS[kind])})
 
 
 def plugin_packages() -> set[str]:
@@ -463,7 +488,7 @@ def make_redundancies(names: Sequence[str] | None = None) -> tuple[RedundancyFac
 def installed_redundancies() -> dict[str, RedundancyFactory]:
     """The factories of ``make_redundancies`` without names, by the names of their plugins."""
     factories = {}
-    for name in sorted({entry.name for entry in _entry_points(KINDS["redundancy"])}):
+    for name in plugin_names("redundancy"):
         try:
             factories[name] = make_redundancy(name)
         except errors.PluginError as error:

@@ -3,6 +3,7 @@
 Fake distributions are directories on ``sys.path``: a module and the metadata that pip would have written.
 """
 
+import importlib.metadata
 import subprocess
 import sys
 import textwrap
@@ -321,3 +322,18 @@ def test_map_errors():
         raise errors.SessionLost("gone")
     with pytest.raises(ZeroDivisionError), api.map_errors({KeyError: errors.StoreBusy}):
         1 / 0  # noqa: B018  (it is there to raise)
+
+
+def test_distributions_are_scanned_once(install, monkeypatch):
+    """Questions about plugins share one scan of the installed distributions, until the import path changes."""
+    scans = []
+    scan = importlib.metadata.entry_points
+    monkeypatch.setattr(importlib.metadata, "entry_points", lambda: scans.append(1) or scan())
+    install("acme-one", "acme_one", "", [("sheepdog.store", "one")])
+    monkeypatch.setattr(plugins, "_changed_ns", lambda place: 0)  # other tests write into the working directory
+
+    assert "one" in plugins.plugin_names("store")
+    assert "one" not in plugins.plugin_names("cluster")
+    assert len(scans) == 1
+    install("acme-two", "acme_two", "", [("sheepdog.store", "two")])
+    assert "two" in plugins.plugin_names("store")

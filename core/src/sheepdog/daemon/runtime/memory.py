@@ -38,8 +38,9 @@ def keep_freed() -> None:
 
 
 def keep_started() -> None:
-    """What is there now is never looked through for garbage."""
+    """What is there now is never looked through for garbage. The collector runs, even if it was off for the start."""
     gc.freeze()
+    gc.enable()
 
 
 def give_back() -> None:
