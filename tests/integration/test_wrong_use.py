@@ -240,6 +240,7 @@ def test_every_opcode_without_its_fields(cluster: SheepCluster) -> None:
     or a closed connection, and nothing goes on behind it; unknown ones, 0xff among them, give INVALID_PARMS."""
     ending = {Op.SHUTDOWN, Op.KILL_NODE, Op.MAKE_FS}  # they do what they say
     changing = {Op.DISABLE_RECOVER, Op.ALTER_CLUSTER_COPY, Op.SET_LOGLEVEL, Op.FORCE_RECOVER, Op.MD_PLUG}
+    changing.add(Op.REWEIGHT)  # it begins an epoch whenever other programs have changed the free space
     for opcode in range(256):
         if opcode in ending | changing:
             continue
