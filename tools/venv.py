@@ -1,15 +1,16 @@
-"""Makes the virtual environment ``.venv`` of this checkout. Used by ``./demo`` and ``./check``; needs only Python.
+"""Finds the packages of this checkout and installs them, for ``./demo`` and for tox. It needs only Python.
 
-The packages of the checkout are installed in place (``-e``), so the environment follows the sources. A stamp remembers
-what was installed from which ``pyproject.toml`` files and sources in C; as long as these are the same nothing is done.
-uv does the work when pip can install it (seconds instead of a minute), pip itself otherwise.
+The packages are installed in place (``-e``), so an environment follows the sources. A stamp in the environment records
+the ``pyproject.toml`` files and the C sources that were installed; nothing is installed again until one changes.
+uv does the work where pip can install it, because it takes seconds instead of a minute.
 
-``.venv-lowest`` is another one, with the lowest versions that those files allow of what they name.
-``SHEEPDOG_VENV`` names a directory to use in place of ``.venv``, for example with another Python.
+``python -m tools.venv [--core] [--lowest]`` installs into the running environment, which is how tox.ini uses it.
 """
 
 from __future__ import annotations
 
+import argparse
+import configparser
 import hashlib
 import os
 import shutil
@@ -20,19 +21,18 @@ from collections.abc import Sequence
 from pathlib import Path
 
 CHECKOUT = Path(__file__).resolve().parent.parent
-VENV_DEFAULT = CHECKOUT / ".venv"
-VENV = CHECKOUT / (os.environ.get("SHEEPDOG_VENV") or VENV_DEFAULT)
-VENV_LOWEST = CHECKOUT / ".venv-lowest"
+VENV = CHECKOUT / ".venv"
+VENV_TOX = CHECKOUT / ".tox" / "runner"
 PYTHON_MIN = (3, 11)
 STANDARD_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+UV_ENVIRONMENT = {"UV_NATIVE_TLS": "1", "UV_SYSTEM_CERTS": "1"}  # the system's certificates, by old and new name
 
 
 def prepare_process() -> None:
     """This Python is new enough, and PATH names the directories of system tools even in an empty environment.
 
-    What one process compiles is there for the thousands that follow, whatever the environment says of that: a sheep
-    that compiles everything itself needs twice the time to start. And Ctrl-C ends programs, also where a shell has
-    started us in the background, which makes it do nothing.
+    Byte code is cached whatever the environment says, because a sheep that compiles everything needs twice the time to
+    start. Ctrl-C ends programs even if a shell started this one in the background, where the signal is ignored.
     """
     signal.signal(signal.SIGINT, signal.default_int_handler)
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -57,29 +57,36 @@ def packages() -> list[Path]:
     ]
 
 
-def ensure(name: str, extra: Sequence[str] = (), venv: Path = VENV) -> Path:
-    """The environment has everything that ``name`` stands for; returns its Python.
-
-    :param name: of the stamp: ``demo`` or ``check``.
-    :param extra: requirements beside the packages of the checkout.
-    :param venv: ``VENV`` or ``VENV_LOWEST``.
-    """
-    python = venv / "bin" / "python"
-    requirements = ["-e" + str(package) for package in packages()]
-    if extra:
-        requirements[0] += "[testing]"
-    wanted = _fingerprint([*requirements, *extra])
-    stamp = venv / f"{name}.stamp"
-    if python.exists() and stamp.exists() and stamp.read_text() == wanted:
-        return python
-    lowest = venv == VENV_LOWEST
-    if lowest or not python.exists() or not _works(python):  # what is installed already would stay as it is
-        print(f"making {venv.name}", flush=True)
-        _make(venv)
-    print(f"installing the packages of this checkout into {venv.name}", flush=True)
-    _install(python, [*requirements, *extra], lowest=lowest)
-    stamp.write_text(wanted)
+def ensure_demo() -> Path:
+    """``.venv`` has the packages of the checkout; returns its Python."""
+    python = _make(VENV)
+    _install(python, "packages", [f"-e{package}" for package in packages()])
     return python
+
+
+def tox(*words: str) -> int:
+    """Runs tox, which is installed first if need be; returns its exit code."""
+    config = configparser.ConfigParser(interpolation=None)
+    config.read(CHECKOUT / "tox.ini")
+    python = _make(VENV_TOX)
+    _install(python, "tox", config["tox"]["requires"].split())
+    environment = {"SHEEPDOG_PYTHON": _fastest_python(), **UV_ENVIRONMENT, **os.environ}
+    return subprocess.run([python, "-m", "tox", *words], cwd=CHECKOUT, env=environment, check=False).returncode
+
+
+def _own_python() -> str:
+    return sys.executable or os.path.realpath("/proc/self/exe")  # without PATH, Python does not know its own name
+
+
+def _fastest_python() -> str:
+    """The system's build of this version of Python if it can compile the C extensions, else the running one.
+
+    Distributions optimise their builds. One from pyenv, for example, needs a fifth more time for the tests.
+    """
+    name = f"python{sys.version_info.major}.{sys.version_info.minor}"
+    if Path("/usr/bin", name).exists() and Path("/usr/include", name, "Python.h").exists():
+        return f"/usr/bin/{name}"
+    return _own_python()
 
 
 def _fingerprint(requirements: Sequence[str]) -> str:
@@ -90,49 +97,66 @@ def _fingerprint(requirements: Sequence[str]) -> str:
     return digest.hexdigest()
 
 
-def _works(python: Path) -> bool:
-    return subprocess.run([python, "-m", "pip", "--version"], capture_output=True, check=False).returncode == 0
+def _has(python: Path, module: str) -> bool:
+    return python.exists() and subprocess.run([python, "-c", f"import {module}"], capture_output=True).returncode == 0
 
 
-def _make(venv: Path) -> None:
+def _make(venv: Path) -> Path:
+    """The directory is a virtual environment with pip or uv; returns its Python."""
     python = venv / "bin" / "python"
-    if venv not in (VENV_DEFAULT, VENV_LOWEST) and any(venv.glob("*")) and not (venv / "pyvenv.cfg").exists():
-        sys.exit(f"SHEEPDOG_VENV names {venv}, which is not a virtual environment; name a new directory")
-    shutil.rmtree(venv, ignore_errors=True)
+    if _has(python, "uv") or _has(python, "pip"):
+        return python
     tried = []
-    # without PATH in the environment Python does not know its own name
-    own = sys.executable or os.path.realpath("/proc/self/exe")
-    for interpreter in dict.fromkeys([own, "/usr/bin/python3"]):
+    for interpreter in dict.fromkeys([_own_python(), "/usr/bin/python3"]):
         if not os.access(interpreter, os.X_OK):
             continue
-        done = subprocess.run([interpreter, "-m", "venv", str(venv)], capture_output=True, text=True, check=False)
-        if done.returncode == 0 and _works(python):
-            (venv / ".gitignore").write_text("*\n")
-            return
-        tried.append(f"{interpreter}: {(done.stderr or done.stdout).strip()}")
         shutil.rmtree(venv, ignore_errors=True)
-    sys.exit(f"cannot make {venv.name} (Debian: apt-get install python3-venv)\n" + "\n".join(tried))
+        done = subprocess.run([interpreter, "-m", "venv", str(venv)], capture_output=True, text=True, check=False)
+        if done.returncode == 0 and _has(python, "pip"):
+            return python
+        tried.append(f"{interpreter}: {(done.stderr or done.stdout).strip()}")
+    sys.exit(f"cannot make {venv} (Debian: apt-get install python3-venv)\n" + "\n".join(tried))
 
 
-def _install(python: Path, requirements: Sequence[str], *, lowest: bool) -> None:
-    pip = [str(python), "-m", "pip", "--disable-pip-version-check"]
-    has_uv = subprocess.run([*pip, "install", "--quiet", "uv"], check=False, capture_output=True).returncode == 0
-    if has_uv:
-        uv = [str(python), "-m", "uv", "pip", "install", "--quiet", "--python", str(python)]
-        if lowest:
-            uv += ["--resolution", "lowest-direct"]
-        # certificates of the system, as pip has them; the first name is the one of older versions
-        environment = {"UV_NATIVE_TLS": "1", "UV_SYSTEM_CERTS": "1", **os.environ}
-        done = subprocess.run(
-            [*uv, *requirements], check=False, cwd=CHECKOUT, env=environment, capture_output=True, text=True
-        )
-        if done.returncode == 0:
-            return
-        if lowest:
-            sys.exit(f"the lowest versions cannot be installed:\n{done.stderr}")
+def _install(python: Path, name: str, requirements: Sequence[str], *, lowest: bool = False) -> None:
+    """The environment of ``python`` has the requirements. ``name`` is that of their stamp."""
+    stamp, wanted = python.parents[1] / f"{name}.stamp", _fingerprint(requirements)
+    if stamp.exists() and stamp.read_text() == wanted:
+        return
+    print(f"installing {name} into {os.path.relpath(stamp.parent, CHECKOUT)}", flush=True)
+    pip = [str(python), "-m", "pip", "--disable-pip-version-check", "install", "--quiet"]
+    uv = [str(python), "-m", "uv", "pip", "install", "--quiet", "--python", str(python)]
+    if lowest:  # without --upgrade, uv keeps a version that is installed already
+        uv += ["--resolution", "lowest-direct", "--upgrade"]
+    if not _has(python, "uv"):
+        subprocess.run([*pip, "uv"], check=False, capture_output=True)
+    environment = {**UV_ENVIRONMENT, **os.environ}
+    done = subprocess.run([*uv, *requirements], cwd=CHECKOUT, env=environment, capture_output=True, text=True)
+    if done.returncode != 0:
+        if lowest or not _has(python, "pip"):
+            sys.exit(f"uv cannot install {name}:\n{done.stderr}")
         print(f"uv could not: {done.stderr.strip().splitlines()[:1]}; trying pip", flush=True)
-    if lowest:
-        sys.exit("the lowest versions are chosen by uv, which pip cannot install here")
-    by_pip = subprocess.run([*pip, "install", "--quiet", *requirements], check=False, cwd=CHECKOUT)
-    if by_pip.returncode != 0:
-        sys.exit("the packages cannot be installed; the message of pip is above")
+        if subprocess.run([*pip, *requirements], check=False, cwd=CHECKOUT).returncode != 0:
+            sys.exit(f"pip cannot install {name}; its message is above")
+    stamp.write_text(wanted)
+
+
+def main() -> None:
+    """The running environment has the packages of the checkout and the plugin of the guide, with all their extras."""
+    import tomllib  # here, because an older Python imports this module to look for a newer one
+
+    parser = argparse.ArgumentParser(description=main.__doc__)
+    parser.add_argument("--core", action="store_true", help="install only core")
+    parser.add_argument("--lowest", action="store_true", help="choose the lowest versions that the packages allow")
+    arguments = parser.parse_args()
+    chosen = packages()[:1] if arguments.core else [*packages(), CHECKOUT / "examples" / "store_sqlite"]
+    requirements = []
+    for package in chosen:
+        project = tomllib.loads((package / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+        extras = ",".join(project.get("optional-dependencies", ()))
+        requirements.append(f"-e{package}[{extras}]" if extras else f"-e{package}")
+    _install(Path(sys.executable), "tested-packages", requirements, lowest=arguments.lowest)
+
+
+if __name__ == "__main__":
+    main()

@@ -19,7 +19,7 @@ from sheepdog.testing.processes.cluster import wait_until
 from sheepdog.testing.processes.services import missing_service
 from sheepdog.testing.processes.virtual_machine import VirtualMachine
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.installs, pytest.mark.timeout(600)]
 
 MiB = 1 << 20
 BOOT_S = 120

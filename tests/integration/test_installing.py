@@ -14,7 +14,7 @@ from installing import CHECKOUT, ENVIRONMENT, Installation, copy_checkout, run
 from sheepdog.daemon.storage.block_sums import IN_C  # what can be compiled here was
 from sheepdog.toolkit.filestore import open_files as filestore_open
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.installs, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from sheepdog.plugins import KINDS
 
 
 @pytest.mark.processes
-@pytest.mark.slow
+@pytest.mark.installs
 @pytest.mark.timeout(1500)
 def test_new_plugins() -> None:
     """A plugin of each kind builds, is installed from its wheel, passes its kit, and serves a cluster of real sheep."""

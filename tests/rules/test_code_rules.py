@@ -339,8 +339,7 @@ def test_first_screen_of_the_readme():
 
 def test_ci_script_is_a_shell_script():
     """bash can read it."""
-    for script in ("run", "newest-python"):
-        subprocess.run(["bash", "-n", str(CHECKOUT / ".ci" / script)], check=True)
+    subprocess.run(["bash", "-n", str(CHECKOUT / ".ci" / "run")], check=True)
 
 
 def test_tests_say_what_they_defend():

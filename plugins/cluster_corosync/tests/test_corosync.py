@@ -27,6 +27,8 @@ from sheepdog_cluster_corosync.driver import CorosyncDriver
 from sheepdog_cluster_corosync.options import CorosyncOptions
 from sheepdog_cluster_corosync.ring import Members
 
+pytestmark = pytest.mark.service
+
 COUNTER = itertools.count()
 
 

@@ -36,6 +36,8 @@ from sheepdog_cluster_corosync import driver, ring
 from sheepdog_cluster_corosync.driver import CorosyncDriver
 from sheepdog_cluster_corosync.options import CorosyncOptions
 
+pytestmark = pytest.mark.service
+
 COUNTER = itertools.count()
 
 

@@ -31,6 +31,8 @@ from sheepdog.testing.processes import services
 from sheepdog_cluster_etcd.driver import EtcdDriver
 from sheepdog_cluster_etcd.options import EtcdOptions
 
+pytestmark = pytest.mark.service
+
 COUNTER = itertools.count()
 
 

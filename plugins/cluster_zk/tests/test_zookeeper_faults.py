@@ -31,6 +31,8 @@ from sheepdog.testing.processes import services
 from sheepdog_cluster_zk.driver import ZookeeperDriver
 from sheepdog_cluster_zk.options import ZookeeperOptions
 
+pytestmark = pytest.mark.service
+
 COUNTER = itertools.count()
 
 

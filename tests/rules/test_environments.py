@@ -1,0 +1,119 @@
+"""tox.ini leaves no test out, and CI divides its time as tools/ci.py says."""
+
+import configparser
+import itertools
+import re
+import shlex
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+CHECKOUT = Path(__file__).resolve().parents[2]
+sys.path.insert(0, str(CHECKOUT))
+
+from tools import ci  # noqa: E402  from there
+
+PYTEST = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["tool"]["pytest"]["ini_options"]
+MARKERS = [line.partition(":")[0] for line in PYTEST["markers"]]
+COMBINATIONS = {some for count in range(len(MARKERS) + 1) for some in itertools.combinations(MARKERS, count)}
+TOX = configparser.ConfigParser(interpolation=None)
+TOX.read(CHECKOUT / "tox.ini")
+SLOW = ci.slow_environments()
+
+
+def pytest_words(environment):
+    """The words of the pytest command of an environment that gets no arguments."""
+    text = TOX[f"testenv:{environment}"]["commands"]
+    while (match := re.search(r"\{\[(.+?)\](\w+)\}", text)) is not None:
+        text = text.replace(match[0], TOX[match[1]][match[2]])
+    return shlex.split(re.sub(r"\{posargs:?(.*?)\}", r"\1", text))
+
+
+def chosen_markers(words):
+    """The combinations of markers that this pytest command chooses."""
+    expression = compile(words[words.index("-m") + 1], "-m", "eval")  # the syntax is a subset of Python's
+    return {markers for markers in COMBINATIONS if eval(expression, {name: name in markers for name in MARKERS})}
+
+
+def looks_into(words, folder):
+    """Whether this pytest command collects the tests of that folder."""
+    ignored = [value for option, value in itertools.pairwise(words) if option == "--ignore"]
+    named = [word for word in words if word not in ignored and (CHECKOUT / word).is_dir()] or PYTEST["testpaths"]
+    return any(map(folder.is_relative_to, named)) and not any(map(folder.is_relative_to, ignored))
+
+
+def test_every_test_has_an_environment():
+    """Whatever its folder and markers are, a test runs in ./check, in an environment of CI's rotation, or as a soak."""
+    partial = {"backends", "core-alone", "lowest", "newest"}  # these repeat tests under other conditions
+    names = ["tests", "soak", *(environment.name for environment in SLOW if environment.name not in partial)]
+    commands = [(words, chosen_markers(words)) for words in map(pytest_words, names)]
+    folders = {
+        path.parent.relative_to(CHECKOUT)
+        for top in CHECKOUT.glob("[!.]*/")
+        for path in top.rglob("test_*.py")
+        if "plugin_projects" not in path.parts  # test_new_plugins.py runs these
+    }
+
+    assert len(folders) > 20
+    for folder in sorted(folders):
+        chosen = set().union(*(markers for words, markers in commands if looks_into(words, folder)))
+        assert chosen == COMBINATIONS, folder
+
+
+def test_all_means_all():
+    """``tox -m all`` leaves out only the two environments that ``newest`` runs."""
+    sections = [name for name in TOX if name.startswith("testenv:")]
+
+    assert {name for name in sections if "all" not in TOX[name].get("labels", "")} == {"testenv:quick", "testenv:demo"}
+
+
+@pytest.mark.parametrize("environment", SLOW, ids=lambda environment: environment.name)
+def test_named_paths_exist(environment):
+    """A file that moves takes its patterns and its place among the tests of an environment with it."""
+    section = TOX[f"testenv:{environment.name}"]
+    tests = re.findall(r"(?m)^([\w/]+/[\w.]+)", section["commands"])
+    patterns = [pattern for pattern in environment.touched_by if not pattern.startswith("*")]
+
+    assert [pattern for pattern in (*tests, *patterns) if not any(CHECKOUT.glob(pattern))] == []
+
+
+def run_as_declared(changed, turn, check_minutes=17):
+    """The names that CI runs, and its minutes in all, if every environment takes what it declares."""
+    ran = []
+
+    def used():
+        return check_minutes + sum(environment.minutes for environment in ran)
+
+    ci.run_within_budget(ci.in_order(SLOW, changed, turn), lambda environment: not ran.append(environment), used)
+    return [environment.name for environment in ran], used()
+
+
+@pytest.mark.parametrize("changed", [None, ["tox.ini"], ["README.md"], ["core/src/sheepdog/daemon/sheep.py"]])
+def test_ci_keeps_its_budget(changed):
+    """No change makes CI take longer than its budget."""
+    assert max(run_as_declared(changed, turn)[1] for turn in range(len(SLOW))) <= ci.BUDGET_MINUTES
+
+
+@pytest.mark.parametrize("changed", [None, ["README.md"]])
+def test_every_environment_has_its_turn(changed):
+    """A series of commits runs every slow environment."""
+    ran = {name for turn in range(len(SLOW)) for name in run_as_declared(changed, turn)[0]}
+
+    assert ran == {environment.name for environment in SLOW}
+
+
+def test_touched_environments_come_first():
+    """A change of the ZooKeeper driver runs the driver's tests, whatever the turn is."""
+    for turn in range(len(SLOW)):
+        assert "drivers" in run_as_declared(["plugins/cluster_zk/src/sheepdog_cluster_zk/driver.py"], turn)[0]
+
+
+def test_failure_is_reported_and_not_repeated():
+    """An environment that fails runs once, and the others still run."""
+    ran = []
+    outcomes = ci.run_within_budget(SLOW[:2], lambda environment: ran.append(environment) or len(ran) > 1, lambda: 0)
+
+    assert ran == SLOW[:2]
+    assert list(outcomes.values()) == ["FAILED", "passed"]
