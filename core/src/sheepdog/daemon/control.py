@@ -318,7 +318,7 @@ class Control:
         """The monotonic clock, in seconds."""
         return self._clock.monotonic()
 
-    def map_right(self, vid: int) -> int:
+    def map_lease(self, vid: int) -> int:
         """See ``MapLeases.right``, as the other two."""
         return self.vdis.map_leases.right(vid, Party.OPEN_VOLUMES)
 
@@ -326,11 +326,11 @@ class Control:
         """See ``MapLeases.contended``."""
         return self.vdis.map_leases.contended(vid, Party.OPEN_VOLUMES)
 
-    async def take_map(self, vid: int, *, wait: bool = True) -> bool:
+    async def acquire_map_lease(self, vid: int, *, wait: bool = True) -> bool:
         """See ``MapLeases.take``."""
         return await self.vdis.map_leases.take(vid, Party.OPEN_VOLUMES, wait=wait)
 
-    async def give_map(self, vid: int) -> None:
+    async def release_map_lease(self, vid: int) -> None:
         """See ``MapLeases.give``."""
         await self.vdis.map_leases.give(vid, Party.OPEN_VOLUMES)
 

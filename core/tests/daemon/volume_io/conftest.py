@@ -358,7 +358,7 @@ class Control:
             self._rights[vid] = self.cluster.grants
             self._wake()
 
-    def map_right(self, vid):
+    def map_lease(self, vid):
         return self._rights.get(vid, 0)
 
     def map_contended(self, vid):
@@ -367,7 +367,7 @@ class Control:
     def present_name(self, name):
         return name
 
-    async def take_map(self, vid, *, wait=True):
+    async def acquire_map_lease(self, vid, *, wait=True):
         if vid in self.cluster.snapshots:
             raise VdiNotFound("a snapshot")
         queue = self.cluster.map_queues.setdefault(vid, [])
@@ -389,7 +389,7 @@ class Control:
         self._news.set()
         self._news = anyio.Event()
 
-    async def give_map(self, vid):
+    async def release_map_lease(self, vid):
         if self._rights.pop(vid, None):
             self.cluster.map_queues[vid].remove(self)
             self.cluster.look_at_map(vid)

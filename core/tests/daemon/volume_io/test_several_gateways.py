@@ -153,14 +153,14 @@ async def test_right_that_comes_back(make_gateways, monkeypatch):
     cluster.create_vdi("vm", 16 * MiB)
     await here.open("vm")
     second = await there.open("vm")
-    real, given = cluster.gateways[0].give_map, []
+    real, given = cluster.gateways[0].release_map_lease, []
 
-    async def give_map(vid):
+    async def release_map_lease(vid):
         given.append(vid)
         if len(given) > 1:
             await real(vid)
 
-    monkeypatch.setattr(cluster.gateways[0], "give_map", give_map)
+    monkeypatch.setattr(cluster.gateways[0], "release_map_lease", release_map_lease)
     with anyio.fail_after(10):
         await write(second, 0, b"x")
 
@@ -192,7 +192,7 @@ async def test_a_gateway_that_was_away(make_gateways):
 
     control = cluster.gateways[0]
     control.member = False
-    await control.give_map(cluster.working("vm"))
+    await control.release_map_lease(cluster.working("vm"))
     other = await there.open("vm")
     await write(other, 0, b"1")
     cluster.gateways.remove(control)  # it does not hear of the snapshot
@@ -203,7 +203,7 @@ async def test_a_gateway_that_was_away(make_gateways):
     control.member = True
 
     assert await read(volume, 0, 1) == b"2"
-    assert volume.shared.head.vid == cluster.working("vm")
+    assert volume.shared.device.vid == cluster.working("vm")
 
 
 @pytest.mark.parametrize("seed", range(12))

@@ -314,10 +314,7 @@ class Connection:
                 if self.structured and length >= HOLE_BYTES_MIN and self._is_hole(volume, offset, length):
                     self._out.append(protocol.hole_chunk(cookie, offset, length))
                     return
-                inflight = self._inflight = self._inflight + 1
-                self._inflight_bytes += length
-                if inflight >= REQUESTS_MAX or self._inflight_bytes >= INFLIGHT_BYTES_MAX:
-                    self.decoder.blocked = True
+                self._begin(length)
                 volume.read(offset, length, partial(self._read_done, cookie, offset, length))
             else:
                 self._odd_read(flags, cookie, offset, length)
@@ -330,10 +327,7 @@ class Connection:
             ):
                 volume = self.volume
                 assert volume is not None, "requests follow the choice of an export"
-                inflight = self._inflight = self._inflight + 1
-                self._inflight_bytes += length
-                if inflight >= REQUESTS_MAX or self._inflight_bytes >= INFLIGHT_BYTES_MAX:
-                    self.decoder.blocked = True
+                self._begin(length)
                 volume.write(offset, payload, partial(self._changed, cookie, length, flags & FLAG_FUA))
             elif flags & ~FLAG_FUA or payload is None:
                 self._refuse(cookie, Errno.EINVAL)

@@ -1,7 +1,7 @@
-"""Who has a volume open, anywhere in the cluster.
+"""Finds the clients that have a volume open anywhere in the cluster.
 
-Every sheep knows the clients of its own front ends; the others are asked. Clients of the wire protocol open nothing
-that a sheep would know of, unless the cluster has locks.
+Each sheep knows the clients of its own front ends and asks the other sheep for theirs. Clients of the classic protocol
+are known only by their locks, in clusters that have locks.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Users:
     async def of(self, vid: int, *, locks: bool = True) -> list[str]:
         """Who has the volume open.
 
-        :param locks: whoever holds its lock counts, too.
+        :param locks: the sheep that holds its lock counts, too.
         """
         found = {self._state.me.id: list(self._here(vid))}
         async with anyio.create_task_group() as tasks:
@@ -58,7 +58,7 @@ class Users:
         return [f"{user} at node {node.text}" for node in sorted(found, key=NodeId.pack) for user in found[node]]
 
     async def elsewhere(self, vid: int) -> bool:
-        """Whether anybody may have the volume open through another sheep: one that does not answer counts as well."""
+        """Whether a client may have the volume open through another sheep: one that does not answer counts as well."""
         found: dict[NodeId, list[str]] = {}
         others = self._membership.other_members()
         async with anyio.create_task_group() as tasks:
@@ -67,9 +67,9 @@ class Users:
         return any(found.get(node, True) for node in others)
 
     async def refuse(self, vid: int, *, locks: bool = True) -> None:
-        """Nobody has the volume open.
+        """Checks that no client has the volume open.
 
-        :raises VdiLocked: somebody has; the message says who.
+        :raises VdiLocked: one has; the message names it.
         """
         users = await self.of(vid, locks=locks)
         if users:

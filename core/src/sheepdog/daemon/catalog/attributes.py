@@ -1,8 +1,7 @@
 """GET_VDI_ATTR: finds, creates, overwrites or deletes one attribute.
 
-Attributes live in objects of their own, found by hash and linear probing. A deleted one leaves a tombstone that
-searches pass over and that the next creation may use again. Changes run in an exclusive section, so that of several
-sheep creating one key exclusively exactly one succeeds.
+Each attribute is an object, found by hash and linear probing. Deleting one leaves a tombstone, which searches skip and
+the next creation may reuse. Changes run under the cluster-wide lock, so exactly one exclusive creation of a key wins.
 """
 
 from __future__ import annotations

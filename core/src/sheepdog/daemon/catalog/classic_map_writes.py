@@ -1,16 +1,16 @@
-"""Changes that clients make to the map of a volume by themselves (QEMU's old driver, tgt, dog).
+"""Block map changes by clients of the classic protocol (QEMU's old driver, tgt, dog).
 
-Such a client has read the inode once. It creates objects where it believes there are none, and then writes its own
-number into the map. Others may have the volume open meanwhile, so before either of these requests goes on:
+Such a client reads the inode once. It creates an object where it sees a hole, and then writes its vid into the map.
+Other clients may have the volume open meanwhile, so before either request proceeds:
 
-* this sheep gets the right to change the map in their name (``map_leases``): open volumes here and elsewhere do not
-  trust what they remember of the map any more;
-* an object that is to be created, and that the volume has by now, is written to instead, so that what others wrote
-  beside stays; and what surrounds the bytes of a new one is what the volume shows there now.
+* this sheep acquires the map lease on the client's behalf (``map_leases``), which makes open volumes stop trusting
+  their cached maps;
+* a create of an object that exists by now becomes a write, which keeps the other clients' data, and a new object is
+  filled with what the volume currently shows there.
 
-The right is kept while such clients make use of it, since each object takes two requests, and handed on between two
-objects when somebody waits. A client that takes too long for the second loses it in between. Others may then have freed
-the object, which counts as later than what the client wrote there: a map entry that names nothing is taken back.
+Each object takes two requests, so the sheep keeps the lease while such clients use it, and releases it between two
+objects when another gateway waits. A slow client can lose the lease between its two requests. Another gateway may then
+free the object, which counts as the later change: a map entry that names no object is cleared again.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from sheepdog.wire.results import Result
 logger = logging.getLogger(__name__)
 
 LOOK_S = 0.1
-IDLE_S = 2.0  # without a change the right is given back
+IDLE_S = 2.0  # without a change the lease is given back
 TORN_S = 1.0  # so long others wait for a client to write the map entry of an object that it created
 TORN_MAX = 1 << 14  # of such entries, which may still come; the oldest are forgotten
 
@@ -62,7 +62,7 @@ class _Use:
     def __init__(self) -> None:
         self.flat = True  # the map is no tree
         self.right = 0  # by which it goes on, as ``MapLeases.right`` numbers it
-        self.wanted = False  # by somebody else
+        self.wanted = False  # by another party
         self.waiting: list[Callable[[], None]] = []
         self.inflight = 0
         self.used = 0.0
@@ -70,7 +70,7 @@ class _Use:
 
 
 class ClassicMaps(MapLeaseListener):
-    """The rights that this sheep has in the name of such clients."""
+    """The leases that this sheep has in the name of such clients."""
 
     def __init__(
         self,
@@ -87,7 +87,7 @@ class ClassicMaps(MapLeaseListener):
         self._outbox = outbox
         self._clock = clock
         self._uses: dict[int, _Use] = {}
-        self._torn: dict[tuple[int, int], None] = {}  # (vid, index) that were unmapped when the right was handed on
+        self._torn: dict[tuple[int, int], None] = {}  # (vid, index) that were unmapped when the lease was handed on
         self._vdis = vdis
         rights.listeners[Party.CLASSIC_CLIENTS] = self
 
@@ -199,10 +199,10 @@ class ClassicMaps(MapLeaseListener):
         else:
             create(cow_oid, done)
 
-    # ---- the right
+    # ---- the lease
 
     def _begin(self, vid: int, go_on: Callable[[], None], *, more: bool) -> None:
-        """:param more: another request will follow, so nothing of the kind begins when somebody waits for the right."""
+        """:param more: another request will follow, so it does not start while another party waits for the lease."""
         use = self._uses.get(vid) or self._use(vid)
         if use.right and use.right == self._right(vid) and not (more and use.wanted):
             use.inflight += 1
@@ -225,7 +225,7 @@ class ClassicMaps(MapLeaseListener):
         return self._rights.right(vid, Party.CLASSIC_CLIENTS)
 
     async def _serve(self, vid: int, use: _Use) -> None:
-        """Asks for the right, hands it on when somebody waits, and gives it back when it is not used."""
+        """Asks for the lease, releases it when another party waits, and gives it back when it is not used."""
         while self._uses.get(vid) is use:
             try:
                 await self._rights.take(vid, Party.CLASSIC_CLIENTS)
@@ -239,7 +239,7 @@ class ClassicMaps(MapLeaseListener):
                 continue
             except SheepdogError as error:
                 # Nothing of that number can be changed: the requests themselves get the answer for that.
-                logger.debug("vid=%x: clients change the map without the right: %s", vid, error)
+                logger.debug("vid=%x: clients change the map without the lease: %s", vid, error)
             use.used = self._clock.monotonic()
             waiting, use.waiting = use.waiting, []
             use.inflight += len(waiting)
@@ -256,7 +256,7 @@ class ClassicMaps(MapLeaseListener):
             try:
                 await self._rights.give(vid, Party.CLASSIC_CLIENTS)
             except SheepdogError as error:
-                logger.debug("vid=%x: the right to change the map: %s", vid, error)
+                logger.debug("vid=%x: the map lease: %s", vid, error)
             if not use.waiting and self._uses.get(vid) is use:
                 del self._uses[vid]
 

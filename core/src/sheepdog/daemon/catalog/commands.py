@@ -1,4 +1,4 @@
-"""VOLUME_ORDER: dog says what is wanted of a volume, and the sheep does it to the present state, in one section.
+"""VOLUME_ORDER: management commands that the sheep applies to the present state, under the cluster-wide lock.
 
 Requests and answers are CBOR maps. ``do`` says what is wanted; the volume or snapshot is ``name``, ``tag`` and ``id``
 as in the protocol's requests. An answer with ``result`` is a refusal, ``why`` its reason, and ``unwritten`` the object
@@ -24,7 +24,7 @@ attributes number or numbers, after          between sheep: ``oids`` of attribut
 objects  numbers, after                      likewise, of data objects
 find-attributes numbers, after               ``oids`` of attributes in the whole cluster; ``more``: not all
 if       expect, unused, changes, then       a step that is done only if the volumes are as expected
-                                             (``conditional_orders``)
+                                             (``conditional_commands``)
 snapshot names, tag, incomplete              each of the volumes has a snapshot ``tag`` of the same moment; ``vids``:
                                              [new number of the volume, number of the snapshot] in their order.
                                              ``incomplete``: also of volumes that are being filled
@@ -36,7 +36,7 @@ set      changes                             [subject, name, text, version] each
 ======== =================================== ==========================================================
 
 ``vid`` with ``delete`` and ``rollback``: only if the volume has that number.
-``force``: also if somebody has the volume open. ``batch``, ``pause``: map entries cleared at once, and milliseconds
+``force``: also if a client has the volume open. ``batch``, ``pause``: map entries cleared at once, and milliseconds
 between two such writes, while what the volume held is freed.
 """
 
@@ -170,7 +170,7 @@ class Commands:
     async def delete(self, which: Which, how: How) -> int:
         """The volume or snapshot of the number that is returned does not exist any more, and its name is free.
 
-        :raises VdiLocked: somebody has it open.
+        :raises VdiLocked: a client has it open.
         """
         async with self._vdis.sections.exclusive() as section:
             found = await self._vdis.lookup(section, *which)
@@ -187,7 +187,7 @@ class Commands:
     async def roll_back(self, which: Which, how: How) -> RolledBack:
         """The name has a new working volume on top of that snapshot.
 
-        :raises VdiLocked: somebody has it open.
+        :raises VdiLocked: a client has it open.
         """
         vdis = self._vdis
         async with vdis.sections.exclusive() as section:

@@ -1,7 +1,7 @@
-"""The order ``if``: compare-and-swap for programs that work on a volume for a long time.
+"""The command ``if``: compare-and-swap for programs that work on a volume for a long time.
 
 A restore or a mirror run takes hours, and an operator may rename, delete or promote the volume meanwhile. Each step
-that changes the volume therefore states what it expects. The sheep checks that and does the step in one section.
+that changes the volume therefore states what it expects. The sheep checks that and does the step atomically.
 
 ``expect`` has [name, vid, note] for each volume. ``vid`` is the number of the working volume: 0 for none, -1 for any,
 null if it does not matter. ``note`` is the text of its setting ``incomplete``: empty for none, null if it does not
@@ -17,7 +17,7 @@ renew                                     it has the same content and a new ``vi
 rollback tag                              it has the content of that snapshot and a new ``vid``
 size     size                             it has that size; the caller has freed the objects behind it
 snapshot tags                             each volume has a snapshot with its own tag, all of one moment;
-                                          ``vids`` as for the order ``snapshot``
+                                          ``vids`` as for the command ``snapshot``
 ======== ================================ =================================================================
 """
 

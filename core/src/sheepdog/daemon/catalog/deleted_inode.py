@@ -1,8 +1,8 @@
-"""What is left of a deleted volume: an inode that says so, as small as that.
+"""Replaces the inode of a deleted volume with a tombstone.
 
-The inode has to stay, or its number would be given to another volume while snapshots still refer to it. Its header says
-all there is to say. Map and references of a volume of 1 TB take 3 MB on each holder; zeros written over them entry by
-entry do not give that back. A new file in place of the old one does, with one small request.
+The inode must stay, or its vid would be reused while snapshots still refer to it, but only its header is needed. The
+map and references of a 1 TB volume take 3 MB on each replica, and overwriting them with zeros frees nothing. Replacing
+the file does, with one small request.
 """
 
 from __future__ import annotations

@@ -1,12 +1,11 @@
-"""Deletions that go on by themselves.
+"""Deletes volumes in the background.
 
-A deletion has two halves. The first is one write, which takes the name out of the inode, and one change that tells all
-members (``vdi.DELETING``): from then on the volume does not exist, and its name is free. In the second the volume gives
-back what it holds. The sheep that took the request does that, and if it leaves the cluster, the oldest member goes on;
-nobody who asked needs to stay for it. The last step sets the size in the inode to 0 (``vdi.DELETED``).
+The first phase clears the name in the inode and tells all members (``vdi.DELETING``): the volume no longer exists, and
+its name is free. The second phase frees its objects. The sheep that took the request does that, or the oldest member if
+that sheep leaves; the client need not wait. The last step sets the size in the inode to 0 (``vdi.DELETED``).
 
-So an inode without a name but with a size still holds something. After a restart of all sheep the oldest of them looks
-at the inodes of deleted volumes for such.
+An inode with a size but no name therefore still holds objects. After a restart of all sheep, the oldest member searches
+the inodes of deleted volumes for these.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ SEARCHED = "vdi.searched"  # the inodes of deleted volumes were looked at
 AT_ONCE_MAX = 4  # volumes that one sheep frees at the same time
 RETRY_S = 1.0
 RETRY_S_MAX = 60.0
-ATTEMPTS_MAX = 5  # to read an inode that nobody has now
+ATTEMPTS_MAX = 5  # to read an inode that no member has now
 LOOK_S = 0.2
 
 
@@ -93,7 +92,7 @@ class Deletions:
     ) -> None:
         """The volume is deleted for good and its name is free; what it holds goes by and by, or is gone already.
 
-        :param found: the volume, be it readable or not. What nobody can read the map of is found by the search for what
+        :param found: the volume, be it readable or not. If its map is unreadable, the sweep finds what
             deleted volumes left.
         :param batch: map entries cleared by one write, 0 for as many as is usual.
         :param pause_ms: between two of them.
@@ -102,14 +101,14 @@ class Deletions:
         """
         vid, header = found.vid, found.header
         assert header is not None, "a volume that was not found"
-        name = b"" if heir or header.is_snapshot else header.name  # nobody has it any more
+        name = b"" if heir or header.is_snapshot else header.name  # no volume has it any more
         if found.unreadable is not None or await self._reclaimer.is_empty(header):
             await self._reclaimer.wipe(vid, header)
             await section.change(DELETED, vid=vid, free=name)
         else:
             await self._reclaimer.unname(vid)
             await section.change(DELETING, vid=vid, free=name, batch=batch, pause=pause_ms)
-        # Inside the section: a number that is given back must not be taken before everybody has cleaned up behind it.
+        # Inside the section: a number that is given back must not be taken before all members have cleaned up.
         await self._barrier.wait()
 
     async def wait(self, vid: int, seconds: float) -> bool:

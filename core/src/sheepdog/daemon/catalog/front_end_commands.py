@@ -1,4 +1,4 @@
-"""Orders of front ends: what ``dog vdi`` does by requests, done in here, and refused in the same words."""
+"""Management commands of front ends: the operations of ``dog vdi``, run in process and with the same errors."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""Snapshots of several volumes at one moment: the disks of one guest, or of guests that belong together.
+"""Crash-consistent snapshots of several volumes, such as the disks of one guest.
 
-All volumes are frozen before the first of them goes on. So a write that somebody made because another one had been
-acknowledged, on whichever of the disks, is in no snapshot without that other one. Writers wait meanwhile, about as long
-as for a snapshot of one volume. All snapshots are there afterwards, or none.
+All volumes are frozen before the first one resumes, so no snapshot contains a write that depends on one that another
+snapshot lacks. Writers wait about as long as for the snapshot of one volume. Either all snapshots are made, or none.
 """
 
 from __future__ import annotations

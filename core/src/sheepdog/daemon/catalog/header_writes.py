@@ -1,17 +1,16 @@
-"""What clients write into the header of an inode, applied as what it means to the present state.
+"""Merges a client's write of an inode header into the present header.
 
-Clients change a header by writing it back as they read it, with one field changed. Somebody may have changed the volume
-in between, so the rest of what they write can be out of date: it would make a snapshot writable again, take a tag away,
-or bring an old size or number of copies back. So the header is read again inside a section, and of what was written
-only this counts:
+Classic clients change a header by writing back what they read, with one field changed. The other fields may be stale by
+then, and would make a snapshot writable again, remove a tag, or restore an old size or number of copies. The sheep
+therefore reads the header again under the cluster-wide lock, and takes only these fields from the client:
 
 * a tag, which is also remembered for the snapshot that follows (``pending_tags``);
-* a larger size, also if the volume goes on with another number since a snapshot: then that one grows;
-* the vm state and the counter of a hyper volume's tree.
+* a larger size, which goes to the working volume if a snapshot was taken meanwhile;
+* the VM state, and the counter of a hypervolume's tree.
 
-The number of copies changes with ALTER_VDI_COPY, which the client sends next. What is meant for a working volume and
-cannot be told from what is out of date is refused when that has become a snapshot. Numbers, times, the parent and the
-name belong to the sheep.
+The number of copies changes with ALTER_VDI_COPY, which the client sends next. A change that is meant for a working
+volume and cannot be told from stale data is refused if the volume has become a snapshot. Only sheep change vids, times,
+the parent and the name.
 """
 
 from __future__ import annotations
@@ -141,7 +140,7 @@ class HeaderWrites:
             raise ReadOnlyObject(f"vid={now.vdi_id:x} has become a snapshot")
 
     async def grow(self, section: Section, vid: int, working: InodeHeader, size: int) -> None:
-        """The volume has at least that size, and whoever has it open knows."""
+        """The volume has at least that size, and its open devices know."""
         if size > working.vdi_size:
             await self._objects.write(inode_oid(vid), VDI_SIZE_OFFSET, size.to_bytes(8, "little"))
             await section.finish(CHANGED, vid=vid)

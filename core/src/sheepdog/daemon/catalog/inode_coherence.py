@@ -1,8 +1,7 @@
-"""Shared locks: keeps the inodes that several gateways' clients hold in memory coherent (data model, section 10).
+"""Keeps the inodes that classic clients cache coherent, for volumes under a shared lock.
 
-Only volumes under a shared lock are concerned. A sheep whose clients change the map first invalidates the other
-participants; an invalidated participant's clients (those that set the TGT flag) are refused until they have read the
-short inode again, which validates it. For everybody else each question here is one test of a number.
+A sheep whose client changes the map first invalidates the other participants. Their clients that set the TGT flag are
+refused until they have read the short inode again. For all other volumes each check here is one comparison.
 """
 
 from __future__ import annotations
@@ -78,7 +77,7 @@ class Coherence:
         try:
             await self._announce(vid, validate=validate)
         except SheepdogError as error:
-            # The lock went meanwhile: there is nobody left to keep coherent with.
+            # The lock went meanwhile: there is no participant left to keep coherent with.
             logger.info("vid=%x is no longer shared by this sheep: %s", vid, error)
         with self._outbox:
             then()

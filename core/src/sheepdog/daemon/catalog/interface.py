@@ -14,7 +14,7 @@ from sheepdog.model.inode import InodeHeader
 
 class ListedVdi(NamedTuple):
     """``own``, ``shared``: objects that it does not share with its ancestors, and those that it does; ``first``: the
-    volume whose the first object is, 0 if there is none. All are ``None`` if nobody looked."""
+    volume whose the first object is, 0 if there is none. All are ``None`` if they were not counted."""
 
     vid: int
     header: InodeHeader
@@ -53,14 +53,14 @@ class VdiControl(Protocol):
     async def keep_lock(self, vid: int) -> None:
         """The lock that ``lock`` took is this sheep's still, or again after it was no member for a while.
 
-        :raises VdiLocked: somebody else has it now.
+        :raises VdiLocked: another sheep has it now.
         """
 
     async def release(self, vid: int) -> None:
         """The lock that ``lock`` took is given back; harmless when there is none."""
 
     def unlocked(self, vid: int) -> bool:
-        """Whether nobody holds a lock of the VDI, as far as this sheep knows."""
+        """Whether no sheep holds a lock of the VDI, as far as this sheep knows."""
 
     async def list_vdis(self) -> Sequence[ListedVdi]:
         """Every VDI and snapshot that is not deleted."""
@@ -74,31 +74,31 @@ class VdiControl(Protocol):
     def now(self) -> float:
         """The monotonic clock, in seconds."""
 
-    def map_right(self, vid: int) -> int:
+    def map_lease(self, vid: int) -> int:
         """0 while this gateway must not change the VDI's map; else a number that is another one each time that it got
-        the right."""
+        the lease."""
 
     def map_contended(self, vid: int) -> bool:
-        """Whether others wait for the right, which is this gateway's."""
+        """Whether others wait for the lease, which is this gateway's."""
 
-    async def take_map(self, vid: int, *, wait: bool = True) -> bool:
-        """This gateway may change the VDI's map, as nobody else may. With ``wait`` off: if that is so at once.
+    async def acquire_map_lease(self, vid: int, *, wait: bool = True) -> bool:
+        """This gateway may change the VDI's map, and no other may. With ``wait`` off: if that is so at once.
 
         :raises SheepdogError: it is no working VDI, or this sheep no member.
         """
 
-    async def give_map(self, vid: int) -> None:
-        """Somebody else may change the map. Harmless without the right."""
+    async def release_map_lease(self, vid: int) -> None:
+        """Lets the next gateway change the map. Harmless without the lease."""
 
 
 class MapLeaseListener:
-    """Somebody here who changes maps of volumes (``map_leases``), and what they must hear. This one does not listen."""
+    """A party in this sheep that holds map leases (``map_leases``). This base class ignores all events."""
 
     def map_wanted(self, vid: int) -> None:
-        """Another party waits for the right to change the map of the VDI, which is ours."""
+        """Another party waits for the map lease of the VDI, which is ours."""
 
     def rejoined(self) -> None:
-        """This sheep was no member for a while: it has no right any more, and anything may have happened to VDIs."""
+        """This sheep was no member for a while: it has no lease any more, and anything may have happened to VDIs."""
 
 
 class VolumeListener(MapLeaseListener):

@@ -1,13 +1,12 @@
-"""Locks of volumes (clusters formatted with ``-l``) and the coherence of shared ones.
+"""Volume locks, in clusters formatted with ``-l``, and the coherence state of shared locks.
 
-A lock belongs to the sheep that the client talked to. Locking looks the name up and changes the table in one section,
-so it cannot fall between the halves of a snapshot; the change itself is a transition of ``VdiState``, applied by all
-members in the same order.
+A lock belongs to the sheep that the client talked to. The name is looked up and the table changed under one
+cluster-wide lock, so locking cannot fall between the two halves of a snapshot. The change is a transition of
+``VdiState``, which all members apply in the same order.
 
-A lock ends with the membership of its sheep: it is free at once, however the sheep left. One that only lost its session
-has clients that still use their volumes. It says so when it joins again, and is given the locks back in the very event
-that makes it a member, so before anything of those clients is done; but for volumes that somebody else locked
-meanwhile.
+A lock is released as soon as its sheep leaves the cluster. A sheep that only lost its session still has clients, and
+names their locks when it rejoins. It gets them back in the event that makes it a member, and so before it serves those
+clients, except for volumes that another sheep has locked meanwhile.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ class Locks:
         self._vdis = vdis
         self._membership = membership
         self._spawn = spawn
-        self._given_up: set[int] = set()  # normal locks that nobody here wants any more, and that could not be released
+        self._given_up: set[int] = set()  # normal locks that no local client needs, and that could not be released
         membership.extra("abandoned", self._export, self._restore)
         membership.on_returned(self._returned)
         self._state = vdis.state
@@ -79,7 +78,7 @@ class Locks:
 
         :param incomplete: also one that is being filled.
 
-        :raises VdiLocked: somebody holds it in a way that excludes this.
+        :raises VdiLocked: another client holds it in a way that excludes this.
         :raises VdiNotFound: no such name.
         :raises TagNotFound: no such snapshot.
         """
@@ -91,7 +90,7 @@ class Locks:
     async def keep(self, vid: int) -> None:
         """The normal lock of the volume is this sheep's, still or again: it may have been no member for a while.
 
-        :raises VdiLocked: somebody else has it now, or had it since.
+        :raises VdiLocked: another sheep has it now, or had it since.
         """
         known = self._state.vdis.get(vid)
         if self.enforced and (known is None or known.owner != self._state.me.id):
@@ -226,7 +225,7 @@ class Locks:
             for _ in range(MOVES_MAX):
                 if state.owner != node or vid in vdis.abandoned or vid not in moved:
                     break
-                vid = moved[vid]  # somebody made a snapshot meanwhile
+                vid = moved[vid]  # a snapshot was taken meanwhile
             locks.append((vid, state))
         vdis.return_node(node, locks)
 

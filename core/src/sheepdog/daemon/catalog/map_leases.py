@@ -1,12 +1,12 @@
-"""Which gateway may change the map of which volume: one at a time, in the order in which they asked.
+"""Map leases: one gateway at a time may change a volume's block map, in the order in which gateways asked.
 
-The table is replicated like all changes (``sections``). A gateway asks when somebody opens a volume there, and gets the
-right at once if nobody has it; else it asks when it must allocate, copy or free an object, and waits until the others
-have handed it on. Who leaves the cluster has no right any more, and with the epoch that begins then nothing that it had
-under way is applied. Nothing here is stored: when all sheep end, so does every open volume.
+All members keep the table (``sections``). A gateway gets a free lease when a client opens the volume there. Otherwise
+it asks when it must allocate, copy or free an object, and waits for the gateways before it. A sheep that leaves the
+cluster loses its leases, and the new epoch rejects its changes in flight. The table is not stored, because no volume
+stays open when all sheep stop.
 
-Clients that keep the inode themselves (QEMU's old driver, tgt, dog) know nothing of this. The sheep that they talk to
-asks in their name (``classic_map_writes``), as another *party* than its own open volumes.
+Clients of the classic protocol know nothing of leases. Their sheep asks on their behalf (``classic_map_writes``), as a
+different *party* from its own open volumes.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Party(IntEnum):
     CLASSIC_CLIENTS = 1
 
 
-Holder: TypeAlias = tuple[NodeId, Party]
+Lessee: TypeAlias = tuple[NodeId, Party]
 
 
 class MapLeases:
@@ -49,7 +49,7 @@ class MapLeases:
     def __init__(self, state: SheepState, sections: Sections, membership: Membership) -> None:
         self._state = state
         self._sections = sections
-        self._queues: dict[int, list[Holder]] = {}  # the first has the right, the others wait
+        self._queues: dict[int, list[Lessee]] = {}  # the first has the lease, the others wait
         self._got = 0
         self._ours: dict[tuple[int, Party], int] = {}  # what this sheep has, numbered
         self._giving: set[tuple[int, Party]] = set()  # on their way back: the table still says that they are ours
@@ -63,15 +63,15 @@ class MapLeases:
     # ---- here
 
     def right(self, vid: int, party: Party) -> int:
-        """0 without the right; else a number that is another one each time that the party got it."""
+        """0 without the lease; else a number that is another one each time that the party got it."""
         return self._ours.get((vid, party), 0)
 
     def contended(self, vid: int, party: Party) -> bool:
-        """Whether others wait for the right, which is this party's."""
+        """Whether others wait for the lease, which is this party's."""
         return (vid, party) in self._ours and len(self._queues.get(vid, ())) > 1
 
     async def take(self, vid: int, party: Party, *, wait: bool = True) -> bool:
-        """The party has the right. With ``wait`` off: if it can have it at once.
+        """The party has the lease. With ``wait`` off: if it can have it at once.
 
         :raises VdiNotFound: nothing of that number can be changed.
         :raises SessionLost: this sheep left the cluster.
@@ -95,7 +95,7 @@ class MapLeases:
         await self._turns.setdefault(key, anyio.Event()).wait()
 
     async def give(self, vid: int, party: Party) -> None:
-        """The next has the right, however long the cluster service takes for that; harmless without one."""
+        """The next has the lease, however long the cluster service takes for that; harmless without one."""
         if self._ours.pop((vid, party), 0):
             self._giving.add((vid, party))
             try:
@@ -110,31 +110,31 @@ class MapLeases:
                 await self._sections.submit(GIVEN, vid=vid, party=int(party))
                 return
             except SessionLost:
-                return  # who leaves has no right any more
+                return  # who leaves has no lease any more
             except ClusterUnavailable:
-                # Nobody has heard of it: the others would wait for ever.
+                # No local party has heard of it: the others would wait for ever.
                 await anyio.sleep(RETRY_S)
 
     # ---- on every member alike
 
     async def _apply_taken(self, fields: Fields, sender: NodeId) -> bool:
-        vid, holder = _holder(fields, sender)
+        vid, lessee = _lessee(fields, sender)
         if self._state.vdis.readonly(vid) or vid in self._state.vdis.deleted:
             raise VdiNotFound(f"vid={vid:x} is a snapshot or deleted")
         queue = self._queues.setdefault(vid, [])
-        if holder not in queue and (not queue or messages.integer(fields, "wait")):
-            queue.append(holder)
+        if lessee not in queue and (not queue or messages.integer(fields, "wait")):
+            queue.append(lessee)
         self._look(vid)
-        return queue[0] == holder
+        return queue[0] == lessee
 
     async def _apply_given(self, fields: Fields, sender: NodeId) -> None:
-        vid, holder = _holder(fields, sender)
-        self._drop(vid, holder)
+        vid, lessee = _lessee(fields, sender)
+        self._drop(vid, lessee)
 
-    def _drop(self, vid: int, holder: Holder) -> None:
+    def _drop(self, vid: int, lessee: Lessee) -> None:
         queue = self._queues.get(vid, [])
-        if holder in queue:
-            queue.remove(holder)
+        if lessee in queue:
+            queue.remove(lessee)
             self._look(vid)
 
     def _member_left(self, node: NodeId) -> None:
@@ -143,7 +143,7 @@ class MapLeases:
                 self._drop(vid, (node, party))
 
     def retired(self, vid: int, heir: int) -> None:
-        """The volume goes on as ``heir``, and who had the right has it there."""
+        """The volume goes on as ``heir``, and who had the lease has it there."""
         queue = self._queues.pop(vid, None)
         if queue:
             self._queues[heir] = queue
@@ -194,12 +194,12 @@ class MapLeases:
         ]
 
     def _restore(self, value: Any) -> None:
-        queues: dict[int, list[Holder]] = {}
+        queues: dict[int, list[Lessee]] = {}
         try:
             for vid, queue in value or ():
                 queues[int(vid)] = [(NodeId.unpack(node), Party(party)) for node, party in queue]
         except (TypeError, ValueError) as error:
-            raise ProtocolError(f"the rights to change maps are malformed: {error}") from None
+            raise ProtocolError(f"the map leases are malformed: {error}") from None
         self._queues = queues
         self._ours.clear()
         for vid, party in list(self._turns):
@@ -208,7 +208,7 @@ class MapLeases:
             listener.rejoined()
 
 
-def _holder(fields: Fields, sender: NodeId) -> tuple[int, Holder]:
+def _lessee(fields: Fields, sender: NodeId) -> tuple[int, Lessee]:
     try:
         return messages.integer(fields, "vid"), (sender, Party(messages.integer(fields, "party")))
     except ValueError as error:

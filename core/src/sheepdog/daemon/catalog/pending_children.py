@@ -1,8 +1,8 @@
-"""Children that are being made, as all members remember them, and what becomes of them when their maker dies.
+"""Tracks unfinished snapshots, clones and rollbacks on all members, and resolves them if their sheep dies.
 
-The next section on any volume completes a child whose inode exists, and takes back one that has none. Snapshots that
-are made together are all there or none is: one inode that is missing takes the others back. (Only the death of all
-sheep at that moment breaks a group up: the marks in the inodes say nothing of it.)
+The next operation under the cluster-wide lock completes a child whose inode exists, and rolls back one that has none.
+If one inode of a group snapshot is missing, the whole group is rolled back. Only a crash of all sheep at that moment
+can split a group, because the marks in the inodes do not record it.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class PendingChildren:
     # ---- in a section
 
     async def settle(self, section: Section) -> None:
-        """Nothing is half done any more; the holder of the section is the only one who acts."""
+        """Resolves all unfinished children. The caller holds the cluster-wide lock."""
         for group in sorted(set(self._groups.values())):
             await self._settle_group(section, [vid for vid in group if vid in self.known])
         for vid, (_, retired) in sorted(self.known.items()):

@@ -1,11 +1,10 @@
-"""Tags that clients have set before they ask for a snapshot.
+"""Remembers the tag that a classic client has set for the snapshot it is about to request.
 
-The protocol makes a snapshot with two requests: the client writes the tag into the inode of the working volume, then
-asks for a child of it (wire protocol, section 11). If another snapshot comes between the two, the first one's tag is
-gone from the inode, and the request names a volume that is not the working one any more, as a request that goes back to
-an older snapshot does. What was written through this sheep is therefore remembered until the second request tells what
-it was for. It goes to the connection that set it: under the tag of another client a snapshot would show another moment.
-QEMU asks over a connection of its own, and gets the newest.
+The classic protocol takes a snapshot in two requests: the client writes the tag into the working volume's inode, then
+asks for a child. If another snapshot comes between the two, the tag is gone from the inode, and the second request
+names a former working volume, just as a rollback does. The sheep therefore keeps the tag until the second request. The
+tag goes to the connection that set it, since another client's snapshot would show a different moment. QEMU sends the
+second request over a separate connection, and gets the newest tag.
 """
 
 from __future__ import annotations

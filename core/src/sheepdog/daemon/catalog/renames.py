@@ -1,10 +1,10 @@
-"""``dog vdi rename``: a volume, with all of its snapshots, gets another name. Its numbers and its data stay.
+"""``dog vdi rename``: gives a volume and all its snapshots a new name. Vids and data stay.
 
-A name is found by the number that its hash gives, and a renamed volume has another one: ``strays`` says where it is.
-All members keep that as a setting. (Sheep of the original list such a volume, and do not find it by its name.)
+A name is looked up at the vid that its hash gives, which no longer fits after a rename, so ``strays`` records the real
+vids as a cluster setting. Sheep of the original list such a volume but cannot find it by name.
 
-What is begun is written down before, so that the next section ends it, whoever dies. Whoever has the volume open keeps
-it, and may open it by its former name as long as no other volume has that.
+The intent is recorded first, so that the next operation under the cluster-wide lock finishes an interrupted rename.
+Clients keep the volume open, and can open it by its former name until another volume takes that name.
 """
 
 from __future__ import annotations
@@ -75,12 +75,12 @@ class Renames:
             await self._vdis.header(vid)
 
     async def _settle(self, section: Section) -> None:
-        """What somebody began, who died then, is done."""
+        """Finishes the renames of sheep that died."""
         for name, setting in list(self._vdis.settings.of(RENAMING).items()):
             try:
                 logger.warning("the renaming of %s is completed", decode_name(name))
                 await self._carry_out(section, name, encode_name(setting.text or ""))
-            except SheepdogError as error:  # whoever wants something else must not wait for that
+            except SheepdogError as error:  # other operations must not wait for that
                 logger.warning("the renaming of %s cannot be completed yet: %s", decode_name(name), error)
 
     async def _carry_out(self, section: Section, name: bytes, target: bytes) -> None:

@@ -1,11 +1,10 @@
-"""What snapshots are called, as far as this sheep has read it from their inodes.
+"""Caches the tags of snapshots.
 
-The volume table knows the name and number of every snapshot, but only its inode knows the tag. Who looks for a tag
-would read all inodes of the name each time; and each new snapshot has its tag looked for. As none of it changes once a
-volume is a snapshot, an inode that was read is not read again for that. A client can still write a whole header back,
-and a number can be given to another volume: all members hear of either, and forget what they knew.
+The volume table has the name and vid of every snapshot, but only the inode has the tag. Without a cache, each search
+for a tag, including the one before every new snapshot, would read all inodes of the name. An entry is invalidated on
+all members when a client rewrites the header or the vid is reused.
 
-What a search finds here is read before it is believed. What it does not find is not there.
+A hit is confirmed by reading the inode. A miss is final.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Volumes whose inode cannot be read now are still there.
+"""Reports volumes whose inode cannot be read.
 
-All who have a volume's inode may be away, for a moment or for ever. The volume table knows its name all the same, so
-it is listed, no other volume takes its name, and somebody who knows that it will not come back can delete it.
+All replicas of an inode may be absent, briefly or for good. The volume table still has the name, so the volume is
+listed, its name stays reserved, and an operator can delete it.
 
-Such a volume is *unavailable* while a sheep is absent that held its inode in some epoch, and *lost* otherwise.
+The volume is *unavailable* while a sheep that held its inode in some epoch is absent, and *lost* otherwise.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from sheepdog.model.vdi_state import VdiState
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result
 
-EPOCHS_MAX = 256  # that are looked through for absent holders, the newest first
+EPOCHS_MAX = 256  # that are looked through for absent replica nodes, the newest first
 
 
 def presumed(known: VdiState) -> InodeHeader:
@@ -93,7 +93,7 @@ async def find_volume(
     if result.outcome is Outcome.FOUND:
         return replace(result, unreadable=unread.get(result.vid))
     if tag and unread:
-        raise next(iter(unread.values()))  # nobody but its inode knows the tag of a snapshot
+        raise next(iter(unread.values()))  # only its inode knows the tag of a snapshot
     return result
 
 
@@ -148,7 +148,7 @@ class Absence:
         return [ring for ring in found if ring is not None]
 
     def _away(self, vid: int, rings: Sequence[Ring]) -> tuple[str, ...]:
-        """The absent holders of the inode in the newest epoch that had any."""
+        """The absent replica nodes of the inode in the newest epoch that had any."""
         copies = (self._state.vdis.scheme_of(vid) or (0,))[0] or self._state.copies
         present = {node.id for node in self._state.members}
         for ring in rings:

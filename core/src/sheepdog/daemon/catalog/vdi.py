@@ -1,15 +1,14 @@
 """Volumes: creation, snapshot, clone, rollback, deletion and lookup.
 
-Whatever changes a volume runs in an exclusive section, and its last broadcast carries the result to all members;
-before the client gets its answer every member has seen it (barrier), so an acknowledged change holds through every
-gateway.
+Every change runs under the cluster-wide lock (an exclusive ``Section``), and its last broadcast carries the result to
+all members. The client is answered after a barrier, so an acknowledged change is visible through every gateway.
 
-Making a child of a volume touches several objects, so it is ordered to survive a crash after any step
-(``vdi_child``). What a crashed sheep left half done is remembered by all members as ``half_done``, and by a mark in
-the child's inode should all of them go down; the next section on any volume settles it first.
+Making a child of a volume changes several objects, in an order that survives a crash after any step (``vdi_child``).
+All members track unfinished children (``pending_children``), and a mark in the child's inode covers a crash of all of
+them. The next operation under the lock resolves these first.
 
-Lookups are optimistic: they run without a section and believe only a positive answer found while nothing is half done.
-Everything else is asked again inside a section, so a lookup never falls between the two halves of a snapshot.
+Lookups are optimistic: they run without the lock, and trust only a hit while no child is unfinished. Otherwise they
+are repeated under the lock, so a lookup never falls between the two halves of a snapshot.
 """
 
 from __future__ import annotations
@@ -75,7 +74,7 @@ logger = logging.getLogger(__name__)
 
 ADDED = "vdi.added"  # NOTIFY_VDI_ADD
 ALTERED = "vdi.altered"
-CHANGED = "vdi.changed"  # the header of a volume: whoever keeps a copy of it reads it again
+CHANGED = "vdi.changed"  # the header of a volume: each sheep that caches it reads it again
 
 
 class HalfDone(Exception):
@@ -189,7 +188,7 @@ class Vdis:
     async def lookup(
         self, section: Section, name: bytes, tag: bytes = b"", snap_id: int = 0, *, without: int = 0
     ) -> LookupResult:
-        """What the name means, inside a section; what somebody left half done is settled before.
+        """What the name means, under the cluster-wide lock. Unfinished children are resolved first.
 
         :param without: as if the volume of this number were deleted.
         """
@@ -232,7 +231,7 @@ class Vdis:
             return (await self.lookup(section, name, tag, snap_id)).found()
 
     def refuse_incomplete(self, name: bytes, tag: bytes, snap_id: int) -> None:
-        """Nobody outside is shown a volume that is being filled. Its snapshots are complete.
+        """No client is shown a volume that is being filled. Its snapshots are complete.
 
         :raises VdiLocked: this is one; the message says why.
         """
@@ -307,7 +306,7 @@ class Vdis:
                 tag = self.tags.take(wanted.base_vdi_id, ASKED_OVER.get()) if tag is None else tag
                 if wanted.base_vdi_id != working and tag is not None:
                     # The client set the tag when its base was the working volume, which it means: what was written
-                    # since somebody else's snapshot belongs to the volume, too.
+                    # since another client's snapshot belongs to the volume, too.
                     wanted = replace(wanted, base_vdi_id=working)
                     snapshot = working
                 if wanted.base_vdi_id == working:
@@ -497,7 +496,7 @@ class Vdis:
         vdis.make(vid)
         if retired:
             self._retire(retired)
-            # What is made on top of an older snapshot has other content: whoever had the volume open does not go on.
+            # What is made on top of an older snapshot has other content: open devices do not follow it.
             if messages.integer(fields, "base", retired) == retired:
                 self._move_lock(retired, vid)
                 self.map_leases.retired(retired, vid)
@@ -523,7 +522,7 @@ class Vdis:
         self.deletions.began(vid, fields, sender)
 
     def _gone(self, vid: int, name: bytes) -> None:
-        """The volume does not exist any more, for whoever has it open or locked.
+        """The volume does not exist any more, also for clients that have it open or locked.
 
         :param name: that no volume has any more, if there is one.
         """

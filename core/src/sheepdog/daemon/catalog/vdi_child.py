@@ -1,15 +1,17 @@
 """Inodes of new volumes, and the steps by which a volume gets a child (snapshot, clone, rollback).
 
-The child takes over the base's map; each side's reference pairs change so that shared objects can be counted
-(data model, section 8). The order of the steps is chosen so that a crash after any of them loses nothing:
+The child takes over the base's map, and the reference pairs of both change so that shared objects can be counted. The
+order of the steps ensures that a crash after any of them loses nothing:
 
-1. the child's inode is written with a *mark* in a part of the header that nobody uses. It says whose child it is and
-   holds a digest of the base's references as they were;
-2. the child's references are written, 3. the base's counts grow. Done twice, objects would never be freed; not done,
-   they would be freed too early. The digest tells whether it was done;
-4. the volume that becomes a snapshot gets its time; 5. the mark is cleared: the child is complete.
+1. The child's inode is written with a *mark* in unused bytes of the header. The mark names the base and holds a digest
+   of the base's references as they were.
+2. The child's references are written.
+3. The base's counts grow. Done twice, this would leak objects; left out, it would free them too early. The digest
+   tells whether it was done.
+4. The volume that becomes a snapshot gets its time.
+5. The mark is cleared, and the child is complete.
 
-Until the mark is gone the child is no answer to any lookup, and whoever meets it in a section does what is left.
+Lookups skip a marked child. An operation that meets one under the cluster-wide lock does the remaining steps.
 """
 
 from __future__ import annotations

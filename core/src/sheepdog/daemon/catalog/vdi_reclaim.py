@@ -1,7 +1,7 @@
-"""Takes a volume apart: its map is cleared, which drops its references, then its inode is wiped.
+"""Frees a volume's objects: clearing its map drops its references, and then its inode is wiped.
 
-Clients that know how clear the map themselves before they delete; for those that do not (QEMU) the server does it. VM
-state goes with the snapshot that it belongs to.
+Some clients clear the map themselves before they delete; for the others (QEMU) the sheep does it. VM state is removed
+with its snapshot.
 """
 
 from __future__ import annotations
@@ -169,7 +169,7 @@ def forget_locally(store: ObjectStore, vids: frozenset[int]) -> None:
         try:
             store.remove(ShardKey(inode_oid(vid), REPLICA))
         except ObjectNotFound:
-            pass  # not a holder
+            pass  # no replica here
     for key in list(store.keys()):
         if vid_of(key.oid) in vids and not is_attribute(key.oid):
             try:

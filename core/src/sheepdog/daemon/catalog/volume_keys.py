@@ -1,7 +1,7 @@
 """The keys of encrypted volumes that this sheep has, and where it gets others.
 
-A key stays in memory from the first opening of the volume until the sheep ends or is told to forget it, and serves all
-volumes that have the same: snapshots and clones. It is on no disk, and goes to no other sheep.
+A key stays in memory from the first open until the sheep stops or is told to forget it, and also serves the snapshots
+and clones that share it. It is never written to disk or sent to another sheep.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class VolumeKeys:
         ask = partial(self._passphrases.of, name)
         passphrase = await to_thread.run_sync(ask, abandon_on_cancel=True, limiter=self._asking)
         async with self._one_at_a_time:
-            key = await self._held(header)  # somebody else may have opened it meanwhile
+            key = await self._held(header)  # another client may have opened it meanwhile
             for slot in header.slots() if key is None else ():
                 material = await read(*header.area(slot))
                 try:

@@ -30,7 +30,7 @@ from sheepdog.daemon.requests.failures import FailureLog
 from sheepdog.daemon.requests.retries import Retries
 from sheepdog.daemon.state import always
 from sheepdog.daemon.volume_io.block_map import FlatMap, Owners, TreeMap, load_map
-from sheepdog.daemon.volume_io.discards import Discard, PunchHole, give_back
+from sheepdog.daemon.volume_io.discards import Discard, PunchHole, replay_discards
 from sheepdog.daemon.volume_io.object_io import ObjectIO, error_of, read_object
 from sheepdog.daemon.volume_io.object_requests import (
     ZEROS,
@@ -55,8 +55,8 @@ logger = logging.getLogger(__name__)
 DATA_PARTS_MAX = 32  # of one request in flight
 FREE_PARTS_MAX = 256
 ZERO_PARTS_MAX = 8
-SETTLE_S = 1.0  # between attempts to get the right to change the map without need, while others may have it
-HOLD_S = 0.05  # the right to change the map is kept for so long, so that two who write by turns get on
+LEASE_RETRY_S = 1.0  # between attempts to get the map lease without need, while others may have it
+HOLD_S = 0.05  # the map lease is kept for so long, so that two who write by turns get on
 RETRY_S = 0.05
 
 Spawn: TypeAlias = Callable[..., None]
@@ -66,7 +66,7 @@ _Queued: TypeAlias = tuple[int, int, ChangeStored, Client]  # new owner, under w
 
 
 class _Unknown(dict[int, int]):
-    """The owners of a head that does not know them now: nobody that there is."""
+    """The map of a frozen device: every owner is -1, which matches no vid."""
 
     def __missing__(self, index: int) -> int:
         return -1
@@ -118,15 +118,15 @@ class BlockDevice:
         self.shared_discards = SharedDiscards()
         self._queued: dict[int, _Queued] = {}
         self._storing = False
-        self.look = 0  # raised by whatever makes wrong what is being read
+        self.generation = 0  # raised by whatever makes wrong what is being read
         self._waiting: list[Waiting] = []  # until the volume was looked at again
-        self._looking = False
-        self._claims: list[Waiting] = []  # until the map is exact
+        self._reloading = False
+        self._lease_waiters: list[Waiting] = []  # until the map is exact
         self._awaited_since = 0.0
-        self._claiming = False
-        self._settling = False
-        self._asked = False  # another gateway waits for the right that we have
-        self._passing = False  # it gets it as soon as what we have begun has ended
+        self._acquiring = False
+        self._trying_lease = False
+        self._release_wanted = False  # another gateway waits for the lease that we have
+        self._releasing = False  # it gets it as soon as what we have begun has ended
         self._idle: anyio.Event | None = None
         self._touched: dict[int, int] | None = None  # changes stored while the map is read again
         self._reload_lock = anyio.Lock()
@@ -147,18 +147,22 @@ class BlockDevice:
     # ---- requests
 
     def read(self, offset: int, length: int, done: Done) -> None:
+        if not self._inside(offset, length, done):
+            return
         start = offset & self.offset_mask
-        if 0 < length <= self.object_bytes - start and 0 <= offset <= self.size - length:
+        if 0 < length <= self.object_bytes - start:
             Read(self, offset >> self.shift, start, length, done).start()
-        elif self._inside(offset, length, done):
+        else:
             ReadAll(self, offset, length, done)
 
     def write(self, offset: int, data: Buffer, done: Done, client: Client) -> None:
         length = len(data)
+        if not self._inside(offset, length, done):
+            return
         start = offset & self.offset_mask
-        if 0 < length <= self.object_bytes - start and 0 <= offset <= self.size - length:
+        if 0 < length <= self.object_bytes - start:
             Write(self, offset >> self.shift, start, data, done, client).start()
-        elif self._inside(offset, length, done):
+        else:
             view = memoryview(data)
             parts = (
                 (Write, index, start, view[at : at + count]) for index, start, at, count in self.cut(offset, length)
@@ -261,7 +265,7 @@ class BlockDevice:
     @property
     def longest_wait_s(self) -> float:
         """How long the map has been awaited by the requests that wait for it now."""
-        return self.now() - self._awaited_since if self._waiting or self._claims else 0.0
+        return self.now() - self._awaited_since if self._waiting or self._lease_waiters else 0.0
 
     def cut(self, offset: int, length: int) -> Iterator[tuple[int, int, int, int]]:
         """(index, start in the object, start in the request, bytes) of each part."""
@@ -276,13 +280,13 @@ class BlockDevice:
         """How much of the object lies in the volume."""
         return min(self.object_bytes, self.size - (index << self.shift))
 
-    def give_back(self, part: Write) -> bool:
+    def replay_discards(self, part: Write) -> bool:
         """Whether some of the object that the part just copied had been discarded. If so that is given back, and then
         the part is told that it has ended."""
         end = part.begin + len(part.data)
         spans = self.shared_discards.take(part.index, (part.vid, part.owner), part.begin, end)
         if spans:
-            give_back(part, spans)
+            replay_discards(part, spans)
         return bool(spans)
 
     def _whole(self, offset: int, length: int) -> tuple[int, int]:
@@ -312,8 +316,8 @@ class BlockDevice:
             self._store()
 
     def still_exact(self, exact: int) -> bool:
-        """Whether nobody else has changed the map since ``self.exact`` was that number."""
-        return not self.frozen and self._control.map_right(self.vid) == exact
+        """Whether no other gateway has changed the map since ``self.exact`` was that number."""
+        return not self.frozen and self._control.map_lease(self.vid) == exact
 
     def _store(self) -> None:
         self._storing = True
@@ -335,7 +339,7 @@ class BlockDevice:
                 self.map.store(changes, partial(self._stored, self.vid, queued), client)
                 return
         self._storing = False
-        self._rested()
+        self._signal_idle()
 
     def _stored(self, vid: int, queued: Mapping[int, _Queued], results: Mapping[int, int]) -> None:
         # Stored in a volume that is a snapshot by now, it may have come too late for the new number's copy of the map.
@@ -362,29 +366,33 @@ class BlockDevice:
         """The index is not busy any more; what waited for it starts."""
         for part in self.busy.pop(index):
             part.resume()
-        self._rested()
+        self._signal_idle()
 
     @property
     def working(self) -> bool:
-        """Something has begun that goes by the right to change the map, or may hand it on."""
+        """Something has begun that goes by the map lease, or may hand it on."""
         if self.busy or self._storing:
             return True
         return self.ended is None and (
-            self._claiming or self._settling or self._looking or self._asked or self._reload_lock.locked()
+            self._acquiring
+            or self._trying_lease
+            or self._reloading
+            or self._release_wanted
+            or self._reload_lock.locked()
         )
 
-    def _rested(self) -> None:
+    def _signal_idle(self) -> None:
         if self._idle is not None and not self.busy and not self._storing:
             self._idle.set()
 
     # ---- a map that is not exact
 
-    def ask(self, part: Read) -> None:
+    def read_owner(self, part: Read) -> None:
         """``part.found(owner)`` with what the inode says now."""
-        if self._put_off(part):
+        if self._deferred(part):
             return
         if not self.map.frees:
-            self.claim(part)  # a tree is not looked up entry by entry
+            self.wait_for_lease(part)  # a tree is not looked up entry by entry
             return
         vid, index = self.vid, part.index
 
@@ -396,16 +404,16 @@ class BlockDevice:
             else:
                 owner = int.from_bytes(data, "little")
                 if owner == vid:
-                    self.map.owners[index] = owner  # a write to an own object needs no right to change the map
+                    self.map.owners[index] = owner  # a write to an own object needs no map lease
                 part.found(owner)
 
         self.io.submit_read(inode_oid(vid), map_offset(index), MAP_ENTRY_BYTES, told)
-        self._settle_soon()
+        self._try_lease_soon()
 
-    def confirm(self, part: Write) -> None:
+    def verify_write(self, part: Write) -> None:
         """The part has ended if the inode names the object that it wrote to; else it starts again."""
         if not self.map.frees:
-            self.claim(part)  # and is written once more
+            self.wait_for_lease(part)  # and is written once more
             return
 
         def told(result: int, data: Any) -> None:  # Any: the bytes on success
@@ -415,72 +423,72 @@ class BlockDevice:
                 part.failed(result or Result.NO_OBJ)
 
         self.io.submit_read(inode_oid(part.vid), map_offset(part.index), MAP_ENTRY_BYTES, told)
-        self._settle_soon()
+        self._try_lease_soon()
 
-    def _settle_soon(self) -> None:
-        if not self._settling:
-            self._settling = True
-            self._spawn(self._settle)
+    def _try_lease_soon(self) -> None:
+        if not self._trying_lease:
+            self._trying_lease = True
+            self._spawn(self._try_lease)
 
-    async def _settle(self) -> None:
-        """Whoever goes on alone after others, as the target of a live migration, need not ask for ever."""
+    async def _try_lease(self) -> None:
+        """Takes the lease if it is free, so that the target of a live migration can stop consulting the inode."""
         try:
-            await anyio.sleep(SETTLE_S)
+            await anyio.sleep(LEASE_RETRY_S)
             if self.exact or self.frozen or self.ended is not None:
                 return
-            if await self._control.take_map(self.vid, wait=False):
+            if await self._control.acquire_map_lease(self.vid, wait=False):
                 await self.refresh()
         except SheepdogError as error:
-            logger.debug("volume %s: the right to change the map: %s", self.label, error)
+            logger.debug("volume %s: the map lease: %s", self.label, error)
         finally:
-            self._settling = False
+            self._trying_lease = False
 
-    def claim(self, part: Waiting) -> None:
+    def wait_for_lease(self, part: Waiting) -> None:
         """The part starts again when the map is exact here."""
-        if self._put_off(part):
+        if self._deferred(part):
             return
-        self._queue(part, self._claims)
-        self._claim_soon()
+        self._queue(part, self._lease_waiters)
+        self._acquire_soon()
 
     def _queue(self, part: Waiting, queue: list[Waiting]) -> None:
-        if not self._waiting and not self._claims:
+        if not self._waiting and not self._lease_waiters:
             self._awaited_since = self.now()
         part.wait_in(queue)
 
-    def _claim_soon(self) -> None:
-        if self._claims and not self._claiming and not self._passing:
-            self._claiming = True
-            self._spawn(self._claim)
+    def _acquire_soon(self) -> None:
+        if self._lease_waiters and not self._acquiring and not self._releasing:
+            self._acquiring = True
+            self._spawn(self._acquire)
 
-    async def _claim(self) -> None:
-        """Gets the right to change the map, reads it, and starts what waited for that."""
+    async def _acquire(self) -> None:
+        """Gets the map lease, reads it, and starts what waited for that."""
         error: Exception | None = SheepdogError("the sheep is stopping")  # unless this comes to an end
         try:
-            error = await self._insist(self._take_map)
+            error = await self._retry(self._acquire_lease)
         finally:
-            self._claiming = False
-            claims, self._claims = self._claims, []
-            _start(claims, error)
+            self._acquiring = False
+            waiters, self._lease_waiters = self._lease_waiters, []
+            _start(waiters, error)
 
-    async def _take_map(self) -> None:
+    async def _acquire_lease(self) -> None:
         while not self.exact:
             try:
-                await self._control.take_map(self.vid)
+                await self._control.acquire_map_lease(self.vid)
             except VdiNotFound as error:
                 await self.refresh()  # follows a snapshot, or finds that the volume was deleted
                 raise ReadOnlyObject(str(error)) from error
             await self.refresh()
 
-    async def _insist(self, step: Callable[[], Awaitable[None]]) -> Exception | None:
+    async def _retry(self, step: Callable[[], Awaitable[None]]) -> Exception | None:
         """Repeats the step as ``Retries`` says. Returns its final error, if any."""
         retries = Retries(self.now())
         while self.ended is None:
-            look = self.look
+            generation = self.generation
             try:
                 await step()
                 return None
             except SheepdogError as error:
-                outdated = look != self.look or not self.serving()
+                outdated = generation != self.generation or not self.serving()
                 if not retries.allow(error.result, self.now(), outdated=outdated, mapped=True):
                     logger.warning("cannot read volume %s again: %s", self.label, error)
                     return error
@@ -489,59 +497,59 @@ class BlockDevice:
         return self.ended
 
     def wanted(self) -> None:
-        """Another gateway asks for the right to change the map."""
-        if not self._asked:
-            self._asked = True
-            self._spawn(self._pass_on)
+        """Another gateway asks for the map lease."""
+        if not self._release_wanted:
+            self._release_wanted = True
+            self._spawn(self._release_lease)
 
-    async def _pass_on(self) -> None:
+    async def _release_lease(self) -> None:
         try:
             await anyio.sleep(HOLD_S)
-            while self._claiming:
+            while self._acquiring:
                 await anyio.sleep(HOLD_S)
-            self._passing = True
-            self.exact = 0  # what begins now asks for the right again, behind the others
+            self._releasing = True
+            self.exact = 0  # what begins now asks for the lease again, behind the others
             while self.busy or self._storing:
                 self._idle = anyio.Event()
                 await self._idle.wait()
-            await self._control.give_map(self.vid)
+            await self._control.release_map_lease(self.vid)
         finally:
             self._idle = None
-            self._asked = self._passing = False
+            self._release_wanted = self._releasing = False
         if self._control.map_contended(self.vid):
-            self.wanted()  # a snapshot came between: we have the right again, for the new number, and others still wait
-        self._claim_soon()
+            self.wanted()  # a snapshot came between: we have the lease again, for the new number, and others still wait
+        self._acquire_soon()
 
     # ---- a volume that has to be looked at again
 
-    def _put_off(self, part: Waiting) -> bool:
+    def _deferred(self, part: Waiting) -> bool:
         """Whether the part got its error, or waits until the volume was looked at."""
         if self.ended is not None:
             part.fail(self.ended)
         elif self.frozen:
-            self.doubt(part)
+            self.wait_for_reload(part)
         else:
             return False
         return True
 
-    def doubt(self, part: Waiting, pause_s: float = 0.0) -> None:
+    def wait_for_reload(self, part: Waiting, pause_s: float = 0.0) -> None:
         """The part starts again after the volume was looked at again.
 
         :param pause_s: before that look, unless one has begun.
         """
         self._queue(part, self._waiting)
-        if not self._looking:
-            self._looking = True
-            self._spawn(self._look_again, pause_s)
+        if not self._reloading:
+            self._reloading = True
+            self._spawn(self._reload, pause_s)
 
-    async def _look_again(self, pause_s: float = 0.0) -> None:
+    async def _reload(self, pause_s: float = 0.0) -> None:
         error: Exception | None = SheepdogError("the sheep is stopping")  # unless this comes to an end
         try:
             if pause_s:
                 await anyio.sleep(pause_s)
-            error = await self._insist(self.refresh)
+            error = await self._retry(self.refresh)
         finally:
-            self._looking = False
+            self._reloading = False
             waiting, self._waiting = self._waiting, []
             _start(waiting, error)
 
@@ -549,27 +557,27 @@ class BlockDevice:
         """Nothing that is known of the volume holds: it becomes a snapshot, or we were no member for a while."""
         if self.ended is not None or self.snapshot:
             return
-        self.look += 1
+        self.generation += 1
         self.frozen = True
         self.exact = 0
         self.owners = UNKNOWN
-        if not self._looking:
-            self._looking = True
-            self._spawn(self._look_again)
+        if not self._reloading:
+            self._reloading = True
+            self._spawn(self._reload)
 
     def end(self, error: Exception) -> None:
         """The volume is no more. Whatever comes, and what waits, gets the error."""
         if self.ended is not None:
             return
         self.ended = error
-        self.look += 1
+        self.generation += 1
         self.exact = 0
         self.owners = UNKNOWN
         waiting, self._waiting = self._waiting, []
         _start(waiting, error)
 
     async def refresh(self) -> None:
-        """Header and map are what the cluster has now, and what was stored through this head meanwhile.
+        """Header and map are what the cluster has now, and what was stored through this device meanwhile.
 
         :raises SheepdogError: the volume cannot be read, and stays frozen if it was; ``VdiNotFound``: it has ended.
         """
@@ -577,30 +585,30 @@ class BlockDevice:
             while True:
                 if self.ended is not None:
                     raise self.ended
-                look = self.look
+                generation = self.generation
                 try:
-                    await self._read(look)
+                    await self._read(generation)
                 except (VdiNotFound, VdiLocked) as error:
-                    if look == self.look:
-                        self.end(error)  # deleted; or somebody else got its lock while we were no member
+                    if generation == self.generation:
+                        self.end(error)  # deleted; or another sheep got its lock while we were no member
                     continue
-                if look == self.look:
+                if generation == self.generation:
                     return
 
-    async def _read(self, look: int) -> None:
+    async def _read(self, generation: int) -> None:
         vid = self.vid
         if not self.snapshot:
             # Waits until a snapshot that is being made is complete.
             vid = self.coming = await self._control.present(vid)
             if self.locked and self.frozen:
                 await self._control.keep_lock(vid)
-        right = 0 if self.snapshot else self._control.map_right(vid)
+        lease = 0 if self.snapshot else self._control.map_lease(vid)
         self._touched = {}
         try:
             header = await read_header(self.io, vid)
             map_ = await load_map(self.io, header)
             # no await from here on
-            if look != self.look:
+            if generation != self.generation:
                 return  # something has happened that makes this wrong
             if vid == self.vid and not self.frozen:
                 map_ = self._merged(map_, self._touched)
@@ -609,9 +617,9 @@ class BlockDevice:
         if vid != self.vid:
             logger.info("volume %s goes on as vid=%x after vid=%x became a snapshot", self.label, vid, self.vid)
         self._adopt(header, map_)
-        if not self._passing:
-            self.exact = int(self.snapshot) or (right if right == self._control.map_right(vid) else 0)
-        if right and self._control.map_contended(vid):
+        if not self._releasing:
+            self.exact = int(self.snapshot) or (lease if lease == self._control.map_lease(vid) else 0)
+        if lease and self._control.map_contended(vid):
             self.wanted()
 
     def _merged(self, loaded: FlatMap | TreeMap, touched: Mapping[int, int]) -> FlatMap | TreeMap:

@@ -1,12 +1,11 @@
-"""Which vid owns each data object of an open volume: the map in memory, and how changes to it are stored.
+"""The block map of an open volume: which vid owns each data object, and how changes are stored.
 
-``FlatMap`` is the array in the inode; ``TreeMap`` the B-tree of a hypervolume. Both give ``owners``, something that
-is indexed with an object index and says the owner's vid, 0 for a hole; it is what every request looks at. ``store``
-writes a set of changes to the inode and does *not* touch ``owners``: the volume does that when it decides that a
-change counts.
+``FlatMap`` is the array in the inode, ``TreeMap`` the B-tree of a hypervolume. Both offer ``owners``, which maps an
+object index to its owner's vid, or to 0 for a hole. ``store`` writes changes to the inode and leaves ``owners`` alone:
+the block device updates it once it knows that the change counts.
 
-A flat change is one write for each run of neighbouring indexes that all change. A write that spanned an entry which
-stays as it is would take that entry's reference count away (wire protocol, section 9.1).
+``FlatMap`` sends one write for each run of neighbouring changed entries. A write that spanned an unchanged entry would
+reset that entry's reference count.
 """
 
 from __future__ import annotations
@@ -112,7 +111,7 @@ def _runs(indexes: Iterable[int]) -> Iterator[tuple[int, int]]:
 class TreeMap:
     """The map of a hypervolume. The whole tree is kept: its nodes as they are stored, and its entries for look-up."""
 
-    frees = False  # hypervolumes have no reference counts: whoever clears an entry removes the object
+    frees = False  # hypervolumes have no reference counts: the gateway that clears an entry removes the object
 
     def __init__(self, io: ObjectIO, header: InodeHeader, root: BtreeNode, leaves: dict[Oid, BtreeNode]) -> None:
         self._io = io

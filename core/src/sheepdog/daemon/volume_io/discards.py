@@ -1,13 +1,13 @@
-"""Parts of requests that make bytes unneeded: their space comes back, and an object with nothing left in it goes.
+"""Discards inside one object: the space is freed, and an object that has no data left is removed.
 
-In an object of the volume's own the primary of that object does all of it (``objects/discards.py``). It may clear the
-map entry, so the gateway must have the right to change the map. The index is busy meanwhile, so that the gateway
-neither hands that right on nor creates the object again before the map in memory says that it went.
+For an object that the volume owns, the object's primary does the work (``objects/discards.py``). It may clear the map
+entry, so the gateway needs the map lease. The index is busy meanwhile, so that the gateway neither releases the lease
+nor creates the object again before the map in memory shows the hole.
 
-An object that the volume shares with a snapshot is not its own to change, and a copy of it to hold the zeros would take
-space in order to free some, on disks that may be full. So a discard there is only noted, and once nothing else is left
-in the object, the volume gives up its reference. When it is copied because something is written there, what was noted
-is given back in the copy. The notes are in memory: with them only space is forgotten.
+An object that is shared with a snapshot cannot be changed, and copying it to hold the zeros would take space on disks
+that may be full. The discard is therefore only recorded, and the volume drops its reference once no data is left in the
+object. If a write copies the object first, the recorded discards are replayed on the copy. The records are in memory
+only: losing them costs space, not data.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import MAP_ENTRY_BYTES, map_offset
 from sheepdog.wire.results import Result
 
-LOOK_BYTES = 4096  # read first to see whether anything is left in a shared object, then more and more
-LOOK_BYTES_MAX = 1 << 20
+SCAN_BYTES = 4096  # read first to see whether anything is left in a shared object, then more and more
+SCAN_BYTES_MAX = 1 << 20
 
 
 class PunchHole(Zero):
@@ -32,32 +32,32 @@ class PunchHole(Zero):
     __slots__ = ()
 
     def start(self) -> None:
-        head, index = self.head, self.index
-        if index in head.busy or head.owners[index] != head.vid:
+        device, index = self.device, self.index
+        if index in device.busy or device.owners[index] != device.vid:
             super().start()
-        elif head.exact:
-            head.busy[index] = []
+        elif device.exact:
+            device.busy[index] = []
             self._submit()
         else:
-            head.claim(self)
+            device.wait_for_lease(self)
 
     def _submit(self) -> None:
-        head = self.head
-        self.look = head.look
-        self.vid = self.owner = head.vid
-        head.io.submit_discard(
-            self.vid << 32 | self.index, self.begin, len(self.data), self._discarded, copies=head.copies,
-            policy=head.policy, client=self.client,
+        device = self.device
+        self.generation = device.generation
+        self.vid = self.owner = device.vid
+        device.io.submit_discard(
+            self.vid << 32 | self.index, self.begin, len(self.data), self._discarded, copies=device.copies,
+            policy=device.policy, client=self.client,
         )  # fmt: skip
 
     def _discarded(self, result: int, _: object) -> None:
-        head = self.head
-        if result == Result.NO_OBJ and head.map.frees:
-            head.io.submit_read(inode_oid(self.vid), map_offset(self.index), MAP_ENTRY_BYTES, self._entry_read)
+        device = self.device
+        if result == Result.NO_OBJ and device.map.frees:
+            device.io.submit_read(inode_oid(self.vid), map_offset(self.index), MAP_ENTRY_BYTES, self._entry_read)
         elif result == Result.INVALID_PARMS:  # the object's primary is of a release that knows no discards
-            head.io.submit_write(
-                self.vid << 32 | self.index, self.begin, self.data, self._zeros_written, copies=head.copies,
-                policy=head.policy, client=self.client,
+            device.io.submit_write(
+                self.vid << 32 | self.index, self.begin, self.data, self._zeros_written, copies=device.copies,
+                policy=device.policy, client=self.client,
             )  # fmt: skip
         else:
             self._stored(result)
@@ -69,8 +69,11 @@ class PunchHole(Zero):
         if result or any(data):
             self._stored(result or Result.NO_OBJ)
         else:
-            if (self.look, self.vid) == (self.head.look, self.head.vid):  # else the map is being read anew
-                self.head.freed(self.index)
+            if (self.generation, self.vid) == (
+                self.device.generation,
+                self.device.vid,
+            ):  # else the map is being read anew
+                self.device.freed(self.index)
             self._stored(0)
 
 
@@ -80,45 +83,45 @@ class Discard(PunchHole):
     __slots__ = ("_reads",)
 
     def start(self) -> None:
-        head, index = self.head, self.index
-        owner = head.owners[index]
-        if index in head.busy or owner in (0, head.vid) or not head.exact:
+        device, index = self.device, self.index
+        owner = device.owners[index]
+        if index in device.busy or owner in (0, device.vid) or not device.exact:
             super().start()
             return
-        self.vid, self.owner, self._reads = head.vid, owner, 0
-        head.shared_discards.add(index, (self.vid, owner), self.begin, self.begin + len(self.data))
-        self._look()
+        self.vid, self.owner, self._reads = device.vid, owner, 0
+        device.shared_discards.add(index, (self.vid, owner), self.begin, self.begin + len(self.data))
+        self._scan()
 
-    def _look(self) -> None:
+    def _scan(self) -> None:
         """Whether anything is left in the object. What it holds was read at most once, from the end: most discards
         come in ascending order, and do not touch what was found there before the last one."""
-        head, index, state = self.head, self.index, (self.vid, self.owner)
-        if index in head.busy or not head.exact or (head.vid, head.owners[index]) != state:
-            self.done(None, None)  # whoever writes there gives back what is noted
+        device, index, state = self.device, self.index, (self.vid, self.owner)
+        if index in device.busy or not device.exact or (device.vid, device.owners[index]) != state:
+            self.done(None, None)  # the write that copies the object replays the recorded discards
             return
-        rest = head.shared_discards.rest(index, state, head.bytes_of(index))
+        rest = device.shared_discards.rest(index, state, device.bytes_of(index))
         if rest is None:
             self.done(None, None)
         elif rest[0] == rest[1]:
-            Free(head, index, 0, b"", self.done, self.client).start()
+            Free(device, index, 0, b"", self.done, self.client).start()
         else:
-            start = max(rest[0], rest[1] - min(LOOK_BYTES << 2 * self._reads, LOOK_BYTES_MAX))
+            start = max(rest[0], rest[1] - min(SCAN_BYTES << 2 * self._reads, SCAN_BYTES_MAX))
             self._reads += 1
-            head.io.submit_read(self.owner << 32 | index, start, rest[1] - start, partial(self._looked, start))
+            device.io.submit_read(self.owner << 32 | index, start, rest[1] - start, partial(self._scanned, start))
 
-    def _looked(self, start: int, result: int, data: Any) -> None:  # Any: the bytes on success
+    def _scanned(self, start: int, result: int, data: Any) -> None:  # Any: the bytes on success
         if result:
             self.done(None, None)  # a discard may do nothing
             return
         left = len(bytes(data).rstrip(b"\0"))
         state = self.vid, self.owner
-        self.head.shared_discards.add(
+        self.device.shared_discards.add(
             self.index, state, start + left, start + len(data), data_at=start + left - 1 if left else -1
         )
-        self._look()
+        self._scan()
 
 
-class _GiveBack(PunchHole):
+class _ReplayedDiscard(PunchHole):
     """As ``PunchHole``, of an object that is busy and stays so."""
 
     __slots__ = ()
@@ -130,18 +133,18 @@ class _GiveBack(PunchHole):
         self.done(error_of(result), None)
 
 
-def give_back(part: Write, spans: Sequence[tuple[int, int]]) -> None:
+def replay_discards(part: Write, spans: Sequence[tuple[int, int]]) -> None:
     """The copy that ``part`` has made is without these bytes, then the part has ended. Errors only cost space."""
-    head, index = part.head, part.index
+    device, index = part.device, part.index
     pieces = iter(
         [(at, ZEROS[: min(len(ZEROS), stop - at)]) for begin, stop in spans for at in range(begin, stop, len(ZEROS))]
     )
 
     def after(error: Exception | None, _: object) -> None:
-        piece = next(pieces, None) if error is None and head.owners[index] == head.vid == part.vid else None
+        piece = next(pieces, None) if error is None and device.owners[index] == device.vid == part.vid else None
         if piece is None:
             part.ended(0)
         else:
-            _GiveBack(head, index, *piece, after, part.client).start()
+            _ReplayedDiscard(device, index, *piece, after, part.client).start()
 
     after(None, None)

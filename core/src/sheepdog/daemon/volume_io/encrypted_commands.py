@@ -1,4 +1,4 @@
-"""Orders of front ends for volumes that may be encrypted: sizes are those that guests see."""
+"""Management commands of front ends, with sizes translated between the guest's view and the encrypted volume."""
 
 from __future__ import annotations
 

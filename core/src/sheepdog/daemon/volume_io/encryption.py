@@ -120,7 +120,7 @@ class PlainVolumes:
         :raises SheepdogError: it cannot be read, or its LUKS2 header makes no sense.
         """
         begin = await self._begin(await read_header(self._io, vid))
-        return await self._judge(vid, begin, writable=True) is not None
+        return await self._classify(vid, begin, writable=True) is not None
 
     async def seen(self, info: VolumeInfo) -> VolumeInfo:
         """A volume as guests see it, by what is stored."""
@@ -132,7 +132,7 @@ class PlainVolumes:
         :param many: as of most volumes little is read, and a damaged header is taken for none.
         """
         begin = await self._begin(header, owner, many=many)
-        return await self._judge(header.vdi_id, begin, writable=False) if begin else None
+        return await self._classify(header.vdi_id, begin, writable=False) if begin else None
 
     async def _begin(self, header: InodeHeader, owner: int | None = None, *, many: bool = False) -> Buffer:
         """The bytes that would be the LUKS2 header; none if they cannot be one."""
@@ -147,7 +147,7 @@ class PlainVolumes:
             return b""
         return await read_object(self._io, data_oid(owner, 0), 0, HEAD_BYTES)
 
-    async def _judge(self, vid: int, begin: Buffer, *, writable: bool) -> Header | None:
+    async def _classify(self, vid: int, begin: Buffer, *, writable: bool) -> Header | None:
         """The header if the volume is encrypted.
 
         :param begin: its first bytes, read before this call: if a guest has forged them, the record is there by now.
@@ -171,8 +171,8 @@ class PlainVolumes:
 
         await completed(start)
         # A snapshot that was taken meanwhile may have copied the inode without the record.
-        if self._present is not None and (heir := await self._present(vid)) != vid:
-            await self._record(heir, record)
+        if self._present is not None and (successor := await self._present(vid)) != vid:
+            await self._record(successor, record)
 
     async def open(
         self, name: str, *, snapshot: str | int | None = None, read_only: bool = False, user: str = ""
@@ -189,14 +189,14 @@ class PlainVolumes:
                 return bytes(await completed(lambda done: volume.read(offset, length, done)))
 
             key = await self._keys.find(name, header, read)
-            return PlainVolume(volume, header, header.cipher(key), self._executor, volume.shared.edges)
+            return PlainVolume(volume, header, header.cipher(key), self._executor, volume.shared.block_locks)
         except BaseException:
             with anyio.CancelScope(shield=True):
                 await volume.aclose()
             raise
 
     async def _header(self, volume: OpenVolume) -> Header | None:
-        """:raises SheepdogError: it is encrypted in a way that is not known here; or nobody can tell whether it is."""
+        """:raises SheepdogError: it is encrypted in a way that is not known here; or that cannot be told."""
         name = volume.info.name
         begin = b""
         try:
@@ -204,13 +204,13 @@ class PlainVolumes:
                 begin = await completed(lambda done: volume.read(0, HEAD_BYTES, done))
         except StoreError as error:
             if volume.read_only:
-                return None  # whoever wants to save what is left
+                return None  # so that an operator can save what is left
             raise StoreError(
                 f"the beginning of volume {name} cannot be read, and may say that it is encrypted: "
                 f"it opens for reading only ({error})"
             ) from error
         try:
-            return await self._judge(volume.info.vid, begin, writable=not volume.read_only)
+            return await self._classify(volume.info.vid, begin, writable=not volume.read_only)
         except InvalidParameters as error:
             raise InvalidParameters(f"volume {name} is encrypted, and cannot be opened: {error}") from None
 
@@ -224,9 +224,14 @@ class PlainVolume:
     """One open of an encrypted volume. Offsets are those of its payload."""
 
     def __init__(
-        self, volume: OpenVolume, header: Header, cipher: SectorCipher, executor: Executor, edges: CipherBlockLocks
+        self,
+        volume: OpenVolume,
+        header: Header,
+        cipher: SectorCipher,
+        executor: Executor,
+        block_locks: CipherBlockLocks,
     ) -> None:
-        """:param edges: those of all who have the volume open in this sheep."""
+        """:param block_locks: shared by all opens of the volume in this sheep."""
         self.info = plain_info(volume.info, header)
         self.read_only = volume.read_only
         self._volume = volume
@@ -234,7 +239,7 @@ class PlainVolume:
         self._base = header.payload_offset
         self._cipher = cipher
         self._executor = executor
-        self._edges = edges
+        self._block_locks = block_locks
 
     # ---- requests
 
@@ -256,7 +261,7 @@ class PlainVolume:
         begin = offset & ~EDGE
         end = (offset + length + EDGE) & ~EDGE
         if end - begin == length or not length:
-            self._edges.change(begin, end, done, lambda ended: self._write_blocks(begin, data, ended))
+            self._block_locks.change(begin, end, done, lambda ended: self._write_blocks(begin, data, ended))
             return
 
         def merge(ended: Done, error: Exception | None, old: Any) -> None:  # Any: the bytes on success
@@ -267,8 +272,8 @@ class PlainVolume:
             blocks[offset - begin : offset - begin + length] = data
             self._write_blocks(begin, blocks, ended)
 
-        self._edges.change(
-            begin, end, done, lambda ended: self._read_blocks(begin, end - begin, partial(merge, ended)), alone=True
+        self._block_locks.change(
+            begin, end, done, lambda ended: self._read_blocks(begin, end - begin, partial(merge, ended)), exclusive=True
         )
 
     def discard(self, offset: int, length: int, done: Done) -> None:
@@ -349,10 +354,10 @@ class PlainVolume:
         starts = [partial(self._zero_edge, begin, stop, zero) for begin, stop in edges if begin < stop]
         if first < last or not starts:
             starts.append(partial(self._zero_blocks, first, max(first, last), zero))
-        together(starts, done)
+        _start_all(starts, done)
 
     def _zero_blocks(self, begin: int, end: int, zero: ZeroIt, done: Done) -> None:
-        self._edges.change(begin, end, done, lambda ended: zero(self._base + begin, end - begin, ended))
+        self._block_locks.change(begin, end, done, lambda ended: zero(self._base + begin, end - begin, ended))
 
     def _zero_edge(self, begin: int, end: int, zero: ZeroIt, done: Done) -> None:
         block = begin & ~EDGE
@@ -368,13 +373,13 @@ class PlainVolume:
             else:
                 zero(self._base + block, BLOCK_BYTES, ended)
 
-        self._edges.change(
+        self._block_locks.change(
             block, block + BLOCK_BYTES, done,
-            lambda ended: self._read_blocks(block, BLOCK_BYTES, partial(merge, ended)), alone=True,
+            lambda ended: self._read_blocks(block, BLOCK_BYTES, partial(merge, ended)), exclusive=True,
         )  # fmt: skip
 
 
-def together(starts: Sequence[Callable[[Done], None]], done: Done) -> None:
+def _start_all(starts: Sequence[Callable[[Done], None]], done: Done) -> None:
     """Starts all, and is done when the last one is, with the first error."""
     if len(starts) == 1:
         starts[0](done)

@@ -17,7 +17,7 @@ from sheepdog.contracts.services import Buffer, Done, completed
 from sheepdog.daemon.volume_io.block_device import BlockDevice
 from sheepdog.daemon.volume_io.object_io import ObjectIO, error_of
 from sheepdog.daemon.volume_io.object_requests import Waiting
-from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes, Opener, OpenVolume
+from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes, OpenVolume, VolumeClient
 from sheepdog.errors import ClusterUnavailable, InvalidParameters, SheepdogError
 from sheepdog.toolkit.volume_info import encode_name
 from sheepdog.wire.results import Result
@@ -32,10 +32,10 @@ class VolumeMaker(Protocol):
         """There is an empty one of that name. :raises VdiExists: there is a volume of that name."""
 
     async def delete_volume(self, name: bytes) -> None:
-        """It does not exist any more, even if somebody has it open. :raises VdiNotFound: no such name."""
+        """It does not exist any more, even if a client has it open. :raises VdiNotFound: no such name."""
 
     async def open_elsewhere(self, vid: int) -> bool:
-        """Whether anybody may have it open through another sheep."""
+        """Whether a client may have it open through another sheep."""
 
 
 class GatewayHypervolumes:
@@ -58,30 +58,30 @@ class GatewayHypervolumes:
     async def open(self, name: str, *, user: str = "") -> OpenHypervolume:
         # read-only, because the lock of a volume is for one sheep alone, and this is for many
         opened = await self._volumes.open(name, read_only=True, user=user)
-        head = opened.shared.head
-        if not head.header.is_hypervolume:
+        device = opened.shared.device
+        if not device.header.is_hypervolume:
             await opened.aclose()
             raise InvalidParameters(f"volume {name} is no hypervolume")
-        return OpenHypervolume(opened, head, self._io)
+        return OpenHypervolume(opened, device, self._io)
 
 
 class OpenHypervolume:
     """One open of a hypervolume."""
 
-    def __init__(self, opened: OpenVolume, head: BlockDevice, io: ObjectIO) -> None:
+    def __init__(self, opened: OpenVolume, device: BlockDevice, io: ObjectIO) -> None:
         self.name = opened.info.name
-        self.vid = head.vid
+        self.vid = device.vid
         self._opened = opened
-        self._head = head
+        self._device = device
         self._io = io
-        self._client = Opener(head)
+        self._client = VolumeClient(device)
 
     @property
     def deleted(self) -> bool:
-        return self._head.ended is not None
+        return self._device.ended is not None
 
     async def read(self, block: int, offset: int, length: int, *, still: bool = False) -> Buffer | None:
-        whole = bool(self._head.policy) and not still
+        whole = bool(self._device.policy) and not still
         submit = self._io.submit_read_whole if whole else self._io.submit_read
         outcome: list[int] = []
 
@@ -99,18 +99,18 @@ class OpenHypervolume:
         return data
 
     async def create(self, block: int, data: Buffer) -> None:
-        head, oid = self._head, self._oid(block)
+        device, oid = self._device, self._oid(block)
         await self._change(
             lambda done: self._io.submit_create(
-                oid, 0, data, done, copies=head.copies, policy=head.policy, client=self._client
+                oid, 0, data, done, copies=device.copies, policy=device.policy, client=self._client
             )
         )
 
     async def write(self, block: int, offset: int, data: Buffer) -> None:
-        head, oid = self._head, self._oid(block)
+        device, oid = self._device, self._oid(block)
         await self._change(
             lambda done: self._io.submit_write(
-                oid, offset, data, done, copies=head.copies, policy=head.policy, client=self._client
+                oid, offset, data, done, copies=device.copies, policy=device.policy, client=self._client
             )
         )
 
@@ -121,11 +121,11 @@ class OpenHypervolume:
     @asynccontextmanager
     async def hold(self) -> AsyncIterator[HeldBlocks]:
         self._check()
-        head = self._head
-        turn = _Turn(head)
+        device = self._device
+        turn = _Hold(device)
         try:
             await completed(turn.wait)
-            yield HeldBlocks(head, self._client, turn.exact)
+            yield HeldBlocks(device, self._client, turn.exact)
         finally:
             turn.end()
 
@@ -143,13 +143,13 @@ class OpenHypervolume:
             raise
         finally:
             if not ended and client is self._client:
-                # Cancelled: what waits for the cluster must not be done later, when the block may be somebody else's.
+                # Cancelled: what waits for the cluster must not be done later, when the block may be another client's.
                 client.open = False
-                self._client = Opener(self._head)
+                self._client = VolumeClient(self._device)
 
     def _check(self) -> None:
-        if self._head.ended is not None:
-            raise self._head.ended
+        if self._device.ended is not None:
+            raise self._device.ended
 
     def _oid(self, block: int) -> int:
         self._check()
@@ -158,14 +158,14 @@ class OpenHypervolume:
         return self.vid << 32 | block
 
 
-class _Turn(Waiting):
-    """Somebody who waits to hold the volume, and what keeps the head busy afterwards: a mark that is no index."""
+class _Hold(Waiting):
+    """Waits for the map lease, then keeps the device busy with a marker that is no object index."""
 
     _marks: Iterator[int] = count(-1, -1)
 
-    def __init__(self, head: BlockDevice) -> None:
-        super().__init__(head, _nobody)
-        self.exact = 0  # that of the head when the turn came
+    def __init__(self, device: BlockDevice) -> None:
+        super().__init__(device, _ignore)
+        self.exact = 0  # that of the device when the turn came
         self._mark = next(self._marks)
         self._ended = False
 
@@ -174,58 +174,60 @@ class _Turn(Waiting):
         self.start()
 
     def start(self) -> None:
-        head = self.head
+        device = self.device
         if self._ended:
-            return  # nobody waits any more
-        if head.exact:
-            self.exact = head.exact
-            head.busy[self._mark] = []  # no await before: the right is handed on as soon as nothing keeps the head busy
+            return  # the caller was cancelled
+        if device.exact:
+            self.exact = device.exact
+            device.busy[
+                self._mark
+            ] = []  # no await before: the lease is handed on as soon as nothing keeps the device busy
             self.done(None, None)
         else:
-            head.claim(self)
+            device.wait_for_lease(self)
 
     def end(self) -> None:
-        """The head may hand the right on; harmless when the turn never came."""
+        """The device may hand the lease on; harmless when the turn never came."""
         self._ended = True
-        if self._mark in self.head.busy:
-            self.head.release(self._mark)
+        if self._mark in self.device.busy:
+            self.device.release(self._mark)
 
 
-def _nobody(error: Exception | None, data: Any) -> None:  # Any: as Done has it
-    """Nobody waits yet."""
+def _ignore(error: Exception | None, data: Any) -> None:  # Any: as Done has it
+    """Stands in until the real callback is known."""
 
 
 class HeldBlocks:
     """The map while it is held."""
 
-    def __init__(self, head: BlockDevice, client: Opener, turn: int) -> None:
-        self._head = head
+    def __init__(self, device: BlockDevice, client: VolumeClient, turn: int) -> None:
+        self._device = device
         self._client = client
         self.turn = turn
 
     def blocks(self, first: int = 0, last: int = BLOCKS_MAX) -> Sequence[int]:
         self._check()
-        return [index for index, _ in self._head.map.allocated(first, last)]
+        return [index for index, _ in self._device.map.allocated(first, last)]
 
     def has(self, block: int) -> bool:
         self._check()
-        return bool(self._head.owners[block])
+        return bool(self._device.owners[block])
 
     async def add(self, blocks: Collection[int]) -> None:
         self._check()
-        vid = self._head.vid
-        await self._store([block for block in blocks if self._head.owners[block] != vid], vid)
+        vid = self._device.vid
+        await self._store([block for block in blocks if self._device.owners[block] != vid], vid)
 
     async def drop(self, blocks: Collection[int]) -> None:
         self._check()
-        await self._store([block for block in blocks if self._head.owners[block]], 0)
+        await self._store([block for block in blocks if self._device.owners[block]], 0)
 
     async def _store(self, blocks: Sequence[int], owner: int) -> None:
         if not blocks:
             return
-        head = self._head
-        if any(block in head.busy for block in blocks):
-            raise InvalidParameters(f"a block of volume {head.label} is being added or removed already")
+        device = self._device
+        if any(block in device.busy for block in blocks):
+            raise InvalidParameters(f"a block of volume {device.label} is being added or removed already")
         left = len(blocks)
         worst = 0
 
@@ -233,36 +235,36 @@ class HeldBlocks:
             def stored(block: int, result: int) -> None:
                 nonlocal left, worst
                 worst = worst or result
-                head.release(block)
+                device.release(block)
                 left -= 1
                 if not left:
                     done(error_of(worst), None)
 
             for block in blocks:
-                head.busy[block] = []
-            head.change_all(dict.fromkeys(blocks, owner), stored, self._client)
+                device.busy[block] = []
+            device.change_all(dict.fromkeys(blocks, owner), stored, self._client)
 
         await completed(start)
 
     def _check(self) -> None:
-        head = self._head
-        if head.ended is not None:
-            raise head.ended
-        if not head.still_exact(self.turn):
-            raise ClusterUnavailable(f"this sheep does not hold volume {head.label} any more")
+        device = self._device
+        if device.ended is not None:
+            raise device.ended
+        if not device.still_exact(self.turn):
+            raise ClusterUnavailable(f"this sheep does not hold volume {device.label} any more")
 
 
 class _Removal:
     """Blocks that go, so many at a time."""
 
-    def __init__(self, io: ObjectIO, vid: int, blocks: Collection[int], client: Opener) -> None:
+    def __init__(self, io: ObjectIO, vid: int, blocks: Collection[int], client: VolumeClient) -> None:
         self._io = io
         self._vid = vid
         self._blocks = iter(blocks)
         self._client = client
         self._left = 1
         self._worst = 0
-        self._done: Done = _nobody
+        self._done: Done = _ignore
 
     def start(self, done: Done) -> None:
         self._done = done

@@ -17,7 +17,7 @@ ChangeDone: TypeAlias = Callable[[int], None]
 class ObjectIO(Protocol):
     """Object requests in callback form. ``done`` is called once, on the loop, perhaps before the method returns.
 
-    Data is lent until ``done`` was called. Results that a retry can mend are retried below, as long as ``client`` is
+    The data must not change until ``done`` is called. The gateway retries transient errors, as long as ``client`` is
     there, if one is given; what arrives here is final.
     """
 
@@ -38,7 +38,7 @@ class ObjectIO(Protocol):
         policy: int = 0,
         client: Client | None = None,
     ) -> None:
-        """Bytes of an existing object are replaced at every holder."""
+        """Bytes of an existing object are replaced at every replica."""
 
     def submit_create(
         self,
@@ -55,7 +55,7 @@ class ObjectIO(Protocol):
         """The object exists: ``data``, and around it the bytes of ``cow_oid`` or zeros."""
 
     def submit_remove(self, oid: int, done: ChangeDone, *, client: Client | None = None) -> None:
-        """The object is gone everywhere; NO_OBJ if nobody had it."""
+        """The object is gone everywhere; NO_OBJ if no replica had it."""
 
     def submit_discard(
         self,
@@ -74,7 +74,7 @@ class ObjectIO(Protocol):
         """
 
     def submit_sync(self, done: ResultDone) -> None:
-        """Everything acknowledged is on stable storage at all holders."""
+        """Everything acknowledged is on stable storage at all replicas."""
 
 
 async def read_object(io: ObjectIO, oid: int, offset: int, length: int) -> bytes | bytearray | memoryview:

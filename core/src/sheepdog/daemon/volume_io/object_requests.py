@@ -43,13 +43,13 @@ ChangeStored: TypeAlias = Callable[[int], None]
 """Told the result code of one map change; READONLY: it does not count, begin again."""
 
 
-class Disk(Protocol):
+class Device(Protocol):
     """The open volume, as its parts see it (``block_device.BlockDevice``)."""
 
     io: ObjectIO
     vid: int
     snapshot: bool
-    look: int  # another number each time that everything known of the volume became void
+    generation: int  # another number each time that everything known of the volume became void
     exact: int  # 0, or a number that is another one each time that the map became exact
     owners: Owners
     map: FlatMap | TreeMap
@@ -66,16 +66,16 @@ class Disk(Protocol):
     def log_failure(self, request: str, error: Exception) -> None:
         """The log says why the client gets an error."""
 
-    def ask(self, part: Read) -> None:
+    def read_owner(self, part: Read) -> None:
         """``part.found(owner)`` with what the inode says now."""
 
-    def confirm(self, part: Write) -> None:
+    def verify_write(self, part: Write) -> None:
         """The part has ended if the inode names the object that it wrote to; else it starts again."""
 
-    def claim(self, part: Waiting) -> None:
+    def wait_for_lease(self, part: Waiting) -> None:
         """The part starts again when the map is exact here."""
 
-    def doubt(self, part: Waiting, pause_s: float = 0.0) -> None:
+    def wait_for_reload(self, part: Waiting, pause_s: float = 0.0) -> None:
         """The part starts again after the pause, and after the volume was looked at again."""
 
     def change(self, index: int, owner: int, vid: int, stored: ChangeStored, client: Client) -> None:
@@ -87,7 +87,7 @@ class Disk(Protocol):
     def bytes_of(self, index: int) -> int:
         """How much of the object lies in the volume."""
 
-    def give_back(self, part: Write) -> bool:
+    def replay_discards(self, part: Write) -> bool:
         """Whether some of the object that the part just copied had been discarded. If so that is given back, and then
         the part is told that it has ended."""
 
@@ -101,10 +101,10 @@ class Disk(Protocol):
 class Waiting:
     """A request, or a part of one, that may have to wait before it can start."""
 
-    __slots__ = ("client", "done", "head", "waits_since")
+    __slots__ = ("client", "device", "done", "waits_since")
 
-    def __init__(self, head: Disk, done: Done, client: Client = ANY_CLIENT) -> None:
-        self.head = head
+    def __init__(self, device: Device, done: Done, client: Client = ANY_CLIENT) -> None:
+        self.device = device
         self.done = done
         self.client = client
         self.waits_since = math.inf
@@ -115,22 +115,22 @@ class Waiting:
 
     def wait_in(self, queue: list[Waiting]) -> None:
         """The owner of the queue will call ``resume`` or ``fail``."""
-        self.waits_since = min(self.waits_since, self.head.now())
+        self.waits_since = min(self.waits_since, self.device.now())
         queue.append(self)
 
     def resume(self) -> None:
         """Starts after a wait. A late change starts only if its client is known to be waiting for it: otherwise it
         could overwrite what that client has written through another sheep since."""
-        if self.head.now() - self.waits_since < LATE_S or self.client.may_resume():
+        if self.device.now() - self.waits_since < LATE_S or self.client.may_resume():
             self.start()
         elif self.client.open and self.client.patient:
-            self.head.doubt(self, LATE_S / 10)
+            self.device.wait_for_reload(self, LATE_S / 10)
         else:
             self.fail(TransportError("the client closed its connection while the request had to wait"))
 
     def fail(self, error: Exception) -> None:
         """The client gets the error."""
-        self.head.log_failure(str(self), error)
+        self.device.log_failure(str(self), error)
         self.done(error, None)
 
     def __str__(self) -> str:
@@ -140,10 +140,10 @@ class Waiting:
 class Part(Waiting):
     """What a request does to one data object."""
 
-    __slots__ = ("begin", "data", "index", "look", "owner", "retries", "vid")
+    __slots__ = ("begin", "data", "generation", "index", "owner", "retries", "vid")
 
-    def __init__(self, head: Disk, index: int, begin: int, data: Buffer, done: Done, client: Client) -> None:
-        self.head = head
+    def __init__(self, device: Device, index: int, begin: int, data: Buffer, done: Done, client: Client) -> None:
+        self.device = device
         self.index = index
         self.begin = begin  # in the object
         self.data = data
@@ -151,30 +151,34 @@ class Part(Waiting):
         self.client = client
         self.waits_since = math.inf
         self.retries: Retries | None = None
-        self.look = self.vid = self.owner = 0  # what the last attempt went by
+        self.generation = self.vid = self.owner = 0  # what the last attempt went by
 
     def failed(self, result: int) -> None:
         """An attempt ended with an error: either another follows, or the request fails."""
-        head, index, now = self.head, self.index, self.head.now()
-        if head.ended is not None:
-            self.fail(head.ended)
+        device, index, now = self.device, self.index, self.device.now()
+        if device.ended is not None:
+            self.fail(device.ended)
             return
-        changing = index in head.changing
-        outdated = changing or (self.look, self.vid, self.owner) != (head.look, head.vid, head.owners[index])
+        changing = index in device.changing
+        outdated = changing or (self.generation, self.vid, self.owner) != (
+            device.generation,
+            device.vid,
+            device.owners[index],
+        )
         retries = self.retries = self.retries or Retries(now)
         # The gateway hands back a retryable result only after it has stopped trying, which can take any time.
         self.waits_since = -math.inf if result in RETRYABLE else min(self.waits_since, now)
         if not retries.allow(result, now, outdated=outdated, mapped=True):
             self.fail(error_for(result))
         elif changing:
-            self.wait_in(head.busy[index])
+            self.wait_in(device.busy[index])
         elif outdated or not (self.client.open and (self.client.patient or result not in RETRYABLE)):
             self.resume()
         else:
-            head.doubt(self, retries.pause_s)
+            device.wait_for_reload(self, retries.pause_s)
 
     def __str__(self) -> str:
-        return f"{type(self).__name__.lower()} at byte {self.index * self.head.object_bytes + self.begin}"
+        return f"{type(self).__name__.lower()} at byte {self.index * self.device.object_bytes + self.begin}"
 
 
 class Read(Part):
@@ -182,8 +186,8 @@ class Read(Part):
 
     __slots__ = ("length",)
 
-    def __init__(self, head: Disk, index: int, begin: int, length: int, done: Done) -> None:
-        self.head = head
+    def __init__(self, device: Device, index: int, begin: int, length: int, done: Done) -> None:
+        self.device = device
         self.index = index
         self.begin = begin
         self.length = length
@@ -193,23 +197,23 @@ class Read(Part):
         self.retries = None
 
     def start(self) -> None:
-        head = self.head
-        self.look = head.look
-        vid = self.vid = head.vid
-        owner = self.owner = head.owners[self.index]
-        if owner != vid and self.index in head.changing:
-            self.wait_in(head.busy[self.index])
-        elif owner and (head.exact or (owner == vid and not head.map.frees)):
-            head.io.submit_read(owner << 32 | self.index, self.begin, self.length, self._got)
-        elif head.exact and head.serving():
+        device = self.device
+        self.generation = device.generation
+        vid = self.vid = device.vid
+        owner = self.owner = device.owners[self.index]
+        if owner != vid and self.index in device.changing:
+            self.wait_in(device.busy[self.index])
+        elif owner and (device.exact or (owner == vid and not device.map.frees)):
+            device.io.submit_read(owner << 32 | self.index, self.begin, self.length, self._got)
+        elif device.exact and device.serving():
             self._hole()
         else:
-            head.ask(self)
+            device.read_owner(self)
 
     def found(self, owner: int) -> None:
         """The inode names ``owner``."""
         if owner:
-            self.head.io.submit_read(owner << 32 | self.index, self.begin, self.length, self._got)
+            self.device.io.submit_read(owner << 32 | self.index, self.begin, self.length, self._got)
         else:
             self._hole()
 
@@ -220,7 +224,7 @@ class Read(Part):
     def _got(self, result: int, data: Any) -> None:  # Any: the bytes on success
         if result:
             self.failed(result)
-        elif self.look != self.head.look and self.head.ended is None:
+        elif self.generation != self.device.generation and self.device.ended is None:
             self.start()  # it may have waited while this sheep was no member, and gone by the map from before
         else:
             self.done(None, data)
@@ -229,62 +233,65 @@ class Read(Part):
 class Write(Part):
     """Bytes of one object are replaced."""
 
-    __slots__ = ("exact",)  # of the head, when the last attempt began
+    __slots__ = ("exact",)  # of the device, when the last attempt began
 
     def start(self) -> None:
-        head = self.head
+        device = self.device
         index = self.index
-        if index in head.busy:
-            self.wait_in(head.busy[index])
+        if index in device.busy:
+            self.wait_in(device.busy[index])
             return
-        self.look = head.look
-        vid = self.vid = head.vid
-        owner = self.owner = head.owners[index]
+        self.generation = device.generation
+        vid = self.vid = device.vid
+        owner = self.owner = device.owners[index]
         if owner == vid:
-            self.exact = head.exact
-            head.io.submit_write(
-                vid << 32 | index, self.begin, self.data, self._written, copies=head.copies, policy=head.policy,
+            self.exact = device.exact
+            device.io.submit_write(
+                vid << 32 | index, self.begin, self.data, self._written, copies=device.copies, policy=device.policy,
                 client=self.client,
             )  # fmt: skip
-        elif head.exact:
+        elif device.exact:
             self._create()
         else:
-            head.claim(self)
+            device.wait_for_lease(self)
 
     def _written(self, result: int, _: object) -> None:
-        head, index = self.head, self.index
+        device, index = self.device, self.index
         if result:
             self.failed(result)
-        elif self.exact and self.exact == head.exact and index not in head.busy and head.owners[index] == self.vid:
+        elif (
+            self.exact and self.exact == device.exact and index not in device.busy and device.owners[index] == self.vid
+        ):
             self.done(None, None)
         else:
-            head.confirm(self)
+            device.verify_write(self)
 
     def _create(self) -> None:
-        whole = len(self.data) == self.head.object_bytes
+        whole = len(self.data) == self.device.object_bytes
         self._submit_create(self.begin, self.data, 0 if whole else self.owner)
 
     def _submit_create(self, begin: int, data: Buffer, source: int) -> None:
-        head, index = self.head, self.index
-        head.busy[index] = []
-        head.io.submit_create(
+        device, index = self.device, self.index
+        device.busy[index] = []
+        device.io.submit_create(
             self.vid << 32 | index, begin, data, self._created,
-            cow_oid=source << 32 | index if source else 0, copies=head.copies, policy=head.policy, client=self.client,
+            cow_oid=source << 32 | index if source else 0, copies=device.copies, policy=device.policy,
+            client=self.client,
         )  # fmt: skip
 
     def _created(self, result: int, _: object) -> None:
         if result:
             self._stored(result)
         else:
-            self.head.change(self.index, self.vid, self.vid, self._stored, self.client)
+            self.device.change(self.index, self.vid, self.vid, self._stored, self.client)
 
     def _stored(self, result: int) -> None:
-        if result or self.owner in (0, self.vid) or not self.head.give_back(self):
+        if result or self.owner in (0, self.vid) or not self.device.replay_discards(self):
             self.ended(result)
 
     def ended(self, result: int) -> None:
         """The index is not busy any more."""
-        self.head.release(self.index)
+        self.device.release(self.index)
         if result:
             self.failed(result)
         else:
@@ -297,8 +304,8 @@ class Zero(Write):
     __slots__ = ()
 
     def start(self) -> None:
-        head = self.head
-        if head.exact and not head.owners[self.index] and self.index not in head.busy:
+        device = self.device
+        if device.exact and not device.owners[self.index] and self.index not in device.busy:
             self._hole()
         else:
             super().start()
@@ -307,7 +314,7 @@ class Zero(Write):
         self.done(None, None)
 
     def _create(self) -> None:
-        if not self.owner or len(self.data) == self.head.object_bytes:
+        if not self.owner or len(self.data) == self.device.object_bytes:
             self._submit_create(0, b"", 0)  # a new object is all zeros
         else:
             super()._create()
@@ -328,36 +335,36 @@ class Free(Part):
     __slots__ = ()
 
     def start(self) -> None:
-        head = self.head
+        device = self.device
         index = self.index
-        if index in head.busy:
-            self.wait_in(head.busy[index])
+        if index in device.busy:
+            self.wait_in(device.busy[index])
             return
-        if not head.exact:
-            head.claim(self)
+        if not device.exact:
+            device.wait_for_lease(self)
             return
-        self.look, self.vid = head.look, head.vid
-        self.owner = head.owners[index]
+        self.generation, self.vid = device.generation, device.vid
+        self.owner = device.owners[index]
         if not self.owner:
             self.done(None, None)
             return
-        head.busy[index] = []
-        head.change(index, 0, self.vid, self._stored, self.client)
+        device.busy[index] = []
+        device.change(index, 0, self.vid, self._stored, self.client)
 
     def _stored(self, result: int) -> None:
-        head = self.head
+        device = self.device
         if result:
-            head.release(self.index)
+            device.release(self.index)
             self.failed(result)
-        elif head.map.frees or self.owner != self.vid:
+        elif device.map.frees or self.owner != self.vid:
             self._freed(0)
         else:
-            head.io.submit_remove(self.vid << 32 | self.index, self._freed, client=self.client)
+            device.io.submit_remove(self.vid << 32 | self.index, self._freed, client=self.client)
 
     def _freed(self, result: int) -> None:
         if result and result != Result.NO_OBJ:
             logger.warning("oid=%06x%08x is left behind: result=0x%02x", self.vid, self.index, result)
-        self.head.release(self.index)
+        self.device.release(self.index)
         self.done(None, None)
 
 
@@ -366,18 +373,18 @@ class ReadAll:
 
     __slots__ = ("_buffer", "_done", "_error", "_left")
 
-    def __init__(self, head: Disk, offset: int, length: int, done: Done) -> None:
+    def __init__(self, device: Device, offset: int, length: int, done: Done) -> None:
         self._buffer = memoryview(bytearray(length))
         self._done = done
         self._error: Exception | None = None
-        holes = head.exact and head.serving()
-        cuts = list(head.cut(offset, length))
+        holes = device.exact and device.serving()
+        cuts = list(device.cut(offset, length))
         self._left = len(cuts) + 1
         for index, start, at, count in cuts:
-            if holes and not head.owners[index] and index not in head.changing:
+            if holes and not device.owners[index] and index not in device.changing:
                 self._left -= 1
             else:
-                Read(head, index, start, count, partial(self._one, at)).start()
+                Read(device, index, start, count, partial(self._one, at)).start()
         self._one(0, None, b"")
 
     def _one(self, at: int, error: Exception | None, data: Any) -> None:  # Any: the bytes on success
@@ -397,14 +404,14 @@ class Window(Waiting):
 
     def __init__(
         self,
-        head: Disk,
+        device: Device,
         parts: Callable[[], Iterator[tuple[type[Part], int, int, Buffer]]],
         inflight_max: int,
         done: Done,
         client: Client,
     ) -> None:
         """:param parts: says, once it starts, what to do to which object."""
-        super().__init__(head, done, client)
+        super().__init__(device, done, client)
         self._make = parts
         self._parts: Iterator[tuple[type[Part], int, int, Buffer]] | None = None
         self._max = inflight_max
@@ -419,10 +426,10 @@ class Window(Waiting):
 
     def start_exact(self) -> None:
         """As ``start``, for what must know the whole map before it begins."""
-        if self.head.exact:
+        if self.device.exact:
             self.start()
         else:
-            self.head.claim(self)
+            self.device.wait_for_lease(self)
 
     def _pump(self) -> None:
         self._pumping = True  # a part that ends at once must not recurse
@@ -433,7 +440,7 @@ class Window(Waiting):
                 break
             kind, index, begin, data = part
             self._inflight += 1
-            kind(self.head, index, begin, data, self._one, self.client).start()
+            kind(self.device, index, begin, data, self._one, self.client).start()
         self._pumping = False
         if self._parts is None and not self._inflight:
             self.done(self._error, None)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 
 import anyio
 import anyio.lowlevel
@@ -30,28 +31,28 @@ from sheepdog.toolkit.volume_info import decode_name, encode_name, info_of
 
 logger = logging.getLogger(__name__)
 
-WORKING_S = 0.02  # between looks whether a head that nobody has open is still at work
+WORKING_S = 0.02  # between checks whether a closed device is still working
 CLEANUP_S = 5.0
 AT_ONCE = 256  # volumes that are listed without a break: 2 ms
-UNNAMED = "a front end"  # the user of an open that names nobody
+UNNAMED = "a front end"  # the user of an open that names none
 LOCK_RETRY_S = 0.1
-LOCK_PATIENCE_S = 30.0  # of a write to a volume that somebody else has locked: a live migration ends long before
+LOCK_PATIENCE_S = 30.0  # of a write to a volume that another sheep has locked: a live migration ends long before
 
 
-class Opened:
-    """One head and whoever has it open."""
+class SharedVolume:
+    """One device and all its opens."""
 
-    __slots__ = ("claimed", "edges", "head", "key", "name", "throttle", "users")
+    __slots__ = ("block_locks", "claimed", "device", "key", "name", "throttle", "users")
 
-    def __init__(self, head: BlockDevice, name: bytes, key: bytes | int, throttle: Throttle | None) -> None:
+    def __init__(self, device: BlockDevice, name: bytes, key: bytes | int, throttle: Throttle | None) -> None:
         """:param key: the name of a working volume, the number of a snapshot."""
         self.key = key
-        self.head = head
+        self.device = device
         self.throttle = throttle
         self.name = name
         self.users: list[OpenVolume] = []
-        self.edges = CipherBlockLocks()  # for volumes that are encrypted
-        self.claimed = False  # somebody else has the lock, and we are waiting for it
+        self.block_locks = CipherBlockLocks()  # for volumes that are encrypted
+        self.claimed = False  # another sheep has the lock, and we are waiting for it
 
 
 class GatewayVolumes(VolumeListener):
@@ -74,14 +75,14 @@ class GatewayVolumes(VolumeListener):
         self._io = io
         self._control = control
         self.spawn = spawn
-        self._opened: dict[bytes | int, Opened] = {}
-        self._doors: dict[bytes | int, tuple[anyio.Lock, int]] = {}
+        self._opened: dict[bytes | int, SharedVolume] = {}
+        self._open_locks: dict[bytes | int, tuple[anyio.Lock, int]] = {}
         self._throttle_of = throttle_of
 
     def limits_changed(self) -> None:
         """Looks up the throttle of each open working volume again."""
         for opened in self._opened.values():
-            if not opened.head.snapshot:
+            if not opened.device.snapshot:
                 opened.throttle = self._throttle_of(opened.name)
 
     async def list(self) -> Sequence[VolumeInfo]:
@@ -118,22 +119,22 @@ class GatewayVolumes(VolumeListener):
             vid, _, _ = await self._control.lookup(encoded, tag, number)
             key = vid
             read_only = True
-        async with self._alone(key):
+        async with self._serialized(key):
             opened = self._opened.get(key)
-            if opened is None or opened.head.ended is not None:
+            if opened is None or opened.device.ended is not None:
                 if not vid:
                     vid, _, _ = await self._control.lookup(encoded, b"", 0)
-                head = BlockDevice(self._io, self._control, self.spawn, vid, snapshot=snapshot is not None)
+                device = BlockDevice(self._io, self._control, self.spawn, vid, snapshot=snapshot is not None)
                 throttle = self._throttle_of(encoded) if snapshot is None else None
                 # It must hear what happens while it is read.
-                opened = self._opened[key] = Opened(head, encoded, key, throttle)
+                opened = self._opened[key] = SharedVolume(device, encoded, key, throttle)
             volume = OpenVolume(self, opened, read_only, user or UNNAMED)
             try:
                 if snapshot is None and not opened.users:
-                    await self._take_map(opened.head.vid)
+                    await self._acquire_lease(opened.device.vid)
                 if not read_only:
                     await self._lock(opened)
-                await opened.head.refresh()
+                await opened.device.refresh()
             except BaseException:
                 with anyio.move_on_after(CLEANUP_S, shield=True):
                     await self._left(opened)
@@ -141,7 +142,7 @@ class GatewayVolumes(VolumeListener):
             # no await from here on
             opened.users.append(volume)
             volume.opened()
-            if not (read_only or opened.head.locked or opened.claimed):
+            if not (read_only or opened.device.locked or opened.claimed):
                 opened.claimed = True
                 logger.info("volume %s is opened while somebody else has its lock", name)
                 self.spawn(self._claim, opened)
@@ -150,84 +151,84 @@ class GatewayVolumes(VolumeListener):
     async def close(self, volume: OpenVolume) -> None:
         """The volume is not in use by this opener any more."""
         opened = volume.shared
-        async with self._alone(opened.key):
+        async with self._serialized(opened.key):
             if volume in opened.users:
                 opened.users.remove(volume)
                 await self._left(opened)
 
-    async def _left(self, opened: Opened) -> None:
-        """What nobody here needs any more is given back."""
-        head = opened.head
-        if head.locked and all(user.read_only for user in opened.users):
-            head.locked = False
-            await self._release(head.vid)
+    async def _left(self, opened: SharedVolume) -> None:
+        """Releases the lock and the device if no remaining open needs them."""
+        device = opened.device
+        if device.locked and all(user.read_only for user in opened.users):
+            device.locked = False
+            await self._release(device.vid)
         if not opened.users:
-            if head.working:
+            if device.working:
                 self.spawn(self._left_later, opened)
             else:
                 self._forget(opened)
 
-    async def _left_later(self, opened: Opened) -> None:
-        """A head that works on is still the one of its volume: another beside it would go by the same right to change
+    async def _left_later(self, opened: SharedVolume) -> None:
+        """A device that works on is still the one of its volume: another beside it would go by the same right to change
         the map, and one of the two would hand that on under the other's hands."""
-        while opened.head.working:
+        while opened.device.working:
             await anyio.sleep(WORKING_S)
-        async with self._alone(opened.key):
+        async with self._serialized(opened.key):
             if not opened.users:
                 await self._left(opened)
 
-    def _forget(self, opened: Opened) -> None:
+    def _forget(self, opened: SharedVolume) -> None:
         if self._opened.get(opened.key) is opened:
             del self._opened[opened.key]
-        opened.head.end(VdiNotFound(f"volume {decode_name(opened.name)} was closed"))
-        if not opened.head.snapshot:
-            self.spawn(self._give_map, opened.head.vid)
+        opened.device.end(VdiNotFound(f"volume {decode_name(opened.name)} was closed"))
+        if not opened.device.snapshot:
+            self.spawn(self._release_lease, opened.device.vid)
 
     # ---- locks
 
-    async def _lock(self, opened: Opened) -> None:
-        if opened.head.locked:
+    async def _lock(self, opened: SharedVolume) -> None:
+        if opened.device.locked:
             return
         try:
             await self._control.lock(opened.name)
         except VdiLocked as error:
             logger.debug("volume %s: %s", decode_name(opened.name), error)
         else:
-            opened.head.locked = True
+            opened.device.locked = True
 
-    async def _claim(self, opened: Opened) -> None:
-        """The volume is locked for this sheep as soon as the other lock is gone, or nobody here wants to change it.
+    async def _claim(self, opened: SharedVolume) -> None:
+        """The volume is locked for this sheep as soon as the other lock is gone, unless no writable open is left.
 
         It does not wait for the first change: before the guest that was migrated here writes something, the target of
         its next migration may open the volume, and would have the lock without needing it.
         """
-        head = opened.head
+        device = opened.device
         try:
-            while head.ended is None and any(not user.read_only for user in opened.users):
-                if self._control.unlocked(head.vid):
-                    async with self._alone(opened.key):
+            while device.ended is None and any(not user.read_only for user in opened.users):
+                if self._control.unlocked(device.vid):
+                    async with self._serialized(opened.key):
                         if any(not user.read_only for user in opened.users):
                             await self._try_lock(opened)
-                if head.locked:
+                if device.locked:
                     return
                 await anyio.sleep(LOCK_RETRY_S)
         finally:
             opened.claimed = False
 
-    async def _try_lock(self, opened: Opened) -> None:
+    async def _try_lock(self, opened: SharedVolume) -> None:
         try:
             await self._lock(opened)
         except SheepdogError as error:
             logger.debug("volume %s cannot be locked now: %s", decode_name(opened.name), error)
 
-    async def lock_later(self, opened: Opened, then: Callable[[Exception | None], None]) -> None:
+    async def wait_for_lock(self, opened: SharedVolume, then: Callable[[Exception | None], None]) -> None:
         """``then(None)`` once the volume is locked for this sheep, or with the error after ``LOCK_PATIENCE_S``."""
         error: Exception | None = SheepdogError("the sheep is stopping")
         try:
             with anyio.move_on_after(LOCK_PATIENCE_S) as patience:
-                while not opened.head.locked and opened.head.ended is None:
+                while not opened.device.locked and opened.device.ended is None:
                     await anyio.sleep(LOCK_RETRY_S)
-            error = opened.head.ended
+            error = opened.device.ended
             if patience.cancelled_caught:
                 error = VdiLocked(f"volume {decode_name(opened.name)} is locked by somebody else")
         finally:
@@ -239,41 +240,41 @@ class GatewayVolumes(VolumeListener):
         except SheepdogError as error:
             logger.warning("cannot release the lock of vid=%x: %s", vid, error)
 
-    async def _take_map(self, vid: int) -> None:
-        """The right to change the map, if it is free. Without it the volume opens as well."""
+    async def _acquire_lease(self, vid: int) -> None:
+        """The map lease, if it is free. Without it the volume opens as well."""
         try:
-            await self._control.take_map(vid, wait=False)
+            await self._control.acquire_map_lease(vid, wait=False)
         except SheepdogError as error:
-            logger.debug("the right to change the map of vid=%x: %s", vid, error)
+            logger.debug("the map lease of vid=%x: %s", vid, error)
 
-    async def _give_map(self, vid: int) -> None:
-        heads = list(self._heads(vid))
-        for opened in heads:
-            opened.head.wanted()  # it was opened, or went on with that number, while this was about to run
-        if not heads:
+    async def _release_lease(self, vid: int) -> None:
+        devices = list(self._opens_of(vid))
+        for opened in devices:
+            opened.device.wanted()  # it was opened, or went on with that number, while this was about to run
+        if not devices:
             try:
-                await self._control.give_map(vid)
+                await self._control.release_map_lease(vid)
             except SheepdogError as error:
-                logger.debug("the right to change the map of vid=%x: %s", vid, error)
+                logger.debug("the map lease of vid=%x: %s", vid, error)
 
     # ---- what the cluster tells
 
-    def _heads(self, vid: int) -> Iterator[Opened]:
-        return (opened for opened in list(self._opened.values()) if vid in (opened.head.vid, opened.head.coming))
+    def _opens_of(self, vid: int) -> Iterator[SharedVolume]:
+        return (opened for opened in list(self._opened.values()) if vid in (opened.device.vid, opened.device.coming))
 
     def retiring(self, vid: int) -> None:
-        for opened in self._heads(vid):
-            opened.head.freeze()
+        for opened in self._opens_of(vid):
+            opened.device.freeze()
 
     def deleted(self, vid: int) -> None:
-        for opened in self._heads(vid):
-            opened.head.end(VdiNotFound(f"volume {decode_name(opened.name)} was deleted"))
+        for opened in self._opens_of(vid):
+            opened.device.end(VdiNotFound(f"volume {decode_name(opened.name)} was deleted"))
             for user in opened.users:
                 user.abandon()
 
     def formatted(self) -> None:
         for opened in list(self._opened.values()):
-            opened.head.end(VdiNotFound(f"volume {decode_name(opened.name)} is gone: the cluster was formatted"))
+            opened.device.end(VdiNotFound(f"volume {decode_name(opened.name)} is gone: the cluster was formatted"))
             for user in opened.users:
                 user.abandon()
 
@@ -285,78 +286,77 @@ class GatewayVolumes(VolumeListener):
             self._opened[target] = opened
 
     def changed(self, vid: int) -> None:
-        for opened in self._heads(vid):
-            self.spawn(self._refresh, opened.head)
+        for opened in self._opens_of(vid):
+            self.spawn(self._refresh, opened.device)
 
     def map_wanted(self, vid: int) -> None:
-        heads = list(self._heads(vid))
-        for opened in heads:
-            opened.head.wanted()
-        if not heads:
-            self.spawn(self._give_map, vid)
+        devices = list(self._opens_of(vid))
+        for opened in devices:
+            opened.device.wanted()
+        if not devices:
+            self.spawn(self._release_lease, vid)
 
     def epoch_changed(self) -> None:
         """A sheep may have died after it cleared an entry of a hypervolume's map, and before the object went. Reads of
-        hypervolumes are not checked against the inode, so a gateway without the right to change the map reloads it."""
+        hypervolumes are not checked against the inode, so a gateway without the map lease reloads it."""
         for opened in list(self._opened.values()):
-            head = opened.head
-            if not head.exact and (head.frozen or not head.map.frees):
-                head.freeze()
+            device = opened.device
+            if not device.exact and (device.frozen or not device.map.frees):
+                device.freeze()
 
     def rejoined(self) -> None:
         for opened in list(self._opened.values()):
-            opened.head.freeze()
+            opened.device.freeze()
 
-    async def _refresh(self, head: BlockDevice) -> None:
+    async def _refresh(self, device: BlockDevice) -> None:
         try:
-            await head.refresh()
+            await device.refresh()
         except SheepdogError as error:
-            logger.warning("cannot read volume %s again: %s", head.label, error)
+            logger.warning("cannot read volume %s again: %s", device.label, error)
 
     @property
     def longest_wait_s(self) -> float:
         """How long requests have been waiting for the map of an open volume."""
-        return max((opened.head.longest_wait_s for opened in self._opened.values()), default=0.0)
+        return max((opened.device.longest_wait_s for opened in self._opened.values()), default=0.0)
 
     def users(self, vid: int) -> tuple[str, ...]:
         """Who has that volume or snapshot open through this sheep, in the order in which they came."""
-        return tuple(user.user for opened in self._heads(vid) for user in opened.users)
+        return tuple(user.user for opened in self._opens_of(vid) for user in opened.users)
 
     @asynccontextmanager
-    async def _alone(self, key: bytes | int) -> AsyncIterator[None]:
+    async def _serialized(self, key: bytes | int) -> AsyncIterator[None]:
         """Opening and closing of one volume happen one after the other."""
-        lock, users = self._doors.get(key) or (anyio.Lock(), 0)
-        self._doors[key] = (lock, users + 1)
+        lock, users = self._open_locks.get(key) or (anyio.Lock(), 0)
+        self._open_locks[key] = (lock, users + 1)
         try:
             async with lock:
                 yield
         finally:
-            lock, users = self._doors[key]
+            lock, users = self._open_locks[key]
             if users == 1:
-                del self._doors[key]
+                del self._open_locks[key]
             else:
-                self._doors[key] = (lock, users - 1)
+                self._open_locks[key] = (lock, users - 1)
 
 
-class Opener(Client):
-    """Whoever has the volume open. What they have under way is not applied while nobody knows whether the volume is
-    still theirs: it comes back and is looked at again."""
+class VolumeClient(Client):
+    """The client of one open. While the device is frozen, the gateway hands its changes back unapplied."""
 
-    __slots__ = ("head", "watched")
+    __slots__ = ("device", "watched")
 
-    def __init__(self, head: BlockDevice) -> None:
+    def __init__(self, device: BlockDevice) -> None:
         super().__init__()
-        self.head = head
+        self.device = device
         self.watched: Callable[[], bool] = always
 
     def is_there(self) -> bool:
         return self.watched()
 
     def is_open(self) -> bool:
-        return self.open and not self.head.frozen
+        return self.open and not self.device.frozen
 
     def may_wait(self) -> bool:
-        return self.open and self.patient and not self.head.frozen
+        return self.open and self.patient and not self.device.frozen
 
 
 class OpenVolume:
@@ -364,74 +364,54 @@ class OpenVolume:
 
     info: VolumeInfo
 
-    def __init__(self, volumes: GatewayVolumes, shared: Opened, read_only: bool, user: str) -> None:
+    def __init__(self, volumes: GatewayVolumes, shared: SharedVolume, read_only: bool, user: str) -> None:
         self.read_only = read_only
         self.user = user
         self.shared = shared
         self._volumes = volumes
         self._stats = volumes.stats
-        self._head = shared.head
+        self._device = shared.device
         self._closed = False
-        self._barred = True  # changes are refused, or wait for the lock
-        self._client = Opener(shared.head)
+        self._client = VolumeClient(shared.device)
 
     def opened(self) -> None:
-        """The head has been read."""
-        self.info = info_of(self._head.header)
-        self._barred = self.read_only or not self._head.locked
+        """The device has been read."""
+        self.info = info_of(self._device.header)
 
     def read(self, offset: int, length: int, done: Done) -> None:
-        if self._stats.loads is not None:
-            done = self._stats.loads.timed(loads.READ, self._head.vid, length, done)
-        if self._closed:
-            done(_closed(), None)
-        elif self.shared.throttle is None:
-            self._head.read(offset, length, done)
-        else:
-            self.shared.throttle.admit(length, lambda: self._head.read(offset, length, done))
+        done = self._timed(loads.READ, length, done)
+        self._admit(length, done, partial(self._device.read, offset, length, done), change=False)
 
     def write(self, offset: int, data: Buffer, done: Done) -> None:
-        if self._stats.loads is not None:
-            done = self._stats.loads.timed(loads.WRITE, self._head.vid, len(data), done)
-        if self._barred or self.shared.throttle is not None:
-            self._later(done, len(data), lambda: self._head.write(offset, data, done, self._client))
-        else:
-            self._head.write(offset, data, done, self._client)
+        length = len(data)
+        done = self._timed(loads.WRITE, length, done)
+        self._admit(length, done, partial(self._device.write, offset, data, done, self._client))
 
     def discard(self, offset: int, length: int, done: Done) -> None:
-        if self._stats.loads is not None:
-            done = self._stats.loads.timed(loads.DISCARD, self._head.vid, length, done)
-        if self._barred or self.shared.throttle is not None:
-            self._later(done, 0, lambda: self._head.discard(offset, length, done, self._client))
-        else:
-            self._head.discard(offset, length, done, self._client)
+        done = self._timed(loads.DISCARD, length, done)
+        self._admit(0, done, partial(self._device.discard, offset, length, done, self._client))
 
     def write_zeroes(self, offset: int, length: int, may_free: bool, done: Done) -> None:
-        if self._stats.loads is not None:
-            kind = loads.DISCARD if may_free else loads.WRITE
-            done = self._stats.loads.timed(kind, self._head.vid, length, done)
-        if self._barred or self.shared.throttle is not None:
-            self._later(done, 0, lambda: self._head.write_zeroes(offset, length, may_free, done, self._client))
-        else:
-            self._head.write_zeroes(offset, length, may_free, done, self._client)
+        done = self._timed(loads.DISCARD if may_free else loads.WRITE, length, done)
+        self._admit(0, done, partial(self._device.write_zeroes, offset, length, may_free, done, self._client))
 
     def flush(self, done: Done) -> None:
         if self._closed:
             done(_closed(), None)
         else:
-            self._head.flush(done)
+            self._device.flush(done)
 
     def extents(self, offset: int, length: int) -> Sequence[tuple[int, bool]]:
         """:raises InvalidParameters: the range is not inside the volume."""
-        if offset < 0 or length < 0 or offset + length > self._head.size:
-            raise InvalidParameters(f"bytes {offset}+{length} of a volume of {self._head.size} bytes")
-        return self._head.extents(offset, length)
+        if offset < 0 or length < 0 or offset + length > self._device.size:
+            raise InvalidParameters(f"bytes {offset}+{length} of a volume of {self._device.size} bytes")
+        return self._device.extents(offset, length)
 
     async def refresh(self) -> None:
         if self._closed:
             raise _closed()
-        await self._head.refresh()
-        self.info = info_of(self._head.header)
+        await self._device.refresh()
+        self.info = info_of(self._device.header)
 
     def stop_waiting(self) -> None:
         self._client.patient = False
@@ -446,37 +426,39 @@ class OpenVolume:
         """Requests under way still end; new ones are refused. Repeating it is harmless."""
         if self._closed:
             return
-        self._closed = self._barred = True
+        self._closed = True
         with anyio.CancelScope(shield=True):
             await self._volumes.close(self)
 
-    def _later(self, done: Done, length: int, change: Callable[[], None]) -> None:
-        """A change that cannot simply be made: it gets an error, or waits until somebody else's lock is free, or until
-        it is its turn.
+    def _timed(self, kind: int, length: int, done: Done) -> Done:
+        measured = self._stats.loads
+        return done if measured is None else measured.timed(kind, self._device.vid, length, done)
 
-        :param length: bytes that count for the limit of the volume.
+    def _admit(self, length: int, done: Done, start: Callable[[], None], *, change: bool = True) -> None:
+        """Every request passes here: it is refused, waits for the volume's lock or its limit, or starts.
+
+        :param length: bytes that count against the limit.
         """
         if self._closed:
             done(_closed(), None)
-        elif self.read_only:
-            self._head.refuse("a change", ReadOnlyObject(f"volume {self.info.name} is open read-only"), done)
-        elif self._head.locked:
-            self._barred = False
-            if self.shared.throttle is None:
-                change()
-            else:
-                self.shared.throttle.admit(length, change)
+        elif change and self.read_only:
+            self._device.refuse("a change", ReadOnlyObject(f"volume {self.info.name} is open read-only"), done)
+        elif change and not self._device.locked:
+            self._volumes.spawn(
+                self._volumes.wait_for_lock, self.shared, partial(self._lock_awaited, length, done, start)
+            )
+        elif self.shared.throttle is None:
+            start()
         else:
+            self.shared.throttle.admit(length, start)
 
-            def locked(error: Exception | None) -> None:
-                if error is None and not self._client.patient:
-                    error = VdiLocked(f"volume {self.info.name} was locked by somebody else, and nobody waits any more")
-                if error is None:
-                    self._later(done, length, change)
-                else:
-                    self._head.refuse("a change", error, done)
-
-            self._volumes.spawn(self._volumes.lock_later, self.shared, locked)
+    def _lock_awaited(self, length: int, done: Done, start: Callable[[], None], error: Exception | None) -> None:
+        if error is None and not self._client.patient:
+            error = VdiLocked(f"volume {self.info.name} was locked by another client, and this one has stopped waiting")
+        if error is None:
+            self._admit(length, done, start)
+        else:
+            self._device.refuse("a change", error, done)
 
 
 def _closed() -> InvalidParameters:

@@ -1,7 +1,7 @@
-"""OPEN_VOLUME: clients elsewhere work with open volumes as front ends in this process do (``wire.remote_volumes``).
+"""OPEN_VOLUME: lets remote clients use open volumes as the front ends in this process do (``wire.remote_volumes``).
 
-What such a client has open ends with its connection. It may go on through another sheep and send again what got no
-answer, so whatever has not begun by then is dropped, as for a client of a front end.
+A client's volumes are closed with its connection. The client may then repeat unanswered requests through another
+sheep, so the requests that have not started here are dropped.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ class RemoteOpens:
 
 
 def _is_private(channel: Channel) -> bool:
-    """Nobody else can listen: the client is on this host, or has shown a certificate."""
+    """Whether no third party can listen: the client is on this host, or has shown a certificate."""
     here, there = (address.rpartition(":")[0] for address in (channel.local, channel.remote))
     return channel.identity is not None or here == there
 

@@ -1,4 +1,4 @@
-"""Notes of what an open volume discarded of objects that it shares with snapshots (``discards``)."""
+"""Records the ranges that an open volume has discarded in objects that it shares with snapshots."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Limits of what clients may ask of a volume through this sheep, by whatever protocol.
+"""Per-volume rate limits for all protocols, applied by each sheep to its own clients.
 
-A request that comes too early waits here until its time has come; all others pass at once, and what nobody limits is
-never looked at. A limit is changed under running guests: what waits goes on by the new one.
+A request that exceeds the limit waits in a queue; all others pass at once. A limit can be changed while guests run, and
+the new one applies to the requests that are waiting.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Throttle:
         self._queue.append((now, length, begin))
         self.waits.waiting += 1
         if len(self._queue) == 1:
-            self._spawn(self._work_off)
+            self._spawn(self._drain)
 
     def _early_s(self, now: float) -> float:
         """The next request comes so much too early."""
@@ -75,7 +75,7 @@ class Throttle:
             max(octets, now) + length / rate.bandwidth if rate.bandwidth else now,
         ]
 
-    async def _work_off(self) -> None:
+    async def _drain(self) -> None:
         queue = self._queue
         while queue:
             now = self._now()

@@ -1,6 +1,6 @@
-"""Volumes of which some requests are followed across sheep (``requests.spans``).
+"""Samples requests of front ends for distributed traces (``requests.spans``).
 
-They stand before those that a front end opens while traces are wanted; without traces nothing is in the way.
+The wrapper is put around a volume that is opened while tracing is on. Requests take the same path with and without it.
 """
 
 from __future__ import annotations
