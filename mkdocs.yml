@@ -44,10 +44,15 @@ nav:
       - Encrypt volumes: encryption.md
       - Monitor a cluster: monitoring.md
       - Use the web page: web.md
+      - Troubleshoot: troubleshooting.md
       - Write a plugin: plugins.md
   - Reference:
       - sheep: reference/sheep.md
       - dog: reference/dog.md
+      - Node configuration: reference/configuration.md
+      - Conventions of dog: reference/dog-conventions.md
+      - NBD server: reference/nbd-server.md
+      - S3 and Swift API: reference/object-api.md
       - Durability: durability.md
       - Behaviour under faults: faults.md
       - Recovery: recovery.md
@@ -57,11 +62,14 @@ nav:
       - Wire protocol: reference/wire-protocol.md
       - Data model and placement: reference/data-model.md
       - On-disk formats: reference/on-disk.md
+      - Backup repository format: reference/backup-format.md
       - Plugin API: api.md
       - Glossary: glossary.md
       - Changes: changelog.md
   - Internals:
       - Architecture: architecture.md
+      - NBD front end: internals/nbd-front-end.md
+      - Object service: internals/object-service.md
       - Testing: testing.md
       - Test coverage: requirements.md
       - Contributing: contributing.md

@@ -133,9 +133,7 @@ def test_a_guest_lives_as_documented(cluster: SheepCluster, hosts: list[Host]) -
     cluster.restart(0)
     here.io("read -P 1 0 64k")
 
-    for line in (
-        TEXT.split("## A larger disk")[1].split("```bash\n")[1].split("```")[0].replace("\n  ", " ").splitlines()
-    ):
+    for line in TEXT.split("## Grow a disk")[1].split("```bash\n")[1].split("```")[0].replace("\n  ", " ").splitlines():
         words = shlex.split(line.replace("10809", str(here.sheep.nbd_port)).replace("40G", "40M"))
         if words[0] == "dog":
             cluster.dog(*words[1:])

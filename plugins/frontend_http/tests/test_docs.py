@@ -1,4 +1,4 @@
-"""docs/http.md lists exactly what S3 obeys."""
+"""docs/reference/object-api.md lists exactly what S3 obeys."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 from sheepdog_frontend_http.s3_operations import BODY, HARMLESS, IF_READ, OPERATIONS, SOURCE
 
-TEXT = (Path(__file__).resolve().parents[3] / "docs" / "http.md").read_text()
+TEXT = (Path(__file__).resolve().parents[3] / "docs" / "reference" / "object-api.md").read_text()
 GROUPS = {"body": BODY, "conditions": IF_READ, "source": SOURCE}
 
 

@@ -1,4 +1,4 @@
-"""What a place holds, as it is written there: named by content, compressed, sealed (docs/backup.md has the format).
+"""What a place holds, as it is written there: named by content, compressed, sealed (docs/reference/backup-format.md).
 
 All files but ``config`` and those of ``keys/`` are sealed alike: compressed, and encrypted with a key of their own, by
 which whatever was damaged or exchanged is noticed. The secret behind these keys lies open in ``config`` where nobody

@@ -1,7 +1,7 @@
 """The S3 operations that are implemented, each with the query parameters and headers that it obeys.
 
 A request that carries anything else with a meaning in S3 is refused with 501 before anything is done. So a feature that
-is missing here, or that S3 adds later, cannot be accepted and then ignored. docs/http.md lists this table.
+is missing here, or that S3 adds later, cannot be accepted and then ignored. See docs/reference/object-api.md.
 """
 
 from __future__ import annotations

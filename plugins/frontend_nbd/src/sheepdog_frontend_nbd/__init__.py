@@ -9,7 +9,7 @@ SHEEPDOG_API = (1, 2)
 
 @hookimpl
 def sheepdog_frontend(options: str) -> FrontEnd:
-    """An NBD server; ``options`` as docs/nbd.md tells.
+    """An NBD server; ``options`` as docs/reference/nbd-server.md tells.
 
     :raises ConfigError: the options make no sense.
     """
