@@ -29,6 +29,7 @@ nav:
   - Tutorial:
       - Getting started: getting-started.md
   - How-to guides:
+      - Size a cluster: sizing.md
       - Run a node: sheep.md
       - Manage volumes and nodes: dog.md
       - Choose a cluster driver: cluster-drivers.md
@@ -53,6 +54,7 @@ nav:
       - Conventions of dog: reference/dog-conventions.md
       - NBD server: reference/nbd-server.md
       - S3 and Swift API: reference/object-api.md
+      - Cluster driver options: reference/cluster-drivers.md
       - Durability: durability.md
       - Behaviour under faults: faults.md
       - Recovery: recovery.md
@@ -63,6 +65,7 @@ nav:
       - Data model and placement: reference/data-model.md
       - On-disk formats: reference/on-disk.md
       - Backup repository format: reference/backup-format.md
+      - Plugin hooks, helpers and kits: reference/plugins.md
       - Plugin API: api.md
       - Glossary: glossary.md
       - Changes: changelog.md
@@ -70,6 +73,14 @@ nav:
       - Architecture: architecture.md
       - NBD front end: internals/nbd-front-end.md
       - Object service: internals/object-service.md
+      - Write logs and flushing: internals/write-log.md
+      - Erasure coding: internals/erasure-coding.md
+      - Resync and fencing: internals/consistency.md
+      - Recovery: internals/recovery.md
+      - Checksums: internals/checksums.md
+      - Disk identity: internals/disk-identity.md
+      - Failure detection: internals/failure-detection.md
+      - Cluster drivers: internals/cluster-drivers.md
       - Testing: testing.md
       - Test coverage: requirements.md
       - Contributing: contributing.md

@@ -247,11 +247,11 @@ def test_contracts_are_documented():
 
 
 def test_hooks_are_in_the_guide():
-    """docs/plugins.md names every hook and every kind of plugin."""
+    """docs/reference/plugins.md names every hook and every kind of plugin."""
     from sheepdog import plugins
     from sheepdog.contracts import hookspecs
 
-    guide = (CHECKOUT / "docs" / "plugins.md").read_text()
+    guide = (CHECKOUT / "docs" / "reference" / "plugins.md").read_text()
     for hook in hookspecs.MAKERS + hookspecs.ANNOUNCEMENTS:
         assert f"`{hook}(" in guide, hook
     for kind in plugins.KINDS.values():

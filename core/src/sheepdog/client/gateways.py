@@ -2,7 +2,7 @@
 
 All connections of such a process go to one sheep at a time. When it is left, every older connection is given up as
 well: a change that was sent over one of them and is tried again over a new one must not be made after later changes
-(docs/recovery.md, fencing).
+(docs/internals/consistency.md, "Fencing").
 """
 
 from __future__ import annotations
