@@ -63,6 +63,7 @@ CHAPTERS = {
         "sheepdog.toolkit.pki.server_certificate",
         "sheepdog.model.health",
         "sheepdog.model.sizes",
+        "sheepdog.model.plural",
         "sheepdog.model.http_users",
         "sheepdog.toolkit.httpusers",
     ),

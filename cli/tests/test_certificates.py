@@ -74,15 +74,15 @@ def test_renew(place, capsys):
     [
         (("node", "node.pem"), 3, "node.pem exists already"),
         (("authority",), 3, "authority.pem exists already"),
-        (("client", "c.pem"), 64, "Which vdis?"),
+        (("client", "c.pem"), 64, "Specify the volumes"),
         (("node", "n.pem", "web"), 64, ""),
         (("node", "n.pem", "--days", "0"), 64, "Invalid --days '0': a number from 1 to 7300"),
         (("node", "n.pem", "--name", "x" * 65), 1, "1 to 64 characters, not 65"),
-        (("node", "n.pem", "--authority", "nix"), 1, "There is no authority nix"),
+        (("node", "n.pem", "--authority", "nix"), 1, "The certificate authority nix does not exist"),
         (("node", "n.pem", "--authority", "node.pem"), 1, "the key in node.pem is not that of an authority"),
         (("renew", "authority.pem"), 1, "there is no certificate of a cluster in authority.pem"),
         (("show", "nix"), 1, "cannot read the certificate file nix"),
-        (("show",), 64, "This host has no sheep with a certificate"),
+        (("show",), 64, "this host has no sheep with a certificate"),
     ],
 )
 def test_refused(place, capsys, words, code, said):
@@ -195,5 +195,5 @@ def test_joining(place):
     assert joined == f"tls:cert={place}/two/node.pem,renew={place}/two/authority.pem"
     theirs = Credentials(str(place / "two" / "node.pem"), authority=str(place / "one" / "node.pem"))
     assert theirs.identity is not None and theirs.identity.role is Role.NODE
-    with pytest.raises(ConfigError, match="is the authority of another cluster"):
+    with pytest.raises(ConfigError, match="is the certificate authority of another cluster"):
         certificates.store(config, certificates.new_authority())

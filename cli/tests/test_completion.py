@@ -135,7 +135,7 @@ def test_unknown_shell(tmp_path: Path) -> None:
     done = set_up(tmp_path, "--install-completion", "tcsh")
 
     assert (done.returncode, done.stdout) == (64, "")
-    assert done.stderr == "dog: there is no completion for 'tcsh'; possible: bash, fish, zsh\n"
+    assert done.stderr == "dog: completion is not available for 'tcsh'; supported shells: bash, fish, zsh\n"
     assert list(tmp_path.iterdir()) == []
 
 

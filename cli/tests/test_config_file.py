@@ -80,7 +80,8 @@ def test_every_option(option: Option, tmp_path: Path) -> None:
     """Each option can stand in the file, and means there what it means on the command line."""
     if option.name in COMMAND_LINE_ONLY:
         assert (
-            run(f"{option.name} = true", tmp_path) == f"sheep.toml:1: {option.name}: stands only on the command line\n"
+            run(f"{option.name} = true", tmp_path)
+            == f"sheep.toml:1: {option.name}: is allowed only on the command line\n"
         )
         return
     setting, *arguments = SAME[option.name] if option.argument else ("true", "")
@@ -162,7 +163,7 @@ def test_as_people_save_it(tmp_path: Path, encoding: str, end: str) -> None:
 
     assert config(good.encode(encoding), tmp_path).base == "/srv/müller"
     assert run(f"{good}zone = true{end}".encode(encoding), tmp_path) == (
-        "sheep.toml:4: zone: wants a whole number without quotes, not true\n"
+        "sheep.toml:4: zone: expects an integer without quotes, not true\n"
     )
 
 
@@ -208,35 +209,38 @@ def test_front_ends(tmp_path: Path) -> None:
         ),
         (
             "[log]\nlevel = 'err'\nport = 7001",
-            "3: log.port: is no key of this table; the option stands in the file above [log]",
+            "3: log.port: is not a key of this table; put the option in the file above [log]",
         ),
-        ("port = '7001'", "1: port: wants a whole number without quotes, not the text '7001'"),
-        ("port =\u00a01", "1: Invalid value at column 7; TOML wants plain blanks and quotes, not NO-BREAK SPACE"),
+        ("port = '7001'", "1: port: expects an integer without quotes, not the string '7001'"),
+        ("port =\u00a01", "1: Invalid value at column 7; TOML requires plain spaces and quotes, not NO-BREAK SPACE"),
         ("port = 70000", "1: port: Invalid port number '70000'"),
-        ("cluster = 5", "1: cluster: wants text in quotes, not the number 5"),
-        ("cluster = ['local']", "1: cluster: wants text in quotes, not an array"),
-        ("gateway = 'yes'", "1: gateway: wants true or false, not the text 'yes'"),
-        ("nbd = 1.5", "1: nbd: wants text in quotes, or an array of them, not the number 1.5"),
-        ("log = 5", "1: log: wants a table or text in quotes, not the number 5"),
-        ("[journal]\nsize = '64M'\nskip = 1", "3: journal.skip: wants true or false, not the number 1"),
+        ("cluster = 5", "1: cluster: expects a quoted string, not the number 5"),
+        ("cluster = ['local']", "1: cluster: expects a quoted string, not an array"),
+        ("gateway = 'yes'", "1: gateway: expects true or false, not the string 'yes'"),
+        ("nbd = 1.5", "1: nbd: expects a quoted string, or an array of them, not the number 1.5"),
+        ("log = 5", "1: log: expects a table or a quoted string, not the number 5"),
+        ("[journal]\nsize = '64M'\nskip = 1", "3: journal.skip: expects true or false, not the number 1"),
         (
             "scrub.interval = 2020-01-01",
-            "1: scrub.interval: wants text in quotes or a whole number, not a date or time",
+            "1: scrub.interval: expects a quoted string or an integer, not a date or time",
         ),
-        ("log.dir = '/a,b'", "1: log.dir: cannot have a comma"),
+        ("log.dir = '/a,b'", "1: log.dir: cannot contain a comma"),
         ("journal = {}", "1: journal: you must specify size for journal"),
         ("pidfile = '''\na\\u0000'''\ncluster = \"a\\u0000\"", "3: cluster: has a NUL character"),
-        ("directory = ''", "1: directory: wants a directory as text in quotes, not an empty text"),
+        ("directory = ''", "1: directory: expects a directory as a quoted string, not an empty string"),
         (
             "directory = '/a,/b'",
-            "1: directory: the name of a directory cannot have a comma; disks = [...] takes several",
+            "1: directory: a directory name cannot contain a comma; use disks = [...] for several",
         ),
-        ("disks = '/a'", '1: disks: wants an array of directories, as in ["/disk1", "/disk2"], not the text \'/a\''),
-        ("disks = ['/a']", "1: disks: directory is missing, where the sheep keeps what it knows of the cluster"),
+        (
+            "disks = '/a'",
+            '1: disks: expects an array of directories, as in ["/disk1", "/disk2"], not the string \'/a\'',
+        ),
+        ("disks = ['/a']", "1: disks: directory is missing; it names the directory for the sheep's cluster state"),
         ("vnodes = 3\ngateway = true", "2: gateway: Options '-g' and '-V' can not be both specified"),
         (
             "port = 1\ncluster = local\n",
-            '2: Invalid value at column 11; text stands in quotes, as in cluster = "local"',
+            '2: Invalid value at column 11; strings must be quoted, as in cluster = "local"',
         ),
     ],
 )
@@ -265,13 +269,13 @@ def test_unreadable(tmp_path: Path) -> None:
         with standard_streams(b"") as (_, err), pytest.raises(sheep.BadUsage):
             sheep.parse(["sheep", "--config", f"{tmp_path}/{name}"])
         assert err.getvalue().decode() == f"cannot read the configuration file {tmp_path}/{name}: {reason}\n"
-    assert "too many brackets" in str(run("port = " + "[" * 100_000, tmp_path))
+    assert "nested too deeply" in str(run("port = " + "[" * 100_000, tmp_path))
 
 
 def test_conflict_with_the_file(tmp_path: Path) -> None:
     """Who is told of an option that the command line does not have learns where it is."""
     assert run("gateway = true", tmp_path, "-V", "3") == (
-        "Options '-g' and '-V' can not be both specified\n(the options in sheep.toml count, too)\n"
+        "Options '-g' and '-V' can not be both specified\n(the options in sheep.toml also apply)\n"
     )
 
 

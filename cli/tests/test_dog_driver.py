@@ -67,7 +67,7 @@ def test_no_session() -> None:
 
 @pytest.mark.parametrize(
     ("result", "words"),
-    [(0x05, "cannot tell about its cluster driver"), (0x01, "Failed to get the state of the cluster driver: ")],
+    [(0x05, "cannot report on its cluster driver"), (0x01, "Failed to get the state of the cluster driver: ")],
 )
 def test_refused(result: int, words: str) -> None:
     """An original sheep answers that it does not know the question; dog says what that means."""
@@ -84,4 +84,4 @@ def test_nonsense(body: bytes) -> None:
     cluster.table[0xD2] = lambda header, data: (0, body, b"")
     outcome = cluster.dog("cluster", "driver")
 
-    assert outcome.code == 1 and "not understood" in outcome.stderr
+    assert outcome.code == 1 and "invalid cluster driver status" in outcome.stderr

@@ -62,7 +62,7 @@ def test_text() -> None:
         "Finished:       never",
         "Objects:        30 of 40 (75.0%), 3.0 MB",
         "Rate:           32 MB/s at most",
-        "Next:           only when asked for",
+        "Next:           only on request",
         "Unknown:        5",
         "Found:          3",
         "Repaired:       1",
@@ -92,7 +92,8 @@ def test_json() -> None:
 
 
 @pytest.mark.parametrize(
-    ("result", "code", "words"), [(0x05, 1, "does not scrub"), (0x8B, 1, "is a gateway"), (0x06, 1, "System error")]
+    ("result", "code", "words"),
+    [(0x05, 1, "does not support scrubbing"), (0x8B, 1, "is a gateway"), (0x06, 1, "System error")],
 )
 def test_refused(result: int, code: int, words: str) -> None:
     """A sheep that cannot, a gateway, and any other refusal are told apart."""

@@ -203,7 +203,7 @@ def test_comma_between_thousands() -> None:
     outcome = dog("vdi", "resize", "v", "1,500G")
 
     assert outcome.code == 64
-    assert outcome.stderr.endswith("\nA comma begins a fraction (1,5T); there is nothing between thousands.\n")
+    assert outcome.stderr.endswith("\nA comma is a decimal separator (1,5T); thousands separators are not allowed.\n")
 
 
 @pytest.mark.parametrize(("words", "size"), [(["+1G"], GiB + 4 * MiB), (["+1", "GB"], GiB + 4 * MiB), (["1G"], GiB)])

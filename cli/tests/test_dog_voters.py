@@ -18,7 +18,7 @@ OLD, NEW = "10.0.0.3:7100", "10.0.0.4:7100"
             ("add-voter", NEW),
             [None, NEW],
             "10.0.0.1:7100, 10.0.0.4:7100",
-            "Add one more: 2 voters survive no more losses than 1.\n",
+            "Add one more: 2 voters tolerate no more failures than 1.\n",
         ),
     ],
 )
@@ -43,8 +43,8 @@ def test_done(words, sent, voters, more) -> None:
     ("answer", "code", "words"),
     [
         ((0, cbor2.dumps({"error": "no sheep answers at x"}), b""), 2, "no sheep answers at x"),
-        ((0, b"\xff", b""), 2, "not understood"),
-        ((0x05, b"", b""), 1, "an original one, or an older one"),
+        ((0, b"\xff", b""), 2, "invalid response"),
+        ((0x05, b"", b""), 1, "the original Sheepdog or an older release"),
         ((0x01, b"", b""), 1, "Failed to {verb} the voter: "),
     ],
 )

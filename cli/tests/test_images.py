@@ -69,7 +69,7 @@ def test_chunks_of_a_file(tmp_path: Path) -> None:
         ]
         assert content.read(64 * KiB, 64 * KiB)[6 * KiB :][:4] == b"data"
         file.truncate(980 * KiB)
-        with pytest.raises(CannotRead, match="shorter"):
+        with pytest.raises(CannotRead, match="truncated"):
             content.read(960 * KiB, 40 * KiB)
 
 

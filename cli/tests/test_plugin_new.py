@@ -69,9 +69,9 @@ def test_names_are_understood(typed: str, here: Path) -> None:
     [
         (["stor", "x"], 64, "There is no kind of plugin called 'stor'; did you mean store?"),
         (["nfs", "x"], 64, "The kinds are cluster, store, redundancy, transport, frontend, observer"),
-        (["front-end"], 64, "What is the plugin to be called? For example: dog plugin new frontend mystore"),
-        (["store", "schäfchen"], 64, "A plugin cannot be called 'schäfchen': "),
-        (["store", "--", "-"], 64, "A plugin cannot be called '-': "),
+        (["front-end"], 64, "Specify a name for the plugin, for example: dog plugin new frontend mystore"),
+        (["store", "schäfchen"], 64, "Invalid plugin name 'schäfchen': "),
+        (["store", "--", "-"], 64, "Invalid plugin name '-': "),
         (["store", "plain"], 3, "sheepdog-store-plain has a store plugin plain already; choose another name"),
         (["cluster", "zk"], 3, "already; choose another name"),
         (["store", "x", "full"], 3, "full exists already; name another directory: dog plugin new store x DIRECTORY"),

@@ -34,7 +34,7 @@ def test_odd_paths() -> None:
 
 def test_relative_paths() -> None:
     """A unit has no current directory."""
-    with pytest.raises(ValueError, match=r"absolute paths, and 'sheep.toml' is none"):
+    with pytest.raises(ValueError, match=r"absolute paths, and 'sheep.toml' is not one"):
         unit_text("/bin/sheep", "sheep.toml", user=False)
 
 

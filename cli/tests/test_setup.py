@@ -92,8 +92,8 @@ def test_secret_is_private(tmp_path) -> None:
     ("text", "words"),
     [
         ("", "has no settings; restore it"),
-        ("port = 7000\n", "was not made by 'sheep init'.*bindaddr"),
-        ("port =\n", "is not understood: .*line 1"),
+        ("port = 7000\n", "was not created by 'sheep init'.*bindaddr"),
+        ("port =\n", "is invalid: .*line 1"),
     ],
 )
 def test_foreign_configuration(tmp_path, text, words) -> None:
@@ -119,7 +119,7 @@ def test_defaults(host) -> None:
 def test_several_addresses(host, monkeypatch) -> None:
     """Which of several is the storage network only the operator knows: it is asked, or the option is named."""
     monkeypatch.setattr(choices, "own_addresses", lambda: [HERE, "127.0.0.2"])
-    with pytest.raises(ConfigError, match=r"\(127.0.0.1, 127.0.0.2\): say it with --address"):
+    with pytest.raises(ConfigError, match=r"\(127.0.0.1, 127.0.0.2\): specify it with --address"):
         choices.choose(Given(), Questions(False))
 
     settings = choices.choose(Given(), typed(monkeypatch, "", "127.0.0.2", "", ""))
@@ -135,26 +135,26 @@ def test_asked_again(host, monkeypatch, capsys) -> None:
     assert (settings.address, settings.directory) == (HERE, str(host / "mine"))
     assert settings.disks == (f"{host}/a", f"{host}/b")
     said = capsys.readouterr().out
-    assert "192.0.2.7 is no address of this host; it has" in said and "is it mounted?" in said
+    assert "192.0.2.7 is not an address of this host; it has" in said and "is it mounted?" in said
 
 
 def test_nobody_answers(host, monkeypatch) -> None:
     """The end of the input is no consent."""
     monkeypatch.setattr(choices, "own_addresses", lambda: [HERE])
 
-    with pytest.raises(ConfigError, match="no answer; say it with --address"):
+    with pytest.raises(ConfigError, match="no answer; specify it with --address"):
         choices.choose(Given(), typed(monkeypatch))
 
 
 @pytest.mark.parametrize(
     ("values", "disks", "words"),
     [
-        ({"address": "192.0.2.7"}, [], "no address of this host"),
-        ({"address": "no such name"}, [], "is no address, and no name"),
-        ({"address": "0.0.0.0"}, [], "no address of this host"),
+        ({"address": "192.0.2.7"}, [], "not an address of this host"),
+        ({"address": "no such name"}, [], "is not an address or a resolvable host name"),
+        ({"address": "0.0.0.0"}, [], "not an address of this host"),
         ({"port": "70000"}, [], "invalid --port '70000'"),
         ({"zone": "x"}, [], "invalid --zone 'x'"),
-        ({"directory": "/a,/b"}, [], "has a comma"),
+        ({"directory": "/a,/b"}, [], "contains a comma"),
         ({"directory": ""}, [], "is empty"),
         ({"directory": "/x"}, ["/nosuch/disk"], "is it mounted"),
         ({"directory": "/x"}, ["/srv", "/srv/"], "named twice"),
@@ -174,11 +174,11 @@ def test_taken(host) -> None:
     (host / "data" / "epoch" / "00000001").touch()
     with socket.create_server((HERE, 0)) as other:
         port = str(other.getsockname()[1])
-        with pytest.raises(ConfigError, match=f"listens at {HERE}:{port}; say another --port"):
+        with pytest.raises(ConfigError, match=f"listens at {HERE}:{port}; choose another --port"):
             choices.choose(Given({"address": HERE, "port": port}), Questions(False))
         assert addresses.free_port(HERE, int(port)) != int(port)
 
-    with pytest.raises(ConfigError, match="has the data of a sheep"):
+    with pytest.raises(ConfigError, match="contains the data of a former cluster member"):
         choices.choose(Given({"address": HERE}), Questions(False))
 
 
@@ -194,7 +194,7 @@ def test_raft_on_each_host() -> None:
     assert driver.lasting(first) == f"{first},self=none,listen=10.0.0.1:7100"
     assert shared == "raft:10.0.0.1:7100,10.0.0.2:7100,timeout=3000"
     assert driver.joining(shared, "10.0.0.2", "/s") == "raft:10.0.0.1:7100,timeout=3000,password-file=/s"
-    with pytest.raises(ConfigError, match="this very host"):
+    with pytest.raises(ConfigError, match="this host"):
         driver.joining("raft:10.0.0.1:7100", "10.0.0.1", "/s")
 
 
@@ -229,13 +229,13 @@ def test_help(monkeypatch, capsys, verb) -> None:
     ("words", "code", "said"),
     [
         (("init", "--nosuch"), 64, "unrecognized option '--nosuch'"),
-        (("init", "--yes", "/srv/x"), 1, "'/srv/x' is not understood; a directory is named with --directory"),
+        (("init", "--yes", "/srv/x"), 1, "unexpected argument '/srv/x'; use --directory to specify a directory"),
         (("init", "--address", HERE, "--driver", "nosuch"), 1, "no cluster plugin 'nosuch'"),
-        (("init", "--address", HERE, "--driver", "raft:10.0.0.1:7100"), 1, "say raft or raft:PORT"),
+        (("init", "--address", HERE, "--driver", "raft:10.0.0.1:7100"), 1, "use raft or raft:PORT"),
         (("init", "--address", HERE, "--copies", "0"), 1, "invalid number of copies '0'"),
-        (("init", "--show-token"), 1, "this host is no member"),
-        (("join",), 1, "which cluster?"),
-        (("join", "rubbish"), 1, "that is no token"),
+        (("init", "--show-token"), 1, "this host is not in a cluster"),
+        (("join",), 1, "a token is required:"),
+        (("join", "rubbish"), 1, "that is not a token"),
     ],
 )
 def test_wrong_use(host, monkeypatch, capsys, words, code, said) -> None:
@@ -263,14 +263,14 @@ def test_directory_of_that_name(host, monkeypatch, capsys) -> None:
     (host / "init" / "obj").mkdir(parents=True)
 
     assert run(monkeypatch, "init") == 1
-    assert "say ./init for the directory" in capsys.readouterr().err
+    assert "use ./init for the directory" in capsys.readouterr().err
     assert parse(["sheep", "./init"])[0].base == "./init"
 
 
 @pytest.mark.parametrize(
     ("unfinished", "words", "said"),
     [
-        ("", (), "has a sheep already"),
+        ("", (), "already has a sheep"),
         ("join", (), "'sheep join' was interrupted here"),
         ("init", ("--port", "7009"), "chose the port 7008"),
     ],

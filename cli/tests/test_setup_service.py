@@ -73,7 +73,7 @@ def test_background(programs, monkeypatch, tmp_path) -> None:
     start_in_background("/srv/sheep.toml")
     assert programs(sheep=1) == ["sheep --config /srv/sheep.toml"]
 
-    with pytest.raises(ConfigError, match="does not start"):
+    with pytest.raises(ConfigError, match="did not start"):
         start_in_background("/srv/sheep.toml")
 
 
@@ -97,11 +97,11 @@ def test_user_of_its_own(programs, capsys) -> None:
         config = str(base / "sheepdog" / "sheep.toml")
         settings = Settings("raft:a:1", "127.0.0.1", 7000, str(base / "data"))
         for changed, path, program, user, why in (
-            ({}, str(base / "sheep.toml"), "/bin/true", "nobody", "not in a directory of its own"),
-            ({"directory": name}, config, "/bin/true", "nobody", "has files of another user"),
+            ({}, str(base / "sheep.toml"), "/bin/true", "nobody", "not in a dedicated directory"),
+            ({"directory": name}, config, "/bin/true", "nobody", "contains files of another user"),
             ({"cluster": "corosync"}, config, "/bin/true", "nobody", "its cluster driver"),
             ({}, config, "/bin/false", "nobody", "cannot run /bin/false"),
-            ({}, config, "/bin/true", "no-such-user", "useradd cannot make"),
+            ({}, config, "/bin/true", "no-such-user", "useradd cannot create"),
         ):
             assert account.prepare(replace(settings, **changed), path, program, user) is None
             assert why in capsys.readouterr().out

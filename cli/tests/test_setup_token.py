@@ -52,8 +52,8 @@ def test_mistyped() -> None:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("", "no token.*show-token"),
-        ("10.0.0.1:7000", "no token"),
+        ("", "not a token.*show-token"),
+        ("10.0.0.1:7000", "not a token"),
         (f"{str(TOKEN)[:30]}…", "has no '…'"),
         (f"{TOKEN}AAAA", "too many"),
     ],

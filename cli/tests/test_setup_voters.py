@@ -114,7 +114,7 @@ def test_join_waits(cluster: BusyCluster, capsys, trouble: dict) -> None:
     vars(cluster).update(trouble)
 
     assert (join(), cluster.voters) == (0, RAFT)
-    assert "The cluster has 3 hosts. It goes on when any one of them fails." in capsys.readouterr().out
+    assert "The cluster has 3 hosts. It tolerates the failure of 1 host." in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(

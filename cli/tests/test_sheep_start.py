@@ -210,9 +210,7 @@ def test_full_disk_gets_no_log(
         root_logger.info("three")
     root_logger.info("four")
 
-    assert (
-        tmp_path / "sheep.log"
-    ).read_text() == "one\n(2 lines are missing here, there was no space for them)\nfour\n"
+    assert (tmp_path / "sheep.log").read_text() == "one\n(2 lines are missing here, because the disk was full)\nfour\n"
     assert capfd.readouterr().err == ""
 
 

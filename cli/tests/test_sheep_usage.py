@@ -16,7 +16,7 @@ SUFFIXES = (
     "You may use B, K, M, G, T or P suffixes for bytes, kilobytes, megabytes, gigabytes, terabytes and petabytes.\n"
 )
 U32 = 4294967295
-BOTH_VNODES = "Options '--disk-vnodes' and '-V' can not be both specified: the sizes of disks decide\n"
+BOTH_VNODES = "Options '--disk-vnodes' and '-V' can not be both specified: disk sizes determine the vnodes\n"
 
 
 def run(*words: str) -> tuple[int, str, str]:
@@ -130,7 +130,10 @@ def test_first_wins() -> None:
         (["-R", "max=1,foo=2"], "invalid option foo=2\n"),
         (["--scrub", "often"], "invalid option often\n"),
         (["--scrub", "rate=0"], "Invalid rate '0': must be an integer between 1 and 100000 (MB/s)\n"),
-        (["--scrub", "interval=1w"], "Invalid interval '1w': must be an integer, with s, m, h or d behind it\n"),
+        (
+            ["--scrub", "interval=1w"],
+            "Invalid interval '1w': must be an integer with an optional suffix s, m, h or d\n",
+        ),
         (["-w", "size=100"], "invalid option size=100\n"),
         (["-l", "color=red"], "invalid option color=red\n"),
         (["-l", "format=xml"], "invalid log format: xml\nvalid options are:\n\tdefault\n\tserver\n\tjson\n"),

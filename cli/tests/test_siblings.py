@@ -67,9 +67,12 @@ def test_configuration_file(tmp_path, capsys) -> None:
     assert (config.base, config.others) == ("/disk1", (f"{tmp_path}/disk2",))
 
     for text, said in (
-        ('directory = ["/disk1", "/disk2"]\n', ":1: directory: several directories are for several sheep"),
-        ('processes = true\ndirectory = ["/a", "/b"]\ndisks = ["/c"]\n', ":3: disks: cannot tell which of the sheep"),
-        ('processes = true\ndirectory = ["/a", 5]\n', ":2: directory: wants a directory as text in quotes"),
+        ('directory = ["/disk1", "/disk2"]\n', ":1: directory: several directories need one sheep"),
+        (
+            'processes = true\ndirectory = ["/a", "/b"]\ndisks = ["/c"]\n',
+            ":3: disks: cannot be assigned to one of several sheep",
+        ),
+        ('processes = true\ndirectory = ["/a", 5]\n', ":2: directory: expects a directory as a quoted string"),
     ):
         file.write_text(text)
         with pytest.raises(sheep.BadUsage):

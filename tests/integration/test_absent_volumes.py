@@ -68,7 +68,7 @@ def test_a_dead_node(fresh_cluster: Start) -> None:
     marked = sorted(line.split()[1] for line in listed.stdout.decode().splitlines() if line.startswith("!"))
     assert marked == away
     assert (
-        f"{away[0]} (vid={vids[away[0]]:x}) is on nodes that are away: {cluster.address(1)}" in listed.stderr.decode()
+        f"{away[0]} (vid={vids[away[0]]:x}) is on nodes that are down: {cluster.address(1)}" in listed.stderr.decode()
     )
     assert {row["name"]: row["state"] for row in json.loads(cluster.dog("vdi", "list", "--json").stdout)} == {
         name: "unavailable" if name in away else "available" for name in contents

@@ -53,7 +53,7 @@ def test_there_and_back(cluster, tmp_path):
     assert read_all(cluster, "copy") == read_all(cluster, "web-a")
     out(cluster, "backup", "restore", place, "web-a", "--as", "older", "--at", first["id"])
     assert read(cluster, "older", 40 * MiB, MiB) == pattern(2, MiB)
-    assert "db exists, and is not replaced" in refused(cluster, 3, "backup", "restore", place, "db")
+    assert "db exists, and was not replaced" in refused(cluster, 3, "backup", "restore", place, "db")
     copy, source = (vdis(cluster, name=name, snapshot=False)[0] for name in ("copy", "web-a"))
     assert [copy[key] for key in ("size", "redundancy", "labels")] == [
         source[key] for key in ("size", "redundancy", "labels")
@@ -115,8 +115,8 @@ def test_killed_restoration(cluster, tmp_path):
     states.close()
     why = refused(cluster, 1, "vdi", "read", "half")
     assert f"half is being restored from backup {begun} of r in the place " in why
-    assert "so it is not saved" in refused(cluster, 1, "backup", "run", place, "half", "r")
-    assert "Go on with that, or remove what is there" in refused(
+    assert "so it was not saved" in refused(cluster, 1, "backup", "run", place, "half", "r")
+    assert "Resume that operation, or delete the incomplete volume" in refused(
         cluster, 3, "backup", "restore", place, "r", "--as", "half"
     )
     out(cluster, "backup", "restore", place, "r", "--as", "half", "--at", begun)
@@ -135,14 +135,14 @@ def test_lost_cluster(cluster, start_cluster, tmp_path):
     first = json.loads(out(cluster, "backup", "run", place, "guest*", "--json", *options))["id"]
     write(cluster, "guest0", 0, pattern(9, MiB))
     out(cluster, "backup", "run", place, "guest*", *options)
-    assert "There is no terminal to ask for the passphrase" in refused(cluster, 64, "backup", "list", place)
+    assert "There is no terminal to prompt for the passphrase" in refused(cluster, 64, "backup", "list", place)
     assert [vdi["name"] for vdi in json.loads(out(cluster, "backup", "list", place, "--json", *options))] == names
 
     new = start_cluster(2, redundancy="2")
     new.format()
     out(new, "vdi", "create", "guest4", "4M")
     why = refused(new, 3, "backup", "restore", place, "--all", "--at", first, *options)
-    assert why == "guest4 exists, and is not replaced\n"
+    assert why == "guest4 exists, and was not replaced\n"
     for number, name in enumerate(names[:4]):
         assert read_all(new, name) == bytes(4 * MiB) + pattern(number, MiB) + bytes(11 * MiB)
     other = tmp_path / "other"
@@ -168,14 +168,14 @@ def test_damage_and_retention(cluster, tmp_path):
     newest = max(pieces(place), key=lambda file: file.stat().st_mtime)
     newest.write_bytes(newest.read_bytes()[:-100])
     why = refused(cluster, 1, "backup", "check", str(place), "--read-all")
-    assert ": lost are bytes 8388608 to 12582911\n" in why
+    assert ": bytes 8388608 to 12582911 are lost\n" in why
     why = refused(cluster, 1, "backup", "restore", str(place), "d", "--as", "rest")
     assert "bytes 8388608 to 12582911 of d are lost" in why
-    assert "With --damaged-as-zeros the rest" in why
+    assert "Use --damaged-as-zeros to restore the rest" in why
     why = refused(cluster, 1, "backup", "restore", str(place), "d", "--as", "rest", "--damaged-as-zeros")
     assert why == "rest: bytes 8388608 to 12582911 are zeros, because the backup is damaged there\n"
     assert read_all(cluster, "rest") == pattern(1, 12 * MiB)[: 8 * MiB] + bytes(8 * MiB)
-    assert "Say what to keep" in refused(cluster, 64, "backup", "forget", str(place), "d")
+    assert "Specify what to keep" in refused(cluster, 64, "backup", "forget", str(place), "d")
     out(cluster, "backup", "forget", str(place), "d", "--all")
     assert pieces(place) == []
 
@@ -207,7 +207,7 @@ def test_s3_and_a_killed_sheep(start_cluster, monkeypatch):
     assert json.loads(out(cluster, "backup", "run", *place, "--last", "1", "--json"))["read"] == 4 * MiB
     out(cluster, "backup", "restore", *place, "v", "--as", "w")
     assert read_all(cluster, "w", node=1) == read_all(cluster, "v", node=1)
-    assert "25 pieces are sound" in out(cluster, "backup", "check", *place, "--read-all")
+    assert "25 chunks: intact" in out(cluster, "backup", "check", *place, "--read-all")
 
 
 def test_every_kind_of_volume(cluster, tmp_path):

@@ -237,7 +237,7 @@ def test_what_is_in_use(cluster: SheepCluster) -> None:
     cluster.dog("vdi", "snapshot", "-s", "good", "used")
     with nbd(cluster, "used", node=1) as disk:
         disk.write(0, b"new!")
-        where = f" at node {cluster.sheep[1].address}. Try -f to "
+        where = f" at node {cluster.sheep[1].address}. Use -f to "
         for words in (("delete", "used"), ("delete", "-m", "1", "used"), ("rollback", "-s", "good", "used")):
             refused = cluster.dog("vdi", *words, check=False, input=b"yes\n")
             assert (refused.returncode, refused.stdout) == (1, b""), "nor is anything asked"

@@ -87,7 +87,7 @@ def test_guests_see_what_disks_do_not(cluster, tmp_path, secret):
         "--verify=crc32c", "--randseed=7", cwd=tmp_path,
     )  # fmt: skip
 
-    assert "Whoever loses the passphrase" in said
+    assert "If you lose the passphrase" in said
     (listed,) = json.loads(cluster.dog("vdi", "list", "vm", "--json").stdout)
     assert (listed["encrypted"], listed["size"], listed["used"]) == (True, 48 * MiB, 4 * 4 * MiB)
     plain = cluster.dog("vdi", "read", "vm", *secret).stdout
@@ -179,7 +179,7 @@ def test_snapshots_and_sizes(cluster, tmp_path, secret):
         client.go("child")
         assert client.read(21 * MiB - 512, 512) == bytes(512)
     assert dog("vdi", "check", "child").returncode == 0
-    assert b"would lose its keys" in dog("benchmark", "io", "-f", "child", check=False).stderr
+    assert b"would overwrite its keys" in dog("benchmark", "io", "-f", "child", check=False).stderr
 
 
 def test_keys(cluster, tmp_path, secret):

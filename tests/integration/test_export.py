@@ -164,7 +164,7 @@ def test_files_that_exist(cluster, tmp_path):
     assert link.is_symlink()
     assert "it is a directory" in refused(cluster, 1, "v", str(tmp_path))
     assert "No such file or directory" in refused(cluster, 2, "-f", "v", str(tmp_path / "none" / "disk"))
-    assert "no ova files are written" in refused(cluster, 1, "v", str(tmp_path / "disk.ova"))
+    assert "cannot write ova files" in refused(cluster, 1, "v", str(tmp_path / "disk.ova"))
     assert "No VDI found" in refused(cluster, 1, "none", str(tmp_path / "none.img"))
     assert sorted(os.listdir(tmp_path)) == ["disk.img", "link"]
 
@@ -178,7 +178,7 @@ def test_full_disk(cluster, tmp_path, name):
         path.write_text("old")
         new = refused(cluster, 1, "v", str(small.place / f"new-{name}"))
         assert "it may need 16 MB, and " in new
-        assert "-f tries it all the same" in new
+        assert "-f to try anyway" in new
 
         assert "No space left on device" in refused(cluster, 2, "-f", "v", str(path))
         assert path.read_text() == "old"

@@ -116,7 +116,7 @@ def test_three_hosts_and_one_more(hosts: Hosts, boot_image: Path, tmp_path: Path
     token = hosts.done(0, "sheep", "init", *hosts.place(0)).split("sheep join ")[1].split()[0]
     two = hosts.done(1, "sheep", "join", token, *hosts.place(1))
     three = hosts.done(2, "sheep", "join", "-", *hosts.place(2), typed=token.encode())
-    assert "until a third one has joined" in two and "any one of them fails" in three
+    assert "Until a third host joins" in two and "tolerates the failure of 1 host." in three
     hosts.done(0, "dog", "vdi", "create", "web", "64M")
     (hosts.base / "disk.img").write_bytes(IMAGE)
     image, volume = str(hosts.base / "disk.img"), "nbd://127.0.0.1:10809/web"
@@ -135,7 +135,7 @@ def test_three_hosts_and_one_more(hosts: Hosts, boot_image: Path, tmp_path: Path
 
 def _lose_and_replace_the_first(hosts: Hosts) -> None:
     hosts.kill(0)
-    lost = f"{hosts.wires.host(0)}:7000 is gone since"
+    lost = f"{hosts.wires.host(0)}:7000 has been down since"
     wait_until(lambda: lost in hosts.run(1, "dog", "cluster", "health").stdout.decode(), lost, timeout_s=60)
     degraded = hosts.run(1, "dog", "cluster", "health").returncode
     read = hosts.run(2, "dog", "vdi", "read", "web", "0", str(len(IMAGE))).stdout
@@ -148,7 +148,7 @@ def _lose_and_replace_the_first(hosts: Hosts) -> None:
 
     assert degraded == 1 and read == IMAGE
     assert hosts.run(3, "dog", "vdi", "read", "web", "0", str(len(IMAGE))).stdout == IMAGE
-    assert "has 3 hosts" in four and "any one of them fails" in four
+    assert "has 3 hosts" in four and "tolerates the failure of 1 host." in four
     assert "follower" in again and all(f"{hosts.wires.host(host)}:7100" in again for host in (1, 2, 3))
 
 
@@ -162,8 +162,8 @@ def test_goes_on(hosts: Hosts) -> None:
     done = hosts.done(0, "sheep", "init")
     refused = hosts.run(0, "sheep", "init")
 
-    assert failed.returncode == 1 and f"cannot make {place}: File exists" in failed.stderr.decode()
-    assert "Going on with" in done and hosts.done(0, "sheep", "init", "--show-token").strip() in done
+    assert failed.returncode == 1 and f"cannot create {place}: File exists" in failed.stderr.decode()
+    assert "Resuming with" in done and hosts.done(0, "sheep", "init", "--show-token").strip() in done
     assert (hosts.base / "0.etc" / "secret").read_bytes() == secret
-    assert refused.returncode == 1 and b"has a sheep already" in refused.stderr
+    assert refused.returncode == 1 and b"already has a sheep" in refused.stderr
     assert hosts.run(0, "dog", "cluster", "health").returncode == 0

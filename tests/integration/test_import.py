@@ -159,12 +159,12 @@ def test_what_is_no_image(cluster, raw, tmp_path):
     assert said(archive.getvalue()).startswith("it is a tar archive")
     assert said(gzip.compress(archive.getvalue())).startswith("it is a tar archive")
     assert said(b"\n<!DOCTYPE html>\n<title>Downloads").startswith("it is a web page")
-    assert said(gzip.compress(DISK)[:-MiB]).endswith("the gzip data end too early: the file is not complete\n")
-    assert "the xz data are damaged" in said(lzma.compress(DISK)[: 3 * MiB] + bytes(2 * MiB))
+    assert said(gzip.compress(DISK)[:-MiB]).endswith("the gzip data ends too early: the file is incomplete\n")
+    assert "the xz data is damaged" in said(lzma.compress(DISK)[: 3 * MiB] + bytes(2 * MiB))
     assert "No such file" in refused(cluster, 1, str(tmp_path / "none"), "x")
     assert "it is a directory" in refused(cluster, 1, str(tmp_path), "x")
     assert f"Perhaps you mean: dog vdi import {raw} NAME" in refused(cluster, 1, "x", str(raw))
-    assert "Say how the new VDI shall be called" in refused(cluster, 64, str(raw))
+    assert "Specify a name for the new VDI" in refused(cluster, 64, str(raw))
 
 
 @needs_qemu
@@ -177,7 +177,7 @@ def test_images_that_need_others(cluster, raw, tmp_path):
         ["qemu-img", "convert", "-O", "vmdk", "-o", "subformat=monolithicFlat", str(raw), str(flat)], check=True
     )
 
-    assert f"it is not whole without {raw}. --linked" in refused(cluster, 1, str(top), "x")
+    assert f"it depends on {raw}. Use --linked" in refused(cluster, 1, str(top), "x")
     assert "flat-flat.vmdk. --linked" in refused(cluster, 1, str(flat), "x")
     for path in (top, flat):
         cluster.dog("vdi", "import", "--linked", str(path), path.name)
@@ -193,7 +193,7 @@ def test_half_a_download(cluster, raw, tmp_path, kind):
     os.truncate(path, 3 * MiB)
 
     said = refused(cluster, 1, str(path), "x")
-    assert "part of it" in said or "truncated" in said
+    assert "part of it" in said or "incomplete" in said or "truncated" in said
 
 
 def test_without_qemu(cluster, tmp_path, monkeypatch):
@@ -224,7 +224,7 @@ def test_downloads(cluster):
         said = refused(cluster, 1, f"http://user:secret@{server.address}/none?token=secret", "x")
         assert said == f"Failed to import http://{server.address}/none: the server answers 404 Not Found\n"
         server.parts = False
-        assert "the server does not send the rest" in refused(cluster, 1, server.url, "x")
+        assert "the server cannot resume" in refused(cluster, 1, server.url, "x")
     assert "the server cannot be reached: Connection refused" in refused(cluster, 1, server.url, "x")
     assert "only http:// and https://" in refused(cluster, 1, "ftp://127.0.0.1/x", "x")
     with ImageServer(gzip.compress(DISK), length=False) as server:
@@ -259,7 +259,7 @@ def test_no_other_file_is_opened(cluster, tmp_path):
     (tmp_path / "wrapped").write_bytes(wrapper.ljust(512, b"\0") + text.encode())
 
     for name, other in (("data", "its data file"), ("text", fifo), ("wrapped", fifo)):
-        assert f"not whole without {other}. --linked" in refused(cluster, 1, str(tmp_path / name), "x")
+        assert f"depends on {other}. Use --linked" in refused(cluster, 1, str(tmp_path / name), "x")
 
 
 def test_parts_of_downloads():
@@ -292,7 +292,7 @@ def test_interrupted(cluster):
     dog.send_signal(signal.SIGINT)
 
     assert dog.wait(20) == 130
-    assert dog.stderr.read() == b"VDI x was not complete, and is deleted again\n"
+    assert dog.stderr.read() == b"VDI x was incomplete and has been deleted\n"
     assert "x" not in names(cluster)
 
 
@@ -310,13 +310,13 @@ def test_killed(cluster, raw):
             assert done.returncode in (3, 0), done.stderr
             return done.stderr.decode()
 
-        wait_until(lambda: "is not complete" in another(), "its sheep to notice")
-        assert f"its import from http://{server.address}/images/disk%20one.img, of 20" in another()
-        assert "With -f what there is of it is deleted" in another()
+        wait_until(lambda: "is incomplete" in another(), "its sheep to notice")
+        assert f"its import from http://{server.address}/images/disk%20one.img, started 20" in another()
+        assert "Use -f to delete the incomplete VDI" in another()
 
         server.go_on.set()
         server.begins.clear()
-        assert b"goes on" in cluster.dog("vdi", "import", server.url, "k").stderr
+        assert b"Resuming" in cluster.dog("vdi", "import", server.url, "k").stderr
         assert server.begins == [0, 24 * MiB]
         assert read_all(cluster, "k") == content
 

@@ -63,12 +63,12 @@ def test_snapshots_of_one_moment(cluster):
     out(cluster, "vdi", "snapshot", "-s", "weekly", "b")
     why = refused(cluster, 1, "vdi", "snapshot", "-s", "weekly", "a", "b")
     assert why == "No snapshot was made of a, b: b: a snapshot of the volume has that tag\n"
-    assert "Snapshots of several vdis have a tag: -s TAG" in refused(cluster, 64, "vdi", "snapshot", "a", "b")
+    assert "Snapshots of several volumes require a tag: -s TAG" in refused(cluster, 64, "vdi", "snapshot", "a", "b")
 
 
 def test_jobs(cluster):
     """Work is listed with how far it is, also when its sheep dies, and is gone when it ends."""
-    assert out(cluster, "cluster", "jobs") == "Nothing is under way.\n"
+    assert out(cluster, "cluster", "jobs") == "No jobs are running.\n"
     volumes = ClusterVolumes(cluster.address(2), user="a test")
     ended = threading.Event()
 
@@ -130,7 +130,7 @@ def test_limits(cluster):
     [
         (["busy", "--iops", "lots"], "Invalid number of requests 'lots'"),
         (["busy", "--bandwidth", "50"], "50 means 50 bytes per second: type M for megabytes"),
-        (["busy", "--burst", "5s"], "A burst belongs to a limit"),
+        (["busy", "--burst", "5s"], "--burst requires a limit"),
         (["--iops", "5"], "Please specify the vdi, or --label"),
     ],
 )

@@ -39,7 +39,7 @@ def test_a_second_site(sites):
     out(here, "vdi", "label", "a", "team=web")
     out(there, "vdi", "create", "mine", "4M")
     out(here, "vdi", "create", "mine", "4M")
-    assert "mine is a volume of its own, and is not replaced" in refused(
+    assert "mine is an ordinary volume, and was not replaced" in refused(
         here, 3, "vdi", "mirror", "run", "mine", "--to", there.address()
     )
     first = mirror(here, there, "a", "b")
@@ -72,7 +72,7 @@ def test_a_second_site(sites):
     assert vdis(there, name="a", snapshot=False)[0]["labels"] == {"team": "web"}
     write(there, "a", 0, pattern(9, MiB))
     why = refused(here, 3, "vdi", "mirror", "run", "a", "--to", there.address())
-    assert "--replace makes a copy of it again" in why
+    assert "--replace to make it a mirror again" in why
     write(here, "a", 12 * MiB, pattern(8, MiB))  # which nobody needs any more
     sent = json.loads(out(there, "vdi", "mirror", "run", "a", "--to", here.address(), "--replace", "--json"))["sent"]
     assert sent == MiB

@@ -62,16 +62,16 @@ def test_commands(cluster):
     wait_until(lambda: planned(cluster)["fails"]["error"], "the failure", timeout_s=100)
     assert "exit code" in planned(cluster)["fails"]["error"]
     health = cluster.dog("cluster", "health", check=False)
-    assert b"what is scheduled as fails fails: exit code" in health.stdout
+    assert b"the schedule fails is failing: exit code" in health.stdout
     out(cluster, "cluster", "schedule", "remove", "look", "fails")
-    assert b"scheduled" not in cluster.dog("cluster", "health", check=False).stdout
+    assert b"schedule" not in cluster.dog("cluster", "health", check=False).stdout
 
 
 def test_how_it_is_typed(cluster):
     """Hours, days and weeks as an operator says them; the first time is told."""
     said = out(cluster, "vdi", "schedule", "web", "--hourly", "24", "--daily", "30", "--weekly", "8", "-v")
     following = Schedule("hourly").next(time.time())
-    assert said == time.strftime("For the first time at %Y-%m-%d %H:%M\n", time.localtime(following))
+    assert said == time.strftime("First run at %Y-%m-%d %H:%M\n", time.localtime(following))
     assert planned(cluster)["web"]["keep"]["weekly"] == 8
     out(cluster, "vdi", "delete", "web")
     assert "web" not in planned(cluster)
@@ -81,14 +81,18 @@ def test_how_it_is_typed(cluster):
 @pytest.mark.parametrize(
     ("words", "code", "why"),
     [
-        (["vdi", "schedule", "web"], 64, "Please specify what is kept, as --hourly 24 --daily 30"),
-        (["vdi", "schedule", "web", "--daily", "many"], 64, "Invalid number 'many' of --daily"),
-        (["vdi", "schedule", "web", "--daily", "7", "--at", "noon"], 64, "for something daily it is like 02:30"),
-        (["vdi", "schedule", "web", "--every", "5s"], 64, "10 seconds are the shortest"),
+        (["vdi", "schedule", "web"], 64, "Please specify a retention, such as --hourly 24 --daily 30"),
+        (["vdi", "schedule", "web", "--daily", "many"], 64, "Invalid number 'many' for --daily"),
+        (["vdi", "schedule", "web", "--daily", "7", "--at", "noon"], 64, "with the period daily, use the form 02:30"),
+        (["vdi", "schedule", "web", "--every", "5s"], 64, "the minimum is 10 seconds"),
         (["vdi", "schedule", "wbe", "--daily", "7"], 5, "Nothing was scheduled"),
-        (["vdi", "schedule", "remove", "web"], 5, "Nothing is scheduled as web"),
-        (["cluster", "schedule", "x", "vdi export web /etc/passwd", "--every", "day"], 64, "by itself: backup run"),
-        (["cluster", "schedule", "x", "dog vdi check web", "--every", "day"], 64, "leave 'dog' away: 'vdi check web'"),
+        (["vdi", "schedule", "remove", "web"], 5, "There is no schedule web"),
+        (
+            ["cluster", "schedule", "x", "vdi export web /etc/passwd", "--every", "day"],
+            64,
+            "can be scheduled: backup run",
+        ),
+        (["cluster", "schedule", "x", "dog vdi check web", "--every", "day"], 64, "omit 'dog': 'vdi check web'"),
         (["cluster", "schedule", "x", "vdi check web"], 64, "Please specify --every"),
     ],
 )

@@ -92,7 +92,7 @@ def test_switching_over(fresh_cluster):
     cluster = one_sheep(fresh_cluster)
     sheep = cluster.sheep[0]
     path = sheep.directory / "nbd.sock"
-    assert "'dog cluster local-access socket' closes that" in sheep.log_tail(MiB)
+    assert "'dog cluster local-access socket' prevents that" in sheep.log_tail(MiB)
     assert b"\n0 local-access " in cluster.dog("cluster", "health", "-r").stdout
 
     with nbd(f"{sheep.host}:{sheep.nbd_port}", "disk") as guest:
@@ -150,10 +150,10 @@ def test_revocation(fresh_cluster, short):
         refused(stolen)
     wait_until(lambda: len(json.loads(cluster.dog("cluster", "revoke", "--json").stdout)) == 2, "the list")
     for words, message in (
-        ((cluster.certificate(Role.NODE),), "ask a sheep with another one"),
+        ((cluster.certificate(Role.NODE),), "contact a sheep that uses another one"),
         ((str(cluster.base / "authority.pem"),), "is an authority"),
         ((str(short / "none"),), "cannot read the certificate"),
-        (("--host", "192.0.2.1"), "knows no certificate of 192.0.2.1"),
+        (("--host", "192.0.2.1"), "has no certificate on record for 192.0.2.1"),
     ):
         done = cluster.dog("cluster", "revoke", *words, check=False)
         assert done.returncode and message in done.stderr.decode()
@@ -345,7 +345,7 @@ def test_hosts_with_sockets(hosts, qemu):
             return key in str(orders.settings(connection.request, HOST_CERTIFICATES))
 
     wait_until(announced, "the new certificate of the third host")
-    assert "-f revokes" in hosts.run(1, "dog", "cluster", "revoke", "--host", "127.0.0.3", code=1)
+    assert "-f to revoke" in hosts.run(1, "dog", "cluster", "revoke", "--host", "127.0.0.3", code=1)
     said = hosts.run(1, "dog", "cluster", "revoke", "-f", "--host", "127.0.0.3")
     assert "dog cluster rotate authority" in said and "dog cluster rotate secret" in said
     hosts.wait_members(2)

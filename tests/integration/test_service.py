@@ -107,4 +107,9 @@ def test_manager_that_is_gone(tmp_path: Path) -> None:
             sheep.kill()
             sheep.wait()
     log = (tmp_path / "store" / "sheep.log").read_text()
-    assert log.count(f"{VARIABLE}={tmp_path}/none cannot be told anything: [Errno 2] No such file or directory") == 1
+    assert (
+        log.count(
+            f"cannot notify the service manager at {VARIABLE}={tmp_path}/none: [Errno 2] No such file or directory"
+        )
+        == 1
+    )

@@ -155,7 +155,7 @@ def test_one_that_cannot_start(tmp_path: Path) -> None:
         try:
             assert started.returncode == 0
             assert "cannot create the directory" in started.stderr
-            assert f"({family.paths[0]}) cannot start (exit code 1), and is started again in" in started.stderr
+            assert f"({family.paths[0]}) cannot start (exit code 1); restarting it in" in started.stderr
             assert family.members() == COUNT - 1
             family.paths[0].parent.mkdir()
             wait_until(lambda: family.members() == COUNT, "the last one")

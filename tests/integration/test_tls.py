@@ -76,7 +76,7 @@ def test_who_may_do_what(fresh_cluster: Callable[..., SheepCluster], wires: netw
 
     assert plain[0] and "Protocol version mismatch" in plain[1]
     assert wrong[0] and "not of the authority that is trusted here" in wrong[1]
-    assert f"{cluster.sheep[1].address} was not asked: it wants a certificate" in here
+    assert f"{cluster.sheep[1].address} was not queried: it requires a certificate" in here
     assert written == (0, "") and read == (0, "mine")
     for outcome in (others, deleted, listed):
         assert outcome[0] and "The certificate does not permit this" in outcome[1]

@@ -166,7 +166,7 @@ def test_against_cluster(dog, place):
     assert "2 backups equal their snapshots in the cluster; not in the cluster any more: b" in told
 
     dog("vdi", "delete", "-s", dog.tags("c")[0], "c")
-    assert "c is not compared" in dog("backup", "check", place, "--against-cluster", code=1).err
+    assert "c was not compared" in dog("backup", "check", place, "--against-cluster", code=1).err
 
 
 def test_new_repository(dog, place):
@@ -275,7 +275,7 @@ def test_promotion_during_a_run(operators):
         there.write(name, 1, 9)
     result = held.finish()
 
-    assert (result.code, "These copies are up to date: third" in result.err) == (1, True)
+    assert (result.code, "These mirrors are up to date: third" in result.err) == (1, True)
     assert [there.values(name) for name in ("sent", "idle")] == [[1, 9], [1, 9]]
     there("vdi", "mirror", "run", "sent", "--to", here.address, "--replace")
     here("vdi", "mirror", "promote", "sent")
@@ -332,7 +332,7 @@ def test_scheduled_comparison(dog, clock, place):
     dog("vdi", "delete", "-s", dog.tags("a")[0], "a")
     clock.set(time.time() + 7200)
     wait_until(lambda: told("error"), "the second one")
-    assert "a is not compared" in told("error")
+    assert "a was not compared" in told("error")
     dog("cluster", "schedule", "remove", "verify")
 
 

@@ -68,7 +68,7 @@ def test_continues_after_the_grace_period(hosts, policy, back):
         await scene.start(*range(back))
         await trio.sleep(GRACE_S / 2)
         assert scene.waits(0)
-        assert "continues by itself in 1" in await advice(scene, 1) and "force" not in await advice(scene)
+        assert "resumes automatically in 1" in await advice(scene, 1) and "force" not in await advice(scene)
         await simulation.settled()
         assert await scene.read() == {b"2"}
         await scene.write(b"3")

@@ -25,7 +25,11 @@ def run(words: Sequence[str]) -> None:
     option, _, shell = "=".join(words).partition("=")
     if shell:
         if shell not in SHELLS:
-            sys.exit(_refused(f"there is no completion for '{shell}'; possible: {', '.join(SHELLS)}", EXIT_USAGE))
+            sys.exit(
+                _refused(
+                    f"completion is not available for '{shell}'; supported shells: {', '.join(SHELLS)}", EXIT_USAGE
+                )
+            )
         os.environ[_NAMED] = "1"
     from sheepdog_cli.app import application
 

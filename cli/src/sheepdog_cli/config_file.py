@@ -35,8 +35,8 @@ _OTHER_NAMES = {option.letter: name for name, option in OPTIONS.items() if optio
     "disk": DISKS,
 }
 _SYNTAX_HINTS = {
-    "Invalid value": '; text stands in quotes, as in cluster = "local"',
-    "Cannot overwrite a value": "; the same key stands above",
+    "Invalid value": '; strings must be quoted, as in cluster = "local"',
+    "Cannot overwrite a value": "; the key is already set above",
 }
 _TOML_PLACE = re.compile(r" \(at (?:line (\d+), column (\d+)|end of document)\)$")
 _EXPLICIT_PATH = re.compile(r"(?:(?<=[=:,])|^)\.\.?/[^,]*")
@@ -63,7 +63,7 @@ def apply(path: str, arguments: Arguments) -> None:
     try:
         settings = tomllib.loads(text)
     except RecursionError:
-        raise Refused(f"{path}: too many brackets within each other") from None
+        raise Refused(f"{path}: brackets are nested too deeply") from None
     except ValueError as error:
         raise Refused(_syntax(path, text, str(error))) from None
     directory = os.path.dirname(os.path.abspath(path))
@@ -71,7 +71,7 @@ def apply(path: str, arguments: Arguments) -> None:
         for key, value in settings.items():
             _take(key, value, directory, arguments)
         if DISKS in settings and DIRECTORY not in settings:
-            raise _Wrong(f"{DIRECTORY} is missing, where the sheep keeps what it knows of the cluster", DISKS)
+            raise _Wrong(f"{DIRECTORY} is missing; it names the directory for the sheep's cluster state", DISKS)
         if DIRECTORY in settings:
             arguments.default_paths = _paths(settings, directory)
     except _Wrong as error:
@@ -84,9 +84,9 @@ def _paths(settings: dict[str, Any], directory: str) -> list[str]:  # Any: whate
     bases = settings[DIRECTORY]
     if isinstance(bases, list):
         if not settings.get(PROCESSES):
-            raise _Wrong(f"several directories are for several sheep: write {PROCESSES} = true as well", DIRECTORY)
+            raise _Wrong(f"several directories need one sheep each: also set {PROCESSES} = true", DIRECTORY)
         if DISKS in settings:
-            raise _Wrong("cannot tell which of the sheep they are for; name one directory on each disk", DISKS)
+            raise _Wrong("cannot be assigned to one of several sheep; name one directory per disk", DISKS)
         return [_beside(base, directory, DIRECTORY) for base in bases]
     disks = [_beside(disk, directory, DISKS) for disk in settings.get(DISKS, ())]
     return [",".join([_beside(bases, directory, DIRECTORY), *disks])]
@@ -127,18 +127,18 @@ def _syntax(path: str, text: str, message: str) -> str:
         return f"{path}:{text.rstrip().count(chr(10)) + 1}: {reason} at the end of the file{hint}"
     character = text.split("\n")[int(line) - 1][int(column) - 1 : int(column)]
     if not character.isascii():  # text that was copied from a web page has no-break spaces and curly quotes
-        hint = f"; TOML wants plain blanks and quotes, not {unicodedata.name(character, ascii(character))}"
+        hint = f"; TOML requires plain spaces and quotes, not {unicodedata.name(character, ascii(character))}"
     return f"{path}:{line}: {reason} at column {column}{hint}"
 
 
 def _take(key: str, value: Any, directory: str, arguments: Arguments) -> None:  # Any: whatever stands in the file
     if key == DIRECTORY:
         for place in value if isinstance(value, list) and value else [value]:
-            _check_place(place, "a directory as text in quotes", key)
+            _check_place(place, "a directory as a quoted string", key)
     elif key == DISKS:
         wanted = 'an array of directories, as in ["/disk1", "/disk2"]'
         if not isinstance(value, list) or not value:
-            raise _Wrong(f"wants {wanted}, not {_kind(value)}", key)
+            raise _Wrong(f"expects {wanted}, not {_kind(value)}", key)
         for place in value:
             _check_place(place, wanted, key)
     elif key in OPTIONS:
@@ -151,16 +151,16 @@ def _take(key: str, value: Any, directory: str, arguments: Arguments) -> None:  
             except Refused as error:
                 raise _Wrong(str(error) + ("\n" + error.hint.strip("\n") if error.hint else ""), key) from None
     elif key in COMMAND_LINE_ONLY:
-        raise _Wrong("stands only on the command line", key)
+        raise _Wrong("is allowed only on the command line", key)
     else:
         raise _Wrong(f"there is no such option; {_nearest(key, KEYS)}", key)
 
 
 def _check_place(value: Any, wanted: str, key: str) -> None:  # Any: whatever stands in the file
     if not isinstance(value, str) or not value:
-        raise _Wrong(f"wants {wanted}, not {_kind(value)}", key)
+        raise _Wrong(f"expects {wanted}, not {_kind(value)}", key)
     if "," in value or "\0" in value:
-        raise _Wrong(f"the name of a directory cannot have a comma; {DISKS} = [...] takes several", key)
+        raise _Wrong(f"a directory name cannot contain a comma; use {DISKS} = [...] for several", key)
 
 
 def _nearest(key: str, known: tuple[str, ...]) -> str:
@@ -177,7 +177,7 @@ def _texts(option: Option, value: Any) -> list[str]:  # Any: whatever stands in 
     """The arguments that the command line would have, one for each time that the option would be given."""
     if not option.argument:
         if not isinstance(value, bool):
-            raise _Wrong(f"wants true or false, not {_kind(value)}", option.name)
+            raise _Wrong(f"expects true or false, not {_kind(value)}", option.name)
         return [""] if value else []
     if option.repeats and isinstance(value, list):
         return [_text(option, one) for one in value]
@@ -188,18 +188,18 @@ def _text(option: Option, value: Any) -> str:  # Any: whatever stands in the fil
     number = isinstance(value, int) and not isinstance(value, bool)
     if option.argument in NUMBERS:
         if not number:
-            raise _Wrong(f"wants a whole number without quotes, not {_kind(value)}", option.name)
+            raise _Wrong(f"expects an integer without quotes, not {_kind(value)}", option.name)
         return str(value)
     if option.argument == "LIST" and isinstance(value, dict):
         return ",".join(filter(None, (_word(option, key, one) for key, one in value.items())))
     if isinstance(value, str) or (number and "PORT" in option.argument):
         return str(value)
-    wanted = "text in quotes"
+    wanted = "a quoted string"
     if option.argument == "LIST":
         wanted = f"a table or {wanted}"
     if option.repeats:
         wanted += ", or an array of them"
-    raise _Wrong(f"wants {wanted}, not {_kind(value)}", option.name)
+    raise _Wrong(f"expects {wanted}, not {_kind(value)}", option.name)
 
 
 def _word(option: Option, key: str, value: Any) -> str:  # Any: whatever stands in the file
@@ -209,16 +209,16 @@ def _word(option: Option, key: str, value: Any) -> str:  # Any: whatever stands 
     if words is not None and key not in known:
         if key in KEYS:
             place = f"in the file above [{option.name}]"
-            raise _Wrong(f"is no key of this table; the option stands {place}", option.name, key)
+            raise _Wrong(f"is not a key of this table; put the option {place}", option.name, key)
         raise _Wrong(f"there is no such key; {_nearest(key, known)}", option.name, key)
     if isinstance(value, bool) and (words is None or key in words):
         return key if value else ""
     if words is not None and key in words:
-        raise _Wrong(f"wants true or false, not {_kind(value)}", option.name, key)
+        raise _Wrong(f"expects true or false, not {_kind(value)}", option.name, key)
     if isinstance(value, bool) or not isinstance(value, int | str):
-        raise _Wrong(f"wants text in quotes or a whole number, not {_kind(value)}", option.name, key)
+        raise _Wrong(f"expects a quoted string or an integer, not {_kind(value)}", option.name, key)
     if "," in str(value):
-        raise _Wrong("cannot have a comma", option.name, key)
+        raise _Wrong("cannot contain a comma", option.name, key)
     return f"{key}={value}"
 
 
@@ -227,7 +227,7 @@ def _kind(value: Any) -> str:  # Any: whatever stands in the file
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, str):
-        return f"the text {value!r}" if value else "an empty text"
+        return f"the string {value!r}" if value else "an empty string"
     if isinstance(value, int | float):
         return f"the number {value}"
     if isinstance(value, list):
@@ -249,5 +249,5 @@ def _with_paths(option: Option, text: str, directory: str) -> str:
 
 def _beside(path: str, directory: str, key: str) -> str:
     if not os.path.isabs(path) and "," in directory:
-        raise _Wrong(f"write an absolute path: {directory} has a comma, which separates words", key)
+        raise _Wrong(f"use an absolute path: {directory} contains a comma, which separates values", key)
     return os.path.normpath(os.path.join(directory, path))

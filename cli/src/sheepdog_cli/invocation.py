@@ -188,7 +188,7 @@ def _local(port: int | None) -> tuple[str, int | None]:
     try:
         own_host, own_port = local_sheep()
     except ValueError as error:
-        complain(f"The configuration of this host's sheep is not understood: {error}")
+        complain(f"Cannot read the configuration of this host's sheep: {error}")
         return DEFAULT_HOST, port
     if port in (None, own_port or DEFAULT_PORT):
         return own_host or DEFAULT_HOST, own_port

@@ -83,8 +83,8 @@ def _make_way(place: str, directory: str) -> None:
         if reason:
             raise CannotMount(f"{directory} has a dead mount that cannot be removed: {reason}")
     if not os.path.isdir(place):
-        what = "is no directory" if os.path.lexists(place) else "does not exist"
-        raise CannotMount(f"{directory} {what}; the cluster is mounted on an empty directory")
+        what = "is not a directory" if os.path.lexists(place) else "does not exist"
+        raise CannotMount(f"{directory} {what}; the mount point must be an empty directory")
 
 
 def _serve(front_end: FrontEnd, place: str, volumes: ClusterVolumes, tell: int, certificate: str | None) -> None:

@@ -64,5 +64,5 @@ def unmount(place: str, *, lazy: bool) -> str:
     try:
         done = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=UNMOUNT_S, check=False)
     except subprocess.TimeoutExpired:
-        return f"nothing has answered for {UNMOUNT_S:.0f} s" if lazy else unmount(place, lazy=True)
-    return "" if not done.returncode else done.stderr.strip() or f"fusermount3 ended with {done.returncode}"
+        return f"no response for {UNMOUNT_S:.0f} s" if lazy else unmount(place, lazy=True)
+    return "" if not done.returncode else done.stderr.strip() or f"fusermount3 exited with code {done.returncode}"

@@ -60,8 +60,8 @@ def _as_this_host(address: str) -> socket.socket:
     except (ConfigError, ValueError) as error:
         stream.close()
         raise CertificateRefused(
-            f"failed to connect to {address}: {error}. Another certificate is named with --certificate FILE, none with "
-            "--certificate ''",
+            f"failed to connect to {address}: {error}. Use --certificate FILE for another certificate, or "
+            "--certificate '' for none",
             ours=True,
         ) from error
 

@@ -35,7 +35,7 @@ def unit_text(program: str, config: str, *, user: bool, account: str | None = No
     """
     for path in (program, config):
         if not os.path.isabs(path):
-            raise ValueError(f"a unit file needs absolute paths, and {path!r} is none")
+            raise ValueError(f"a unit file needs absolute paths, and {path!r} is not one")
     text = files("sheepdog_cli").joinpath("data/sheepdog.service").read_text(encoding="utf-8")
     if user:
         text = "".join(line for line in text.splitlines(keepends=True) if not line.startswith(SYSTEM_ONLY))

@@ -203,7 +203,7 @@ class Session:
         response = self._speak(node, lambda connection: connection.request(opcode, **fields))
         if response.result == RESULT_VER_MISMATCH and not self._hinted:
             self._hinted = True
-            complain("It may want a certificate: --certificate FILE, or SHEEPDOG_CERTIFICATE in the environment")
+            complain("It may require a certificate: use --certificate FILE or set SHEEPDOG_CERTIFICATE")
         return response
 
     def read_all(self, reads: Sequence[tuple[int, int, int]], *, flags: int = 0) -> list[Response]:

@@ -240,11 +240,14 @@ class Arguments:
     def _check_vnodes(self) -> None:
         if self.vnodes is None:
             return
-        elsewhere = [] if self.file is None else [f"(the options in {self.file} count, too)"]
+        elsewhere = [] if self.file is None else [f"(the options in {self.file} also apply)"]
         if "gateway" in self.flags:
             _refuse("Options '-g' and '-V' can not be both specified", *elsewhere)
         if "disk-vnodes" in self.flags:
-            _refuse("Options '--disk-vnodes' and '-V' can not be both specified: the sizes of disks decide", *elsewhere)
+            _refuse(
+                "Options '--disk-vnodes' and '-V' can not be both specified: disk sizes determine the vnodes",
+                *elsewhere,
+            )
 
     @staticmethod
     def _number(text: str, low: int, high: int, message: str) -> int:
@@ -396,7 +399,7 @@ class Arguments:
                 unit = TIME_UNITS.get(value[-1:].lower(), 0)
                 number = parse_decimal(value[:-1].rstrip() if unit else value, 0, U32_MAX)
                 if number is None:
-                    _refuse(f"Invalid interval '{value}': must be an integer, with s, m, h or d behind it")
+                    _refuse(f"Invalid interval '{value}': must be an integer with an optional suffix s, m, h or d")
                 interval = number * (unit or 1)
             elif key == "rate=":
                 message = f"Invalid rate '{value}': must be an integer between 1 and {RATE_MAX} (MB/s)"

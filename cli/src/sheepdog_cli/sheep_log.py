@@ -17,6 +17,7 @@ from typing import TextIO
 
 from sheepdog.daemon.config import LOG_LEVELS, LOGGING_LEVELS, LogConfig
 from sheepdog.model.inert import inert
+from sheepdog.model.plural import plural
 from sheepdog.plugins import plugin_packages
 from sheepdog.toolkit import audit
 
@@ -142,7 +143,9 @@ class RotatingFile(logging.Handler):
                 self._left_out += 1
                 return
             if self._left_out:
-                self._write(f"({self._left_out} lines are missing here, there was no space for them)\n")
+                self._write(
+                    f"({plural(self._left_out, 'line is', 'lines are')} missing here, because the disk was full)\n"
+                )
                 self._left_out = 0
             self._write(f"{text}\n")
             if os.fstat(self._fd).st_size >= ROTATE_BYTES:

@@ -271,7 +271,7 @@ class Family:
         if self._stopping:
             return
         if not code:
-            logger.info("%s has ended", member.name)
+            logger.info("%s has exited", member.name)
             return
         member.failed = not member.ready
         if all(one.failed for one in self._members):
@@ -281,7 +281,7 @@ class Family:
             member.pause_s = PAUSE_S
         what = "cannot start" if member.failed else "died"
         how = f"signal {-code}" if code < 0 else f"exit code {code}"
-        logger.error("%s %s (%s), and is started again in %.0f s", member.name, what, how, member.pause_s)
+        logger.error("%s %s (%s); restarting it in %.0f s", member.name, what, how, member.pause_s)
         member.due_s = time.monotonic() + member.pause_s
         member.pause_s = min(2 * member.pause_s, PAUSE_MAX_S)
 

@@ -134,7 +134,7 @@ def _wait_for_start(reader: int, config: SheepConfig) -> int:
         if not said:
             return 1
     log = config.log.path or "the system log"
-    sys.stderr.write(f"The sheep is no member of its cluster yet. It goes on trying in the background, see {log}.\n")
+    sys.stderr.write(f"The sheep has not joined its cluster yet. It keeps trying in the background; see {log}.\n")
     return 0
 
 

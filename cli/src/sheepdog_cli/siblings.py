@@ -27,7 +27,7 @@ def siblings(config: SheepConfig) -> list[SheepConfig]:
     last = config.port + len(config.others)
     if last > PORT_MAX:
         raise ValueError(
-            f"{len(config.others) + 1} sheep need the ports {config.port} to {last}, and {PORT_MAX} is the last"
+            f"{len(config.others) + 1} sheep need the ports {config.port} to {last}, but the highest port is {PORT_MAX}"
         )
     common = replace(config, others=(), pid_file=None, shares_ports=True)
     places = [(config.base, *config.disks), *(path.split(",") for path in config.others)]

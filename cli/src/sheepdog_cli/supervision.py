@@ -35,7 +35,7 @@ class ServiceManager:
             wanted.connect(b"\0" + name[1:] if name.startswith(b"@") else name)
         except OSError as error:
             wanted.close()
-            logger.warning("the service manager at %s=%s cannot be told anything: %s", VARIABLE, address, error)
+            logger.warning("cannot notify the service manager at %s=%s: %s", VARIABLE, address, error)
         else:
             self._socket = wanted
 
@@ -47,7 +47,7 @@ class ServiceManager:
         try:
             self._socket.send(lines.encode("utf-8", "backslashreplace"))
         except OSError as error:
-            logger.warning("the service manager was not told %s: %s", " ".join(fields), error)
+            logger.warning("failed to send %s to the service manager: %s", " ".join(fields), error)
 
     def close(self) -> None:
         """Nothing more is told."""

@@ -127,6 +127,7 @@ from sheepdog.model.ids import (
     vmstate_oid,
 )
 from sheepdog.model.node import NODE_BYTES, Node, NodeId
+from sheepdog.model.plural import plural
 from sheepdog.model.ring import DiskRing, Ring
 from sheepdog.model.sizes import format_size, volume_bytes
 
@@ -380,6 +381,7 @@ __all__ = [
     "next_hash",
     "object_bytes",
     "open_process",
+    "plural",
     "read_http_users",
     "read_secret",
     "scatter_strip",

@@ -221,7 +221,9 @@ def _import(kind: PluginKind, entry: importlib.metadata.EntryPoint) -> types.Mod
         raise errors.PluginBroken(_why_broken(kind, entry, error)) from error
     module: Any = manager.extensions[0].plugin  # Any: stevedore calls it a type, our entry points name modules
     if not isinstance(module, types.ModuleType):
-        raise errors.PluginIncompatible(f"the entry point {entry.value!r} of {_distribution_name(entry)} is no module")
+        raise errors.PluginIncompatible(
+            f"the entry point {entry.value!r} of {_distribution_name(entry)} is not a module"
+        )
     return module
 
 
@@ -355,7 +357,7 @@ class PluginHost:
             except errors.PluginError as error:
                 if names is not None:
                     raise
-                logger.warning("observer left out: %s", error)
+                logger.warning("skipped an observer: %s", error)
         everybody = self.manager.get_plugins()
         return Announcer(
             {
@@ -381,7 +383,7 @@ def _check_api(module: types.ModuleType, title: str) -> None:
     if major != API_VERSION[0] or minor > API_VERSION[1]:
         ours = ".".join(map(str, API_VERSION))
         raise errors.PluginIncompatible(
-            f"{title} was written for plugin API {major}.{minor}, this is {ours}; install the release that fits"
+            f"{title} was written for plugin API {major}.{minor}, this is {ours}; install a compatible release"
         )
 
 
@@ -494,7 +496,7 @@ def installed_redundancies() -> dict[str, RedundancyFactory]:
         except errors.PluginError as error:
             if name == "copies":
                 raise
-            logger.warning("redundancy scheme left out: %s", error)
+            logger.warning("skipped a redundancy scheme: %s", error)
     return factories
 
 
@@ -507,7 +509,7 @@ def make_transport(spec: str = "tcp") -> Transport:
 
     name, options = split_spec(spec)
     if options and "options" not in _host.arguments("transport", name):
-        raise errors.ConfigError(f"the transport {name} takes no options, and not {options!r}")
+        raise errors.ConfigError(f"the transport {name} takes no options, but got {options!r}")
     return _host.make("transport", name, Transport, options=options)  # type: ignore[type-abstract]  # a contract
 
 

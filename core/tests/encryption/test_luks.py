@@ -106,11 +106,11 @@ def test_hostile_headers():
         disk.edit(lambda settings: settings["keyslots"]["0"]["kdf"].update(memory=1 << 22))
         disk.open(b"first")
     for change, words in (
-        (lambda settings: settings.pop("segments"), "makes no sense"),
+        (lambda settings: settings.pop("segments"), "is invalid"),
         (lambda settings: settings["segments"]["0"].update(offset="-4096"), "from -4096 on"),
         (lambda settings: settings["segments"]["0"].update(encryption="aes-cbc-essiv:sha256"), "aes-cbc-essiv"),
-        (lambda settings: settings["segments"].update({"1": {}}), "several parts"),
-        (lambda settings: settings.update(digests={}), "makes no sense"),
+        (lambda settings: settings["segments"].update({"1": {}}), "several segments"),
+        (lambda settings: settings.update(digests={}), "is invalid"),
     ):
         disk = Disk()
         disk.edit(change)
@@ -141,7 +141,7 @@ def test_saved_passphrases(tmp_path, encoding):
 def test_passphrases_of_commands(tmp_path):
     """The name of the volume is one word of the command, whatever is in it. What goes wrong is said."""
     assert Passphrases("command:printf '%s\\n' 'x {}'").of("a b; `c`") == b"x a b; `c`"
-    with pytest.raises(ConfigError, match=r"sh ended with exit code 3: no such secret"):
+    with pytest.raises(ConfigError, match=r"sh exited with code 3: no such secret"):
         Passphrases("command:sh -c 'echo no such secret >&2; exit 3'").of("vm")
     with pytest.raises(ConfigError, match="what true printed is empty"):
         Passphrases("command:true").of("vm")

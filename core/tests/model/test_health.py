@@ -44,10 +44,10 @@ def test_nothing_is_wrong() -> None:
     [
         (Facts([member(status="WAIT", awaited=["b:7", "c:7"])]), BROKEN, "waiting", "the cluster waits for b:7, c:7"),
         (Facts([member(status="WAIT", epoch=0)]), BROKEN, "unformatted", "not formatted"),
-        (Facts([member(serving=False)]), BROKEN, "outside", "a:7000 takes no part"),
+        (Facts([member(serving=False)]), BROKEN, "outside", "a:7000 is not a cluster member"),
         (
             Facts([member(status="WAIT", serving=False, awaited=["b:7000"]), member("b:7000")]),
-            DEGRADED, "outside", "a:7000 takes no part",
+            DEGRADED, "outside", "a:7000 is not a cluster member",
         ),
         (
             Facts([member(serving=False, excluded=True, unreachable=["b:7000"])]),
@@ -60,24 +60,24 @@ def test_nothing_is_wrong() -> None:
         (Facts([member(), Member("b:7000", None)]), DEGRADED, "silent", "b:7000 does not answer"),
         (Facts([member(), Member("b:7000", {})]), HEALTHY, "unknown", "b:7000 runs a release"),
         (Facts([member(), Member("b:7000", None, why="it ran out")]), DEGRADED, "silent", "not answer: it ran out"),
-        (Facts([member(), Member("b:7000", {}, why="no file")]), HEALTHY, "unknown", "b:7000 was not asked: no file"),
-        (Facts([member(time=6.0, certificate=CERTIFICATE)]), DEGRADED, "certificate", "the certificate /n.pem runs"),
-        (Facts([member(time=9.0, certificate=CERTIFICATE)]), BROKEN, "certificate", "/n.pem ran out on 1970-01-01"),
+        (Facts([member(), Member("b:7000", {}, why="no file")]), HEALTHY, "unknown", "b:7000 was not queried: no file"),
+        (Facts([member(time=6.0, certificate=CERTIFICATE)]), DEGRADED, "certificate", "the certificate /n.pem expires"),
+        (Facts([member(time=9.0, certificate=CERTIFICATE)]), BROKEN, "certificate", "/n.pem expired on 1970-01-01"),
         (Facts([member()], zones=2, needs=Counter({2: 5, 3: 4})), DEGRADED, "copies", "4 volumes and snapshots"),
         (
             Facts([member(recovery=recovery(active=True, finished=50, total=150))], speed=10.0),
-            DEGRADED, "recovery", "50 of 150 objects are copied, at most 400 MB are left, about 10 s",
+            DEGRADED, "recovery", "50 of 150 objects copied, at most 400 MB left, about 10 s",
         ),
-        (Facts([member(recovery=recovery(disabled=True))]), DEGRADED, "missing", "recovery is switched off"),
+        (Facts([member(recovery=recovery(disabled=True))]), DEGRADED, "missing", "recovery is disabled"),
         (Facts([member(recovery=recovery())]), DEGRADED, "missing", "no member has them"),
-        (Facts([member(disks={"/d": (100 * GiB, 9 * GiB)})]), DEGRADED, "space", "disk /d is full to 91 %"),
-        (Facts([member(failed={"/e": "I/O error"})]), DEGRADED, "disk", "disk /e was taken out: I/O error"),
-        (Facts([raft("a"), raft("b")]), DEGRADED, "voter", "the raft voter c:7100 is away"),
+        (Facts([member(disks={"/d": (100 * GiB, 9 * GiB)})]), DEGRADED, "space", "disk /d is 91 % full"),
+        (Facts([member(failed={"/e": "I/O error"})]), DEGRADED, "disk", "disk /e was removed: I/O error"),
+        (Facts([raft("a"), raft("b")]), DEGRADED, "voter", "the raft voter c:7100 is down"),
         (
             Facts([raft("a", "a:7100"), raft("b", "a:7100"), raft("c", "a:7100")]),
-            DEGRADED, "voter", "stops when the host of its only raft voter a:7100 does",
+            DEGRADED, "voter", "only one raft voter, a:7100, and stops if that host fails",
         ),
-        (Facts([member(failing={"nightly": "no space"})]), DEGRADED, "schedule", "nightly fails: no space"),
+        (Facts([member(failing={"nightly": "no space"})]), DEGRADED, "schedule", "nightly is failing: no space"),
         (Facts([member(), member("b:7000", 9.0)]), DEGRADED, "clock", "clock of b:7000 is 9 s ahead of that of a:7000"),
         (Facts([member(), member("b:7000", version="2")]), HEALTHY, "versions", "1 of 1, 1 of 2"),
     ],
@@ -105,4 +105,4 @@ def test_volumes_that_nobody_can_read() -> None:
     lost = AbsentVdi(2, b"beta", False, 1, 2, 0, 22, "lost", ())
     problems = judge(Facts([member(recovery=recovery())], [("c:7000", 1)], 2, unread=[away, lost]))
     assert [problem.about for problem in problems] == ["unavailable", "lost", "missing", "gone"]
-    assert problems[0].advice == "start the nodes that are away: c:7000, d:7000"
+    assert problems[0].advice == "start the nodes that are down: c:7000, d:7000"

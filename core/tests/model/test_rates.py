@@ -33,6 +33,6 @@ def test_kept():
     assert unpack_rate(rate.pack()) == rate
     assert unpack_rate(None) == Rate()
     assert Rate().pack() is None
-    with pytest.raises(ProtocolError, match="no limit"):
+    with pytest.raises(ProtocolError, match="not a valid limit"):
         unpack_rate("{}")
     assert str(rate) == "500 requests/s, 50 MB/s, burst 10 s"

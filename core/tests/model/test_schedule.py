@@ -96,7 +96,7 @@ def test_kept():
     schedule = Schedule("weekly", At(30, 2, 6), Retention(weekly=8), 5.0, "", {"team": "web"}, together=True)
     assert unpack_schedule(schedule.pack()) == schedule
     for text in ("", "{}", '{"every":"fortnightly","at":{},"retention":{}}', "[]"):
-        with pytest.raises(ProtocolError, match="no schedule"):
+        with pytest.raises(ProtocolError, match="not a schedule"):
             unpack_schedule(text)
     assert unpack_run(Run(1.0, 2.0, "x").pack()) == Run(1.0, 2.0, "x")
     assert unpack_run(None) == unpack_run("[]") == Run()

@@ -46,7 +46,7 @@ def statuses(session: Session) -> dict[Node, dict[str, Any]]:  # Any: as above
     :raises Quit: one does not say it; said on stderr.
     """
     if not session.nodes:
-        fail(f"{session.address} is no member of a cluster at the moment; nothing was changed", EXIT_SYSTEM)
+        fail(f"{session.address} is not a cluster member at the moment; nothing was changed", EXIT_SYSTEM)
     try:
         return {node: ask(session, "status", node) for node in session.nodes}
     except NotDone as error:

@@ -53,5 +53,5 @@ def _ask(session: Session, name: str) -> Member:
         return Member(name, None)
     health = decode_map(response.body) if response.result == RESULT_SUCCESS else None
     if health is None:
-        return Member(name, {}, why="it wants a certificate" if response.result == RESULT_VER_MISMATCH else "")
+        return Member(name, {}, why="it requires a certificate" if response.result == RESULT_VER_MISMATCH else "")
     return Member(name, health, float(health["time"]) - middle)

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from sheepdog.model.plural import plural
 from sheepdog_cli.dog_commands.backup_compare import Comparison, against_cluster
 from sheepdog_cli.dog_commands.backup_place import failing, open_backups
 from sheepdog_cli.output import Progress, print_json
@@ -52,7 +53,7 @@ def _remove(vault: Vault, found: Findings) -> bool:
     try:
         remove_damaged(vault, found)
     except Busy as error:
-        complain(f"The damaged files are not removed: {error}. Repeat the command when that has ended")
+        complain(f"The damaged files were not removed: {error}. Run the command again when that operation has finished")
         return False
     return True
 
@@ -65,15 +66,19 @@ def _print(found: Findings, *, read: bool, removed: bool) -> None:
     for costs in _alike(found):
         first, last = costs[0], costs[-1]
         which = first.run if len(costs) == 1 else f"{len(costs)} backups from {first.run} to {last.run}"
-        complain(f"{first.name}, {which}: lost are bytes {_ranges(first)}")
+        complain(f"{first.name}, {which}: bytes {_ranges(first)} are lost")
     if removed:
-        complain("The damaged files are removed. The next 'dog backup run' stores what volumes still have of them.")
+        complain(
+            "The damaged files were removed. The next 'dog backup run' stores their data again if the volumes still "
+            "contain it."
+        )
     elif found.damaged:
-        complain("Later backups may share the damage until --remove-damaged has removed it.")
-    looked = "" if read else "; --read-all looks at the content, too"
-    sound = "damaged" if found.damaged or found.unreadable else "sound"
+        complain("New backups may reuse the damaged data until you run the check with --remove-damaged.")
+    looked = "" if read else "; use --read-all to verify the data too"
+    state = "damaged" if found.damaged or found.unreadable else "intact"
     sys.stdout.write(
-        f"{found.backups} backups of {format_size(found.stored_bytes)} in {found.pieces} pieces are {sound}{looked}\n"
+        f"{plural(found.backups, 'backup')} of {format_size(found.stored_bytes)} in {plural(found.pieces, 'chunk')}: "
+        f"{state}{looked}\n"
     )
 
 
@@ -91,9 +96,8 @@ def _print_comparison(comparison: Comparison) -> None:
     if comparison.different:
         complain("'dog backup run --read-all' makes new backups that do not depend on these.")
     for name, why in comparison.failed.items():
-        complain(f"{name} is not compared: {why}")
-    count = len(comparison.equal)
-    line = "1 backup equals its snapshot" if count == 1 else f"{count} backups equal their snapshots"
+        complain(f"{name} was not compared: {why}")
+    line = plural(len(comparison.equal), "backup equals its snapshot", "backups equal their snapshots")
     gone = f"; not in the cluster any more: {', '.join(comparison.gone)}" if comparison.gone else ""
     sys.stdout.write(f"{line} in the cluster{gone}\n")
 

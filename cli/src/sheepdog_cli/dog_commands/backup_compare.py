@@ -75,7 +75,7 @@ class _Work:
         try:
             while True:
                 state = snapshot_of(self._vault, backup, self._listed)
-                why = "its snapshot is gone; the next run makes one"
+                why = "its snapshot no longer exists; the next backup creates one"
                 try:
                     if state is not None:
                         ranges = compare(self._vault, self._states, backup, state, self._advance)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING, NamedTuple
 
+from sheepdog.model.plural import plural
 from sheepdog_cli.dog_commands.backup_place import cluster_option, failing, open_backups
 from sheepdog_cli.dog_commands.retention import retention
 from sheepdog_cli.session import EXIT_FAILURE, EXIT_MISSING, Quit, Session, complain, fail, misuse
@@ -33,9 +34,9 @@ def run(session: Session) -> None:
     everything = "all" in session.options
     if everything == bool(keep):
         options = ", ".join(f"--{option.name}" for option in RETENTION)
-        misuse(f"Say what to keep, with {options}, or --all to forget all backups of the named vdis")
+        misuse(f"Specify what to keep with {options}, or use --all to forget all backups of the named volumes")
     if everything and not names:
-        misuse("With --all, name the vdis whose backups are to be forgotten")
+        misuse("With --all, specify the volumes whose backups to forget")
     cluster = cluster_option(session)
     vault = open_backups(session)
     from sheepdog_backup import forget
@@ -63,12 +64,14 @@ def free_space(vault: Vault, count: int) -> Freed:
     """Frees what no backup needs, after so many were forgotten."""
     from sheepdog_backup import Damaged, free
 
-    line = f"{count} backup{'' if count == 1 else 's'} forgotten"
+    line = f"{plural(count, 'backup')} forgotten"
     try:
         size, who = free(vault)
     except Damaged as error:
         complain(str(error))
         return Freed(None, f"{line}\n", failed=True)
     if size is None:
-        return Freed(None, f"{line}; {who} is at work there, so the next one who forgets something frees their space\n")
+        return Freed(
+            None, f"{line}; {who} is using the repository, so a later 'dog backup forget' will free their space\n"
+        )
     return Freed(size, f"{line}, {format_size(size)} freed\n")

@@ -29,11 +29,11 @@ def run(session: Session) -> None:
     everything = "all" in session.options
     target = session.options.get("as")
     if everything == bool(names):
-        misuse("Name the VDIs to restore, or say --all")
+        misuse("Specify the volumes to restore, or use --all")
     if target is not None and len(names) != 1:
-        misuse("--as gives one VDI another name")
+        misuse("--as applies to a single volume")
     if "snapshots" in session.options and "damaged-as-zeros" in session.options:
-        misuse("A damaged backup is restored without its snapshots: leave --snapshots out")
+        misuse("A damaged backup cannot be restored with its snapshots: omit --snapshots")
     vault = open_backups(session)
     with failing():
         states = VolumeStates(session.address, connect=session.connect)
@@ -84,11 +84,9 @@ def _choose(session: Session, vault: Vault, names: Sequence[str], own: str) -> t
         try:
             backup = find(vault, name, fits, cluster=cluster, prefer=prefer)
         except Ambiguous as error:
-            errors.append(f"{name} is not restored: {error}")
+            errors.append(f"{name} was not restored: {error}")
         except Damaged as error:
-            errors.append(
-                f"{name} is not restored: {error}. --at chooses another of those that 'dog backup list' shows"
-            )
+            errors.append(f"{name} was not restored: {error}. Use --at to choose another backup from 'dog backup list'")
         else:
             if backup is None:
                 then = " of that time" if "at" in session.options else " by that cluster"
@@ -140,15 +138,15 @@ class _Work:
             self.complaints.append(f"{error}")
             return EXIT_EXISTS
         except Superseded as error:
-            self.complaints.append(f"{name} is not restored: {error}")
+            self.complaints.append(f"{name} was not restored: {error}")
             return EXIT_FAILURE
         except Lost as error:
-            self.complaints.append(f"{error}. With --damaged-as-zeros the rest of {name} is restored")
+            self.complaints.append(f"{error}. Use --damaged-as-zeros to restore the rest of {name}")
             return EXIT_FAILURE
         except SheepdogError as error:
-            self.complaints.append(f"{name} is not restored: {error}. The same command goes on from there")
+            self.complaints.append(f"{name} was not restored: {error}. Run the same command again to resume")
             return EXIT_FAILURE
-        self.told.append(f"{name} is as it was {shown_time(backup.time)}")
+        self.told.append(f"{name} was restored to its state of {shown_time(backup.time)}")
         self.complaints += [f"{name}: {_shown(one)} are zeros, because the backup is damaged there" for one in lost]
         return EXIT_FAILURE if lost else 0
 

@@ -15,6 +15,7 @@ from sheepdog.client.states import VolumeState, VolumeStates
 from sheepdog.client.volume_state import is_temporary
 from sheepdog.errors import RequestError
 from sheepdog.model import labels
+from sheepdog.model.plural import plural
 from sheepdog.model.protection import LastGood
 from sheepdog.model.settings import BACKED_UP, LABELS, REPOSITORY, Change
 from sheepdog_cli.dog_commands.backup_forget import free_space
@@ -144,16 +145,16 @@ def _chosen(
     hyper = [name for name in found if name in working and working[name].hyper]
     for name in sorted(found):
         if name in filling:
-            complain(f"{name} {filling[name]}, so it is not saved")
+            complain(f"{name} {filling[name]}, so it was not saved")
         elif name in hyper and found[name]:
-            complain(f"{name} is a hyper volume, which cannot have snapshots, so it is not saved")
+            complain(f"{name} is a hyper volume, which cannot have snapshots, so it was not saved")
         elif name not in working:
-            complain(f"{name} cannot be read at present, so it is not saved")
+            complain(f"{name} cannot be read at present, so it was not saved")
         else:
             continue
         code = code or EXIT_FAILURE
     if hyper and not any(found[name] for name in hyper):
-        complain(f"Hyper volumes cannot have snapshots, so these are not saved: {_some(sorted(hyper))}")
+        complain(f"Hyper volumes cannot have snapshots, so these were not saved: {_some(sorted(hyper))}")
     return sorted(name for name in found if name in working and name not in hyper and name not in filling), code
 
 
@@ -165,16 +166,16 @@ def _complain(saved: Saved) -> None:
     for file in sorted(saved.damaged):
         complain(f"{file} is damaged, so its volume was read in full; 'dog backup check --remove-damaged' removes it")
     for name, who in sorted(saved.left.items()):
-        complain(f"{name} is left to another run, which is saving it now ({who})")
+        complain(f"{name} was skipped, because another run is saving it ({who})")
     for name, why in sorted(saved.failed.items()):
-        complain(f"{name} is not saved: {why}")
+        complain(f"{name} was not saved: {why}")
 
 
 def _print(saved: Saved) -> None:
     count = len(saved.volumes)
     sys.stdout.write(
-        f"{saved.run}: {count} volume{'' if count == 1 else 's'} saved, "
-        f"{format_size(saved.read_bytes)} read, {format_size(saved.sent_bytes)} sent\n"
+        f"{saved.run}: {plural(count, 'volume')} saved, {format_size(saved.read_bytes)} read, "
+        f"{format_size(saved.sent_bytes)} sent\n"
     )
 
 

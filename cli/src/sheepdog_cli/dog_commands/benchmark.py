@@ -29,7 +29,7 @@ def run(session: Session) -> None:
         confirm(QUESTION)
     inode = _open(session, shown)
     if header_of(session, inode) is not None:
-        fail(f"VDI {shown} is encrypted, and would lose its keys: use another one", EXIT_SYSTEM)
+        fail(f"VDI {shown} is encrypted, and the benchmark would overwrite its keys; use another VDI", EXIT_SYSTEM)
     owned = dict(inode.map.items())
     count = inode.header.objects
     if not count or any(owned.get(index) != inode.vid for index in range(count)):

@@ -332,4 +332,4 @@ def _scheme(session: Session, header: InodeHeader) -> RedundancyScheme:
                 return factory.scheme(header.copy_policy, header.nr_copies)
     except SheepdogError as error:
         fail(str(error))
-    fail("no installed plugin knows this erasure code; try: pip install sheepdog-redundancy-ec")
+    fail("no installed plugin supports this erasure code; try: pip install sheepdog-redundancy-ec")

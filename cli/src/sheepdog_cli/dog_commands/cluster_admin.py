@@ -16,9 +16,9 @@ OP_REWEIGHT = 0xB5
 NODE_LIST_BYTES = 6144 * 80
 
 CAUTION = """\
-Caution! First try to start every node of the cluster; it then goes on by itself.
-Force only when nodes are lost for good, or when they have other addresses now;
-start all that have before. What only missing nodes have cannot be read.
+Caution! First try to start every node of the cluster; it then resumes automatically.
+Force only if nodes are permanently lost or have changed their addresses, and start
+all remaining nodes first. Data stored only on the missing nodes cannot be read.
 
 """
 

@@ -50,7 +50,7 @@ def run(session: Session) -> None:
     except ConfigError as error:
         fail(str(error))
     except ImportError:
-        fail("Making certificates needs the library cryptography; try: pip install sheepdog-transport-tls")
+        fail("Issuing certificates requires the cryptography library; try: pip install sheepdog-transport-tls")
 
 
 def _own() -> Files:
@@ -58,9 +58,9 @@ def _own() -> Files:
     try:
         found = local_certificate()
     except ValueError as error:
-        fail(f"The configuration of this host's sheep is not understood: {error}")
+        fail(f"Cannot read the configuration of this host's sheep: {error}")
     if found is None:
-        complain("Which file? This host has no sheep with a certificate.")
+        complain("Specify a certificate file: this host has no sheep with a certificate.")
         raise Usage
     return found
 
@@ -70,7 +70,10 @@ def _make_authority(path: str) -> None:
 
     _check_new(path)
     Authority.new().write(path)
-    sys.stdout.write(f"{path} is the authority of a new cluster. Whoever can read it can do everything there.\n")
+    sys.stdout.write(
+        f"{path} is the certificate authority of a new cluster. Keep it secret: it grants full control of the "
+        "cluster.\n"
+    )
 
 
 def _make(session: Session, role: Role, arguments: Sequence[str]) -> None:
@@ -80,7 +83,7 @@ def _make(session: Session, role: Role, arguments: Sequence[str]) -> None:
     path = arguments[0] if arguments else beside_config(NODE_NAME)
     volumes = frozenset(name_bytes(name) for name in arguments[1:])
     if bool(volumes) != (role is Role.CLIENT):
-        complain("Which vdis? A client reads and writes those that its certificate names.")
+        complain("Specify the volumes that the client certificate may read and write.")
         raise Usage
     _check_new(path)
     name = session.options.get("name") or (socket.gethostname() if role is Role.NODE else _stem(path))
@@ -96,7 +99,7 @@ def _split(arguments: Sequence[str]) -> None:
     from sheepdog.toolkit.textfiles import read_text, write_text
 
     if len(arguments) != 2:
-        complain("Which directory? The three files are written there.")
+        complain("Specify the directory for the three files.")
         raise Usage
     path, directory = arguments
     Credentials(path)  # says what is wrong with the file
@@ -114,7 +117,7 @@ def _stem(path: str) -> str:
 
 def _check_new(path: str) -> None:
     if os.path.exists(path):
-        fail(f"{path} exists already and stays as it is", EXIT_EXISTS)
+        fail(f"{path} exists already and was not overwritten", EXIT_EXISTS)
 
 
 def _authority(session: Session) -> Authority:
@@ -123,8 +126,8 @@ def _authority(session: Session) -> Authority:
     path = session.options.get("authority") or beside_config(AUTHORITY_NAME)
     if not os.path.exists(path):
         raise ConfigError(
-            f"There is no authority {path}. Hosts that 'sheep init' and 'sheep join' set up have it; --authority FILE "
-            "names another place, and 'dog cluster certificate authority' makes a new one"
+            f"The certificate authority {path} does not exist. 'sheep init' and 'sheep join' install it. Use "
+            "--authority FILE for another path, or 'dog cluster certificate authority' to create a new one"
         )
     return Authority.read(path)
 

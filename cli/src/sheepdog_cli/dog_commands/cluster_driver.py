@@ -32,12 +32,12 @@ def _ask(session: Session) -> dict[str, Any]:  # Any: whatever the driver report
     except TransportError:
         raise Quit(EXIT_SYSTEM) from None
     if response.result == RESULT_INVALID_PARMS:
-        fail("This sheep cannot tell about its cluster driver (it is an original one, or an older one)")
+        fail("This sheep cannot report on its cluster driver (it runs the original Sheepdog or an older release)")
     if response.result != RESULT_SUCCESS:
         fail(f"Failed to get the state of the cluster driver: {describe(response.result)}")
     status = decode_map(response.body)
     if status is None or not isinstance(status.get("status", {}), dict):
-        fail("The answer about the cluster driver is not understood")
+        fail("The sheep sent an invalid cluster driver status")
     return status
 
 

@@ -44,7 +44,7 @@ def run(session: Session) -> None:
         force=options.force,
     )
     if strips:
-        choose_redundancy(session, strips, "The cluster is formatted, but has no such strips")
+        choose_redundancy(session, strips, "The cluster is formatted, but cannot use this erasure code")
 
 
 def format_cluster(

@@ -19,7 +19,7 @@ def run(session: Session) -> None:
     while True:
         members = ask_members(session)
         if not any(member.health for member in members):
-            fail("No sheep says what it does", EXIT_SYSTEM)
+            fail("No sheep reported its jobs", EXIT_SYSTEM)
         _print(session, rows(members))
         for member in members:
             if member.health is None:
@@ -55,7 +55,7 @@ def _print(session: Session, jobs: Sequence[Job]) -> None:
             out(f"{row.done} {row.total} {row.unit} {round(row.began)} {row.who} {row.what}\n")
         return
     if not jobs:
-        out("Nothing is under way.\n")
+        out("No jobs are running.\n")
         return
     out("   Done  Of           Since             Who                       What\n")
     for row in jobs:

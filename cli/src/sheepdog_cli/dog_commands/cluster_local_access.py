@@ -16,12 +16,12 @@ LOOK_S = 0.05
 def run(session: Session) -> None:
     mode, group = session.nested[0] if session.nested else "", session.options.get("group", "")
     if group and mode != SOCKET:
-        misuse(f"--group goes with '{SOCKET}'")
+        misuse(f"--group applies only to '{SOCKET}'")
     found = statuses(session)
     if mode:
         for node, status in found.items():
             if not status["mode"]:
-                fail(f"{node.id.text} does not ask for certificates. Change the cluster to TLS first (docs/tls.md)")
+                fail(f"{node.id.text} does not require certificates. Change the cluster to TLS first (docs/tls.md)")
             if mode == LOOPBACK and status["fixed"]:
                 fail(f"{node.id.text} has local-access = socket among its options; remove that and restart it first")
         try:
@@ -31,7 +31,7 @@ def run(session: Session) -> None:
         deadline = time.monotonic() + SPREAD_S
         while late := [node.id.text for node, status in found.items() if status["mode"] != mode]:
             if time.monotonic() > deadline:
-                fail(f"{', '.join(late)} did not switch over; 'dog cluster health' says more", EXIT_SYSTEM)
+                fail(f"{', '.join(late)} did not switch over; see 'dog cluster health'", EXIT_SYSTEM)
             time.sleep(LOOK_S)
             found = statuses(session)
     for node, status in found.items():

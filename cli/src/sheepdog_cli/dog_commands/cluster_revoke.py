@@ -34,7 +34,7 @@ def _key_of(path: str) -> str:
     try:
         from sheepdog.toolkit.pki.authority import revocation_key
     except ImportError:
-        fail("Reading certificates needs the library cryptography; try: pip install sheepdog-transport-tls")
+        fail("Reading certificates requires the cryptography library; try: pip install sheepdog-transport-tls")
     return revocation_key(path)
 
 
@@ -44,8 +44,9 @@ def _keys_of_host(session: Session, host: str) -> list[str]:
     ours = [text for name, text in known.items() if host in (name, name.rpartition(":")[0].strip("[]"))]
     if not ours:
         fail(
-            f"The cluster knows no certificate of {host}; it knows those of {', '.join(known) or 'no sheep'}. "
-            "'dog cluster rotate authority' shuts out every host that is not a member",
+            f"The cluster has no certificate on record for {host}; it has records for "
+            f"{', '.join(known) or 'no sheep'}. 'dog cluster rotate authority' locks out every host that is not a "
+            "member",
             EXIT_MISSING,
         )
     return list(dict.fromkeys(key for text in ours for key in text.splitlines()))
@@ -62,11 +63,14 @@ def _revoke(session: Session, keys: list[str]) -> None:
         own = ask(session, "status")
         members = [name for name, status in answers.items() if status["key"] in keys]
         if own["key"] in keys:
-            fail(f"That is the certificate of {session.address}; ask a sheep with another one. Nothing was revoked")
+            fail(
+                f"That is the certificate of {session.address}; contact a sheep that uses another one. Nothing was "
+                "revoked"
+            )
         if members and not session.options.force:
-            fail(f"{', '.join(members)} is a member, and would stop. -f revokes its certificate all the same")
+            fail(f"{', '.join(members)} is a member and would stop. Use -f to revoke its certificate anyway")
         if not own["mode"]:
-            fail(f"{session.address} lets clients in without a certificate (docs/tls.md). Nothing was revoked")
+            fail(f"{session.address} accepts clients without a certificate (docs/tls.md). Nothing was revoked")
         ask(session, "revoke", keys=keys)
     except NotDone as error:
         fail(f"Failed to revoke: {error}", EXIT_SYSTEM)
@@ -74,7 +78,7 @@ def _revoke(session: Session, keys: list[str]) -> None:
     if members or "host" in session.options:
         _advise(own["keeps_authority"], own["has_secret"])
     for problem in unknown:
-        complain(f"Not every member is known to refuse it: {problem}")
+        complain(f"Not every member has confirmed the revocation: {problem}")
     if unknown:
         raise Quit(EXIT_SYSTEM)
 

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 SECRET_BYTES = 32
 NEXT = ".next"
 AFTERWARDS = (
-    "Former tokens no longer work. A host that was away comes back with 'sheep join --new-keys TOKEN', where "
-    "'sheep init --show-token' on a member prints TOKEN.\n"
+    "Earlier join tokens no longer work. On a host that was down, run 'sheep join --new-keys TOKEN'; 'sheep init "
+    "--show-token' on a member prints TOKEN.\n"
 )
 
 
@@ -40,7 +40,7 @@ def run(session: Session) -> None:
     except (NotDone, ConfigError) as error:
         fail(f"The rotation is not complete: {error}. The cluster keeps working; run the command again", EXIT_SYSTEM)
     except ImportError:
-        fail("Making certificates needs the library cryptography; try: pip install sheepdog-transport-tls")
+        fail("Issuing certificates requires the cryptography library; try: pip install sheepdog-transport-tls")
 
 
 def _step(session: Session, what: str, step: str, **fields: Any) -> None:  # Any: as CBOR has it
@@ -55,10 +55,10 @@ def _step(session: Session, what: str, step: str, **fields: Any) -> None:  # Any
 
 def _secret(session: Session) -> None:
     if "prepare" in session.options or "authority" in session.options:
-        misuse("--prepare and --authority go with 'authority'")
+        misuse("--prepare and --authority apply only to 'authority'")
     for node, status in statuses(session).items():
         if not status["has_secret"]:
-            fail(f"The cluster driver of {node.id.text} has no secret that a sheep can change; only raft has")
+            fail(f"The cluster driver of {node.id.text} has no secret to rotate; only raft has one")
         if not status["mode"]:
             fail(f"{node.id.text} would get the secret unencrypted. Change the cluster to TLS first (docs/tls.md)")
     secret = base64.b64encode(secrets.token_bytes(SECRET_BYTES)).decode()
@@ -74,7 +74,7 @@ def _authority(session: Session) -> None:
     found = statuses(session)
     for node, status in found.items():
         if not status["mode"] or not status["issuer"].startswith(NAME_PREFIX):
-            fail(f"{node.id.text} does not insist on certificates of an authority that dog made (docs/tls.md)")
+            fail(f"{node.id.text} does not require certificates from an authority that dog created (docs/tls.md)")
     path = session.options.get("authority") or beside_config(AUTHORITY_NAME)
     new, old = _pending(path + NEXT, {status["issuer"] for status in found.values()})
     fields = {"secret": new.secret, "old": old}

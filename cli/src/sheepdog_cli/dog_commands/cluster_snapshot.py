@@ -293,7 +293,7 @@ def _select(
 
 
 def _no_call(*_: object, **__: object) -> Response:
-    raise ProtocolError("an inode of a saved state has no cluster behind it")
+    raise ProtocolError("an inode from a cluster snapshot cannot be read through a cluster")
 
 
 def _load_objects(session: Session, farm: Farm, entries: Sequence[TrunkEntry]) -> None:

@@ -25,6 +25,7 @@ from sheepdog.model.inode import (
     map_view,
     object_count,
 )
+from sheepdog.model.plural import plural
 from sheepdog_cli.dog_commands.closed_names import ClosedName
 from sheepdog_cli.dog_commands.common import create_like
 from sheepdog_cli.dog_commands.farm import Farm, FarmError
@@ -117,7 +118,7 @@ def _load_all(session: Session, saved: Sequence[SavedVdi], progress: Progress) -
         try:
             _load(session, vdi, progress)
         except BaseException:
-            complain(f"{name_text(vdi.name)} was not loaded as a whole, what there is of it is removed")
+            complain(f"{name_text(vdi.name)} was not loaded completely; the partial volume is removed")
             _remove(
                 session, [walked.header for walked in walk(session, name=vdi.name) if walked.header.name == vdi.name]
             )
@@ -135,10 +136,10 @@ def _make_room(session: Session, names: set[bytes]) -> None:
         found = orders.users(session.call, header.name, snap_id=selector.snap_id)
         if found:
             fail(f"{name_text(header.name)} is in use by {', '.join(found)}. Close it first.", EXIT_SYSTEM)
-    lines = ["These vdis are deleted, with all their snapshots, and loaded as they were saved:"]
+    lines = ["These volumes and all their snapshots will be deleted and replaced by the saved ones:"]
     for name in sorted({header.name for header in there}):
         snapshots = sum(header.is_snapshot for header in there if header.name == name)
-        lines.append(f"  {name_text(name)} ({snapshots} snapshot{'' if snapshots == 1 else 's'})")
+        lines.append(f"  {name_text(name)} ({plural(snapshots, 'snapshot')})")
     confirm("\n".join([*lines, QUESTION]))
     _remove(session, there)
 

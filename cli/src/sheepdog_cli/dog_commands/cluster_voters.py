@@ -20,7 +20,7 @@ def run(session: Session) -> None:
     sys.stdout.write(f"The voters are {voters}\n")
     count = len(voters.split(", "))
     if adds and count % 2 == 0:
-        sys.stdout.write(f"Add one more: {count} voters survive no more losses than {count - 1}.\n")
+        sys.stdout.write(f"Add one more: {count} voters tolerate no more failures than {count - 1}.\n")
 
 
 def change(session: Session, old: str | None, new: str) -> str:
@@ -37,10 +37,10 @@ def change(session: Session, old: str | None, new: str) -> str:
     except TransportError:
         raise Quit(EXIT_SYSTEM) from None
     if response.result == RESULT_INVALID_PARMS:
-        fail(f"This sheep cannot {verb} voters (it is an original one, or an older one)")
+        fail(f"This sheep cannot {verb} voters (it runs the original Sheepdog or an older release)")
     if response.result != RESULT_SUCCESS:
         fail(f"Failed to {verb} the voter: {describe(response.result)}")
     answer = decode_map(response.body) or {}
     if "servers" not in answer:
-        fail(f"Failed to {verb} the voter: {answer.get('error', 'the answer is not understood')}", EXIT_SYSTEM)
+        fail(f"Failed to {verb} the voter: {answer.get('error', 'invalid response')}", EXIT_SYSTEM)
     return str(answer["servers"])

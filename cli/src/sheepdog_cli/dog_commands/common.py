@@ -183,7 +183,7 @@ def strips_of(redundancy: CopyPolicy | None) -> int:
     :raises Usage: ``--redundancy`` stands beside copies, which need no plugin; said on stderr.
     """
     if redundancy is None or not redundancy.policy:
-        misuse("--redundancy chooses who makes strips: say how many, too, as in -c 4:2")
+        misuse("--redundancy selects an erasure code plugin: also specify the shard counts, as in -c 4:2")
     return redundancy.policy
 
 
@@ -203,7 +203,7 @@ def choose_redundancy(session: Session, policy: int, failure: str) -> None:
     except TransportError:
         fail(f"{failure}: {describe(RESULT_EIO)}")
     if answer is None and name:
-        fail(f"{failure}: this sheep is of a release that knows no choice of plugins")
+        fail(f"{failure}: this sheep runs a release that cannot select a redundancy plugin")
 
 
 def flag_of(header: InodeHeader) -> str:

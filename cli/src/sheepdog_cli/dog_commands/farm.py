@@ -154,7 +154,7 @@ class Farm:
         except OSError as error:
             raise FarmError(f"cannot read {path}: {os.strerror(error.errno or 0)}") from error
         if digest_of(data) != digest:
-            raise FarmError(f"{path} is damaged: its content has another SHA-1")
+            raise FarmError(f"{path} is damaged: its SHA-1 does not match")
         return data
 
     @staticmethod

@@ -58,9 +58,9 @@ def run(session: Session) -> None:
     try:
         {"add": _add, "remove": _remove, "list": _list}[session.nested[0]](session)
     except TransportError:
-        fail(f"Failed to reach the list of users: {describe(RESULT_EIO)}", EXIT_SYSTEM)
+        fail(f"Failed to access the list of users: {describe(RESULT_EIO)}", EXIT_SYSTEM)
     except (RequestError, ProtocolError) as error:
-        fail(f"Failed to reach the list of users: {error}", EXIT_SYSTEM)
+        fail(f"Failed to access the list of users: {error}", EXIT_SYSTEM)
 
 
 def _add(session: Session) -> None:
@@ -69,15 +69,15 @@ def _add(session: Session) -> None:
     secret = _given_secret(options.get("secret-file")) if "secret-file" in options else _drawn(SECRET_CHARACTERS, 40)
     account = options.get("account") or ACCOUNT_DEFAULT
     if "/" in account:
-        misuse("The name of an account has no slash")
+        misuse("An account name cannot contain a slash")
     key = options.get("access-key") or _drawn(KEY_CHARACTERS, 20)
     if not key.isascii() or not key.isprintable() or any(mark in key for mark in " ,/="):
-        misuse("An access key is made of letters, digits and such")
+        misuse("An access key must be printable ASCII, without spaces, commas, slashes or '='")
     with _editing(session) as users:
         if any(user.name == name for user in users):
             fail(f"User {name} exists: remove it first to give it another key", EXIT_EXISTS)
         if any(user.access_key == key for user in users):
-            fail(f"Access key {key} is another user's", EXIT_EXISTS)
+            fail(f"Access key {key} belongs to another user", EXIT_EXISTS)
         made = HttpUser(name, key, secret, account, "read-only" in options)
         users.append(made)
     told = {"user": name, "account": account, "access_key": key}
@@ -125,7 +125,7 @@ def _name(session: Session) -> str:
     if not name:
         misuse("Please specify the name of the user")
     if ":" in name or not name.isprintable() or any(character.isspace() for character in name):
-        misuse("The name of a user has no blank and no colon")
+        misuse("A user name cannot contain a space or a colon")
     return name
 
 
@@ -140,7 +140,7 @@ def _given_secret(path: str) -> str:
         except ConfigError as error:
             misuse(str(error))
     if len(secret) < SECRET_MIN:
-        misuse(f"A secret key has at least {SECRET_MIN} characters")
+        misuse(f"A secret key must have at least {SECRET_MIN} characters")
     return secret
 
 

@@ -55,14 +55,14 @@ def _ask(session: Session, node: Node | None, command: int, rate: int) -> dict[s
         raise Quit(EXIT_SYSTEM) from None
     where = session.address if node is None else node.id.text
     if response.result == RESULT_INVALID_PARMS:
-        fail(f"The sheep at {where} does not scrub (it is an original one, or an older one)")
+        fail(f"The sheep at {where} does not support scrubbing (it runs the original Sheepdog or an older release)")
     if response.result == RESULT_NO_SUPPORT:
         fail(f"The sheep at {where} is a gateway, which stores nothing")
     if response.result != RESULT_SUCCESS:
-        fail(f"The scrub of {where} cannot be controlled: {describe(response.result)}")
+        fail(f"Failed to control the scrub on {where}: {describe(response.result)}")
     status = decode_map(response.body)
     if status is None:
-        complain(f"The answer of {where} is not understood")
+        complain(f"The sheep at {where} sent an invalid response")
         raise Quit(EXIT_SYSTEM)
     return status
 
@@ -72,8 +72,8 @@ def _show(status: dict[str, Any], prefix: str, raw: bool) -> None:  # Any: as ab
         word = label.lower().replace(" ", "_")
         sys.stdout.write(f"{prefix}{word} {text}\n" if raw else f"{label + ':':16}{text}\n")
     for oid, index, reason in status["unrepairable"]:
-        strip = "" if index < 0 else f" strip {index}"
-        sys.stdout.write(f"{prefix}bad {oid} {index} {reason}\n" if raw else f"  {oid}{strip}: {reason}\n")
+        shard = "" if index < 0 else f" shard {index}"
+        sys.stdout.write(f"{prefix}bad {oid} {index} {reason}\n" if raw else f"  {oid}{shard}: {reason}\n")
 
 
 def _rows(status: dict[str, Any], raw: bool) -> list[tuple[str, str]]:  # Any: as above
@@ -94,7 +94,7 @@ def _rows(status: dict[str, Any], raw: bool) -> list[tuple[str, str]]:  # Any: a
         rows.append(("Objects", f"{done} of {total}{percent}, {format_size(status['bytes'])}"))
         rows.append(("Rate", f"{status['rate'] / 1_000_000:g} MB/s at most"))
         if not status["running"]:
-            rows.append(("Next", _when(status["next"]) if status["next"] else "only when asked for"))
+            rows.append(("Next", _when(status["next"]) if status["next"] else "only on request"))
     rows += [(name.capitalize(), str(status[name])) for name in ("unknown", "found", "repaired", "repairing")]
     rows.append(("Unrepairable", str(len(status["unrepairable"]))))
     return rows

@@ -31,9 +31,9 @@ def passphrase(session: Session, question: str, *, option: str = OPTION, new: bo
         if option in session.options:
             return Passphrases(session.options.get(option)).of(session.arguments[0])
         typed = _ask(f"{question}: ", option)
-        if new and typed != _ask("The same once more: ", option):
-            fail("The two are not the same; nothing was done", EXIT_USAGE)
-        return passphrase_bytes(typed, "what was typed")
+        if new and typed != _ask("Repeat the passphrase: ", option):
+            fail("The passphrases do not match; nothing was done", EXIT_USAGE)
+        return passphrase_bytes(typed, "the input")
     except ConfigError as error:
         fail(str(error), EXIT_USAGE)
 
@@ -45,7 +45,7 @@ def _ask(prompt: str, option: str) -> str:
         os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
     except OSError:
         # getpass would read stdin and show what is typed.
-        fail(f"There is no terminal to ask for the passphrase: name the file that has it with --{option}", EXIT_USAGE)
+        fail(f"There is no terminal to prompt for the passphrase: specify a file with --{option}", EXIT_USAGE)
     try:
         return getpass(prompt)
     except EOFError:
@@ -101,10 +101,10 @@ def open_disk(session: Session, inode: volume.Inode, *, flags: int = 0) -> volum
 
 
 def not_encrypted(shown: str) -> NoReturn:
-    fail(f"VDI {shown} is not encrypted; 'dog vdi create --encrypted' makes one that is", EXIT_USAGE)
+    fail(f"VDI {shown} is not encrypted; 'dog vdi create --encrypted' creates an encrypted one", EXIT_USAGE)
 
 
 def warn_of_loss(session: Session, shown: str) -> None:
     """Said before there is anything to lose."""
-    complain(f"Whoever loses the passphrase of VDI {shown} has lost what is in it: nothing else opens it.")
-    complain(f"One more, to be kept elsewhere: dog vdi key add{session.options.target()} {shlex.quote(shown)}")
+    complain(f"If you lose the passphrase of VDI {shown}, its data cannot be recovered.")
+    complain(f"To add a spare passphrase: dog vdi key add{session.options.target()} {shlex.quote(shown)}")

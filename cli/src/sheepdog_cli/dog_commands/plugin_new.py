@@ -24,7 +24,7 @@ LEFT_OUT = ("__pycache__", ".pyc")
 def run(session: Session) -> None:
     kind = understood_kind(session.arguments[0])
     if len(session.arguments) < 2:
-        misuse(f"What is the plugin to be called? For example: dog plugin new {kind} mystore")
+        misuse(f"Specify a name for the plugin, for example: dog plugin new {kind} mystore")
     name = understood_name(kind, session.arguments[1])
     refuse_taken(kind, name)
     directory = Path(session.argument(2) or distribution(kind, name))
@@ -35,7 +35,7 @@ def run(session: Session) -> None:
             copy(source, directory, kind, name)
     except OSError as error:
         fail(f"Cannot write {error.filename or directory}: {error.strerror}")
-    print(f"{directory} has the {kind} plugin {name}. It works already:")
+    print(f"{directory} contains the new {kind} plugin {name}. To install and test it:")
     print(f"    cd {shlex.quote(str(directory))} && pip install -e '.[test]' && pytest")
 
 
@@ -63,7 +63,7 @@ def understood_name(kind: str, word: str) -> str:
     """
     name = re.sub(r"[-_.\s]+", "_", word.lower()).strip("_").removeprefix(f"sheepdog_{kind}_")
     if not re.fullmatch(r"[a-z0-9_]+", name):
-        misuse(f"A plugin cannot be called '{word}': its name has letters from a to z, digits and '_'")
+        misuse(f"Invalid plugin name '{word}': use the letters a to z, digits and '_'")
     if name != word:
         complain(f"The plugin is called {name}, since a Python module cannot have the name '{word}'")
     return name

@@ -23,6 +23,6 @@ def retention(session: Session) -> Retention:
             continue
         count = parse_decimal(str(text).strip(), 0, NUMBER_MAX)
         if count is None:
-            misuse(f"Invalid number '{text}' of --{field.name}: it is how many are kept, as 30")
+            misuse(f"Invalid number '{text}' for --{field.name}: expected the number to keep, such as 30")
         counts[field.name] = count
     return Retention(**counts)

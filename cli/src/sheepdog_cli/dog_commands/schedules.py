@@ -46,7 +46,7 @@ from sheepdog_cli.session import (
 )
 
 _WORDS = {"hour": "hourly", "day": "daily", "week": "weekly", "month": "monthly", "year": "yearly"}
-EVERY_HINT = "it is hour, day, week, month or year, or a time such as 15m"
+EVERY_HINT = "use hour, day, week, month, year, or a duration such as 15m"
 
 
 class Planned(NamedTuple):
@@ -73,7 +73,7 @@ def run(session: Session) -> None:
     except TransportError:
         raise Quit(EXIT_SYSTEM) from None
     except (RequestError, ProtocolError) as error:
-        fail(f"Failed to change what is scheduled: {error}")
+        fail(f"Failed to change the schedule: {error}")
 
 
 def _known(session: Session) -> Iterator[Planned]:
@@ -89,7 +89,7 @@ def _remove(session: Session, subject: str, names: Sequence[str]) -> None:
     known = settings(session.call, subject)
     for shown in names:
         if name_bytes(shown) not in known:
-            fail(f"Nothing is scheduled as {shown}; 'dog {session.command.title} list' shows all", EXIT_MISSING)
+            fail(f"There is no schedule {shown}; 'dog {session.command.title} list' shows all schedules", EXIT_MISSING)
     keys = [(kind, name_bytes(shown)) for shown in names for kind in (subject, subject + RUN)]
     change_settings(session.call, [Change(*key, None) for key in keys])
 
@@ -112,7 +112,7 @@ def _schedule_snapshots(session: Session, names: Sequence[str]) -> None:
         try:
             check_there(session, [name for name in names if not is_pattern(name)])
         except Quit:
-            complain("Nothing was scheduled. A pattern, as 'db-*', means vdis that come later, too")
+            complain("Nothing was scheduled. A pattern such as 'db-*' also matches volumes that are created later")
             raise
     _set(session, SCHEDULE, names, schedule)
 
@@ -138,7 +138,7 @@ def _set(session: Session, subject: str, names: Sequence[str], schedule: Schedul
     change_settings(session.call, [Change(subject, name_bytes(name), text) for name in names])
     if session.options.verbose:
         when = time.strftime("%Y-%m-%d %H:%M", time.localtime(schedule.next(time.time())))
-        sys.stdout.write(f"For the first time at {when}\n")
+        sys.stdout.write(f"First run at {when}\n")
 
 
 def _check_command(command: str) -> None:
@@ -147,7 +147,7 @@ def _check_command(command: str) -> None:
     :raises Usage: it will not; said on stderr.
     """
     if command.startswith("dog "):
-        misuse(f"Please leave 'dog' away: {shlex.quote(command.removeprefix('dog ').strip())}")
+        misuse(f"Please omit 'dog': {shlex.quote(command.removeprefix('dog ').strip())}")
     reason = refusal(command)
     if reason is not None:
         misuse(f"'{command}' cannot be scheduled: {reason}")
@@ -164,7 +164,7 @@ def _every(session: Session) -> str:
     if seconds is None:
         misuse(f"Invalid period '{text}': {EVERY_HINT}")
     if seconds < INTERVAL_S_MIN:
-        misuse(f"Invalid period '{text}': {INTERVAL_S_MIN} seconds are the shortest")
+        misuse(f"Invalid period '{text}': the minimum is {INTERVAL_S_MIN} seconds")
     return str(round(seconds))
 
 
@@ -173,7 +173,7 @@ def _shortest(kept: Retention) -> str:
     for period in PERIODS:
         if getattr(kept, period):
             return period
-    misuse("Please specify what is kept, as --hourly 24 --daily 30, or --every")
+    misuse("Please specify a retention, such as --hourly 24 --daily 30, or --every")
 
 
 def _at(session: Session, every: str) -> At:
@@ -195,8 +195,8 @@ def _refuse_at(text: str, every: str) -> NoReturn:
         "yearly": "02:30",
     }
     if every not in forms:
-        misuse(f"--at {text} makes no sense with --every {every} seconds")
-    misuse(f"Invalid time '{text}': for something {every} it is like {forms[every]}")
+        misuse(f"--at {text} cannot be combined with --every {every} seconds")
+    misuse(f"Invalid time '{text}': with the period {every}, use the form {forms[every]}")
 
 
 # ---- listing
@@ -221,7 +221,7 @@ def _print(session: Session, planned: Sequence[Planned]) -> None:
         last = _when(one.run.due) if one.run.due else "never"
         out(f"{pad(name_text(one.name), 20)}  {last:16}  {_when(one.schedule.next(now))}  {_what(one.schedule)}\n")
         if one.run.error:
-            out(f"  ! failed at {_when(one.run.ended)}, and is tried again: {one.run.error}\n")
+            out(f"  ! failed at {_when(one.run.ended)}, and will be retried: {one.run.error}\n")
 
 
 def _when(seconds: float) -> str:

@@ -13,8 +13,12 @@ def run(session: Session) -> None:
     if found is None:
         fail(f"Nothing is mounted on {directory}")
     if found.kind != KIND:
-        fail(f"{directory} has no cluster mounted, but {found.kind}; umount(8) ends that")
+        fail(f"{directory} is not a Sheepdog mount but {found.kind}; use umount(8)")
     reason = unmount(place, lazy="lazy" in session.options)
     if reason:
-        busy = "; 'fuser -vm' tells by whom, 'dog umount --lazy' does not wait for them" if "busy" in reason else ""
+        busy = (
+            "; 'fuser -vm' lists the processes that use it, and 'dog umount --lazy' does not wait for them"
+            if "busy" in reason
+            else ""
+        )
         fail(f"Failed to unmount: {reason}{busy}")

@@ -11,6 +11,7 @@ import os
 from collections.abc import Iterator
 
 from sheepdog.errors import ConfigError
+from sheepdog.model.plural import plural
 from sheepdog_cli.session import EXIT_FAILURE, EXIT_SYSTEM, EXIT_USAGE, Session, complain, fail
 
 STORES = ("plain", "tree")
@@ -55,14 +56,14 @@ def convert(session: Session) -> None:
             try:
                 moved += convert_disk(disk, target)
             except OSError as error:
-                fail(f"{disk}: {error.strerror}; run it again to go on", EXIT_SYSTEM)
+                fail(f"{disk}: {error.strerror}; run the command again to resume", EXIT_SYSTEM)
         try:
             directory.write_node_config(target)
         except ConfigError as error:
             fail(str(error), EXIT_SYSTEM)
     finally:
         directory.unlock()
-    complain(f"moved {moved} objects; the sheep uses the {target} store from its next start on")
+    complain(f"moved {plural(moved, 'object')}; the sheep uses the {target} store from its next start")
 
 
 def _objects(disk: str) -> Iterator[tuple[str, str, int]]:

@@ -119,7 +119,7 @@ def _remove(session: Session, target: str, vid: int) -> None:
         if orders.delete(session.call, name_bytes(target), vid=vid) is None:
             delete(session, target)
     except (NotOpened, Quit, RequestError, TransportError):
-        complain(f"{target} is not complete, and could not be removed")
+        complain(f"{target} is incomplete and could not be removed")
 
 
 def _fill(session: Session, source: volume.Inode, vid: int, *, holes: bool) -> None:

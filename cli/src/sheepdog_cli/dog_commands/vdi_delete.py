@@ -80,7 +80,7 @@ def _check_all_there(session: Session, names: Sequence[str], selector: Selector)
         except RequestError as error:
             if as_tag(session, shown, selector, error) is None:
                 complain(open_failure(shown, selector, describe(error.result)))
-                complain("Nothing was deleted. A snapshot is named with -s: 'dog vdi delete -s SNAPSHOT NAME'.")
+                complain("Nothing was deleted. To delete a snapshot, use -s: 'dog vdi delete -s SNAPSHOT NAME'.")
                 raise Quit(EXIT_MISSING if error.result == RESULT_NO_VDI else EXIT_FAILURE) from None
         except TransportError:
             fail(open_failure(shown, selector, describe(RESULT_EIO)))
@@ -130,7 +130,7 @@ def delete(
             return delete(session, shown, tagged, force=force, missing_ok=missing_ok)
         if isinstance(error, orders.OrderRefused):
             if error.result == RESULT_VDI_LOCKED:
-                fail(f"Failed to delete {shown}: {error}. Try -f to delete it all the same.")
+                fail(f"Failed to delete {shown}: {error}. Use -f to delete it anyway.")
             if error.result not in NOT_FOUND:
                 complain_object(error)
                 fail(f"Failed to delete {shown}: {describe(error.result)}")
@@ -163,7 +163,9 @@ def _delete_temporary(session: Session, shown: str) -> bool:
             orders.delete(session.call, name, tag=header.tag, vid=header.vdi_id)
         except RequestError as error:
             if error.result not in NOT_FOUND:
-                complain(f"The snapshot {name_text(header.tag)} of {shown} stays, and keeps its space: {error}")
+                complain(
+                    f"The snapshot {name_text(header.tag)} of {shown} was not deleted and still uses space: {error}"
+                )
         except (TransportError, ProtocolError):
             return False
         else:
@@ -177,7 +179,7 @@ def wait_freed(session: Session, shown: str, vid: int) -> bool:
     try:
         orders.wait_freed(session.call, vid)
     except (RequestError, TransportError, ProtocolError):
-        complain(f"{shown} is deleted, but the sheep cannot be asked any more whether its space is free already.")
+        complain(f"{shown} is deleted, but the sheep stopped responding before it confirmed that the space is free.")
         return False
     return True
 
@@ -214,7 +216,7 @@ def _clear_some(session: Session, shown: str, selector: Selector, entries_max: i
     selector = _of_inode(selector, inode)
     with _failing(shown):
         if not options.force:
-            refuse_used(session, shown, selector, f"Failed to delete {shown}", "Try -f to do it all the same.")
+            refuse_used(session, shown, selector, f"Failed to delete {shown}", "Use -f to proceed anyway.")
         volume.clear_map(
             inode,
             batch=options.get("nr-batched-reclamation", volume.RECLAIM_ENTRIES),

@@ -45,7 +45,7 @@ class Piece(NamedTuple):
 def run(session: Session) -> None:
     shown, word = session.arguments[0], session.argument(1)
     if not word:
-        misuse("Say where the image goes: a file, or - for stdout")
+        misuse("Specify the destination: a file, or - for stdout")
     options = session.options
     where = "stdout" if word == STDOUT else word
     try:
@@ -82,7 +82,7 @@ def _frozen(session: Session, volumes: ClusterVolumes, shown: str, selector: Sel
     if inode.header.is_hypervolume:
         users = orders.users(volumes.call, name)
         if users:
-            fail(f"VDI {shown} is a hyper volume, which cannot be frozen, and is in use by {', '.join(users)}")
+            fail(f"VDI {shown} is a hyper volume, which cannot have snapshots, and is in use by {', '.join(users)}")
         with _closed(open_remote(session, volumes, shown, secret=secret, read_only=True)) as opened:
             yield opened
         return
@@ -108,7 +108,7 @@ def _remove(volumes: ClusterVolumes, name: bytes, tag: bytes) -> None:
     except SheepdogError as error:
         if error.result in (Result.NO_VDI, Result.NO_TAG):
             return  # it was not made, or is gone
-        complain(f"The snapshot {tag.decode()} is left, and deleted by the next export: {error}")
+        complain(f"The snapshot {tag.decode()} remains; the next export will delete it: {error}")
 
 
 def _clear_abandoned(session: Session, volumes: ClusterVolumes, name: bytes) -> None:

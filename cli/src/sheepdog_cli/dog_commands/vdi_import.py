@@ -49,7 +49,7 @@ AHEAD_MAX = 16  # chunks that were read of a stream without a known end, and wai
 def run(session: Session) -> None:
     word, name = session.arguments[0], session.argument(1)
     if not name:
-        misuse("Say how the new VDI shall be called")
+        misuse("Specify a name for the new VDI")
     session.arguments = [name]  # from here on the command is about the vdi
     try:
         volumes = volumes_of(session)
@@ -126,17 +126,19 @@ class _Import:
             orders.delete(call, self._name, vid=vid)
             self._version = 0
         elif identity and identity == before.identity:
-            complain(f"The import of {before.since} goes on")
+            complain(f"Resuming the import of {before.since}")
             self._begun = vid
             self._note = self._note._replace(began=before.began)
         else:
             self._refuse_begun(before)
 
     def _refuse_begun(self, before: Note) -> NoReturn:
-        complain(f"VDI {self._shown} is not complete: its import from {before.image}, of {before.since}, was killed.")
+        complain(
+            f"VDI {self._shown} is incomplete: its import from {before.image}, started {before.since}, was interrupted."
+        )
         if before.identity:
-            complain("It goes on when the same image is imported in the same way again.")
-        fail("With -f what there is of it is deleted, and this import begins.", EXIT_EXISTS)
+            complain("To resume, import the same image again with the same options.")
+        fail("Use -f to delete the incomplete VDI and start this import.", EXIT_EXISTS)
 
     # ---- the vdi
 
@@ -146,7 +148,7 @@ class _Import:
         except OrderRefused as error:
             if error.result != Result.AGAIN:
                 raise
-            fail(f"Somebody else imports VDI {self._shown} at this moment", EXIT_EXISTS)
+            fail(f"Another process is importing VDI {self._shown}", EXIT_EXISTS)
         if self._begun:
             return self._open_begun()
         try:
@@ -164,7 +166,7 @@ class _Import:
         opened = open_remote(self._session, self._volumes, self._shown, vid=self._begun)
         if "encrypted" in self._session.options and not opened.begin:
             opened.disk.close()
-            fail(f"VDI {self._shown} has no keys yet: -f begins anew", EXIT_EXISTS)
+            fail(f"VDI {self._shown} has no keys yet: use -f to start again", EXIT_EXISTS)
         labels = wanted(self._session)
         if labels:
             set_labels(self._session, self._shown, labels)
@@ -180,9 +182,9 @@ class _Import:
         """Nothing is left of the vdi."""
         try:
             orders.delete(self._volumes.call, self._name, force=True, vid=self._ours)
-            complain(f"VDI {self._shown} was not complete, and is deleted again")
+            complain(f"VDI {self._shown} was incomplete and has been deleted")
         except (SheepdogError, KeyboardInterrupt):
-            complain(f"VDI {self._shown} is not complete, and could not be deleted")
+            complain(f"VDI {self._shown} is incomplete and could not be deleted")
 
     # ---- the content
 
@@ -231,7 +233,9 @@ class _Import:
                 size = _whole(end.offset + end.length)
                 size = stored_bytes(size, opened.begin) if opened.begin else size
                 if size > flat_bytes_max(inode.header.block_size_shift):
-                    raise CannotRead("it is larger than the new VDI can be; one with larger objects (-z) may be enough")
+                    raise CannotRead(
+                        "it exceeds the maximum size of the new VDI; a larger object size (-z) raises the limit"
+                    )
                 inode.write_header(replace(inode.header, vdi_size=size))
                 disk.refresh()
             return chunk

@@ -119,12 +119,12 @@ def _refuse_container(session: Session, head: bytes) -> None:
             path = os.path.relpath(os.readlink(f"/proc/self/fd/{sys.stdin.fileno()}"))
     write = f"dog vdi write{session.options.target()} {shlex.quote(session.arguments[0])}"
     complain(
-        f"The input is a {kind.name} file, not the content of a disk: nothing was written. What is in it is written by"
+        f"The input is a {kind.name} file, not a raw disk: nothing was written. To write the disk that it contains, run"
     )
     complain(f"  {advice(kind, path, write)}")
     image = shlex.quote(path or "IMAGE")
-    complain(f"or becomes a new VDI by: dog vdi import{session.options.target()} {image} NAME")
-    fail("With --raw the file itself becomes the content of the volume.", EXIT_FAILURE)
+    complain(f"or create a new VDI from it: dog vdi import{session.options.target()} {image} NAME")
+    fail("Use --raw to write the file itself to the volume.", EXIT_FAILURE)
 
 
 def _write(session: Session) -> None:
@@ -184,7 +184,7 @@ def _refuse_unmarked(head: bytes) -> None:
     :raises Quit: it is not; said on stderr, with what to do.
     """
     if not is_marked(head):
-        complain("The input is no encrypted VDI: nothing was written. Another LUKS2 disk is marked as one by")
+        complain("The input is not an encrypted VDI: nothing was written. To mark another LUKS2 disk as one, run")
         fail("  cryptsetup config --subsystem sheepdog FILE", EXIT_FAILURE)
 
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 def run(session: Session) -> None:
     if not session.nested:
-        misuse("Say what to do with the keys of a VDI")
+        misuse("Specify a key subcommand")
     shown = session.arguments[0]
     inode = open_inode(session, shown)
     header = header_of(session, inode)
@@ -65,9 +65,9 @@ def _remove(session: Session, inode: volume.Inode, header: Header) -> None:
     elif text.isascii() and text.isdecimal() and int(text) in header.slots():
         slot = int(text)
     else:
-        fail(f"There is no key {text}; 'dog vdi key list' shows those that there are", EXIT_USAGE)
+        fail(f"There is no key {text}; 'dog vdi key list' shows the keys", EXIT_USAGE)
     if len(header.slots()) == 1:
-        fail("This is the last key: without it nobody could open the VDI any more. Add another one first", EXIT_USAGE)
+        fail("This is the last key, and the VDI cannot be opened without one. Add another key first", EXIT_USAGE)
     _store(session, header, lambda: header.remove(slot, os.urandom))
     _tell_of_snapshots(session, inode)
 
@@ -86,8 +86,10 @@ def _store(session: Session, header: Header, change: Callable[[], list[Change]])
         inode = open_inode(session, session.arguments[0])
         now = header_of(session, inode)
         if now is None or now.revision != before:
-            fail("Another command has changed the VDI or its keys meanwhile; look at them, and repeat this one")
-        with failing_with("Failed to write the keys: the VDI has those that it had"):
+            fail(
+                "Another command changed the VDI or its keys in the meantime; check the keys and run this command again"
+            )
+        with failing_with("Failed to write the keys: the VDI keeps its previous keys"):
             write_changes(inode, changes)
     except (InvalidParameters, ConfigError) as error:
         fail(str(error), EXIT_FAILURE)
@@ -98,7 +100,7 @@ def _tell_of_snapshots(session: Session, inode: volume.Inode) -> None:
     name = inode.header.name
     if any(walked.header.is_snapshot and walked.header.name == name for walked in walk(session, name=name)):
         complain("Snapshots of the VDI still open with the passphrases that it had when they were made.")
-        complain("To whom one of these has become known, only a new VDI with a copy of the data is closed.")
+        complain("If one of those passphrases has leaked, copy the data to a new VDI to protect it.")
 
 
 # ---- the key in the memory of a sheep
@@ -107,8 +109,8 @@ def _tell_of_snapshots(session: Session, inode: volume.Inode) -> None:
 def _load(session: Session, inode: volume.Inode, header: Header) -> None:
     if not session.is_private():
         fail(
-            f"The key would cross the network to {session.host} for everybody to see. Load it on that sheep's host, "
-            f"use TLS, or start the sheep with --volume-keys",
+            f"The key would cross the network to {session.host} unencrypted. Load it on that sheep's host, use TLS, "
+            "or start the sheep with --volume-keys",
             EXIT_USAGE,
         )
     _, key = unlocked(session, inode, header)
@@ -129,7 +131,7 @@ def _ask_sheep(session: Session, header: Header, **fields: Any) -> bool:  # Any:
     except TransportError:
         raise Quit(EXIT_FAILURE) from None
     if answer is None and fields:
-        fail("This sheep is of a release that knows no encrypted VDIs", EXIT_FAILURE)
+        fail("This sheep runs a release that does not support encrypted VDIs", EXIT_FAILURE)
     return answer is not None and bool(answer["had"])
 
 

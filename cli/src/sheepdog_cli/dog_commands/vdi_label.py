@@ -56,7 +56,7 @@ def set_labels(session: Session, shown: str, wanted: Mapping[str, str]) -> None:
     try:
         change_volume_settings(session.call, [Change(LABELS, name_bytes(shown), labels.pack(wanted))])
     except (RequestError, ProtocolError, TransportError, ValueError) as error:
-        fail(f"VDI {shown} was made, without its labels: {error}")
+        fail(f"VDI {shown} was created without its labels: {error}")
 
 
 def _changed(session: Session, now: Mapping[str, str], words: list[str]) -> dict[str, str]:

@@ -84,22 +84,22 @@ def _wanted(session: Session, rate: Rate) -> Rate:
     if "iops" in options:
         iops = parse_iops(options.get("iops"))
         if iops is None:
-            misuse(f"Invalid number of requests '{options.get('iops')}': it is like 500 or 20k, or none")
+            misuse(f"Invalid number of requests '{options.get('iops')}': use a number such as 500 or 20k, or none")
         rate = replace(rate, iops=iops)
     if "bandwidth" in options:
         bandwidth = parse_bandwidth(options.get("bandwidth"))
         if bandwidth is None:
-            misuse(f"Invalid bandwidth '{options.get('bandwidth')}': it is like 50M or 1.5 GB/s, or none")
+            misuse(f"Invalid bandwidth '{options.get('bandwidth')}': use a rate such as 50M or 1.5 GB/s, or none")
         if 0 < bandwidth < 1024:
             misuse(f"{options.get('bandwidth')} means {bandwidth} bytes per second: type M for megabytes")
         rate = replace(rate, bandwidth=bandwidth)
     if "burst" in options:
         seconds = parse_seconds(options.get("burst"))
         if seconds is None or not 0.01 <= seconds <= BURST_S_MAX:
-            misuse(f"Invalid time '{options.get('burst')}': it is like 10s, 500ms or 2m, and a day at most")
+            misuse(f"Invalid time '{options.get('burst')}': use a duration such as 10s, 500ms or 2m, up to one day")
         rate = replace(rate, burst_s=seconds)
         if not rate:
-            misuse("A burst belongs to a limit: please add --iops or --bandwidth")
+            misuse("--burst requires a limit: add --iops or --bandwidth")
     return rate
 
 

@@ -64,7 +64,7 @@ def run(session: Session) -> None:
         else:
             sys.stdout.write(_absent_row(vdi, options.raw))
             if vdi.away:
-                complain(f"{name_text(vdi.name)} (vid={vdi.vid:x}) is on nodes that are away: {', '.join(vdi.away)}")
+                complain(f"{name_text(vdi.name)} (vid={vdi.vid:x}) is on nodes that are down: {', '.join(vdi.away)}")
     if options.json:
         print_json(documents)
 

@@ -60,7 +60,7 @@ def _there(session: Session) -> VolumeStates:
     """The cluster of ``--to``."""
     text = session.options.get("to")
     if text is None:
-        misuse("Say where the copies are to be: --to HOST[:PORT], a sheep of the other cluster")
+        misuse("Specify the target cluster with --to HOST[:PORT], the address of one of its sheep")
     host, port = split_address(str(text))
     address = format_address(resolve(host), port or DEFAULT_PORT)
     return _reached(VolumeStates(address, connect=opener(session.options.get("to-certificate"))))
@@ -86,7 +86,7 @@ def _run(session: Session) -> None:
             there.close()
     if mirror.failed:
         if done := [name for name in names if name not in mirror.failed]:
-            complain(f"These copies are up to date: {', '.join(done)}")
+            complain(f"These mirrors are up to date: {', '.join(done)}")
         _quit(mirror.failed.values())
     if session.options.json:
         print_json({"vdis": names, "objects": sent.objects, "sent": sent.sent_bytes})
@@ -125,7 +125,7 @@ def _list(session: Session) -> None:
     for copy in found:
         since = time.strftime("%Y-%m-%d %H:%M", time.localtime(copy.since)) if copy.since else "incomplete"
         lag = format_age(now - copy.since) if copy.since else ""
-        more = "  a newer state is on its way" if copy.arriving else ""
+        more = "  a newer state is being transferred" if copy.arriving else ""
         size = format_size(copy.size_bytes)
         sys.stdout.write(f"{pad(copy.name, 24)}  {size:>7}  {since:<16}  {lag:>6}{more}\n")
 
@@ -135,6 +135,6 @@ def _promote(session: Session) -> None:
     for name, copy in results.items():
         if not isinstance(copy, RequestError):
             when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(copy.since))
-            sys.stdout.write(f"{name} is a volume of this cluster now, as it was {when}\n")
+            sys.stdout.write(f"{name} is now an ordinary volume of this cluster, in its state of {when}\n")
     if errors := [error for error in results.values() if isinstance(error, RequestError)]:
         _quit(errors)

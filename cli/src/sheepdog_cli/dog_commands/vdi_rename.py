@@ -31,4 +31,4 @@ def run(session: Session) -> None:
     except TransportError:
         fail(f"Failed to rename {shown}: {describe(Result.EIO)}", EXIT_SYSTEM)
     if answer is None:
-        fail("This sheep is of a release that renames nothing")
+        fail("This sheep runs a release that does not support renaming")

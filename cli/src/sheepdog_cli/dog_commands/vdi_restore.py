@@ -123,7 +123,7 @@ def _say_where(session: Session, shown: str, made: int) -> None:
         if _takes_orders(session, shown):
             number = str(volume.Inode.read(session.call, made, header_only=True).header.snap_id)
     complain(f"The restored state is {f'snapshot {number}' if number != 'ID' else 'the newest snapshot'} of {shown}.")
-    complain("The volume itself is as it was. To go back to the restored state:")
+    complain("The volume itself is unchanged. To roll back to the restored state:")
     complain(f"  dog vdi rollback{session.options.target()} -s {number} {shlex.quote(shown)}")
 
 

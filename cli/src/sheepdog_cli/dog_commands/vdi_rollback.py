@@ -17,7 +17,7 @@ from sheepdog_cli.session import RESULT_EIO, Quit, Session, complain, describe, 
 from sheepdog_cli.values import NO_SELECTOR
 
 QUESTION = "This operation discards any changes made since the previous\nsnapshot was taken.  Continue? [yes/no]: "
-ADVICE = "Try -f to do it all the same."
+ADVICE = "Use -f to proceed anyway."
 
 
 def run(session: Session) -> None:
@@ -53,7 +53,7 @@ def run(session: Session) -> None:
             complain(f"Failed to delete {shown}: {describe(error.result)}")
             fail("Failed to delete the current state")
         complain(f"Failed to create VDI {shown}: {describe(error.result)}")
-        fail("The current state is as it was")
+        fail("The current state is unchanged")
     except (TransportError, ProtocolError):
         fail(f"Failed to create VDI {shown}: {describe(RESULT_EIO)}")
     if answer is None:

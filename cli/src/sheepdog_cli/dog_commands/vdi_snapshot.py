@@ -26,7 +26,7 @@ def run(session: Session) -> None:
         _of_one(session, names[0], selector)
         return
     if not selector.tag:
-        lines = ["Snapshots of several vdis have a tag: -s TAG; nothing was done"]
+        lines = ["Snapshots of several volumes require a tag: -s TAG; nothing was done"]
         if len(names) == 2:
             typed = f"-s {shlex.quote(names[1])} {shlex.quote(names[0])}"
             lines.append(f"Perhaps you mean: dog vdi snapshot{session.options.target()} {typed}")
@@ -54,7 +54,7 @@ def _of_several(session: Session, names: Sequence[str], tag: bytes) -> None:
     except TransportError:
         fail(f"Failed to create snapshots of {shown}: {describe(RESULT_EIO)}")
     if answer is None:
-        fail("This sheep is of a release that makes snapshots of one vdi at a time")
+        fail("This sheep runs a release that can snapshot only one volume at a time")
     if options.verbose:
         for name, (vid, frozen) in zip(names, answer["vids"], strict=True):
             if options.raw:

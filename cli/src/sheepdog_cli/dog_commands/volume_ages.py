@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from sheepdog.client.orders import settings
 from sheepdog.errors import ProtocolError, RequestError, TransportError
+from sheepdog.model.plural import plural
 from sheepdog.model.protection import KINDS, LastGood, format_age, unpack_last_good
 from sheepdog_cli.session import Session, name_text
 
@@ -56,4 +57,4 @@ def print_ages(session: Session, found: Sequence[Age]) -> None:
     for age in shown:
         sys.stdout.write(f"0 {age.kind} {age.text(now)}\n" if options.raw else f"  {age.text(now)}\n")
     if len(shown) < len(found):
-        sys.stdout.write(f"  and {len(found) - len(shown)} newer ones, which -v shows\n")
+        sys.stdout.write(f"  and {plural(len(found) - len(shown), 'newer one')}; use -v to show all\n")

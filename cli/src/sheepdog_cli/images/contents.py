@@ -47,7 +47,7 @@ class Content(ABC):
 
     def read(self, offset: int, length: int) -> bytearray:
         """Any number of threads may do this at once."""
-        raise AssertionError("chunks without data are of content that is read by place")
+        raise AssertionError("chunks without data require an image with random access")
 
 
 class FileContent(Content):
@@ -80,7 +80,7 @@ class FileContent(Content):
         while filled < length:
             count = os.preadv(self._descriptor, [view[filled:]], offset + filled)
             if not count:
-                raise CannotRead("the file has become shorter")
+                raise CannotRead("the file was truncated while it was being read")
             filled += count
         return data
 
@@ -112,7 +112,7 @@ class ServedContent(Content):
                 client.read_into(offset, memoryview(data))
             return data
         except (NbdError, TransportError, ProtocolError) as error:
-            raise CannotRead(f"the image cannot be read from {offset} on: {error}") from error
+            raise CannotRead(f"the image cannot be read at offset {offset}: {error}") from error
 
 
 class StreamContent(Content):

@@ -137,7 +137,8 @@ def _served(path: str, kind: str, how: How, descriptor: int, stack: ExitStack) -
     if others and not how.linked:
         names = ", ".join(others)
         raise CannotRead(
-            f"it is not whole without {names}. --linked reads other files, too: whoever made the image has chosen them"
+            f"it depends on {names}. Use --linked to read those files too, but only if you trust the image: it can "
+            "name any file"
         )
     qemu.check_whole(path, kind, (descriptor,))
     try:
@@ -159,7 +160,7 @@ def _kind(head: bytes, how: How) -> str:
     if head[TAR_AT : TAR_AT + len(TAR)] == TAR:
         _refuse("a tar archive, as .ova files are")
     if head[:LOOK_BYTES].lstrip().lower().startswith(PAGES):
-        raise CannotRead("it is a web page, not the image that the page may be about")
+        raise CannotRead("it is a web page, not a disk image")
     if found is None:
         return ""
     return "qcow" if found.name == "qcow2" and head[4:8] == b"\0\0\0\1" else found.name
@@ -191,8 +192,8 @@ def _in_a_file(stream: Stream, source: Stream, total: int, meter: Meter) -> Bina
         return file
     except OSError as error:
         raise CannotRead(
-            f"such an image has to be put into a file first, and that fails in {place}: {error.strerror}. TMPDIR names "
-            "another directory"
+            f"this image must be copied to a temporary file first, which failed in {place}: {error.strerror}. Set "
+            "TMPDIR to use another directory"
         ) from error
 
 

@@ -69,10 +69,10 @@ class _Unpacked:
         try:
             return int(self._file.readinto(view))
         except EOFError:
-            raise CannotRead(f"the {self._name} data end too early: the file is not complete") from None
+            raise CannotRead(f"the {self._name} data ends too early: the file is incomplete") from None
         except CannotRead:
             raise
         except Exception as error:
             if isinstance(error, OSError) and error.errno is not None:
                 raise  # of the file below
-            raise CannotRead(f"the {self._name} data are damaged: {error}") from error
+            raise CannotRead(f"the {self._name} data is damaged: {error}") from error

@@ -87,7 +87,7 @@ def check_whole(path: str, kind: str, files: Sequence[int]) -> None:
 
     :raises QemuFailed: it has not.
     """
-    problem = "it is damaged, or a part of it is missing; 'qemu-img check' says more"
+    problem = "it is damaged or incomplete; run 'qemu-img check' for details"
     try:
         run("qemu-img", "check", "--output=json", "-f", kind, path, files=files, fine=CHECKED)
     except QemuFailed:
@@ -190,4 +190,4 @@ def _environment() -> dict[str, str]:
 
 def _reason(output: bytes, name: str) -> str:
     lines = [line.removeprefix(f"{name}: ").strip() for line in output.decode(errors="replace").splitlines()]
-    return " ".join(filter(None, lines)) or f"{name} ended without a word"
+    return " ".join(filter(None, lines)) or f"{name} exited without an error message"

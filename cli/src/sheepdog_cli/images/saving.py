@@ -56,12 +56,12 @@ def place_of(word: str, kind: str, *, force: bool) -> Place:
     if packed:
         ending = os.path.splitext(stem)[1]
     elif ending[1:] in OTHERS and not kind:
-        raise CannotWrite(f"no {ending[1:]} files are written; the formats are {_formats()}")
+        raise CannotWrite(f"cannot write {ending[1:]} files; the supported formats are {_formats()}")
     chosen = FORMATS.get(kind.lower() if kind else ending[1:], "" if kind else "raw")
     if not chosen:
-        raise CannotWrite(f"no format {kind!r} is written; there are {_formats()}")
+        raise CannotWrite(f"cannot write the format {kind!r}; the supported formats are {_formats()}")
     if packed and chosen != "raw":
-        raise CannotWrite(f"a compressed file has a raw disk in it, not a {chosen} image")
+        raise CannotWrite(f"a compressed file can contain only a raw disk, not a {chosen} image")
     device = word == STDOUT
     if word == STDOUT:
         if sys.stdout.isatty():
@@ -74,7 +74,7 @@ def place_of(word: str, kind: str, *, force: bool) -> Place:
         if not force and (stat.S_ISREG(mode) or stat.S_ISBLK(mode)):
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
         if device and (chosen != "raw" or packed):
-            raise CannotWrite("it is a device, which gets a raw disk")
+            raise CannotWrite("it is a device, which can take only a raw disk")
     return Place(word, chosen, packed, device)
 
 
@@ -95,7 +95,7 @@ def check_room(place: Place, needed: int) -> None:
     free = room.f_bavail * room.f_frsize
     if needed > free:
         raise CannotWrite(
-            f"it may need {format_size(needed)}, and {directory} has {format_size(free)} free. -f tries it all the same"
+            f"it may need {format_size(needed)}, and {directory} has {format_size(free)} free. Use -f to try anyway"
         )
 
 
@@ -144,5 +144,5 @@ def _of_device(path: str, size: int, stack: ExitStack) -> Target:
     stack.callback(os.close, descriptor)
     room = os.lseek(descriptor, 0, os.SEEK_END)
     if room < size:
-        raise CannotWrite(f"it has {format_size(room)}, and the VDI {format_size(size)}")
+        raise CannotWrite(f"it holds {format_size(room)}, and the VDI needs {format_size(size)}")
     return FileTarget(descriptor, size, clean=False)

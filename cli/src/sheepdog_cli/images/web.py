@@ -64,7 +64,7 @@ class Download:
         """:raises CannotRead: there is none; the message has the server's words."""
         parts = urllib.parse.urlsplit(url.strip())
         if parts.scheme.lower() not in ("http", "https"):
-            raise CannotRead(f"only http:// and https:// addresses are read, not {parts.scheme}://")
+            raise CannotRead(f"only http:// and https:// URLs are supported, not {parts.scheme}://")
         login, _, host = parts.netloc.rpartition("@")
         path = urllib.parse.quote(parts.path, safe="/%:@!$&'()*+,;=~-._")
         self._url = urllib.parse.urlunsplit((parts.scheme, host, path, parts.query, ""))
@@ -143,8 +143,7 @@ class Download:
         begin = _RANGE.match(headers.get("Content-Range", ""))
         if self._response.status != HTTPStatus.PARTIAL_CONTENT or begin is None or int(begin[1]) != self._at:
             raise CannotRead(
-                f"the connection broke, and the server does not send the rest from {self._at} on, or has another file "
-                "by now"
+                f"the connection broke, and the server cannot resume at offset {self._at} or the file has changed"
             )
 
     def close(self) -> None:

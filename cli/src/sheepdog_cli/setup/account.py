@@ -30,7 +30,7 @@ def nbd_group(named: str | None, *, make: bool) -> str:
     :raises ConfigError: the named group does not exist.
     """
     if named is not None and not _has_group(named):
-        raise ConfigError(f"there is no group {named}; make it with: groupadd --system {named}")
+        raise ConfigError(f"there is no group {named}; create it with: groupadd --system {named}")
     if named is None and make and not _has_group(NBD_GROUP):
         _succeeds(["groupadd", "--system", NBD_GROUP])
     return named or (NBD_GROUP if _has_group(NBD_GROUP) else "")
@@ -50,7 +50,7 @@ def _obstacle(settings: Settings, config: str) -> str:
     if settings.port < PRIVILEGED_PORTS:
         return f"its port is below {PRIVILEGED_PORTS}"
     if os.path.basename(os.path.dirname(config)) != "sheepdog":
-        return "its configuration is not in a directory of its own that is called sheepdog"
+        return "its configuration is not in a dedicated directory named sheepdog"
     return ""
 
 
@@ -61,7 +61,7 @@ def _hand_over(settings: Settings, config: str, program: str, user: str) -> str:
         _succeeds(["useradd", "--system", "--user-group", *home, user])
     account = _account(user)
     if account is None:
-        return f"useradd cannot make the user {user}"
+        return f"useradd cannot create the user {user}"
     ids = {"user": account.pw_uid, "group": account.pw_gid, "extra_groups": []}
     if not _succeeds([program, "--version"], **ids):
         return f"the user {user} cannot run {program}"
@@ -71,7 +71,7 @@ def _hand_over(settings: Settings, config: str, program: str, user: str) -> str:
             return f"the user {user} cannot reach {path}"
     for path in data:
         if os.path.isdir(path) and os.stat(path).st_uid != account.pw_uid and set(os.listdir(path)) - {"lost+found"}:
-            return f"{path} has files of another user"
+            return f"{path} contains files of another user"
     try:
         for path in data:
             os.makedirs(path, mode=0o750, exist_ok=True)
@@ -79,7 +79,7 @@ def _hand_over(settings: Settings, config: str, program: str, user: str) -> str:
             if os.path.exists(path):
                 os.chown(path, account.pw_uid, account.pw_gid, follow_symlinks=path in (etc, *data))
     except OSError as error:
-        raise ConfigError(f"cannot give {error.filename} to the user {user}: {error.strerror}") from None
+        raise ConfigError(f"cannot change the owner of {error.filename} to {user}: {error.strerror}") from None
     return ""
 
 

@@ -63,12 +63,12 @@ def take_address(text: str) -> str:
     except (OSError, UnicodeError):
         found = []
     if not found:
-        raise ConfigError(f"'{text}' is no address, and no name that is known here")
+        raise ConfigError(f"'{text}' is not an address or a resolvable host name")
     address = str(min(found, key=lambda entry: entry[0] != socket.AF_INET)[4][0])
     reason = _why_not(address, 0)
     if ipaddress.ip_address(address).is_unspecified or reason == errno.EADDRNOTAVAIL:
-        own = ", ".join(own_addresses()) or "none but loopback"
-        raise ConfigError(f"{address} is no address of this host; it has {own}")
+        own = ", ".join(own_addresses()) or "only loopback"
+        raise ConfigError(f"{address} is not an address of this host; it has {own}")
     return address
 
 

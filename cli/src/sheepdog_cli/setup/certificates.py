@@ -54,12 +54,16 @@ def store(config: str, authority: Authority, *, replace: bool = False) -> str:
     """
     directory = os.path.dirname(config)
     if "," in directory:
-        raise ConfigError(f"certificates cannot be in {directory}: a comma separates options")
+        raise ConfigError(
+            f"certificates cannot be stored in {directory}: the path contains a comma, which separates options"
+        )
     ours, certificate = os.path.join(directory, AUTHORITY_NAME), os.path.join(directory, NODE_NAME)
     if replace or not os.path.exists(ours):
         authority.write(ours)
     elif read(config).secret != authority.secret:
-        raise ConfigError(f"{ours} is the authority of another cluster; remove it if nobody needs it")
+        raise ConfigError(
+            f"{ours} is the certificate authority of another cluster; remove it if it is no longer needed"
+        )
     write_text(certificate, authority.issue(Identity(Role.NODE, socket.gethostname()[:NAME_MAX])), mode=PRIVATE)
     return f"{TLS}:cert={certificate},renew={ours}"
 

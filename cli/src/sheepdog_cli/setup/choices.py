@@ -44,12 +44,14 @@ def choose(given: Given, questions: Questions, towards: str | None = None) -> Se
     """
     processes = "processes" in given.flags
     if processes and (len(given.disks) < 2 or "directory" in given.values):
-        raise ConfigError("--processes is for a host with several disks: name each with --disk, and no --directory")
+        raise ConfigError(
+            "--processes is for a host with several disks: specify each with --disk, and omit --directory"
+        )
     port = given.number("port", 1, 65535) or DEFAULT_PORT
     zone = given.number("zone", 0, U32_MAX)
     address = _address(given, questions, towards)
     for number in range(len(given.disks) if processes else 1):
-        check_free(address, port + number, "say another --port, or stop it")
+        check_free(address, port + number, "choose another --port, or stop that program")
     nbd = f"{NBD_HOST}:{free_port(NBD_HOST, NBD_PORT)}" if "nbd" in installed("frontend") else None
     if processes:
         first, *others = (_directory(disk) for disk in _disks(given.disks))
@@ -60,7 +62,7 @@ def choose(given: Given, questions: Questions, towards: str | None = None) -> Se
     directory = _directory(directory)
     further = _disks(given.disks)
     if not given.disks and "directory" not in given.values:
-        question = "Directories of further disks for the objects, separated by blanks (none)"
+        question = "Directories of additional disks for objects, separated by spaces (none)"
         further = questions.answer(question, "", lambda text: _disks(text.split()), "--disk")
     return Settings("", address, port, directory, further, zone, nbd)
 
@@ -72,9 +74,7 @@ def _address(given: Given, questions: Questions, towards: str | None) -> str:
     default = towards or (own[0] if len(own) == 1 else None)
     question = "Address of this host on the storage network"
     if default is None and not own:
-        raise ConfigError(
-            "this host has no address but loopback; to try a cluster on it alone, say --address 127.0.0.1"
-        )
+        raise ConfigError("this host has only a loopback address; for a single-host trial, use --address 127.0.0.1")
     if default is None:
         question += f" ({', '.join(own)})"
     return questions.answer(question, default, take_address, "--address")
@@ -84,7 +84,7 @@ def _directory(text: str) -> str:
     """:raises ConfigError: it cannot be the directory of a sheep, or is that of one already."""
     path = _path(text)
     if os.path.isdir(f"{path}/epoch") and os.listdir(f"{path}/epoch"):
-        raise ConfigError(f"{path} has the data of a sheep that was in a cluster; name another directory or remove it")
+        raise ConfigError(f"{path} contains the data of a former cluster member; choose another directory or remove it")
     return path
 
 
@@ -102,6 +102,7 @@ def _disks(texts: Sequence[str]) -> tuple[str, ...]:
 def _path(text: str) -> str:
     if not text or "," in text or not text.isprintable():
         raise ConfigError(
-            f"{text!r} cannot be the directory of a sheep: it is empty, or has a comma or a control character"
+            f"{text!r} cannot be the directory of a sheep: the name is empty, or contains a comma or a control "
+            "character"
         )
     return os.path.abspath(os.path.expanduser(text))

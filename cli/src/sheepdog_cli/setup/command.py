@@ -67,8 +67,8 @@ def _check_meant(name: str) -> None:
     """:raises ConfigError: the word could as well name a store directory that is here."""
     if os.path.isdir(f"{name}/obj") or os.path.exists(f"{name}/config"):
         raise ConfigError(
-            f"'{name}' is a command, and here also the directory of a sheep: say ./{name} for the directory, or type "
-            "the command in another one"
+            f"'{name}' is both a command and a sheep directory here: use ./{name} for the directory, or run the "
+            "command from another directory"
         )
 
 
@@ -103,10 +103,10 @@ def main(words: Sequence[str]) -> int:
         sys.stderr.write(f"sheep {verb}: {error}\n")
         return EXIT_FAILURE
     except Quit as quit_:  # said already
-        sys.stderr.write(f"'sheep {verb}' goes on where it was.\n")
+        sys.stderr.write(f"Run 'sheep {verb}' again to resume.\n")
         return quit_.code
     except KeyboardInterrupt:
-        sys.stderr.write(f"\nInterrupted; 'sheep {verb}' goes on where it was.\n")
+        sys.stderr.write(f"\nInterrupted; run 'sheep {verb}' again to resume.\n")
         return 130
     return EXIT_SUCCESS
 

@@ -23,9 +23,7 @@ def raft_port(driver: str) -> int:
     _, given, text = driver.partition(":")
     port = parse_decimal(text, 1, 65535) if given else RAFT_PORT
     if port is None:
-        raise ConfigError(
-            f"'{driver}' is not understood: say raft or raft:PORT, the addresses come with each 'sheep join'"
-        )
+        raise ConfigError(f"invalid driver '{driver}': use raft or raft:PORT; each 'sheep join' adds its own address")
     return port
 
 
@@ -65,7 +63,7 @@ def joining(spec: str, address: str, secret_file: str) -> str:
     # with itself in the list a sheep that finds nobody would begin a cluster
     others = [word for word in words if word.rpartition(":")[0].strip("[]") != address]
     if not others or "=" in others[0]:
-        raise ConfigError(f"the token is of this very host, {address}; 'sheep join' is for the others")
+        raise ConfigError(f"the token was issued by this host, {address}; run 'sheep join' on the other hosts")
     return f"{RAFT}:{','.join(others)},password-file={secret_file}"
 
 

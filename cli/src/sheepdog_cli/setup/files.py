@@ -97,7 +97,7 @@ def read(path: str) -> tuple[Settings, str] | None:
         text = textfiles.read_text(path)
         found = tomllib.loads(text)
         if not found:
-            raise ConfigError("it has no settings; restore it, or remove it to set this host up anew")
+            raise ConfigError("it has no settings; restore it, or remove it to set this host up again")
         several = isinstance(found.get("directory"), list)
         settings = Settings(
             cluster=found.get("cluster", "local"),
@@ -114,9 +114,11 @@ def read(path: str) -> tuple[Settings, str] | None:
     except ConfigError as error:
         raise ConfigError(f"cannot read {path}: {error}") from None
     except KeyError as error:
-        raise ConfigError(f"{path} was not made by 'sheep init' or 'sheep join': it has no {error.args[0]}") from None
+        raise ConfigError(
+            f"{path} was not created by 'sheep init' or 'sheep join': it has no {error.args[0]}"
+        ) from None
     except ValueError as error:
-        raise ConfigError(f"{path} is not understood: {error}") from None
+        raise ConfigError(f"{path} is invalid: {error}") from None
     first = text.partition("\n")[0]
     return settings, first.removeprefix(_UNFINISHED) if first.startswith(_UNFINISHED) else ""
 

@@ -12,6 +12,7 @@ from dataclasses import replace
 from sheepdog.client import admin
 from sheepdog.client.connection import format_address
 from sheepdog.errors import ConfigError
+from sheepdog.model.plural import plural
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.plugins import require
 from sheepdog.toolkit import textfiles
@@ -38,7 +39,7 @@ def init(given: Given, rest: Sequence[str]) -> None:
     :raises ConfigError: it is not; what was done stays, and the same command goes on.
     """
     if rest:
-        raise ConfigError(f"'{rest[0]}' is not understood; a directory is named with --directory")
+        raise ConfigError(f"unexpected argument '{rest[0]}'; use --directory to specify a directory")
     host = Host.of("init", given)
     if "show-token" in given.flags:
         sys.stdout.write(f"{token(host)}\n")
@@ -71,7 +72,7 @@ def _choose(host: Host, given: Given, asker: Questions) -> Settings:
     spec = asker.answer("Cluster driver", driver.RAFT, _driver, "--driver") if spec is None else _driver(spec)
     if driver.uses_raft(spec):
         port = driver.raft_port(spec)
-        check_free(settings.address, port, "another port is chosen with --driver raft:PORT")
+        check_free(settings.address, port, "choose another port with --driver raft:PORT")
         spec = driver.beginning(settings.address, port, host.secret)
     settings = replace(settings, cluster=spec)
     return (
@@ -90,7 +91,7 @@ def _local_access(given: Given, asker: Questions) -> str:
         if mode not in (SOCKET, LOOPBACK):
             raise ConfigError(f"invalid local access '{text}': {SOCKET} or {LOOPBACK} is expected")
         if mode == SOCKET and not possible:
-            raise ConfigError("local access by socket needs TLS: install sheepdog-transport-tls, and say no --no-tls")
+            raise ConfigError("local access by socket requires TLS: install sheepdog-transport-tls, and omit --no-tls")
         return mode
 
     if "local-access" in given.values or not (asker.asks and possible):
@@ -105,7 +106,7 @@ def _encrypts(given: Given) -> bool:
         return False
     if certificates.TLS in installed("transport"):
         return True
-    sys.stdout.write("Hosts will talk to each other without encryption, for want of sheepdog-transport-tls.\n")
+    sys.stdout.write("Traffic between hosts will not be encrypted, because sheepdog-transport-tls is not installed.\n")
     return False
 
 
@@ -121,7 +122,7 @@ def _driver(spec: str) -> str:
 def _copies(given: Given, asker: Questions) -> CopyPolicy:
     if "copies" in given.values:
         return _redundancy(given.values["copies"])
-    return asker.answer("Copies of everything that is stored", COPIES, _redundancy, "--copies")
+    return asker.answer("Number of replicas", COPIES, _redundancy, "--copies")
 
 
 def _redundancy(text: str) -> CopyPolicy:
@@ -129,8 +130,8 @@ def _redundancy(text: str) -> CopyPolicy:
         return CopyPolicy.parse(text)
     except ConfigError:
         raise ConfigError(
-            f"invalid number of copies '{text}': 1 to 31 are allowed, or DATA:PARITY as in 4:2, with 2, 4, 8 or 16 "
-            "data strips and 1 to 15 parity strips"
+            f"invalid number of copies '{text}': use 1 to 31, or DATA:PARITY as in 4:2, with 2, 4, 8 or 16 data "
+            "shards and 1 to 15 parity shards"
         ) from None
 
 
@@ -142,7 +143,7 @@ def _format(settings: Settings, copies: CopyPolicy) -> None:
     address = format_address(settings.address, settings.port)
     found = sheep.health(address)
     if found is None:
-        raise ConfigError(f"the sheep at {address} does not answer any more; the same command goes on from here")
+        raise ConfigError(f"the sheep at {address} stopped responding; run the same command again to resume")
     if found["epoch"]:
         return
     made = session(settings, "format")
@@ -166,7 +167,7 @@ def token(host: Host) -> Token:
     """
     found = files.read(host.config)
     if found is None:
-        raise ConfigError(f"this host is no member of a cluster that 'sheep init' made: there is no {host.config}")
+        raise ConfigError(f"this host is not in a cluster created by 'sheep init': there is no {host.config}")
     settings, _ = found
     voters = str(status(settings)["status"].get("voters", ""))
     secret = files.read_secret(host.secret) if driver.uses_raft(settings.cluster) else None
@@ -188,10 +189,10 @@ def token(host: Host) -> Token:
 
 def _say_next(word: Token, copies: CopyPolicy) -> None:
     sys.stdout.write(f"""
-On each other host type this. The token is a secret: whoever has it can read and change every volume.
+Run this on each other host. Keep the token secret: it grants read and write access to every volume.
 
     sheep join {word}
 
-'sheep init --show-token' prints it again. Everything is stored as it should once there are {copies.copies} hosts;
-what is written before gets its other copies as they come. 'dog cluster health' says how things are.
+'sheep init --show-token' prints it again. Data is fully redundant once the cluster has {plural(copies.copies, "host")};
+data written earlier gets its missing replicas as hosts join. 'dog cluster health' shows the state of the cluster.
 """)

@@ -68,7 +68,9 @@ class Host:
             return replace(settings, sockets_only=True)
         path = nbd_socket(self.config)
         if len(os.fsencode(path)) > UNIX_PATH_BYTES_MAX or "," in path:
-            raise ConfigError(f"QEMU cannot use a socket at {path}; say a --config with a short path and no comma")
+            raise ConfigError(
+                f"QEMU cannot use a socket at {path}; choose a --config path that is short and has no comma"
+            )
         group = account.nbd_group(given.values.get("nbd-group"), make=self.system_service)
         return replace(settings, sockets_only=True, nbd=f"unix:{path}{f',group={group}' if group else ''}")
 
@@ -88,8 +90,8 @@ class Host:
             )
         if not unfinished:
             raise ConfigError(
-                f"this host has a sheep already, {self.config} describes it. 'dog cluster health' says how its cluster "
-                f"is. For another one: stop it, and remove that file and {settings.directory}"
+                f"this host already has a sheep, configured in {self.config}; 'dog cluster health' shows the state "
+                f"of its cluster. To set up a new one, stop it and remove that file and {settings.directory}"
             )
         said = {name: str(getattr(settings, name)) for name in ("address", "port", "zone", "directory")}
         for name, text in said.items():
@@ -98,7 +100,7 @@ class Host:
                     f"an earlier run was interrupted, and chose the {name} {text}. Run the command without --{name}, "
                     f"or stop the sheep and remove {self.config}"
                 )
-        sys.stdout.write(f"Going on with {self.config}.\n")
+        sys.stdout.write(f"Resuming with {self.config}.\n")
         return settings
 
     def start(self, settings: Settings) -> None:
@@ -111,7 +113,7 @@ class Host:
             try:
                 os.makedirs(settings.directory, mode=0o750, exist_ok=True)
             except OSError as error:
-                raise ConfigError(f"cannot make {settings.directory}: {error.strerror}") from None
+                raise ConfigError(f"cannot create {settings.directory}: {error.strerror}") from None
             sys.stdout.write("Starting the sheep.\n")
             sys.stdout.flush()
             if self.service is not None:
@@ -124,8 +126,8 @@ class Host:
             if self.service is not None:
                 where += f" or '{self.service.words} status {self.service.name}'"
             raise ConfigError(
-                f"the sheep at {address} is no member of a cluster after {START_S:.0f} s; {where} says why. It goes on "
-                "trying, and the same command goes on from here"
+                f"the sheep at {address} has not joined a cluster after {START_S:.0f} s; see {where} for the reason. "
+                "It keeps trying; run the same command again to resume"
             )
 
     def write(self, settings: Settings, *, finished: bool) -> None:
@@ -177,8 +179,8 @@ def session(settings: Settings, command: str) -> Session:
     try:
         if sheep.wait_for(lambda: sheep.members(made), START_S) is None:
             raise ConfigError(
-                f"the cluster has not admitted the sheep at {made.address} after {START_S:.0f} s; "
-                f"{settings.directory}/sheep.log says why. The same command goes on from here"
+                f"the cluster has not admitted the sheep at {made.address} after {START_S:.0f} s; see "
+                f"{settings.directory}/sheep.log for the reason. Run the same command again to resume"
             )
     except BaseException:
         made.close()
@@ -191,5 +193,5 @@ def status(settings: Settings) -> dict[str, Any]:  # Any: whatever a sheep tells
     address = format_address(settings.address, settings.port)
     found = sheep.driver(address)
     if found is None:
-        raise ConfigError(f"the sheep at {address} is no member of a cluster at the moment; does it run?")
+        raise ConfigError(f"the sheep at {address} is not a cluster member at the moment; is it running?")
     return found

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from sheepdog.client.connection import parse_address
 from sheepdog.errors import ConfigError
 from sheepdog.model.electorate import Electorate
+from sheepdog.model.plural import plural
 from sheepdog.plugins import require
 from sheepdog.toolkit import textfiles
 from sheepdog_cli.setup import certificates, driver, files, sheep, voters
@@ -31,7 +32,7 @@ def join(given: Given, rest: Sequence[str]) -> None:
     :raises ConfigError: it is not; what was done stays, and the same command goes on.
     """
     if not rest:
-        raise ConfigError("which cluster? 'sheep join TOKEN'; 'sheep init --show-token' on a member prints the token")
+        raise ConfigError("a token is required: 'sheep join TOKEN'; 'sheep init --show-token' on a member prints it")
     # a token that was pasted with line breaks in it comes as several words
     token = Token.parse(sys.stdin.read() if list(rest) == ["-"] else " ".join(rest))
     host = Host.of("join", given)
@@ -69,7 +70,7 @@ def _new_keys(host: Host, token: Token, authority: Authority | None) -> None:
     restart = f"sheep --config {host.config}"
     if host.service is not None:
         restart = f"{host.service.words} restart {host.service.name}"
-    sys.stdout.write(f"This host has the present secrets of its cluster. Start its sheep again: {restart}\n")
+    sys.stdout.write(f"This host now has the current secrets of its cluster. Restart its sheep: {restart}\n")
 
 
 def _begin(host: Host, given: Given, token: Token, authority: Authority | None) -> Settings:
@@ -78,8 +79,8 @@ def _begin(host: Host, given: Given, token: Token, authority: Authority | None) 
     member = next((one for one in token.members if sheep.health(one) is not None), None)
     if member is None:
         raise ConfigError(
-            f"no sheep answers at {', '.join(token.members)}. Do they run, and does a firewall let this host through? "
-            "'sheep init --show-token' on a member prints a token with the addresses of now"
+            f"no sheep answers at {', '.join(token.members)}. Check that they are running and that no firewall "
+            "blocks this host. 'sheep init --show-token' on a member prints a token with the current addresses"
         )
     settings = choose(given, questions(given), address_towards(parse_address(member)[0]))
     settings = host.with_sockets(settings, given) if token.sockets_only else without_sockets(settings, given)
@@ -88,7 +89,9 @@ def _begin(host: Host, given: Given, token: Token, authority: Authority | None) 
         check_free(settings.address, driver.port_of(settings.cluster), "the cluster uses that port on every host")
     if token.secret is not None:
         if os.path.exists(host.secret) and files.read_secret(host.secret) != token.secret:
-            raise ConfigError(f"{host.secret} has the secret of another cluster; remove it if no sheep here needs it")
+            raise ConfigError(
+                f"{host.secret} contains the secret of another cluster; remove it if no sheep here needs it"
+            )
         textfiles.write_text(host.secret, f"{token.secret}\n", mode=0o600)
     if authority is not None:
         settings = replace(settings, transport=certificates.store(host.config, authority))
@@ -97,10 +100,9 @@ def _begin(host: Host, given: Given, token: Token, authority: Authority | None) 
 
 
 def _say_next(hosts: int, electorate: Electorate | None) -> None:
-    sys.stdout.write(f"\nThe cluster has {hosts} hosts.")
+    sys.stdout.write(f"\nThe cluster has {plural(hosts, 'host')}.")
     if electorate is not None and electorate.losses:
-        several = f"any {electorate.losses} of them fail" if electorate.losses > 1 else "any one of them fails"
-        sys.stdout.write(f" It goes on when {several}.")
+        sys.stdout.write(f" It tolerates the failure of {plural(electorate.losses, 'host')}.")
     elif electorate is not None:
-        sys.stdout.write(f" All depends on the one with {electorate.voters[0]} until a third one has joined.")
-    sys.stdout.write("\n'dog cluster health' says how things are.\n")
+        sys.stdout.write(f" Until a third host joins, it depends on the only Raft voter, {electorate.voters[0]}.")
+    sys.stdout.write("\n'dog cluster health' shows the state of the cluster.\n")

@@ -31,14 +31,14 @@ class Questions:
         """
         if not self.asks:
             if default is None:
-                raise ConfigError(f"{question}: say it with {option}")
+                raise ConfigError(f"{question}: specify it with {option}")
             return take(default)
         while True:
             sys.stdout.write(f"{question}{f' [{default}]' if default else ''}: ")
             sys.stdout.flush()
             line = sys.stdin.readline()
             if not line:
-                raise ConfigError(f"no answer; say it with {option}")
+                raise ConfigError(f"no answer; specify it with {option}")
             try:
                 if line.strip() or default is not None:
                     return take(line.strip() or default or "")

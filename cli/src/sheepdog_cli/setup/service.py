@@ -65,10 +65,14 @@ class Systemd:
             f"{place}/{self.name}.service", unit_text(program(), config, user=self.user, account=account)
         )
         if self.user and _run(["loginctl", "enable-linger"]):
-            sys.stderr.write("The sheep ends when you log out; as root: loginctl enable-linger USER\n")
+            sys.stderr.write(
+                "The sheep stops when you log out. To prevent that, run as root: loginctl enable-linger USER\n"
+            )
         for words in (["daemon-reload"], ["enable", self.name], ["restart", "--no-block", self.name]):
             if _run([*self.words.split(), *words]):
-                raise ConfigError(f"systemd does not start the sheep; '{self.words} status {self.name}' says why")
+                raise ConfigError(
+                    f"systemd did not start the sheep; see '{self.words} status {self.name}' for the reason"
+                )
 
 
 def _run(command: Sequence[str]) -> int:
@@ -85,4 +89,4 @@ def start_in_background(config: str) -> None:
     :raises ConfigError: it does not start; it said why.
     """
     if _run([program(), "--config", config]):
-        raise ConfigError("the sheep does not start")
+        raise ConfigError("the sheep did not start")

@@ -60,12 +60,12 @@ class Token:
         _, found, encoded = "".join(text.split()).partition(PREFIX)
         if not found:
             raise ConfigError(
-                f"that is no token: one begins with {PREFIX}; 'sheep init --show-token' on a member prints it"
+                f"that is not a token: a token begins with {PREFIX}; 'sheep init --show-token' on a member prints it"
             )
         encoded = encoded.rstrip("=\"'`")
         strange = re.search(r"[^A-Za-z0-9_-]", encoded)
         if strange is not None:
-            raise ConfigError(f"a token has no {strange[0]!r} in it; copy it again")
+            raise ConfigError(f"a token cannot contain {strange[0]!r}; copy it again")
         # a last character that stands for less than a byte says nothing
         raw = base64.urlsafe_b64decode(encoded[: len(encoded) - (len(encoded) % 4 == 1)] + "==")
         wanted = LENGTH_BYTES + int.from_bytes(raw[:LENGTH_BYTES], "big") + CHECKSUM_BYTES
@@ -73,19 +73,21 @@ class Token:
             raise ConfigError("the end of the token is missing; copy all of it")
         told, checksum = raw[: wanted - CHECKSUM_BYTES], raw[wanted - CHECKSUM_BYTES :]
         if checksum != _checksum(told):
-            raise ConfigError("the token is damaged, a character is wrong or too many; copy it again")
+            raise ConfigError("the token is damaged: it has a wrong or extra character; copy it again")
         try:
             fields = cbor2.loads(told[LENGTH_BYTES:])
         except (cbor2.CBORDecodeError, ValueError, RecursionError):
             fields = None
         if isinstance(fields, dict) and (unknown := fields.keys() - KEYS):
-            raise ConfigError(f"the token is of a newer release ({min(map(str, unknown))}); install that one here, too")
+            raise ConfigError(
+                f"the token is from a newer release ({min(map(str, unknown))}); install that release on this host too"
+            )
         match fields:
             case {"cluster": str(cluster), "members": list(members)} if all(type(one) is str for one in members):
                 secret, authority = fields.get("secret"), fields.get("authority")
                 if isinstance(secret, str | None) and isinstance(authority, bytes | None):
                     return cls(cluster, tuple(members), secret, authority, fields.get("local-access") == SOCKET)
-        raise ConfigError("'sheep init' did not make that token; 'sheep init --show-token' on a member prints one")
+        raise ConfigError("'sheep init' did not create that token; 'sheep init --show-token' on a member prints one")
 
 
 def _checksum(told: bytes) -> bytes:

@@ -10,7 +10,7 @@ from sheepdog_cli.setup import sheep
 
 AGREEMENT_S = 60.0  # several times as long as the cluster needs to drop a dead member
 ATTEMPTS_MAX = 2 * VOTERS_MAX  # enough to replace every voter, even if each change fails once
-_AGAIN = "'dog cluster health' says more, and the same command goes on from here"
+_AGAIN = "See 'dog cluster health' for details, and run the same command again to resume"
 
 
 def balance(session: Session) -> Electorate:

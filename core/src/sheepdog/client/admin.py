@@ -343,4 +343,4 @@ def unpack_counters(body: Buffer) -> Counters:
 
 def _need(body: Buffer, struct: Struct) -> None:
     if len(body) < struct.size:
-        raise ProtocolError(f"{struct.size} bytes were expected, {len(body)} came")
+        raise ProtocolError(f"expected {struct.size} bytes, received {len(body)}")

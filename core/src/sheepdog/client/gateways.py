@@ -77,7 +77,7 @@ class Gateways:
             connection = Connection(address, connect=self._connect)
             if turn != self.turn:
                 connection.close()
-                raise ConnectionLost("another sheep is in use by now")
+                raise ConnectionLost("the client has switched to another sheep")
         except TransportError:
             self.leave(turn)
             raise

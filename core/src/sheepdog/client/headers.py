@@ -35,7 +35,7 @@ def volume_headers(call: Call, first: int, last: int, *, room: int) -> dict[int,
     if response.result != RESULT_SUCCESS:
         return None
     if len(response.body) % VOLUME_HEADER.size:
-        raise ProtocolError(f"{len(response.body)} bytes are no list of volumes")
+        raise ProtocolError(f"{len(response.body)} bytes are not a valid list of volumes")
     found: dict[int, VolumeHeader] = {}
     for own, shared, first, fields in VOLUME_HEADER.iter_unpack(response.body):
         header = InodeHeader.unpack(fields)

@@ -70,9 +70,9 @@ def promote_all(cluster: VolumeStates, names: Sequence[str]) -> dict[str, Copy |
     before = {copy.name: copy for copy in copies(cluster)}
     for name in names:
         if name not in before:
-            results[name] = VdiNotFound(f"{name} is no copy of a volume in another cluster")
+            results[name] = VdiNotFound(f"{name} is not a mirror of a volume in another cluster")
         elif not before[name].tag:
-            results[name] = VdiNotFound(f"no state of {name} has arrived as a whole")
+            results[name] = VdiNotFound(f"no complete state of {name} has arrived yet")
     notes = _close(cluster, [name for name in names if name not in results])
     closed = {copy.name: copy for copy in copies(cluster)}
     for name in names:

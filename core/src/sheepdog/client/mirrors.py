@@ -92,7 +92,7 @@ class Mirror:
         self._target = target
         self._from, self._to = source.identity(), target.identity()
         if self._from == self._to:
-            raise ConfigError("both addresses are of the same cluster")
+            raise ConfigError("both addresses belong to the same cluster")
         self._transfers = Transfers(source, target, progress)
         self._redundancy: str | None = None
         self.failed: dict[str, RequestError] = {}
@@ -180,23 +180,25 @@ class Mirror:
         name, note, related = pair.name, pair.note, pair.here.keys() & pair.there.keys()
         if note is not None:
             if note.promoting:
-                raise VdiExists(f"in the other cluster {name} is being promoted; 'dog vdi mirror promote' ends that")
+                raise VdiExists(
+                    f"in the other cluster {name} is being promoted; run 'dog vdi mirror promote' to finish that"
+                )
             if note.source not in (self._from, ""):
-                raise VdiExists(f"in the other cluster {name} is a copy of a volume in a third one")
+                raise VdiExists(f"in the other cluster {name} is a mirror of a volume in a third cluster")
         elif pair.claim.note:
             raise VdiExists(f"in the other cluster {name} {pair.claim.why}")
         elif pair.copy is not None:
             if not replace:
-                hint = "; --replace makes a copy of it again" if related else ""
-                raise VdiExists(f"in the other cluster {name} is a volume of its own, and is not replaced{hint}")
+                hint = "; use --replace to make it a mirror again" if related else ""
+                raise VdiExists(f"in the other cluster {name} is an ordinary volume, and was not replaced{hint}")
             if not related:
-                raise VdiExists(f"in the other cluster {name} never was the same volume, and is not replaced")
+                raise VdiExists(f"in the other cluster {name} is an unrelated volume, and was not replaced")
             users = orders.users(self._target.call, pair.claim.name)
             if users:
                 raise VdiLocked(f"in the other cluster {name} is in use by {', '.join(users)}")
         like = pair.ground or pair.copy
         if like and pair.volume and like.object_bytes != pair.volume.object_bytes:
-            raise VdiExists(f"{name} was made anew with objects of another size: delete its copy in the other cluster")
+            raise VdiExists(f"{name} was recreated with another object size: delete its mirror in the other cluster")
 
     def _ours(self, pair: _Pair) -> set[str]:
         """The source's snapshots for these two clusters, in either direction."""
@@ -254,7 +256,7 @@ class Mirror:
             self._fail(pair.name, Superseded([pair.claim.name]) if lost else error)
 
     def _fail(self, name: str, error: RequestError) -> None:
-        self.failed[name] = RequestError(f"{name} is not mirrored: {error}", result=error.result)
+        self.failed[name] = RequestError(f"{name} was not mirrored: {error}", result=error.result)
 
     def _claim(self, state: VolumeState, pair: _Pair) -> VolumeState:
         """The copy, which no other run can write any more.

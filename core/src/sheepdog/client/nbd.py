@@ -205,13 +205,13 @@ class NbdClient:
                 low, preferred, high = (int.from_bytes(data[at : at + 4], "big") for at in (2, 6, 10))
                 block_bytes = (low, preferred, high)
         if size_bytes < 0:
-            raise ProtocolError("the server does not say how large the export is")
+            raise ProtocolError("the server did not report the size of the export")
         return ExportInfo(name, size_bytes, flags, block_bytes, description)
 
     def _greet(self) -> None:
         first, second, flags = _GREETING.unpack(self._receive(_GREETING.size))
         if first != _NBDMAGIC or second != _IHAVEOPT or not flags & 1:
-            raise ProtocolError("this is no NBD server with fixed newstyle negotiation")
+            raise ProtocolError("this is not an NBD server with fixed newstyle negotiation")
         self._send((flags & 3).to_bytes(4, "big"))
 
     def _start_tls(self, context: ssl.SSLContext, hostname: str) -> None:
@@ -229,7 +229,7 @@ class NbdClient:
         while True:
             magic, echoed, kind, length = _OPTION_REPLY.unpack(self._receive(_OPTION_REPLY.size))
             if magic != _OPTION_REPLY_MAGIC or echoed != option or length > CHUNK_BYTES_MAX:
-                raise ProtocolError("the server's answer to an option makes no sense")
+                raise ProtocolError("the server sent an invalid reply to an option")
             reply = bytes(self._receive(length))
             if kind == _REP_ACK:
                 return replies

@@ -54,9 +54,9 @@ def order(
     try:
         answer = cbor2.loads(response.body)
     except (cbor2.CBORDecodeError, ValueError) as error:
-        raise ProtocolError(f"the answer to an order is not CBOR: {error}") from None
+        raise ProtocolError(f"the response to a management command is not CBOR: {error}") from None
     if not isinstance(answer, dict):
-        raise ProtocolError("the answer to an order is no map")
+        raise ProtocolError("the response to a management command is not a map")
     if "result" in answer:
         refusal = OrderRefused(str(answer.get("why", "")), result=int(answer["result"]))
         raise refusal from (unwritten(int(answer["unwritten"]), refusal.result) if answer.get("unwritten") else None)

@@ -115,7 +115,7 @@ class ClusterVolumes:
         if response.result == Result.INVALID_PARMS:
             raise ConfigError(f"the sheep at {self.address} is older than this program; update it first")
         if response.result == Result.VER_MISMATCH:
-            raise ConfigError(f"the sheep at {self.address} wants a certificate")
+            raise ConfigError(f"the sheep at {self.address} requires a certificate")
         if response.result in (Result.WAIT_FOR_FORMAT, Result.NOT_PERMITTED):
             raise error_for(response.result)
 
@@ -286,7 +286,7 @@ class OpenVolume(RemoteVolume):
     def extents(self, offset: int, length: int) -> Sequence[tuple[int, bool]]:
         response = self._ask(Action.EXTENTS, oid=offset, cow_oid=length, data_length=EXTENTS_AT_ONCE * EXTENT.size)
         if len(response.body) % EXTENT.size:
-            raise ProtocolError(f"{len(response.body)} bytes are no list of extents")
+            raise ProtocolError(f"{len(response.body)} bytes are not a valid list of extents")
         return [(count, bool(data)) for count, data in EXTENT.iter_unpack(response.body)]
 
     def refresh(self) -> None:

@@ -386,10 +386,11 @@ class VolumeStates:
         claim = Claim.look(self.call, encode_name(name))
         if claim.note and claim.why != note.partition(DETAILS)[0]:
             raise VdiExists(
-                f"{name} {claim.why}. Go on with that, or remove what is there: dog vdi delete {quote(name)}"
+                f"{name} {claim.why}. Resume that operation, or delete the incomplete volume: dog vdi delete "
+                f"{quote(name)}"
             )
         if claim.vid and not claim.note:
-            raise VdiExists(f"{name} exists, and is not replaced")
+            raise VdiExists(f"{name} exists, and was not replaced")
         try:
             if claim.vid:
                 claim.step(note, then="renew")

@@ -69,5 +69,7 @@ def wrap(plain: socket.socket, address: str, credentials: Credentials) -> socket
     identity = Identity.of(stream.getpeercert())
     if identity is None or identity.role is not Role.NODE:
         stream.close()
-        raise CertificateRefused(f"failed to connect to {address}: it has the certificate of {identity or 'nobody'}")
+        raise CertificateRefused(
+            f"failed to connect to {address}: it has the certificate of {identity or 'an unknown identity'}"
+        )
     return stream

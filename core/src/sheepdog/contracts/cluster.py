@@ -115,7 +115,7 @@ class ClusterSession(ABC):
         :raises ConfigError: the change is not possible; nothing was changed.
         :raises ClusterUnavailable: the change timed out; repeating the call resumes it.
         """
-        raise ConfigError("this cluster driver has no servers of its own; those of its service are changed there")
+        raise ConfigError("this cluster driver has no built-in servers; change the servers in its external service")
 
 
 class ClusterDriver(ABC):
@@ -147,7 +147,7 @@ class ClusterDriver(ABC):
         :param step: ``accept`` the new secret beside the old one, ``use`` it for sending, ``retire`` all others.
         :raises ConfigError: the step cannot be taken; the message says why.
         """
-        raise ConfigError(f"the cluster driver {self.name} has no secret that a sheep can change")
+        raise ConfigError(f"the cluster driver {self.name} has no secret to rotate")
 
     @abstractmethod
     def join(self, me: Node, greeting: bytes) -> AbstractAsyncContextManager[ClusterSession]:

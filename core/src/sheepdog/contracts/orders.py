@@ -81,4 +81,4 @@ class Orders:
 
 
 def _nobody() -> ClusterUnavailable:
-    return ClusterUnavailable("there is no cluster that takes orders")
+    return ClusterUnavailable("management commands are not available here")

@@ -68,7 +68,7 @@ def open_slot(slot: Fields, material: bytes, passphrase: bytes) -> bytes:
     """
     area, stripes = slot["area"], slot["af"]
     if area["encryption"] != CIPHER or stripes["type"] != "luks1":
-        raise InvalidParameters(f"a key slot with {area['encryption']}; only {CIPHER} is known")
+        raise InvalidParameters(f"a key slot uses {area['encryption']}; only {CIPHER} is supported")
     key_bytes = _bounded(area["key_size"], KEY_BYTES, "bytes of a key")
     cipher = SectorCipher(_derive(slot["kdf"], passphrase, key_bytes), SLOT_SECTOR_BYTES)
     plain = cipher.decrypt(0, material[: material_bytes(slot)])
@@ -103,7 +103,7 @@ def _derive(kdf: Fields, passphrase: bytes, length: int) -> bytes:
         rounds = _bounded(kdf["iterations"], PBKDF2_ITERATIONS_MAX, "iterations")
         return hashlib.pbkdf2_hmac(str(kdf["hash"]), passphrase, salt, rounds, length)
     if kdf["type"] != "argon2id":
-        raise InvalidParameters(f"a key slot with {kdf['type']}; argon2id and pbkdf2 are known")
+        raise InvalidParameters(f"a key slot uses {kdf['type']}; only argon2id and pbkdf2 are supported")
     argon2 = library.load("kdf.argon2").Argon2id(
         salt=salt,
         length=length,
@@ -117,7 +117,7 @@ def _derive(kdf: Fields, passphrase: bytes, length: int) -> bytes:
 def _bounded(value: Any, most: int, what: str) -> int:  # Any: whatever the header says
     number = int(value)
     if not 0 < number <= most:
-        raise InvalidParameters(f"a key slot that takes {number} {what} to open; {most} are the most here")
+        raise InvalidParameters(f"a key slot takes {number} {what} to open; the limit is {most}")
     return number
 
 

@@ -37,7 +37,7 @@ def _understood() -> Iterator[None]:
     try:
         yield
     except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, RecursionError) as error:
-        raise InvalidParameters(f"the LUKS2 header makes no sense ({type(error).__name__}: {error})") from None
+        raise InvalidParameters(f"the LUKS2 header is invalid ({type(error).__name__}: {error})") from None
 
 
 class Change(NamedTuple):
@@ -76,7 +76,7 @@ class Header:
         for copy in ours:
             size = int.from_bytes(copy[8:16], "big")
             if size != COPY_BYTES:
-                problem = f"has {size // KiB} KiB for metadata; {COPY_BYTES // KiB} are known"
+                problem = f"has {size // KiB} KiB for metadata; only {COPY_BYTES // KiB} KiB is supported"
             elif _checksum(copy) == copy[_CHECKSUM_AT : _CHECKSUM_AT + 32]:
                 good.append(copy)
         if not good:
@@ -122,9 +122,9 @@ class Header:
         segments, digests = self._settings["segments"], self._settings["digests"]
         segment = segments.get("0", {})
         if len(segments) != 1 or segment.get("type") != "crypt":
-            raise InvalidParameters("the LUKS2 disk has several parts, or is being encrypted anew")
+            raise InvalidParameters("the LUKS2 disk has several segments, or is being re-encrypted")
         if segment["encryption"] != keyslots.CIPHER or segment.get("integrity"):
-            raise InvalidParameters(f"the LUKS2 disk has {segment['encryption']}; {keyslots.CIPHER} alone is known")
+            raise InvalidParameters(f"the LUKS2 disk uses {segment['encryption']}; only {keyslots.CIPHER} is supported")
         self.payload_offset = int(segment["offset"])
         """Where in the volume the part begins that guests see."""
         self.sector_bytes = int(segment["sector_size"])

@@ -30,7 +30,7 @@ class Passphrases:
             try:
                 self._words = shlex.split(place.removeprefix(COMMAND))
             except ValueError as error:
-                raise ConfigError(f"{place!r} is no command: {error}") from None
+                raise ConfigError(f"{place!r} is not a valid command: {error}") from None
             if not self._words:
                 raise ConfigError(f"no command follows {COMMAND}")
         elif not os.path.exists(place):
@@ -62,13 +62,13 @@ class Passphrases:
                 words, stdin=subprocess.DEVNULL, capture_output=True, timeout=COMMAND_S, check=False, errors="replace"
             )
         except subprocess.TimeoutExpired:
-            raise ConfigError(f"{words[0]} did not end within {COMMAND_S:.0f} s") from None
+            raise ConfigError(f"{words[0]} did not finish within {COMMAND_S:.0f} s") from None
         except (OSError, ValueError) as error:
             raise ConfigError(f"cannot run {words[0]}: {error}") from None
         if done.returncode:
             said = done.stderr.strip().splitlines()
-            raise ConfigError(f"{words[0]} ended with exit code {done.returncode}{': ' + said[-1] if said else ''}")
-        return passphrase_bytes(done.stdout.partition("\n")[0].strip(), f"what {words[0]} printed")
+            raise ConfigError(f"{words[0]} exited with code {done.returncode}{': ' + said[-1] if said else ''}")
+        return passphrase_bytes(done.stdout.partition("\n")[0].strip(), f"the output of {words[0]}")
 
 
 def read_passphrase(path: str) -> bytes:
@@ -85,5 +85,5 @@ def passphrase_bytes(text: str, what: str) -> bytes:
     :raises ConfigError: it is empty.
     """
     if not text:
-        raise ConfigError(f"{what} is empty: a passphrase is wanted")
+        raise ConfigError(f"{what} is empty: a passphrase is required")
     return unicodedata.normalize("NFC", text).encode("utf-8", "surrogateescape")

@@ -146,6 +146,6 @@ def unpack_epoch_log(buffer: Buffer, node_slots: int, mode: VnodeMode = VnodeMod
     """
     stride = epoch_entry_bytes(node_slots, mode)
     if len(buffer) % stride:
-        raise ProtocolError(f"an epoch log of {len(buffer)} bytes is no multiple of {stride}")
+        raise ProtocolError(f"an epoch log of {len(buffer)} bytes is not a multiple of {stride}")
     view = memoryview(buffer)
     return tuple(EpochLogEntry.unpack(view[at : at + stride], mode) for at in range(0, len(buffer), stride))

@@ -61,7 +61,7 @@ def unpack_slice_list(buffer: Buffer) -> tuple[bytes, ...]:
     :raises ProtocolError: no whole number of digests.
     """
     if len(buffer) % DIGEST_BYTES:
-        raise ProtocolError(f"a slice list of {len(buffer)} bytes is no multiple of {DIGEST_BYTES}")
+        raise ProtocolError(f"a slice list of {len(buffer)} bytes is not a multiple of {DIGEST_BYTES}")
     return tuple(bytes(buffer[at : at + DIGEST_BYTES]) for at in range(0, len(buffer), DIGEST_BYTES))
 
 
@@ -91,7 +91,7 @@ def unpack_trunk(buffer: Buffer) -> tuple[TrunkEntry, ...]:
     :raises ProtocolError: no whole number of entries.
     """
     if len(buffer) % TRUNK_ENTRY_BYTES:
-        raise ProtocolError(f"a trunk of {len(buffer)} bytes is no multiple of {TRUNK_ENTRY_BYTES}")
+        raise ProtocolError(f"a trunk of {len(buffer)} bytes is not a multiple of {TRUNK_ENTRY_BYTES}")
     return tuple(TrunkEntry(*fields) for fields in _TRUNK.iter_unpack(bytes(buffer)))
 
 

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from sheepdog.model.electorate import Electorate
 from sheepdog.model.host_health import refused_hosts, waiting_advice
+from sheepdog.model.plural import plural
 from sheepdog.model.sizes import format_size
 
 HEALTHY, DEGRADED, BROKEN = 0, 1, 2  # exit codes
@@ -22,7 +23,7 @@ NAMED_MAX = 5  # volumes in one line
 
 LOOPBACK_NOTICE = (
     "every local user, and every guest with user-mode networking, may use all volumes and administer the cluster",
-    "'dog cluster local-access socket' closes that; read docs/security.md first, because guests need another address",
+    "'dog cluster local-access socket' prevents that; read docs/security.md first, because guests need another address",
 )
 
 WRONG = (
@@ -152,7 +153,9 @@ def _status(facts: Facts) -> Iterator[Problem]:
             text = f"{name} has left the cluster, because its data path was broken"
             if health["unreachable"]:
                 text += f"; it cannot reach {_named(health['unreachable'])}"
-            yield Problem(outside, "outside", text, "check the network and the firewalls; it joins again by itself")
+            yield Problem(
+                outside, "outside", text, "check the network and the firewalls; the node rejoins automatically"
+            )
         elif health["awaited"] and not running:
             advice = waiting_advice(health.get("resume", {}))
             if not health.get("admitted", True):
@@ -163,8 +166,8 @@ def _status(facts: Facts) -> Iterator[Problem]:
             yield Problem(BROKEN, "unformatted", "the cluster is not formatted", "dog cluster format")
             return
         else:
-            advice = f"it joins by itself if it can; 'dog cluster driver -a {name}' says what it knows of the others"
-            yield Problem(outside, "outside", f"{name} takes no part in the cluster at the moment", advice)
+            advice = f"it rejoins automatically if it can; 'dog cluster driver -a {name}' shows its view of the cluster"
+            yield Problem(outside, "outside", f"{name} is not a cluster member at the moment", advice)
 
 
 def _named(names: Sequence[str]) -> str:
@@ -178,7 +181,7 @@ def _data_path(facts: Facts) -> Iterator[Problem]:
             continue
         if health.get("unreachable"):
             text = f"{name} cannot reach {_named(health['unreachable'])} on the data path, and I/O waits"
-            advice = "check the network and the firewalls; the cluster drops the hosts that are cut off by itself"
+            advice = "check the network and the firewalls; the cluster removes unreachable hosts automatically"
             yield Problem(DEGRADED, "network", text, advice)
         elif health.get("stuck_s", 0) > STUCK_S:
             text = f"{name}: requests have been waiting for {_duration(health['stuck_s'])}"
@@ -188,11 +191,11 @@ def _data_path(facts: Facts) -> Iterator[Problem]:
 def _replicas(facts: Facts) -> Iterator[Problem]:
     for name, health in _answers(facts):
         if count := health.get("divergent"):
-            text = f"{name}: the replicas of {count} {'object' if count == 1 else 'objects'} may differ"
-            advice = "the cluster resyncs them by itself; if this lasts, start the nodes that are gone"
+            text = f"{name}: the replicas of {plural(count, 'object')} may differ"
+            advice = "the cluster resyncs them automatically; if this persists, start the nodes that are down"
             yield Problem(DEGRADED, "replicas", text, advice)
         if count := health.get("damaged"):
-            text = f"{name}: the scrub cannot repair {count} damaged {'replica' if count == 1 else 'replicas'}"
+            text = f"{name}: the scrub cannot repair {plural(count, 'damaged replica')}"
             advice = f"'dog node scrub status -a {name}' lists the objects, and 'dog cluster check' names the volumes"
             yield Problem(DEGRADED, "damaged", text, advice)
 
@@ -200,37 +203,38 @@ def _replicas(facts: Facts) -> Iterator[Problem]:
 def _members(facts: Facts) -> Iterator[Problem]:
     for member in facts.members:
         if member.health is None:
-            advice = "look at the host; if the cluster counts it out, the others copy what it had"
+            advice = "check the host; if the cluster removes it, the other nodes rebuild its replicas"
             why = f": {member.why}" if member.why else ""
             yield Problem(DEGRADED, "silent", f"{member.name} does not answer{why}", advice)
         elif not member.health and member.why:
-            yield Problem(HEALTHY, "unknown", f"{member.name} was not asked: {member.why}")
+            yield Problem(HEALTHY, "unknown", f"{member.name} was not queried: {member.why}")
         elif not member.health:
-            yield Problem(HEALTHY, "unknown", f"{member.name} runs a release that does not tell how it is")
+            yield Problem(HEALTHY, "unknown", f"{member.name} runs a release that does not report its health")
 
 
 def _gone(facts: Facts) -> Iterator[Problem]:
     for name, when in facts.gone[:NAMED_MAX]:
         since = time.strftime("%Y-%m-%d %H:%M", time.localtime(when))
-        advice = "start it again; if it is lost for good, start another sheep in its place"
-        yield Problem(HEALTHY, "gone", f"{name} is gone since {since}", advice)
+        advice = "restart it; if it is permanently lost, start another sheep in its place"
+        yield Problem(HEALTHY, "gone", f"{name} has been down since {since}", advice)
 
 
 def _volumes(facts: Facts) -> Iterator[Problem]:
     for state, advice in (
-        ("unavailable", "start the nodes that are away: {away}"),
+        ("unavailable", "start the nodes that are down: {away}"),
         ("lost", "restore it from a backup, or delete it"),
     ):
         vdis = [vdi for vdi in facts.unread if vdi.state == state]
         if vdis:
             away = ", ".join(dict.fromkeys(node for vdi in vdis for node in vdi.away))
-            text = f"nobody can read {_named([fsdecode(vdi.name) for vdi in vdis])}: {state}"
+            text = f"the cluster cannot read {_named([fsdecode(vdi.name) for vdi in vdis])}: {state}"
             yield Problem(BROKEN, state, text, advice.format(away=away))
     short = {zones: count for zones, count in facts.needs.items() if zones > facts.zones}
     if short and facts.zones:
         count, zones = sum(short.values()), max(short)
-        text = f"{count} volumes and snapshots have fewer copies than they should: {zones} need as many zones"
-        yield Problem(DEGRADED, "copies", f"{text}, there are {facts.zones}", "start sheep on more hosts")
+        what = plural(count, "volume or snapshot has", "volumes and snapshots have")
+        text = f"{what} too few replicas: {zones} zones are needed, and the cluster has {facts.zones}"
+        yield Problem(DEGRADED, "copies", text, "start sheep on more hosts")
 
 
 def _recovery(facts: Facts) -> Iterator[Problem]:
@@ -239,17 +243,20 @@ def _recovery(facts: Facts) -> Iterator[Problem]:
     left = sum(state["total"] - state["finished"] for state in active)
     if active:
         size = max(state["object_bytes"] for state in active)
-        text = f"{sum(state['finished'] for state in active)} of {sum(state['total'] for state in active)} objects"
-        text = f"recovery: {text} are copied, at most {format_size(left * size)} are left"
+        text = (
+            f"{sum(state['finished'] for state in active)} of "
+            f"{plural(sum(state['total'] for state in active), 'object')}"
+        )
+        text = f"recovery: {text} copied, at most {format_size(left * size)} left"
         if facts.speed and left:
             text += f", about {_duration(left / facts.speed)}"
-        yield Problem(DEGRADED, "recovery", text, "it ends by itself")
+        yield Problem(DEGRADED, "recovery", text, "no action is needed")
     elif any(state["unfinished"] for state in states):
         if any(state["disabled"] for state in states):
-            text, advice = "recovery is switched off, and copies are missing", "dog cluster recover enable"
+            text, advice = "recovery is disabled, and replicas are missing", "dog cluster recover enable"
         else:
             text = "some objects are missing, and no member has them"
-            advice = "start the nodes that are gone; 'dog cluster check' names the volumes"
+            advice = "start the nodes that are down; 'dog cluster check' names the volumes"
         yield Problem(DEGRADED, "missing", text, advice)
 
 
@@ -263,12 +270,10 @@ def _disks(facts: Facts) -> Iterator[Problem]:
     for name, health in _answers(facts):
         for path, reason in health["failed"].items():
             advice = f"replace it, then: dog node md plug PATH -a {name}"
-            yield Problem(DEGRADED, "disk", f"{name}: disk {path} was taken out: {reason}", advice)
+            yield Problem(DEGRADED, "disk", f"{name}: disk {path} was removed: {reason}", advice)
         for path, (size, free) in health["disks"].items():
             if free * 100 < size * FREE_PERCENT_MIN:
-                text = (
-                    f"{name}: disk {path} is full to {100 - free * 100 // max(size, 1)} %, {format_size(free)} are left"
-                )
+                text = f"{name}: disk {path} is {100 - free * 100 // max(size, 1)} % full, {format_size(free)} left"
                 yield Problem(DEGRADED, "space", text, "add disks or hosts, or delete snapshots")
 
 
@@ -287,13 +292,13 @@ def _voters(facts: Facts) -> Iterator[Problem]:
     lost = [voter for voter in electorate.voters if voter not in living]
     change = electorate.next_change()
     if lost and len(said) == len(facts.members):
-        advice = "start it again"
+        advice = "restart it"
         if change is not None:
-            advice += f"; if it is lost for good: dog cluster replace-voter {change[0]} {change[1]}"
-        yield Problem(DEGRADED, "voter", f"the raft voter {lost[0]} is away", advice)
+            advice += f"; if it is permanently lost: dog cluster replace-voter {change[0]} {change[1]}"
+        yield Problem(DEGRADED, "voter", f"the raft voter {lost[0]} is down", advice)
     elif change is not None and not electorate.losses:
-        text = f"the whole cluster stops when the host of its only raft voter {electorate.voters[0]} does"
-        yield Problem(DEGRADED, "voter", text, f"dog cluster add-voter {change[1]}, and once more with another one")
+        text = f"the cluster has only one raft voter, {electorate.voters[0]}, and stops if that host fails"
+        yield Problem(DEGRADED, "voter", text, f"dog cluster add-voter {change[1]}, then add a third voter")
 
 
 def _certificates(facts: Facts) -> Iterator[Problem]:
@@ -303,7 +308,7 @@ def _certificates(facts: Facts) -> Iterator[Problem]:
             continue
         over = health["time"] >= certificate["ends"]
         when = time.strftime("%Y-%m-%d", time.localtime(certificate["ends"]))
-        text = f"{name}: the certificate {certificate['file']} {'ran' if over else 'runs'} out on {when}"
+        text = f"{name}: the certificate {certificate['file']} {'expired' if over else 'expires'} on {when}"
         advice = f"on that host: dog cluster certificate renew {certificate['file']}"
         yield Problem(BROKEN if over else DEGRADED, "certificate", text, advice)
 
@@ -311,8 +316,8 @@ def _certificates(facts: Facts) -> Iterator[Problem]:
 def _schedules(facts: Facts) -> Iterator[Problem]:
     failing = {name: why for _, health in _answers(facts) for name, why in health.get("failing", {}).items()}
     for name, why in sorted(failing.items())[:NAMED_MAX]:
-        text = f"what is scheduled as {name} fails: {why}"
-        yield Problem(DEGRADED, "schedule", text, "it is tried again; 'dog vdi schedule list' shows all")
+        text = f"the schedule {name} is failing: {why}"
+        yield Problem(DEGRADED, "schedule", text, "the cluster retries it; 'dog vdi schedule list' shows all schedules")
 
 
 def _hosts(facts: Facts) -> Iterator[Problem]:
@@ -322,11 +327,13 @@ def _hosts(facts: Facts) -> Iterator[Problem]:
     slow, fast = min(answers, key=lambda member: member.skew_s), max(answers, key=lambda member: member.skew_s)
     if fast.skew_s - slow.skew_s > SKEW_S_MAX:
         text = f"the clock of {fast.name} is {fast.skew_s - slow.skew_s:.0f} s ahead of that of {slow.name}"
-        yield Problem(DEGRADED, "clock", text, "let both be set by NTP")
+        yield Problem(DEGRADED, "clock", text, "synchronize both clocks with NTP")
     versions = Counter(str(health["version"]) for _, health in _answers(facts))
     if len(versions) > 1:
         text = ", ".join(f"{count} of {version}" for version, count in versions.most_common())
-        yield Problem(HEALTHY, "versions", f"sheep of several versions run: {text}", "bring all to the same")
+        yield Problem(
+            HEALTHY, "versions", f"the sheep run different versions: {text}", "upgrade all sheep to the same version"
+        )
 
 
 def _local_access(facts: Facts) -> Iterator[Problem]:

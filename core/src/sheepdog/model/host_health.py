@@ -10,9 +10,11 @@ from typing import Any
 def waiting_advice(resume: Mapping[str, Any]) -> str:  # Any: as ``Resume.outlook`` says
     """What to do about a cluster that waits for members."""
     if "in_s" in resume:
-        return f"the present hosts have all data, so the cluster continues by itself in {ceil(resume['in_s'])} s"
-    advice = "start them; if they are lost for good, 'dog cluster recover force' goes on without them"
-    return f"{advice}. It cannot continue by itself: {resume['obstacle']}" if "obstacle" in resume else advice
+        return f"the present hosts have all data, so the cluster resumes automatically in {ceil(resume['in_s'])} s"
+    advice = "start them; if they are permanently lost, 'dog cluster recover force' resumes without them"
+    return (
+        f"{advice}. The cluster cannot resume automatically: {resume['obstacle']}" if "obstacle" in resume else advice
+    )
 
 
 def refused_hosts(answers: Iterable[Mapping[str, Any]]) -> Iterator[tuple[str, str]]:  # Any: as HEALTH says

@@ -19,9 +19,11 @@ def parse(text: str) -> tuple[str, str]:
     key, _, value = text.partition("=")
     key, value = key.strip(), value.strip()
     if not key:
-        raise ValueError(f"{text!r} is no label: they are like team=web, or a word")
+        raise ValueError(f"{text!r} is not a valid label: use KEY=VALUE, such as team=web, or a single word")
     if not text.isprintable() or "," in key:
-        raise ValueError(f"{text!r} is no label: its key has a comma, or it has characters that nobody can see")
+        raise ValueError(
+            f"{text!r} is not a valid label: its key contains a comma, or it contains unprintable characters"
+        )
     if len(text.encode("utf-8", "surrogateescape")) > LABEL_BYTES_MAX:
         raise ValueError(f"a label has at most {LABEL_BYTES_MAX} bytes: {text[:40]}...")
     return key, value
@@ -52,7 +54,7 @@ def unpack(text: str | None) -> dict[str, str]:
     try:
         return {str(key): str(value) for key, value in json.loads(text).items()}
     except (ValueError, AttributeError):
-        raise ProtocolError(f"{text[:100]!r} are no labels") from None
+        raise ProtocolError(f"{text[:100]!r} is not a valid list of labels") from None
 
 
 def matches(labels: Mapping[str, str], wanted: Mapping[str, str]) -> bool:

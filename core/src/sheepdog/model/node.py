@@ -238,7 +238,7 @@ def unpack_nodes(buffer: bytes | bytearray | memoryview, mode: VnodeMode = Vnode
     """
     length = mode.record_bytes
     if len(buffer) % length:
-        raise ProtocolError(f"a node list of {len(buffer)} bytes is no multiple of {length}")
+        raise ProtocolError(f"a node list of {len(buffer)} bytes is not a multiple of {length}")
     view = memoryview(buffer)
     return tuple(Node.unpack(view[at : at + length]) for at in range(0, len(buffer), length))
 

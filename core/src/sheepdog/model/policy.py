@@ -56,7 +56,7 @@ class CopyPolicy:
                 raise InvalidParameters(f"no copy policy 0x{self.policy:02x}")
             strips = self.data + parity_strips(self.policy)
             if self.copies != strips:
-                raise InvalidParameters(f"{self.copies} copies, policy 0x{self.policy:02x} has {strips} strips")
+                raise InvalidParameters(f"{self.copies} copies, policy 0x{self.policy:02x} has {strips} shards")
 
     @classmethod
     def parse(cls, text: str) -> CopyPolicy:

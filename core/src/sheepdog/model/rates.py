@@ -49,7 +49,7 @@ def unpack_rate(text: str | None) -> Rate:
         fields = json.loads(text)
         return Rate(int(fields["iops"]), int(fields["bandwidth"]), float(fields["burst_s"]))
     except (ValueError, TypeError, KeyError):
-        raise ProtocolError(f"{text[:100]!r} is no limit") from None
+        raise ProtocolError(f"{text[:100]!r} is not a valid limit") from None
 
 
 def parse_iops(text: str) -> int | None:

@@ -130,7 +130,7 @@ def unpack_schedule(text: str) -> Schedule:
         schedule = Schedule(at=at, retention=retention, **fields)
         schedule.last(0.0)
     except (ValueError, TypeError, KeyError, AttributeError):
-        raise ProtocolError(f"{text[:100]!r} is no schedule of this release") from None
+        raise ProtocolError(f"{text[:100]!r} is not a schedule that this release supports") from None
     return schedule
 
 
@@ -161,12 +161,12 @@ def refusal(command: str) -> str | None:
     try:
         words = shlex.split(command)
     except ValueError as error:
-        return f"it is not understood: {error}"
+        return f"it cannot be parsed: {error}"
     if tuple(words[:2]) not in COMMANDS:
         known = ", ".join(" ".join(pair) for pair in COMMANDS)
-        return f"the cluster runs these commands of dog by itself: {known}"
+        return f"only these dog commands can be scheduled: {known}"
     if any("command:" in word for word in words):
-        return "the cluster runs no other programs: let a file have the passphrase"
+        return "scheduled commands cannot run other programs: put the passphrase in a file"
     return None
 
 

@@ -20,7 +20,7 @@ _SHIFTS = {"": 0, "K": 10, "M": 20, "G": 30, "T": 40, "P": 50}
 SUFFIX_HINT = (
     "You may use B, K, M, G, T or P suffixes for bytes, kilobytes, megabytes, gigabytes, terabytes and petabytes."
 )
-COMMA_HINT = "A comma begins a fraction (1,5T); there is nothing between thousands."
+COMMA_HINT = "A comma is a decimal separator (1,5T); thousands separators are not allowed."
 
 
 def parse_size(text: str) -> int | None:

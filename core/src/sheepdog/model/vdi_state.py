@@ -255,7 +255,7 @@ def unpack_vdi_states(buffer: Buffer) -> tuple[VdiState, ...]:
     :raises ProtocolError: the length is no multiple of a state's.
     """
     if len(buffer) % VDI_STATE_BYTES:
-        raise ProtocolError(f"a list of vdi states of {len(buffer)} bytes is no multiple of {VDI_STATE_BYTES}")
+        raise ProtocolError(f"a list of vdi states of {len(buffer)} bytes is not a multiple of {VDI_STATE_BYTES}")
     return tuple(VdiState.unpack(buffer, at) for at in range(0, len(buffer), VDI_STATE_BYTES))
 
 

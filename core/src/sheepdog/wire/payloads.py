@@ -457,7 +457,7 @@ def unpack_oids(body: Buffer) -> list[int]:
     :raises ProtocolError: no multiple of eight bytes.
     """
     if len(body) % 8:
-        raise ProtocolError(f"an oid list of {len(body)} bytes is no multiple of 8")
+        raise ProtocolError(f"an oid list of {len(body)} bytes is not a multiple of 8")
     return memoryview(body).cast("B").cast("Q").tolist()
 
 

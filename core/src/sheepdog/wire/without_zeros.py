@@ -44,19 +44,19 @@ def unpack(body: Buffer) -> Held:
     """
     view = memoryview(body)
     if len(view) < _HEAD.size:
-        raise ProtocolError(f"{len(view)} bytes are no object without its zeros")
+        raise ProtocolError(f"{len(view)} bytes are not a valid sparse object")
     rest, size, count = _HEAD.unpack_from(view)
     at = _HEAD.size + count * _PIECE.size
     if at > len(view) or rest > size:
-        raise ProtocolError("an object without its zeros is cut off")
+        raise ProtocolError("a sparse object is truncated")
     pieces: list[tuple[int, Buffer]] = []
     end = 0
     for index in range(count):
         offset, length = _PIECE.unpack_from(view, _HEAD.size + index * _PIECE.size)
         if offset < end or offset + length > rest or at + length > len(view):
-            raise ProtocolError("pieces of an object lie outside of it, or one over the other")
+            raise ProtocolError("the extents of a sparse object overlap or exceed its size")
         pieces.append((offset, view[at : at + length]))
         end, at = offset + length, at + length
     if at != len(view):
-        raise ProtocolError("there are bytes behind an object without its zeros")
+        raise ProtocolError("a sparse object has trailing bytes")
     return Held(rest, size, pieces)

@@ -113,7 +113,7 @@ class ParityFactory(RedundancyFactory):
 
     def scheme(self, policy: int, shards: int) -> RedundancyScheme:
         if shards != (policy >> 4) * 2 + 1:
-            raise ConfigError(f"{shards} strips do not fit the policy 0x{policy:02x}")
+            raise ConfigError(f"{shards} shards do not fit the policy 0x{policy:02x}")
         return Parity(policy, shards)
 
 
