@@ -56,7 +56,7 @@ def test_systemd_refuses(programs, tmp_path) -> None:
     """Its refusal ends the setup, with the place to look at."""
     programs(systemctl=1)
 
-    with pytest.raises(ConfigError, match="'systemctl status sheepdog' says why"):
+    with pytest.raises(ConfigError, match="see 'systemctl status sheepdog' for the reason"):
         Systemd("sheepdog", False, str(tmp_path)).start("/srv/sheep.toml")
 
 

@@ -392,7 +392,7 @@ def test_raft_voter_replaced(tmp_path, servers, old):
     assert outcome.returncode == 0 and outcome.stdout.startswith(b"The voters are "), outcome.stderr
     assert after == epoch and set(codes) == {0}, "somebody was missed, or a client saw an error"
     assert (status["role"], set(status["voters"].split(","))) == ("voter", {*voters[:2], new})
-    assert refused.returncode == 2 and b"is none of the raft voters" in refused.stderr
+    assert refused.returncode == 2 and b"is not one of the raft voters" in refused.stderr
     assert roles == ["voter", "follower", "voter"]
     assert [read(cluster, node) == DATA for node in (1, 2, 3)] == [True] * 3
 
@@ -456,11 +456,11 @@ def test_bad_options(tmp_path):
             ("corosync:a,speed=1", "unknown corosync option"),
             (f"corosync:a,netns={tmp_path}/none", "cannot enter the network namespace"),
             ("zk:127.0.0.1:1/", "cluster id"),
-            ("zk:127.0.0.1:1/../x", "cannot be a path"),
+            ("zk:127.0.0.1:1/../x", "is not a valid zookeeper path"),
             ("zk:127.0.0.1:port", "invalid zookeeper server"),
             ("etcd:127.0.0.1:1/", "prefix"),
             ("raft:10.0.0.1:1,10.0.0.2:1", "password-file"),
-            (f"raft:{HOST}:1,{HOST}:2,password-file={tmp_path}/secret", "several raft voters are at our address"),
+            (f"raft:{HOST}:1,{HOST}:2,password-file={tmp_path}/secret", "several raft voters have this host's address"),
             (f"zk:{HOST}:1,tls=1,ca={tmp_path}/none.pem", "cannot use the certificate files"),
             (f"etcd:{HOST}:1,ca={tmp_path}/none.pem", "cannot read the certificate files"),
             (f"local:{tmp_path}/none/file", "cluster file"),
@@ -500,7 +500,7 @@ def test_nobody_answers(tmp_path, servers):
             (f"zk:{HOST}:{one},timeout=2000", f"failed to connect to zk server {HOST}:{one}"),
             (f"etcd:{HOST}:{one}", f"etcd {HOST}:{one} does not answer"),
             (f"raft:{HOST}:{one},{HOST}:{two},self=none,password-file={tmp_path}/secret", "no raft leader among"),
-            (f"corosync:netns={daemon.namespace}", "corosync does not run on this host; start it"),
+            (f"corosync:netns={daemon.namespace}", "corosync is not running on this host; start it"),
         ],
     )
 
@@ -518,4 +518,4 @@ def test_wrong_secret(tmp_path, servers):
     ):
         assert_refused(tmp_path, [(f"zk:{zookeeper}/s,timeout=2000,auth=me:guess", "denies access")])
         raft = f"raft:{HOST}:{voter},self=none,password-file={tmp_path}/wrong"
-        assert_waiting(tmp_path, [(raft, "with the same secret?")])
+        assert_waiting(tmp_path, [(raft, "with the same secret")])

@@ -126,7 +126,7 @@ def test_listing_imports_nothing(broken: Site) -> None:
         (["--frontend", "nosuch"], "try: pip install sheepdog-frontend-nosuch"),
         (["--transport", "future"], "was written for plugin API 2.0, this is 1.2; install a compatible release"),
         (["--store", "empty"], "does not implement sheepdog_object_store; is it marked with sheepdog.api.hookimpl?"),
-        (["--nbd", "nonsense"], "nbd: 'nonsense' is no address"),
+        (["--nbd", "nonsense"], "nbd: 'nonsense' is not an address"),
     ],
 )
 def test_wrong_plugins(broken: Site, tmp_path: Path, words: list[str], message: str) -> None:

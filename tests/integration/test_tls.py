@@ -81,7 +81,7 @@ def test_who_may_do_what(fresh_cluster: Callable[..., SheepCluster], wires: netw
     for outcome in (others, deleted, listed):
         assert outcome[0] and "The certificate does not permit this" in outcome[1]
     log = cluster.sheep[0].log_tail(1 << 20)
-    assert "does not speak TLS and is on another host: refused" in log
+    assert "does not use TLS and is on another host: refused" in log
     assert "(client c) is refused op=" in log
 
 

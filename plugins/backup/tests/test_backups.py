@@ -219,7 +219,7 @@ def test_dead_runs_hold_nobody_up(vault, flock, monkeypatch):
         assert free(vault)[0] is not None
 
     flock.before_read = sleep
-    with pytest.raises(PlaceError, match="took this run for dead"):
+    with pytest.raises(PlaceError, match="another process considered this run dead"):
         save(vault, flock, "a")
     assert known(vault) == {}
     flock.before_read = lambda owner, index: None

@@ -275,7 +275,7 @@ def test_repository_vanishes_during_the_run(vault, cluster):
     cluster.make_volume("a", 1)
     cluster.before_read = lambda owner, index: vault.place.delete(["config"])
 
-    with pytest.raises(PlaceError, match="is not the repository that it was"):
+    with pytest.raises(PlaceError, match="was replaced by another repository"):
         save(vault, cluster, "a")
     assert find(vault, "a") is None
 

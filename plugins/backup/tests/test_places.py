@@ -100,11 +100,11 @@ def test_other_places(place):
     with pytest.raises(ConfigError, match="there are no backups in"):
         open_vault(place, None)
     place.write("letter.txt", b"dear")
-    with pytest.raises(ConfigError, match="choose an empty place"):
+    with pytest.raises(ConfigError, match="choose an empty location"):
         open_vault(place, None, create=True)
     place.delete(["letter.txt"])
     open_vault(place, None, create=True)
-    with pytest.raises(ConfigError, match="is not encrypted, and stays so"):
+    with pytest.raises(ConfigError, match="is not encrypted, and cannot be converted"):
         open_vault(place, lambda: b"passphrase")
     place.write("config", b'{"format": "sheepdog-backup", "version": 3, "id": "x"}')
     with pytest.raises(ConfigError, match="another release"):
@@ -197,7 +197,7 @@ def test_names():
 def test_where_keys_come_from(tmp_path):
     """Options, the environment, then the files of other S3 tools; without any nobody is asked for keys."""
     home = {"HOME": str(tmp_path)}
-    with pytest.raises(ConfigError, match="there are no keys for S3: set AWS_ACCESS_KEY_ID"):
+    with pytest.raises(ConfigError, match="no S3 credentials: set AWS_ACCESS_KEY_ID"):
         s3_settings(environment=home)
     (tmp_path / ".aws").mkdir()
     (tmp_path / ".aws/credentials").write_text("[default]\naws_access_key_id=A\naws_secret_access_key=a%b\n[x]\n")
@@ -215,7 +215,7 @@ def test_where_keys_come_from(tmp_path):
 
 @pytest.mark.parametrize(
     ("text", "why"),
-    [("", "is a directory or s3"), ("gs://x", "no place for backups"), ("s3:///x", "names no bucket"),
+    [("", "must be a directory or s3"), ("gs://x", "not a valid backup repository"), ("s3:///x", "names no bucket"),
      ("/nowhere/at/all", "there is no directory")],
 )  # fmt: skip
 def test_no_places(text, why):

@@ -138,7 +138,7 @@ def test_not_allowed(corosync, tmp_path):
     command = [sys.executable, "-c", script, corosync.namespace]
     said = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
 
-    assert "does not let user 65534 in" in said and "uidgid.d" in said and "hopeless=True" in said
+    assert "denies access to user 65534" in said and "uidgid.d" in said and "hopeless=True" in said
 
 
 @pytest.mark.anyio

@@ -212,7 +212,7 @@ async def test_password(tls_server, authority, tmp_path):
     plain = f"{tls_server.address}/x,ttl=15,ca={authority.ca},cert={cert},key={key}"
     text = f"{plain},user=root,password-file={tmp_path}"
     for options in (plain, f"{text}/wrong"):
-        with pytest.raises(ConfigError, match="refuses us"):
+        with pytest.raises(ConfigError, match="denied access"):
             async with EtcdDriver(EtcdOptions.parse(options)).join(kit_node(0), b""):
                 pass
     async with anyio.create_task_group() as tasks:

@@ -244,7 +244,7 @@ async def test_stopped_at_the_door(file, spawn):
     stopped = Rendezvous(file)
     assert stopped._try_lock(0, 1)
 
-    await refuse(file, "is it stopped", ClusterUnavailable, enter_timeout_s=0.05)
+    await refuse(file, "is it suspended", ClusterUnavailable, enter_timeout_s=0.05)
     await settle([member], b"mark")
     stopped.close()
     late = await spawn(1)

@@ -455,7 +455,7 @@ async def test_copies_that_differ(voters):
         await settle([members[0], members[2], again], b"mark")
         tasks.cancel_scope.cancel()
 
-    assert "is not that of the others" in broken.lost and not alive
+    assert "differs from the other members'" in broken.lost and not alive
     assert members[0].lost is None and members[2].lost is None
     assert_one_order([members[0], members[2], again], b"mark")
 

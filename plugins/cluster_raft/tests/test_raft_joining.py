@@ -290,7 +290,7 @@ def test_different_lists():
     options = RaftOptions(("10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"), SECRET, "10.0.0.3:1", "/store")
     with pytest.raises(
         ClusterUnavailable,
-        match=r"go by 10\.0\.0\.1:1,10\.0\.0\.2:1,10\.0\.0\.4:1.*begins with the same list everywhere",
+        match=r"use 10\.0\.0\.1:1,10\.0\.0\.2:1,10\.0\.0\.4:1.*needs the same list on every sheep",
     ):
         placed_among(options, None, [Answer(Voters(0, ("10.0.0.1:1", "10.0.0.2:1", "10.0.0.4:1")))])
 

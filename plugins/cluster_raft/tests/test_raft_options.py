@@ -87,7 +87,7 @@ def test_first_few_vote(secret):
         ("a:1,a:1", "twice"),
         (f"{THREE},timeout=10", "timeout"),
         (f"{THREE},voters=0", "invalid raft voters"),
-        (f"{THREE},self=10.0.0.9:4", "none of the voters"),
+        (f"{THREE},self=10.0.0.9:4", "not one of the voters"),
         (f"{THREE},listen=here", "HOST:PORT"),
         (f"{THREE},speed=1", "unknown raft option"),
         (f"timeout=3000,{THREE}", "before the options"),

@@ -208,8 +208,8 @@ async def test_cannot_replace(herd):
         await sheep.start(1)
         for old, new, words in (
             (0, 2, "no sheep answers at.*start it there first"),
-            (1, 2, "is none of the raft voters"),
-            (0, 0, "its own place"),
+            (1, 2, "is not one of the raft voters"),
+            (0, 0, "replace itself"),
             (None, 2, "no sheep answers at.*start it there first"),
         ):
             with pytest.raises(ConfigError, match=words):

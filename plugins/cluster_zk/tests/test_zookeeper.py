@@ -43,7 +43,7 @@ class TestZookeeper(ClusterKit, ServiceKit, TlsKit):
     """All guarantees of the contract, with the shortest session time that does not lie on a busy machine."""
 
     wrong_name = "CERTIFICATE_VERIFY_FAILED"
-    strange_client = "do not agree on encryption"
+    strange_client = "the TLS handshake with"
 
     @pytest.fixture
     def cluster_factory(self, zookeeper, anyio_backend_name, session_scale) -> ClusterFactory:

@@ -30,9 +30,9 @@ def test_the_classic_words():
         ("swift,swift", "swift driver is already enabled"),
         ("buffer=1M", "Invalid buffer option '1M': size must be between 4M and 1024M"),
         ("buffer=x", "Invalid buffer option 'x'"),
-        ("port=70000", "port=70000 is no port"),
-        ("color=blue", "'color=blue' is not known: write host="),
-        ("tls-key=x", "tls-key= goes with tls-cert="),
+        ("port=70000", "port=70000 is not a valid port"),
+        ("color=blue", "unknown option 'color=blue': use host="),
+        ("tls-key=x", "tls-key= requires tls-cert="),
     ],
 )
 def test_words_of_no_sense(text, message):

@@ -24,13 +24,13 @@ def test_addresses(text, address):
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ("", "write [HOST:]PORT"),
-        ("metrics", "write [HOST:]PORT"),
-        ("70000", "write [HOST:]PORT"),
-        ("٩٥٤٠", "write [HOST:]PORT"),
+        ("", "use [HOST:]PORT"),
+        ("metrics", "use [HOST:]PORT"),
+        ("70000", "use [HOST:]PORT"),
+        ("٩٥٤٠", "use [HOST:]PORT"),
         (":9540", "0.0.0.0:9540 for all"),
         ("::1:9540", "[address]:port"),
-        ("http://10.0.0.1:9540/metrics", "is no address"),
+        ("http://10.0.0.1:9540/metrics", "is not an address"),
     ],
 )
 def test_nonsense(text, told):

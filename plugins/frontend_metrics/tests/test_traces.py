@@ -126,8 +126,8 @@ def test_no_collector(sheep_cluster):
             for number in range(3000):
                 volume.write(number % 256 * 4096, b"x" * 4096)
         log = cluster.sheep[0].log_path
-        wait_until(lambda: b"traces are lost" in log.read_bytes(), "the log to say so", timeout_s=60)
+        wait_until(lambda: b"dropping traces" in log.read_bytes(), "the log to say so", timeout_s=60)
         assert cluster.stop(0) == 0
 
-    assert log.read_bytes().count(b"traces are lost") == 1
+    assert log.read_bytes().count(b"dropping traces") == 1
     assert b"Traceback" not in log.read_bytes()

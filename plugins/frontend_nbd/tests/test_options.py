@@ -34,10 +34,10 @@ def test_settings():
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        ("", "no address"),
-        ("host", "no address"),
+        ("", "not an address"),
+        ("host", "not an address"),
         ("1,colour=blue", "unknown setting 'colour=blue'"),
-        ("1,max-connections=", "makes no sense"),
+        ("1,max-connections=", "is invalid"),
         ("1,tls=perhaps", "require or on"),
         ("1,tls=on", "tls-cert=FILE and tls-key=FILE"),
         ("1,group=root", "group= is for a Unix socket"),

@@ -30,7 +30,7 @@ async def test_without_a_token(site, volumes, caplog):
             empty = await browser.post("/login", {"token": ""})
 
     assert "token-file=FILE" in caplog.text
-    assert "This page changes nothing" in page.text
+    assert "This page is read-only" in page.text
     assert (answer.status, empty.status, browser.cookies) == (403, 403, {})
     assert await volumes.list() == []
 
@@ -42,7 +42,7 @@ async def test_login(site, monkeypatch):
     monkeypatch.setattr(access, "FAILURE_S", 0.01)
     async with site() as browser:
         wrong = await browser.log_in("correct horse")
-        assert (wrong.status, "This is not the token." in wrong.text) == (403, True)
+        assert (wrong.status, "Wrong token." in wrong.text) == (403, True)
         form = await browser.get("/create?x=1")  # leads to the login, and back from there
         answer = await browser.post("/login", {**form.forms["/login"], "token": " correct horse battery staple "})
         assert answer.headers["location"] == "/create?x=1"
@@ -211,7 +211,7 @@ async def test_failing_page(site, volumes, monkeypatch, caplog):
 
     async with site(token=False, overview=Broken()) as browser:
         page = await browser.get("/")
-        assert (page.status, "The log of the sheep says why" in page.text) == (500, True)
+        assert (page.status, "See the log of the sheep for details" in page.text) == (500, True)
         assert "a mistake of ours" in caplog.text
         assert (await Browser(browser.address).get("/")).status == 200
 

@@ -23,12 +23,12 @@ def test_address(text, address):
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("", "is no address"),
-        ("http://a:80/", "is no address"),
-        (":8080", r"names no host: write 8080 for this one alone, 0\.0\.0\.0:8080 for all"),
+        ("", "is not an address"),
+        ("http://a:80/", "is not an address"),
+        (":8080", r"names no host: use 8080 for loopback only, 0\.0\.0\.0:8080 for all"),
         ("::1:80", r"written \[address\]:port"),
-        ("70000", "is no address"),
-        ("9" * 5000, "is no address"),
+        ("70000", "is not an address"),
+        ("9" * 5000, "is not an address"),
         ("80,token=secret", "'token=secret' is not understood"),
         ("80,token-file=", "not understood"),
         ("80,token-file=/nowhere", "cannot read web token file /nowhere"),

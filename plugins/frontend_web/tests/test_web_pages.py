@@ -52,7 +52,7 @@ async def test_overview(site, volumes):
         "The cluster is degraded.", "epoch 7", "10.0.0.2:7000 does not answer", "look at the host",
         "5.0 GB free of 100 GB",
         "Almost full", "30 of 120", "2 volumes, 1 snapshot", "web01", "daily", "from web01, snapshot daily",
-        "2 deleted volumes give space back 25 %", "import of a<b> to x 30 %", "copy", "read-only",
+        "Freeing the space of 2 deleted volumes 25 %", "import of a<b> to x 30 %", "copy", "read-only",
     ):  # fmt: skip
         assert words in page.text, words
     assert "Log in" not in page.text
@@ -91,7 +91,7 @@ async def test_many_volumes(site, volumes, monkeypatch):
     assert "vm-09999" in last.text
     assert [link for link in found.links if link.startswith("/volume")] == ["/volume?name=vm-00077"]
     assert "vm-09999" in large.text
-    assert 'Nothing has “"><script>” in its name' in nothing.text
+    assert 'No name contains “"><script>”' in nothing.text
 
 
 async def test_every_action(site, volumes):
@@ -104,15 +104,15 @@ async def test_every_action(site, volumes):
         assert "Snapshot daily was taken." in page.text
         clone = await browser.get(next(link for link in page.links if link.startswith("/clone")))
         page = await browser.send(clone, "/clone", name="twin")
-        assert "twin was made from a snapshot of web01." in page.text
+        assert "twin was created from a snapshot of web01." in page.text
         page = await browser.send(await browser.get("/resize?name=web01"), "/resize", size="+512M")
         assert "web01 has 2.0 GB now." in page.text
         back = await browser.get(next(link for link in page.links if link.startswith("/rollback")))
-        assert "web01 is as it was" in (await browser.send(back, "/rollback", confirm="web01")).text
+        assert "web01 was rolled back" in (await browser.send(back, "/rollback", confirm="web01")).text
         assert volumes.info("web01").size_bytes == 3 << 29
         page = await browser.send(await browser.get("/delete?name=web01"), "/delete", confirm=" web01")
         assert "web01 was deleted." in page.text
-        assert "deleted, snapshots are left" in page.text
+        assert "deleted, snapshots remain" in page.text
 
         assert [(info.name, info.tag) for info in await volumes.list()] == [("twin", ""), ("web01", "daily")]
 

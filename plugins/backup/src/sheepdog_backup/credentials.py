@@ -55,8 +55,8 @@ def s3_settings(endpoint: str | None = None, environment: Mapping[str, str] = os
             found["session_token"] = said["aws_session_token"]
     elif not any(environment.get(name) for name in _PROVIDERS):
         raise ConfigError(
-            "there are no keys for S3: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write them under "
-            f"[{profile}] in {secret_file}"
+            f"no S3 credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or add them under [{profile}] in "
+            f"{secret_file}"
         )
     return found
 
@@ -75,5 +75,5 @@ def _section(path: Path, *names: str) -> dict[str, str]:
     except OSError:
         return {}
     except (configparser.Error, UnicodeDecodeError) as error:
-        raise ConfigError(f"{path} is not understood: {error}") from None
+        raise ConfigError(f"cannot parse {path}: {error}") from None
     return next((dict(parser[name]) for name in names if parser.has_section(name)), {})

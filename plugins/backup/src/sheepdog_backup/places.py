@@ -161,9 +161,9 @@ class Place:
         except (exceptions.NotFoundError, FileNotFoundError):
             raise Missing(f"{where} is missing") from None
         except (exceptions.AlreadyExistsError, exceptions.PreconditionError, FileExistsError):
-            raise AlreadyThere(f"{where} is there already") from None
+            raise AlreadyThere(f"{where} exists already") from None
         except (exceptions.PermissionDeniedError, exceptions.UnauthenticatedError) as error:
-            raise ConfigError(f"{self.shown} refuses us: {_reason(error)}") from None
+            raise ConfigError(f"{self.shown} denied access: {_reason(error)}") from None
         except exceptions.BaseError as error:
             raise PlaceError(f"{where}: {_reason(error)}") from None
         except OSError as error:
@@ -187,23 +187,23 @@ def open_place(text: str, *, endpoint: str | None = None, create: bool = False) 
     kind, colon, _ = text.partition("://")
     if not colon:
         if not text:
-            raise ConfigError("a place for backups is a directory or s3://BUCKET/PREFIX")
+            raise ConfigError("a backup repository must be a directory or s3://BUCKET/PREFIX")
         if endpoint is not None:
-            raise ConfigError(f"--endpoint belongs to s3://BUCKET/PREFIX, and {text} is a directory")
+            raise ConfigError(f"--endpoint applies only to s3://BUCKET/PREFIX, and {text} is a directory")
         directory = Path(text).absolute()
         try:
             if create:
                 make_directory(directory, 0o700)
         except OSError as error:
-            raise ConfigError(f"{text} cannot be a directory for backups: {error.strerror}") from None
+            raise ConfigError(f"cannot use {text} as a backup repository: {error.strerror}") from None
         if not directory.is_dir():
             raise NoRepository(f"there is no directory {text}")
         return Place(LocalStore(directory), text, directory)
     if kind.lower() != "s3":
-        raise ConfigError(f"{text} is no place for backups: name a directory or s3://BUCKET/PREFIX")
+        raise ConfigError(f"{text} is not a valid backup repository: specify a directory or s3://BUCKET/PREFIX")
     bucket, _, prefix = text[len(SCHEME) :].partition("/")
     if not bucket:
-        raise ConfigError(f"{text} names no bucket: it has the form s3://BUCKET/PREFIX")
+        raise ConfigError(f"{text} names no bucket: use the form s3://BUCKET/PREFIX")
     settings = s3_settings(endpoint)
     plain = settings.get("endpoint", "").lower().startswith("http://")
     try:

@@ -69,7 +69,7 @@ class Restoration:
         """
         tags = [snapshot.tag for snapshot in backup.snapshots] if snapshots else []
         if tags and self._damaged_as_zeros:
-            raise ConfigError("a damaged backup is restored without its snapshots")
+            raise ConfigError("a damaged backup cannot be restored with its snapshots")
         stages = [*map(backup.showing, backup.snapshots[: len(tags)]), backup]
         origin = f"backup {backup.run} of {backup.name} in the place {self._vault.identity}"
         more = {"snapshots": tags} if tags else {}

@@ -240,7 +240,7 @@ class Saving:
         """:param frozen: ``None`` if the volume has not changed since it was saved last."""
         run, details = self.result.run, self._details[name]
         if sum(len(key) + len(value) for key, value in (details.attributes or {}).items()) > ATTRIBUTE_BYTES_MAX:
-            raise SheepdogError(f"its attributes have more than {ATTRIBUTE_BYTES_MAX >> 20} MiB; delete some")
+            raise SheepdogError(f"its attributes exceed {ATTRIBUTE_BYTES_MAX >> 20} MiB; delete some")
         if frozen is not None:
             current = Base(frozen, self._fill(self._begun(name, frozen), frozen, plan.bases))
         else:

@@ -98,7 +98,7 @@ class Storing:
             try:
                 old = self._names(before.backup.lists.get(group))
             except Damaged as error:
-                logger.warning("%s: everything that it names is stored again", error)
+                logger.warning("%s: all chunks that it lists will be stored again", error)
                 known, damaged = b"", True
         old += [HOLE] * (GROUP - len(old))
         names = [HOLE] * GROUP

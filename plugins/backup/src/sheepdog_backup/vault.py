@@ -77,7 +77,7 @@ class Vault:
         try:
             packed = AESGCM(self._key(sealed[:SALT_BYTES])).decrypt(NONCE, sealed[SALT_BYTES:], name.encode())
             if not 0 <= zstandard.frame_content_size(packed) <= PLAIN_BYTES_MAX:
-                raise Damaged(f"{name} is larger than any file can be")
+                raise Damaged(f"{name} exceeds the maximum size of a repository file")
             return zstandard.ZstdDecompressor().decompress(packed)
         except (InvalidTag, ValueError, zstandard.ZstdError):
             raise Damaged(f"{name} is damaged") from None
@@ -139,7 +139,7 @@ class Vault:
         except Missing as error:
             raise Damaged(str(error)) from None
         if self.digest(data) != digest:
-            raise Damaged(f"{name} has the content of another piece")
+            raise Damaged(f"{name} has the content of another chunk")
         return data
 
     def hidden(self, name: str) -> str:
@@ -177,16 +177,22 @@ def open_vault(place: Place, ask: Ask | None, *, create: bool = False) -> Vault:
             raise NoRepository(f"there are no backups in {place.shown}") from None
         return _create(place, ask)
     if config is None or config.get("format") != FORMAT or not isinstance(config.get("id"), str):
-        raise ConfigError(f"{place.shown} is no place for backups: its file {CONFIG!r} is another one, or damaged")
+        raise ConfigError(
+            f"{place.shown} is not a backup repository: its file {CONFIG!r} is damaged or belongs to another program"
+        )
     if config.get("version") not in (VERSION, VERSION_SNAPSHOTS):
-        raise ConfigError(f"{place.shown} was written by another release (format {config.get('version')}); use that")
+        raise ConfigError(
+            f"{place.shown} was written by another release (format {config.get('version')}); use that release"
+        )
     identity = config["id"]
     if config.get("secret"):
         if ask is not None:
-            raise ConfigError(f"{place.shown} is not encrypted, and stays so: begin another place with a passphrase")
+            raise ConfigError(
+                f"{place.shown} is not encrypted, and cannot be converted: create a new repository with a passphrase"
+            )
         return Vault(place, identity, _octets(config["secret"]))
     if ask is None:
-        raise Locked(f"the backups in {place.shown} are encrypted: name the file that has the passphrase")
+        raise Locked(f"the backups in {place.shown} are encrypted: specify the file that contains the passphrase")
     return Vault(place, identity, _unlock(place, identity, ask())[1])
 
 
@@ -200,7 +206,7 @@ def current_config(vault: Vault) -> dict[str, Any]:
     except Missing:
         config = None
     if config is None or config.get("id") != vault.identity:
-        raise PlaceError(f"{vault.place.shown} is not the repository that it was when this command began")
+        raise PlaceError(f"{vault.place.shown} was replaced by another repository while this command ran")
     return config
 
 
@@ -227,7 +233,7 @@ def _create(place: Place, ask: Ask | None) -> Vault:
     if any(not name.startswith((f"{KEYS}/", f"{INCOMING}/")) for name, _ in place.names("")):
         if place.has(CONFIG):
             return open_vault(place, ask)  # another run was quicker
-        raise ConfigError(f"{place.shown} has files in it that are no backups: choose an empty place")
+        raise ConfigError(f"{place.shown} contains files that are not backups: choose an empty location")
     identity, secret = secrets.token_hex(8), secrets.token_bytes(SECRET_BYTES)
     config = {"format": FORMAT, "version": VERSION, "id": identity}
     key = None
@@ -268,7 +274,7 @@ def _unlock(place: Place, identity: str, passphrase: bytes) -> tuple[str, bytes]
         except (KeyError, TypeError, ValueError):
             damaged.append(name)
     if damaged:
-        raise Damaged(f"{place.shown}: {' and '.join(damaged)} cannot be read, which may be what the passphrase opens")
+        raise Damaged(f"{place.shown}: cannot read {' and '.join(damaged)}; the passphrase may belong to a damaged key")
     raise Locked(f"the passphrase does not open {place.shown}")
 
 
@@ -295,4 +301,4 @@ def _octets(text: Any) -> bytes:  # Any: what JSON carries
     try:
         return base64.b64decode(text, validate=True)
     except (binascii.Error, TypeError, ValueError):
-        raise ConfigError("a key in the place for backups is damaged") from None
+        raise ConfigError("a key in the backup repository is damaged") from None

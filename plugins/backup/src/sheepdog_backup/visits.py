@@ -49,7 +49,7 @@ class Busy(PlaceError):
     """Another program is at work in the place."""
 
     def __init__(self, who: str) -> None:
-        super().__init__(f"{who} is at work there")
+        super().__init__(f"{who} is using the repository")
         self.who = who
 
 
@@ -80,7 +80,9 @@ class Visit:
         """:raises PlaceError: what was found in the place before this moment may be gone."""
         current_config(self._vault)
         if self._vault.place.has(_file(self._run) + ENDED):
-            raise TakenForDead(f"{self._vault.place.shown}: others took this run for dead; begin it again")
+            raise TakenForDead(
+                f"{self._vault.place.shown}: another process considered this run dead; run the command again"
+            )
 
     def remove(self, files: Sequence[str]) -> None:
         """The files are gone. For a program that is alone in the place.

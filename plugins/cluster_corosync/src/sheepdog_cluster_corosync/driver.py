@@ -140,7 +140,7 @@ class CorosyncSession(ServiceSession):
                 continue
             if holder is not None and holder.session != self.id:
                 if holder.session not in self._ended:
-                    raise ConfigError(f"{self.me.id.text} is in use by another sheep of {self.service}, which is alive")
+                    raise ConfigError(f"{self.me.id.text} is in use by another live sheep of {self.service}")
                 await self._until(partial(self._viewed, history.view))
                 continue
             record = GroupState.join_record(GroupMember(self.id, self.me, (int(self.session_s * 1000),)), greeting)
@@ -163,10 +163,10 @@ class CorosyncSession(ServiceSession):
         if self._down is not None:
             return self._down.reason
         if not self._history.quorate:
-            return "corosync has no quorum; start it on more hosts (corosync-quorumtool shows which are there)"
+            return "corosync has no quorum; start it on more hosts (corosync-quorumtool lists the present ones)"
         if self._history.absent:
             return f"members are missing and may come back: {', '.join(self._history.absent)}"
-        return "the members wait for one that is missing; when its session time is over they go on without it"
+        return "the members are waiting for a missing one; they continue without it when its session expires"
 
     async def say_goodbye(self) -> None:
         """Nothing to do: Corosync tells the others that our process left the group."""
@@ -202,8 +202,8 @@ class CorosyncSession(ServiceSession):
             if not self.joined:
                 if self._history.foreign:
                     raise ConfigError(
-                        f"what is said in {self.service} was not written by this driver; name another group: "
-                        "-c corosync:GROUP"
+                        f"the messages in {self.service} were not written by this driver; name another group: -c "
+                        "corosync:GROUP"
                     )
                 if self._down is not None and self._down.hopeless:
                     raise ConfigError(self._down.reason)

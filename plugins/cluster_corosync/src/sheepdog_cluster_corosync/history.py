@@ -296,7 +296,7 @@ class History:
                 case Kind.BEAT if mine:
                     self._beaten()
         except (TypeError, ValueError, IndexError) as error:
-            raise RecordDamaged(f"a {kind.name} message makes no sense") from error
+            raise RecordDamaged(f"a {kind.name} message is invalid") from error
 
     def tick(self) -> None:
         """To be called ``BEATS`` times per session time, and every tenth of a second while there is no view."""
@@ -372,7 +372,7 @@ class History:
         state, base = GroupState.from_snapshot(snapshot)
         known = line == self._line and (self.joined or self.session in state.members)
         if self.joined and not (known and self.session in present):
-            self.lost = "the others went on without us"
+            self.lost = "the other members continued without this node"
             return
         if self.session not in present:
             self._end_view()  # as for those who take part: a later proposal from the same hellos begins for nobody
@@ -381,7 +381,9 @@ class History:
             return
         if known:  # what took effect for anybody is with us; so we have all up to there
             if self.applied + len(self._tail) < base:
-                raise RecordDamaged(f"{base} records took effect, and we have only {self.applied + len(self._tail)}")
+                raise RecordDamaged(
+                    f"{base} records took effect, and this node has only {self.applied + len(self._tail)}"
+                )
             self._tail = [*self._tail[: max(0, base - self.applied)], *records[max(0, self.applied - base) :]]
         else:
             self.state, self.applied, self._agreed, self._tail = state, base, base, records

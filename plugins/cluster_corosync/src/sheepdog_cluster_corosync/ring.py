@@ -288,7 +288,7 @@ class Ring:
             try:
                 if not kind.value:
                     raise _Trouble(
-                        "corosync has no quorum; say 'provider: corosync_votequorum' in the quorum section of its "
+                        "corosync has no quorum; set 'provider: corosync_votequorum' in the quorum section of "
                         "corosync.conf on every host",
                         hopeless=True,
                     )
@@ -315,8 +315,8 @@ class Ring:
             alone = c_uint8()
             if cmap.cmap_get_uint8(handle, b"runtime.votequorum.two_node", byref(alone)) == OK and alone.value:
                 raise _Trouble(
-                    "corosync is configured with 'two_node: 1', and two hosts that cannot see each other would both go "
-                    "on; remove it, and add a third host or a qdevice",
+                    "corosync is configured with 'two_node: 1', which allows a split brain; remove it, and add a "
+                    "third host or a qdevice",
                     hopeless=True,
                 )
             total_ms = 0
@@ -416,12 +416,12 @@ def _check(code: int, what: str) -> None:
         return
     if code in (ACCESS, SECURITY):
         raise _Trouble(
-            f"corosync does not let user {os.geteuid()} in; run sheep as root, or put 'uidgid {{ uid: NAME }}' into a "
-            "file in /etc/corosync/uidgid.d and restart corosync",
+            f"corosync denies access to user {os.geteuid()}; run sheep as root, or put 'uidgid {{ uid: NAME }}' into "
+            "a file in /etc/corosync/uidgid.d and restart corosync",
             hopeless=True,
         )
     if code == EXIST:
         raise _Trouble("this process is in the group already")
     if code == LIBRARY:
-        raise _Trouble("corosync does not run on this host; start it: systemctl start corosync")
+        raise _Trouble("corosync is not running on this host; start it: systemctl start corosync")
     raise _Trouble(f"cannot {what} corosync: error {code}")

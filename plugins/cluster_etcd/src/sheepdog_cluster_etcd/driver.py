@@ -181,14 +181,14 @@ class EtcdSession(ServiceSession):
             raise
         except WatchRefused as error:
             if self._options.user is None:
-                raise ConfigError(f"etcd {self._options.text} refuses us: {error}") from error
+                raise ConfigError(f"etcd {self._options.text} denied access: {error}") from error
             self._logged_out = client
             raise Unanswered from error
         except grpc.RpcError as error:
             if error.code() is grpc.StatusCode.UNAUTHENTICATED and self._options.user is not None:
                 self._logged_out = client
             elif error.code() in REFUSED:
-                raise ConfigError(f"etcd {self._options.text} refuses us: {error.details()}") from error
+                raise ConfigError(f"etcd {self._options.text} denied access: {error.details()}") from error
             elif error.code() is grpc.StatusCode.NOT_FOUND:
                 self.lose("the etcd lease is gone")
                 self.check_lost()
@@ -310,7 +310,7 @@ class EtcdSession(ServiceSession):
         left_s: float | None = None
         renewals = 0
         bound_s = 1.5 * self.session_s + BOUND_EXTRA_S
-        logger.info("%s was in use a moment ago, waiting for the end of its lease", self.me.id.text)
+        logger.info("%s was in use recently; waiting for its lease to expire", self.me.id.text)
         while True:
             asked_s = time.monotonic()
             with contextlib.suppress(Unanswered):
@@ -324,8 +324,8 @@ class EtcdSession(ServiceSession):
             bound_s = max(bound_s, 1.5 * lease.grantedTTL + BOUND_EXTRA_S)
             if renewals >= 2 or asked_s - started_s > bound_s:
                 raise ConfigError(
-                    f"{self.me.id.text} is in use by another sheep below {self._options.prefix} of etcd "
-                    f"{self._options.text}, which is alive"
+                    f"{self.me.id.text} is in use by another live sheep below {self._options.prefix} of etcd "
+                    f"{self._options.text}"
                 )
             left_s = lease.TTL
             if self._joining is not None:  # etcd answers; this wait has a bound of its own
@@ -385,7 +385,7 @@ class EtcdSession(ServiceSession):
             if not succeeded:
                 members, numbers = answers
                 if not members or members[0][1].create_revision != self._revision or not numbers:
-                    self.lose("the etcd lease ended")
+                    self.lose("the etcd lease expired")
                     self.check_lost()
                 # an attempt whose answer we have not seen: of this call, or of one that was cancelled
                 self._placed = int(numbers[0][0])
@@ -404,7 +404,7 @@ class EtcdSession(ServiceSession):
         except SessionLost:
             pass
         except RevisionCompactedError:
-            self.lose("etcd was compacted while our watch was broken; what we missed is unknown")
+            self.lose("etcd was compacted while this node's watch was disconnected, so events may have been missed")
         except (RecordDamaged, ConfigError) as error:
             logger.error("etcd keys below %s cannot be followed: %s", self._options.prefix, error)
             self.lose(str(error))
@@ -504,7 +504,7 @@ class EtcdSession(ServiceSession):
         asked_s = time.monotonic()
         answers = await self._attempt(lambda: list(self._client.refresh_lease(self._lease)))
         if answers and answers[0].TTL <= 0:
-            self.lose("the etcd lease ended")
+            self.lose("the etcd lease expired")
             self.check_lost()
         prefix = f"{self._options.prefix}/"
         found = await self._attempt(lambda: self._client.get_prefix_response(prefix, keys_only=True))

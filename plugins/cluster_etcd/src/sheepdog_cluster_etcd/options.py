@@ -53,14 +53,14 @@ class EtcdOptions:
             if equals and "/" not in key:
                 values[key] = value
             elif values:
-                raise ConfigError(f"etcd endpoint {part!r} must stand before the options")
+                raise ConfigError(f"etcd endpoint {part!r} must come before the options")
             else:
                 address, slash, path = part.partition("/")
                 endpoints.append(_endpoint(address))
                 if slash:
                     prefix = "/" + path.strip("/")
         if not endpoints:
-            raise ConfigError("no etcd endpoint given; say -c etcd:HOST:PORT[,HOST:PORT...][/PREFIX]")
+            raise ConfigError("no etcd endpoint given; use -c etcd:HOST:PORT[,HOST:PORT...][/PREFIX]")
         if prefix == "/":
             raise ConfigError("the prefix after the etcd endpoints is empty; give one such as /sheepdog")
         ttl_text = values.pop("ttl", str(DEFAULT_TTL_S))
@@ -72,9 +72,9 @@ class EtcdOptions:
         if "password-file" in values:
             password = read_secret(values.pop("password-file"), "etcd password file")
         if (user is None) != (password is None):
-            raise ConfigError("etcd wants both user= and password-file=, or neither")
+            raise ConfigError("etcd requires both user= and password-file=, or neither")
         if user is not None and "ca" not in values:
-            raise ConfigError("etcd options user= and password-file= want an encrypted connection: give ca= as well")
+            raise ConfigError("etcd options user= and password-file= require an encrypted connection: give ca= as well")
         options = cls(
             tuple(endpoints),
             prefix,
@@ -88,7 +88,7 @@ class EtcdOptions:
         if values:
             raise ConfigError(f"unknown etcd option {min(values)!r}; known: {KEYS}")
         if (options.cert or options.key) and not (options.ca and options.cert and options.key):
-            raise ConfigError("etcd options cert= and key= are given together, and with ca=")
+            raise ConfigError("etcd options cert= and key= must be given together, and with ca=")
         return options
 
 

@@ -139,7 +139,7 @@ class LocalSession(ClusterSession):
                 await anyio.sleep(0.005)
         if scope.cancelled_caught:
             raise ClusterUnavailable(
-                f"cluster file {self._options.file} is locked by a sheep that does not go on; is it stopped?"
+                f"cluster file {self._options.file} is locked by a sheep that makes no progress; is it suspended?"
             )
         await self._replay()
         give_up_s = time.monotonic() + TAKEN_TIMEOUT_S
@@ -211,7 +211,7 @@ class LocalSession(ClusterSession):
                     self._wake(self._state)
                     return True
                 return False
-        raise RecordDamaged("our own join is not in the log")
+        raise RecordDamaged("this node's join is not in the log")
 
     def _advance_past_foreign(self) -> None:
         """The cursor moves to the end; we are not a member yet, so every record is about others."""
@@ -494,7 +494,7 @@ class LocalSession(ClusterSession):
             cursor = Cursor(self._file, position)
             while (body := cursor.next()) != record:
                 if body is None:
-                    raise RecordDamaged("our snapshot is not in the log")
+                    raise RecordDamaged("this node's snapshot is not in the log")
             self._file.publish_snapshot(cursor.position - FRAME.size - len(record))
             self._file.discard_before(min(position, self._needed_from()))
             self._catch_up()
@@ -537,7 +537,7 @@ class LocalSession(ClusterSession):
                 if event is None:
                     continue
                 if isinstance(event, Left) and self._state.session == self._id:
-                    self._lose("the others reported us dead")
+                    self._lose("the other members declared this node dead")
                     self._check()
                 if isinstance(event, Joined | Left):
                     self._catch_up()  # the ring has changed: watch the right neighbours

@@ -71,7 +71,7 @@ def silent_or_unlocked(rendezvous: Rendezvous, member: GroupMember) -> str | Non
         return "its process ended"
     slot = rendezvous.read_slot(traces.slot)
     if slot.session != member.session:
-        return "its place has another owner"
+        return "its slot has another owner"
     limit_ns = traces.timeout_ms * 1_000_000
     # Read again before the verdict: a read that races the write may see half of each heartbeat.
     if time.monotonic_ns() - slot.beat_ns > limit_ns < time.monotonic_ns() - rendezvous.read_slot(traces.slot).beat_ns:

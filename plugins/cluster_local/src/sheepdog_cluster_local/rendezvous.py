@@ -150,7 +150,7 @@ class Rendezvous:
                     self.slot = index
                     self.write_slot(session, beat_ns, 0)
                     return True
-            raise ClusterUnavailable(f"all {SLOT_COUNT} places of cluster file {self.path} are taken")
+            raise ClusterUnavailable(f"all {SLOT_COUNT} slots of cluster file {self.path} are taken")
         except OSError as error:
             raise ClusterUnavailable(f"cluster file {self.path}: {error.strerror}") from error
         finally:

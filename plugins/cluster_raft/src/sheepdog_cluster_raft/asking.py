@@ -124,8 +124,8 @@ def placed_among(options: RaftOptions, stored: Voters | None, answers: Sequence[
         for answer in answers:
             if set(answer.voters.addresses) != set(voters):
                 raise ClusterUnavailable(
-                    f"the raft voters that run go by {','.join(answer.voters.addresses)}, and this one was given "
-                    f"{options.text}; a new cluster begins with the same list everywhere"
+                    f"the running raft voters use {','.join(answer.voters.addresses)}, but this one was given "
+                    f"{options.text}; a new cluster needs the same list on every sheep"
                 )
     elif answers:
         voters = tuple(dict.fromkeys(address for answer in answers for address in answer.voters.addresses))
@@ -136,7 +136,7 @@ def placed_among(options: RaftOptions, stored: Voters | None, answers: Sequence[
     if ours is None:
         return replace(options, peers=voters, voters_max=len(voters), self_address=NONE, listen=own)
     if options.directory is None:
-        raise ConfigError(f"{ours} is one of the raft voters and needs a directory for vote and log; say dir=PATH")
+        raise ConfigError(f"{ours} is one of the raft voters and needs a directory for its vote and log; add dir=PATH")
     return replace(options, peers=voters, voters_max=len(voters), self_address=ours, listen=None)
 
 

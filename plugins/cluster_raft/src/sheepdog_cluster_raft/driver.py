@@ -112,7 +112,10 @@ class RaftSession(ServiceSession):
         if self._joining.cancelled_caught:
             raise ClusterUnavailable(
                 (self._server.trouble if self._server is not None else None)
-                or f"no raft leader among {self._options.text} answers; do most of them run, with the same secret?"
+                or (
+                    f"no raft leader among {self._options.text} answers; check that a majority is running, with the "
+                    "same secret"
+                )
             )
         tasks.start_soon(self.beat)
 
@@ -130,9 +133,11 @@ class RaftSession(ServiceSession):
                 break
             await anyio.sleep(ASK_AGAIN_S)
         if options.votes and not agreed.votes:
-            logger.info("%s was a voter once; now these are: %s", options.self_address, agreed.text)
+            logger.info("%s is no longer a voter; the voters are: %s", options.self_address, agreed.text)
         elif options.votes and set(agreed.voters) != set(options.voters):
-            logger.warning("the raft voters are %s, whatever the command line says: %s", agreed.text, options.text)
+            logger.warning(
+                "the raft voters are %s; ignoring the list on the command line: %s", agreed.text, options.text
+            )
         return agreed
 
     async def enter(self, greeting: bytes, notes: tuple[int, ...] = ()) -> None:
@@ -161,7 +166,7 @@ class RaftSession(ServiceSession):
         :raises ConfigError: it lives.
         """
         timeout_s = self._options.timeout_s
-        logger.info("%s was in use a moment ago, waiting up to %.1f s", self.me.id.text, timeout_s)
+        logger.info("%s was in use recently; waiting up to %.1f s", self.me.id.text, timeout_s)
         first = number = self._last_beat(holder)
         silent_since_s = time.monotonic()
         probes = 0
@@ -179,9 +184,7 @@ class RaftSession(ServiceSession):
             last = self._last_beat(holder)
             # One beat may have been under way when its sender died.
             if last > first + 1:
-                raise ConfigError(
-                    f"{self.me.id.text} is in use by another sheep of raft {self._options.text}, which is alive"
-                )
+                raise ConfigError(f"{self.me.id.text} is in use by another live sheep of raft {self._options.text}")
             if last != number or now_s - started_s > timeout_s / 3:  # without a quorum nobody could be heard
                 number, silent_since_s = last, now_s
             if now_s - silent_since_s > timeout_s:
@@ -251,7 +254,10 @@ class RaftSession(ServiceSession):
         others = set(self.state.members) - {self.id}
         self._differs &= others
         if 2 * len(self._differs) > len(others):
-            self.lose(f"our copy of the log of {self.service} is not that of the others at entry {beat.position}")
+            self.lose(
+                f"this node's copy of the log of {self.service} differs from the other members' at entry "
+                f"{beat.position}"
+            )
 
     async def follow(self) -> None:
         """Everything in the log is taken, in order, until the session is lost."""
@@ -270,7 +276,7 @@ class RaftSession(ServiceSession):
     async def append(self, record: bytes) -> None:
         counted = await self._put(record_entry(record))
         if self.joined and not counted and not self._closed:
-            self.lose("the others reported us dead")
+            self.lose("the other members declared this node dead")
             self.check_lost()
 
     async def report_death(self, member: GroupMember) -> None:
@@ -314,7 +320,7 @@ class RaftSession(ServiceSession):
             for session, member in list(self.state.members.items()):
                 number, heard_s = self._heard.setdefault(session, (0, now_s))
                 if session != self.id and now_s - max(heard_s, self._judging_since_s) > timeout_s:
-                    logger.info("%s is dead: no sign of life for %.1f s", member.node.id.text, now_s - heard_s)
+                    logger.info("%s is dead: no heartbeat for %.1f s", member.node.id.text, now_s - heard_s)
                     self._send(death_entry(session, number))
             self.give_up()
             await anyio.sleep(timeout_s / 6)

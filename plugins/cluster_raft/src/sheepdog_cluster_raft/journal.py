@@ -240,7 +240,7 @@ class DurableJournal(Journal):  # type: ignore[misc]  # the library is not typed
             case Frame.HEADER:
                 version, address = rest
                 if version != FILE_VERSION:
-                    raise JournalDamaged(f"{self._path} has format {version}; this version knows {FILE_VERSION}")
+                    raise JournalDamaged(f"{self._path} has format {version}; this release supports {FILE_VERSION}")
                 if address != self._address:
                     raise JournalDamaged(f"{self._path} belongs to the voter {address}, not to {self._address}")
             case Frame.ENTRY:
@@ -348,14 +348,15 @@ class DurableJournal(Journal):  # type: ignore[misc]  # the library is not typed
                 self._cut_back()
             if self.trouble is None:
                 logger.error(
-                    "cannot write %s: %s; this voter is silent until it can, others go on if they are the majority",
+                    "cannot write %s: %s; this voter stops responding until it can, and the others continue if they "
+                    "are a majority",
                     self._path,
                     error.strerror,
                 )
             self.trouble = f"cannot write {self._path}: {error.strerror}"
             return False
         if self.trouble is not None:
-            logger.info("%s can be written again; nothing that this voter promised was lost", self._path)
+            logger.info("%s is writable again; nothing that this voter acknowledged was lost", self._path)
             self.trouble, self._retry_s = None, 0.0
         return True
 

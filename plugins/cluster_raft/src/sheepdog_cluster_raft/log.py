@@ -298,7 +298,7 @@ class ReplicatedLog(VotingLog):
                     session, record = self._record(GroupState.leave_record(session))
         except (cbor2.CBORDecodeError, TypeError, ValueError, IndexError, RecordDamaged) as error:
             # Everybody ignores it, so everybody agrees.
-            logger.error("raft log entry %d is not understood: %s", self.position, error)
+            logger.error("raft log entry %d is invalid: %s", self.position, error)
         counted = session in self.state.members
         self._applied(Applied(self.position, kind, session, record, number, before, beats, counted, agrees))
         return counted

@@ -90,8 +90,8 @@ class RaftOptions:
             mine = [peer for peer in self.peers if is_at(peer, host)]
             if len(mine) > 1:
                 raise ConfigError(
-                    f"several raft voters are at our address {host}; say which one is this sheep: self={mine[0]}, "
-                    "or self=none if it is another"
+                    f"several raft voters have this host's address {host}; select this sheep's with self={mine[0]}, "
+                    "or use self=none if it is not a voter"
                 )
             if mine:
                 options = replace(self, self_address=mine[0])
@@ -105,7 +105,7 @@ class RaftOptions:
                 "listens there"
             )
         if options.votes and options.directory is None:
-            raise ConfigError("a raft voter needs a directory for its vote and its log; say dir=PATH")
+            raise ConfigError("a raft voter needs a directory for its vote and its log; add dir=PATH")
         return options
 
     @classmethod
@@ -122,11 +122,11 @@ class RaftOptions:
             if equals:
                 values[key] = value
             elif values:
-                raise ConfigError(f"raft voter {part!r} must stand before the options")
+                raise ConfigError(f"raft voter {part!r} must come before the options")
             else:
                 peers.append(_address(part))
         if not peers:
-            raise ConfigError("no raft voter given; say -c raft:HOST:PORT,HOST:PORT,HOST:PORT,password-file=PATH")
+            raise ConfigError("no raft voter given; use -c raft:HOST:PORT,HOST:PORT,HOST:PORT,password-file=PATH")
         if len(set(peers)) != len(peers):
             raise ConfigError("a raft voter is given twice")
         timeout_ms = _number(values, "timeout", DEFAULT_TIMEOUT_MS, TIMEOUT_MS_MIN, TIMEOUT_MS_MAX, " milliseconds")
@@ -135,7 +135,7 @@ class RaftOptions:
         if self_address not in (AUTOMATIC, NONE):
             self_address = _address(self_address)
         if self_address not in (*peers, AUTOMATIC, NONE):
-            raise ConfigError(f"raft option self={self_address} is none of the voters {','.join(peers)}")
+            raise ConfigError(f"raft option self={self_address} is not one of the voters {','.join(peers)}")
         listen = _address(values.pop("listen")) if "listen" in values else None
         directory = values.pop("dir", directory)
         secret = values.pop("password-file", None)
@@ -144,7 +144,7 @@ class RaftOptions:
         if secret is None:
             # The library unpickles what it receives: without a secret, whoever reaches the port could run code here.
             raise ConfigError(
-                "raft wants password-file=PATH, a file with the same secret on every sheep; one is made with: "
+                "raft requires password-file=PATH, a file with the same secret on every sheep; create one with: "
                 "head -c 32 /dev/urandom | base64 >PATH; chmod 600 PATH"
             )
         password = read_secret(secret, "raft password file")

@@ -44,7 +44,7 @@ async def replace_voter(server: Server, keys: Keyring, old: str | None, new: str
     if old is None:
         logger.info("%s becomes a raft voter", new)
     else:
-        logger.info("%s takes the place of the raft voter %s", new, old)
+        logger.info("%s replaces the raft voter %s", new, old)
     with anyio.move_on_after(REPLACE_S):
         while True:
             current = server.voters
@@ -63,8 +63,8 @@ async def replace_voter(server: Server, keys: Keyring, old: str | None, new: str
                 return voters
             await anyio.sleep(LOOK_S)
     raise ClusterUnavailable(
-        f"the raft voters are still {', '.join(server.voters.addresses)}; do most of them run, and {new}? "
-        "The same command goes on where this one ended"
+        f"the raft voters are still {', '.join(server.voters.addresses)}; check that a majority of them and {new} "
+        "are running, then run the same command again to resume"
     )
 
 
@@ -73,22 +73,22 @@ async def _check(
 ) -> None:
     """:raises ConfigError: as ``replace_voter``."""
     if old == new:
-        raise ConfigError(f"{old} cannot take its own place")
+        raise ConfigError(f"{old} cannot replace itself")
     if old is None and new not in voters and len(voters) >= VOTERS_MAX:
         raise ConfigError(f"there are {len(voters)} raft voters already, and more would only be slower")
     if old is not None and old not in voters and new not in voters:
-        raise ConfigError(f"{old} is none of the raft voters, which are {', '.join(voters)}")
+        raise ConfigError(f"{old} is not one of the raft voters, which are {', '.join(voters)}")
     newcomer = await _settled(asked, new)
     if newcomer is None:
         raise ConfigError(f"no sheep answers at {new}; start it there first, with the command line of the others")
     if not newcomer.can_vote:
-        raise ConfigError(f"the sheep at {new} cannot vote: it is an older one, or has no directory (dir=PATH)")
+        raise ConfigError(f"the sheep at {new} cannot vote: it runs an older release, or has no directory (dir=PATH)")
     for voter in voters:
         answer = await asked(voter)
         if answer is not None and not answer.current:
             answer = await _settled(asked, voter)
         if answer is not None and not answer.current:
-            raise ConfigError(f"the voter {voter} runs an older version, which goes by its command line")
+            raise ConfigError(f"the voter {voter} runs an older release, which takes the voters from its command line")
 
 
 async def _settled(asked: Callable[[str], Awaitable[Answer | None]], address: str) -> Answer | None:

@@ -139,7 +139,10 @@ class Server:
         address, voters, votes = log.address, log.voters.addresses, not log.votes
         assert address is not None, "a server without an address is no voter and cannot become one"
         logger.info(
-            "%s %s; the raft voters are %s", address, "votes now" if votes else "votes no more", ", ".join(voters)
+            "%s %s; the raft voters are %s",
+            address,
+            "is now a voter" if votes else "is no longer a voter",
+            ", ".join(voters),
         )
         options = replace(
             self._options,
@@ -181,7 +184,7 @@ class Server:
         :raises ClusterUnavailable: the server does not run.
         """
         if self._log is None or self._stopping:
-            raise ClusterUnavailable("the raft server does not run")
+            raise ClusterUnavailable("the raft server is not running")
         self._log.put(entry, callback=lambda member, reason: done(reason == FAIL_REASON.SUCCESS, bool(member)))
 
     def propose(self, voters: tuple[str, ...], instead_of: Voters) -> None:

@@ -125,7 +125,7 @@ class GuardedTransport(TCPTransport):  # type: ignore[misc]  # the library is no
         except OSError as error:
             server.unbind()
             if self._tried_s == float("-inf"):
-                logger.warning("cannot listen at %s: %s; it is tried again", self._answers_at, error.strerror)
+                logger.warning("cannot listen at %s: %s; retrying", self._answers_at, error.strerror)
             self._tried_s = now_s
         else:
             self._tried_s = float("-inf")

@@ -297,7 +297,7 @@ class ZookeeperSession(ServiceSession):
 
     def _loop_hangs(self) -> None:
         """Runs in a thread of its own."""
-        logger.error("the event loop has stood still for %.1f s: the zookeeper session ends", self.session_s)
+        logger.error("the event loop was blocked for %.1f s: ending the zookeeper session", self.session_s)
         self._over = True
         self._stop()
 
@@ -342,7 +342,7 @@ class ZookeeperSession(ServiceSession):
             try:
                 content = await self._content(f"{self._queue_path}/{name}", result)
             except NoNodeError:
-                self.lose("too far behind: what comes next was removed")
+                self.lose("too far behind: the next entry was removed")
                 self.check_lost()
             event = await self.take(content)
             self._position = int(name) + 1
@@ -382,7 +382,7 @@ class ZookeeperSession(ServiceSession):
                         raise NoNodeError
                     answered = True
             except NoNodeError:
-                self.lose("our member znode is gone")
+                self.lose("this node's member znode is gone")
             except (SessionExpiredError, ConnectionClosedError, AuthFailedError):
                 self.lose("the zookeeper session expired")
             except KazooException as error:
@@ -458,7 +458,7 @@ class ZookeeperSession(ServiceSession):
                     transaction.delete(f"{self._queue_path}/{name}")
                 await self._insist(partial(_commit_once, transaction))
         except (NodeExistsError, BadVersionError, NoNodeError) as error:
-            logger.debug("somebody else collects the queue: %r", error)
+            logger.debug("another node is cleaning up the queue: %r", error)
 
     async def status(self) -> dict[str, Any]:
         return {

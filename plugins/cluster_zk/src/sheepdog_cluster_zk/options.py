@@ -59,7 +59,7 @@ class ZookeeperOptions:
             if equals and "/" not in key:
                 values[key] = value
             elif values:
-                raise ConfigError(f"zookeeper server {part!r} must stand before the options")
+                raise ConfigError(f"zookeeper server {part!r} must come before the options")
             else:
                 server, slash, path = part.partition("/")
                 if not server:
@@ -95,9 +95,9 @@ class ZookeeperOptions:
             _flag(values, "verify", True),
         )
         if not options.tls and (options.ca or options.cert or options.key or not options.verify):
-            raise ConfigError("zookeeper options ca=, cert=, key= and verify= are for encrypted connections; say tls=1")
+            raise ConfigError("zookeeper options ca=, cert=, key= and verify= are for encrypted connections; add tls=1")
         if (options.cert is None) != (options.key is None):
-            raise ConfigError("zookeeper options cert= and key= are given together")
+            raise ConfigError("zookeeper options cert= and key= must be given together")
         if values:
             raise ConfigError(f"unknown zookeeper option {min(values)!r}; known: {KEYS}")
         return options
@@ -119,12 +119,12 @@ def _root(path: str) -> str:
     if not parts:
         raise ConfigError("the cluster id after the zookeeper servers is empty; give a path such as /sheepdog")
     if parts[0] == "zookeeper" or any(part in (".", "..") or not part.isprintable() for part in parts):
-        raise ConfigError(f"the cluster id /{path} cannot be a path of zookeeper; give one such as /sheepdog")
+        raise ConfigError(f"the cluster id /{path} is not a valid zookeeper path; give one such as /sheepdog")
     return "/" + "/".join(parts)
 
 
 def _flag(values: dict[str, str], key: str, default: bool) -> bool:
     text = values.pop(key, "1" if default else "0")
     if text not in ("0", "1"):
-        raise ConfigError(f"zookeeper option {key} is 0 or 1, not {text!r}")
+        raise ConfigError(f"zookeeper option {key} must be 0 or 1, not {text!r}")
     return text == "1"

@@ -48,7 +48,7 @@ def handshake_failure(options: ZookeeperOptions, context: ssl.SSLContext) -> str
                 stream.settimeout(REFUSAL_S)
                 stream.read(1)
         except ssl.SSLError as error:
-            return f": {server} and we do not agree on encryption: {error}"
+            return f": the TLS handshake with {server} failed: {error}"
         except (OSError, ValueError):
             continue
     return ""

@@ -21,7 +21,7 @@ class FuseFrontEnd(FrontEnd):
         self._options = options
 
     async def serve(self, context: FrontEndContext, *, task_status: TaskStatus[tuple[str, ...]]) -> None:
-        raise ConfigError("a cluster is mounted with 'dog mount DIRECTORY', which needs no option of sheep")
+        raise ConfigError("use 'dog mount DIRECTORY' to mount a cluster; it needs no option of sheep")
 
     def serve_outside(self, context: OutsideContext) -> None:
         try:

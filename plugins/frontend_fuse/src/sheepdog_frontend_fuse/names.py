@@ -41,7 +41,7 @@ def find_snapshot(volumes: Volumes, file: str) -> VolumeSummary:
     """
     name, at, snapshot = volume_name(file).rpartition("@")
     if not at or not name or not snapshot:
-        raise VdiNotFound(f"{file!r} is no name of a snapshot")
+        raise VdiNotFound(f"{file!r} is not a valid snapshot name")
     if snapshot.isascii() and snapshot.isdecimal() and 0 < int(snapshot) < 1 << 32:
         try:
             return volumes.find(name, snapshot=int(snapshot))

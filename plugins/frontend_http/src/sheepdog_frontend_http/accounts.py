@@ -126,7 +126,7 @@ class Accounts:
                 except VdiNotFound:
                     raise NoAccount(name) from None
                 except InvalidParameters:
-                    raise BadName(f"{name} is no account but a disk: give the account another name") from None
+                    raise BadName(f"{name} is a disk volume, not an account: choose another account name") from None
                 self._accounts[name] = Account(name, volume)
             return self._accounts[name]
 
@@ -337,11 +337,11 @@ class Accounts:
 def check_account(name: str) -> None:
     """:raises BadName: no account can be called so."""
     if not name or "/" in name or "\0" in name or len(name.encode("utf-8", "surrogatepass")) > VOLUME_NAME_BYTES_MAX:
-        raise BadName("an account has a name of 1 to 255 bytes without a slash")
+        raise BadName("an account name must have 1 to 255 bytes and no slash")
     try:
         name.encode()
     except UnicodeEncodeError:
-        raise BadName("the name of an account is UTF-8") from None
+        raise BadName("an account name must be UTF-8") from None
 
 
 def check_container(account: str, name: str) -> None:
@@ -350,8 +350,8 @@ def check_container(account: str, name: str) -> None:
     try:
         length = len(name.encode())
     except UnicodeEncodeError:
-        raise BadName("the name of a container is UTF-8") from None
+        raise BadName("a container name must be UTF-8") from None
     room = VOLUME_NAME_BYTES_MAX - len(f"{account}//allocator".encode())
     longest = min(CONTAINER_NAME_BYTES_MAX, room)
     if not name or "/" in name or "\0" in name or length > longest:
-        raise BadName(f"a container of account {account} has a name of 1 to {longest} bytes without a slash")
+        raise BadName(f"a container name in account {account} must have 1 to {longest} bytes and no slash")

@@ -28,11 +28,11 @@ def check_read(headers: Mapping[str, str], onode: Onode, prefix: str = "") -> No
     since, unmodified = headers.get(f"{prefix}if-modified-since"), headers.get(f"{prefix}if-unmodified-since")
     if match is not None:
         if not matches(match, onode.etag):
-            raise S3Error("PreconditionFailed", "The object is not the version of If-Match")
+            raise S3Error("PreconditionFailed", "The object does not match If-Match")
     elif unmodified is not None:
         limit = parse_http_date(unmodified)
         if limit is not None and seconds > limit:
-            raise S3Error("PreconditionFailed", "The object was modified since")
+            raise S3Error("PreconditionFailed", "The object was modified after the given time")
     if none is not None:
         fresh = matches(none, onode.etag)
     else:
@@ -40,7 +40,7 @@ def check_read(headers: Mapping[str, str], onode: Onode, prefix: str = "") -> No
         fresh = limit is not None and seconds <= limit
     if fresh:
         if prefix:
-            raise S3Error("PreconditionFailed", "The source is the version that is not wanted")
+            raise S3Error("PreconditionFailed", "The source does not meet the copy conditions")
         raise NotModified(onode.etag)
 
 
@@ -56,6 +56,6 @@ def check_write(headers: Mapping[str, str], old: Found | None) -> None:
         if etag is None:
             raise S3Error("NoSuchKey", "There is no object to match")
         if not matches(match, etag):
-            raise S3Error("PreconditionFailed", "The object is not the version of If-Match")
+            raise S3Error("PreconditionFailed", "The object does not match If-Match")
     if none is not None and etag is not None and matches(none, etag):
         raise S3Error("PreconditionFailed", "There is an object of that name")

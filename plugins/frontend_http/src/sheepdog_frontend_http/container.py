@@ -289,7 +289,7 @@ class Container:
         """:raises Changed: the hidden onode is gone or condemned."""
         there = await self.at(found.slot)
         if there is None or not same(there, found.onode) or condemned(there):
-            raise Changed(f"an upload to {self.name} was given up")
+            raise Changed(f"an upload to {self.name} was abandoned")
 
     async def _replace(
         self,
@@ -464,7 +464,7 @@ class Container:
         for record in left:
             await self._settle(record, map_)
         if not all(record.simple for record in left):
-            logger.info("container %s: a change that was left half done is ended", self.name)
+            logger.info("container %s: resolving an interrupted change", self.name)
             await self._save_page(map_)
 
     @asynccontextmanager
@@ -582,7 +582,7 @@ class Container:
         async with self._exclusive(found.onode.name) as map_:
             now = await self.find(found.onode.name)
             if now is None or not same(now.onode, found.onode) or condemned(now.onode):
-                raise Changed(f"an upload to {self.name} was given up")
+                raise Changed(f"an upload to {self.name} was abandoned")
             onode = replace(now.onode, modified=self.now())
             if extents is not None:
                 onode = replace(onode, extents=extents, size=sum(one.length for one in extents), inline=False)
@@ -642,7 +642,7 @@ async def insist(action: Callable[[], Awaitable[None]], map_: HeldMap | None = N
             attempts += 1
             if not error.retryable or attempts * PAUSE_S > INSIST_S:
                 raise
-            logger.debug("tried again: %s", error)
+            logger.debug("retrying: %s", error)
         await anyio.sleep(PAUSE_S)
 
 

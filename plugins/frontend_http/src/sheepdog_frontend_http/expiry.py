@@ -70,7 +70,9 @@ class Expiry:
                 except (NoAccount, NoContainer):
                     continue
                 except (SheepdogError, TimeoutError) as error:
-                    logger.warning("bucket %s/%s: lifecycle rules wait for the next round: %s", account, name, error)
+                    logger.warning(
+                        "bucket %s/%s: lifecycle rules are deferred to the next pass: %s", account, name, error
+                    )
                 except Exception:  # one damaged bucket must not end the service
                     logger.exception("bucket %s/%s: lifecycle rules cannot be applied", account, name)
 
@@ -81,7 +83,7 @@ class Expiry:
                     for page in await self._accounts.containers(account):
                         self._due[account, page.name.decode("utf-8", "replace")] = None
         except (SheepdogError, TimeoutError) as error:
-            logger.warning("lifecycle rules wait for the next round: %s", error)
+            logger.warning("lifecycle rules are deferred to the next pass: %s", error)
 
     async def _apply(self, bucket: Bucket) -> None:
         stored = await bucket.records.read(RECORD)

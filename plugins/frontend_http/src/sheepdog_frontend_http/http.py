@@ -73,7 +73,7 @@ class Request:
         if text is None:
             return None
         if not (text.isascii() and text.isdigit()) or len(text) > 19:
-            raise Malformed(f"Content-Length is no number: {text}")
+            raise Malformed(f"Content-Length is not a number: {text}")
         return int(text)
 
     @property
@@ -91,7 +91,7 @@ class Request:
                 with anyio.fail_after(SILENCE_S):
                     message = await self._receive()
             except TimeoutError:
-                raise ClientGone("nothing came for too long") from None
+                raise ClientGone("timed out waiting for the client to send") from None
             if message["type"] != "http.request":
                 raise ClientGone("the connection was closed")
             self._ended = not message.get("more_body")
@@ -172,7 +172,7 @@ class Answer:
             with anyio.fail_after(SILENCE_S):
                 await self._send(message)
         except TimeoutError:
-            raise ClientGone("nothing was taken for too long") from None
+            raise ClientGone("timed out waiting for the client to read") from None
 
 
 def header_bytes(value: str) -> bytes:

@@ -130,7 +130,7 @@ class Onode:
         seconds, nanoseconds = divmod(self.modified, 10**9)
         text = pack_metadata(self.metadata)
         if len(text) > METADATA_BYTES_MAX:
-            raise ValueError(f"{len(text)} bytes of metadata, at most {METADATA_BYTES_MAX} have room")
+            raise ValueError(f"{len(text)} bytes of metadata exceed the limit of {METADATA_BYTES_MAX}")
         header = _ONODE.pack(
             self.name, b"", self.size, self.created, seconds, self.allocator, len(self.extents), oid, self.inline,
             COMPLETE if self.complete else INCOMPLETE,

@@ -47,7 +47,7 @@ def parse(text: str) -> Options:
             host = value.removeprefix("[").removesuffix("]")
         elif name == "port":
             if not re.fullmatch(r"[0-9]{1,5}", value) or int(value) > 65535:
-                raise ConfigError(f"http: port={value} is no port: write a number from 1 to 65535")
+                raise ConfigError(f"http: port={value} is not a valid port: use a number from 1 to 65535")
             port = int(value)
         elif name == "buffer":
             _check_buffer(value)
@@ -64,11 +64,11 @@ def parse(text: str) -> Options:
                 raise ConfigError(f"{name} driver is already enabled")
             drivers.append(name)
         elif equals:
-            raise ConfigError(f"http: '{word}' is not known: write {_KNOWN}")
+            raise ConfigError(f"http: unknown option '{word}': use {_KNOWN}")
         else:
-            raise ConfigError(f"'{word}' is not a valid driver name: write {_KNOWN}")
+            raise ConfigError(f"'{word}' is not a valid driver name: use {_KNOWN}")
     if key and not certificate:
-        raise ConfigError("http: tls-key= goes with tls-cert=")
+        raise ConfigError("http: tls-key= requires tls-cert=")
     tls = (certificate, key or certificate) if certificate else None
     return Options(host, port, tuple(drivers) or ("swift",), anonymous, domain, tls)
 

@@ -57,7 +57,9 @@ class Payload:
             self.length = int(decoded)
         elif said != UNSIGNED:
             if not re.fullmatch("[0-9a-f]{64}", said):
-                raise S3Error("InvalidArgument", "x-amz-content-sha256 is neither a SHA-256 nor a word of S3")
+                raise S3Error(
+                    "InvalidArgument", "x-amz-content-sha256 is neither a SHA-256 nor a value that S3 defines"
+                )
             self._expected.append(("XAmzContentSHA256Mismatch", sha256(), bytes.fromhex(said)))
         if "content-md5" in headers:
             wanted = _decoded(headers["content-md5"], 16, "Content-MD5")
@@ -100,7 +102,7 @@ class Payload:
                 break
             yield piece
         if self.length is not None and count != self.length:
-            raise S3Error("IncompleteBody", f"{self.length} bytes were announced, and {count} came")
+            raise S3Error("IncompleteBody", f"{self.length} bytes were announced, and {count} were received")
 
     def verify(self) -> dict[str, str]:
         """The checksums by kind, as S3 writes them. The digests have got all data.
@@ -109,10 +111,10 @@ class Payload:
         """
         for code, one, wanted in self._expected:
             if one.digest() != wanted:
-                raise S3Error(code, "The data is not what its checksum says")
+                raise S3Error(code, "The data does not match its checksum")
         for kind, wanted in self._stated:
             if self.checksums[kind].digest() != wanted:
-                raise S3Error("BadDigest", f"The data is not what its {kind} says")
+                raise S3Error("BadDigest", f"The data does not match its {kind}")
         return encoded(self.checksums)
 
     async def whole(self, limit: int) -> bytes:
@@ -127,7 +129,7 @@ class Payload:
                 if len(data) > limit:
                     break
         if max(self.length or 0, len(data)) > limit:
-            raise TooLarge(f"The body of this request has at most {limit} bytes")
+            raise TooLarge(f"The body of this request must not exceed {limit} bytes")
         for digest in self.digests:
             digest.update(data)
         self.verify()
@@ -189,9 +191,7 @@ class Payload:
                     "MalformedTrailerError", "Something follows the last chunk that x-amz-trailer does not name"
                 )
         if missing:
-            raise S3Error(
-                "MalformedTrailerError", f"The trailer {PREFIX}{min(missing)} was announced, and did not come"
-            )
+            raise S3Error("MalformedTrailerError", f"The trailer {PREFIX}{min(missing)} was announced, but is missing")
         if self._chunks_signed and signed_lines != lines:
             raise S3Error("SignatureDoesNotMatch", "The trailer is not signed")
 
@@ -202,7 +202,7 @@ def _decoded(text: str, length: int, name: str) -> bytes:
     except (binascii.Error, ValueError):
         found = b""
     if len(found) != length:
-        raise S3Error("InvalidDigest" if name == "Content-MD5" else "InvalidRequest", f"{name} is no such checksum")
+        raise S3Error("InvalidDigest" if name == "Content-MD5" else "InvalidRequest", f"{name} is not a valid checksum")
     return found
 
 

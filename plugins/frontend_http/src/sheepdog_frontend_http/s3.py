@@ -50,7 +50,7 @@ class S3:
                 raise
             refusal = refusal_for(error, request)
             if answer.started:
-                raise ClientGone(f"the answer ended early: {error}") from None
+                raise ClientGone(f"the response ended early: {error}") from None
             await refuse(request, answer, refusal)
 
     async def _serve(self, request: Request, answer: Answer) -> None:
@@ -78,7 +78,7 @@ class S3:
             raise
         await self._allow_origin(request, answer, who.account, bucket)
         if not who.may_write and request.method not in READS:
-            raise S3Error("AccessDenied", f"User {who.name} may read only")
+            raise S3Error("AccessDenied", f"User {who.name} has read-only access")
         call = Call(request, answer, headers, who, signed, bucket, key, self._accounts, self._expire)
         if form is not None:
             check_headers("POST", headers, "PostObject", (*BODY, "x-amz-tagging"))
@@ -101,7 +101,7 @@ class S3:
         if signed is not None:
             return identity(signed.user)
         if not self._options.anonymous:
-            raise S3Error("AccessDenied", "Requests must be signed: 'dog http user add' makes keys")
+            raise S3Error("AccessDenied", "Requests must be signed: 'dog http user add' creates keys")
         return Identity("anonymous", ACCOUNT, self._options.anonymous == "write")
 
     def _target(self, request: Request) -> tuple[bool, str, bytes]:
@@ -145,10 +145,10 @@ def refusal_for(error: Exception, request: Request) -> S3Error:
     if isinstance(error, Changed):
         return S3Error("OperationAborted", str(error))
     if isinstance(error, (SheepdogError, TimeoutError, Vanished)):
-        logger.warning("%s %s: %s", request.method, request.path.decode("latin-1"), str(error) or "it took too long")
-        return S3Error("ServiceUnavailable", "The cluster cannot do that at the moment: please try again")
+        logger.warning("%s %s: %s", request.method, request.path.decode("latin-1"), str(error) or "timed out")
+        return S3Error("ServiceUnavailable", "The cluster is temporarily unavailable: please try again")
     logger.error("%s %s failed", request.method, request.path.decode("latin-1"), exc_info=error)
-    return S3Error("InternalError", "Something went wrong that should not; the log of the sheep says more")
+    return S3Error("InternalError", "Internal error; see the log of the sheep for details")
 
 
 async def refuse(request: Request, answer: Answer, error: S3Error) -> None:

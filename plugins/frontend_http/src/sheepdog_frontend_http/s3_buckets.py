@@ -15,7 +15,10 @@ async def create(call: Call) -> None:
     """CreateBucket."""
     name = call.bucket
     if not re.fullmatch(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]", name) or re.search(r"\.[.-]|-\.|^(\d+\.){3}\d+$", name):
-        rule = "A bucket has 3 to 63 small letters, digits, dots and hyphens, like a host name, and is no IP address"
+        rule = (
+            "A bucket name must have 3 to 63 lowercase letters, digits, dots and hyphens, like a host name, and "
+            "must not be an IP address"
+        )
         raise S3Error("InvalidBucketName", rule)
     if body := await call.payload().whole(64 * 1024):
         only(parse(body, "CreateBucketConfiguration"), "LocationConstraint")  # every region is this cluster

@@ -103,19 +103,19 @@ def present(found: Found | None) -> Found:
 def check_key(key: bytes) -> None:
     """:raises S3Error: no object can be called so. That covers the names of hidden onodes and private records."""
     if len(key) > OBJECT_NAME_BYTES_MAX:
-        raise S3Error("KeyTooLongError", f"A key has at most {OBJECT_NAME_BYTES_MAX} bytes")
+        raise S3Error("KeyTooLongError", f"A key must not exceed {OBJECT_NAME_BYTES_MAX} bytes")
     try:
         bad = not key or "\0" in key.decode()
     except UnicodeDecodeError:
         bad = True
     if bad:
-        raise S3Error("InvalidArgument", "A key is UTF-8 without NUL, and is not empty")
+        raise S3Error("InvalidArgument", "A key must be non-empty UTF-8 without NUL")
 
 
 def check_version(version: str | None) -> None:
     """:raises S3Error: another version than the present one is meant."""
     if version and version != "null":
-        raise S3Error("NoSuchVersion", "Buckets keep no versions")
+        raise S3Error("NoSuchVersion", "Bucket versioning is not supported")
 
 
 def iso_date(modified: int) -> str:

@@ -101,7 +101,7 @@ def source_range(call: Call, size: int) -> tuple[int, int]:
     if match is None or int(match[1]) > int(match[2]):
         raise S3Error("InvalidArgument", "x-amz-copy-source-range must be bytes=FIRST-LAST")
     if int(match[2]) >= size:
-        raise S3Error("InvalidRange", f"x-amz-copy-source-range ends behind the source, which has {size} bytes")
+        raise S3Error("InvalidRange", f"x-amz-copy-source-range ends beyond the source, which has {size} bytes")
     return int(match[1]), int(match[2]) - int(match[1]) + 1
 
 

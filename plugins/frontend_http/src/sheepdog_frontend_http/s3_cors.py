@@ -25,7 +25,7 @@ async def put(call: Call) -> None:
     """PutBucketCors."""
     root = only(await call.document(ROOT, RULES_BYTES_MAX), "CORSRule")
     if not 0 < len(root) <= RULES_MAX:
-        raise S3Error("MalformedXML", f"A CORS configuration has 1 to {RULES_MAX} rules")
+        raise S3Error("MalformedXML", f"A CORS configuration must have 1 to {RULES_MAX} rules")
     for rule in root:
         only(rule, "ID", "AllowedOrigin", "AllowedMethod", "AllowedHeader", "ExposeHeader", "MaxAgeSeconds")
         origins, methods = _texts(rule, "AllowedOrigin"), _texts(rule, "AllowedMethod")
@@ -38,9 +38,9 @@ async def put(call: Call) -> None:
                 "MalformedXML", "A CORS rule needs AllowedOrigin and AllowedMethod; MaxAgeSeconds is a number"
             )
         if not set(methods) <= set(METHODS):
-            raise S3Error("InvalidRequest", f"AllowedMethod is one of {', '.join(METHODS)}")
+            raise S3Error("InvalidRequest", f"AllowedMethod must be one of {', '.join(METHODS)}")
         if any(pattern.count("*") > 1 for pattern in (*origins, *_texts(rule, "AllowedHeader"))):
-            raise S3Error("InvalidRequest", "AllowedOrigin and AllowedHeader have at most one *")
+            raise S3Error("InvalidRequest", "AllowedOrigin and AllowedHeader may contain at most one *")
     async with call.open() as bucket:
         await bucket.records.set(RECORD, document(ROOT, children(root)))
     await call.answer.whole(200)

@@ -94,7 +94,7 @@ class Form:
         while not self._events:
             if self._room <= 0:
                 raise S3Error(
-                    "MaxPostPreDataLengthExceededError", f"At most {FIELDS_BYTES_MAX} bytes come before the file"
+                    "MaxPostPreDataLengthExceededError", f"At most {FIELDS_BYTES_MAX} bytes may precede the file"
                 )
             if self._parser.closed:
                 raise S3Error("IncorrectNumberOfFilesInPostRequest", "The form needs the field file")
@@ -105,7 +105,7 @@ class Form:
             try:
                 self._events.extend(self._parser.parse(data[:cut]))
             except MultipartError as error:
-                raise S3Error("MalformedPOSTRequest", f"The body is no valid form: {error}") from None
+                raise S3Error("MalformedPOSTRequest", f"The body is not a valid form: {error}") from None
         return self._events.popleft()
 
     @property
@@ -148,12 +148,14 @@ class Form:
                 raise S3Error("EntityTooLarge", f"The policy allows at most {self._sizes[1]} bytes")
             yield piece
         if size < self._sizes[0]:
-            raise S3Error("EntityTooSmall", f"The policy wants at least {self._sizes[0]} bytes")
+            raise S3Error("EntityTooSmall", f"The policy requires at least {self._sizes[0]} bytes")
 
 
 def _policy(text: str) -> tuple[float, list[tuple[str, str, str]]]:
     """(when it expires, its conditions as operator and two operands)"""
-    invalid = S3Error("InvalidPolicyDocument", "A policy is JSON in Base64, with expiration (ISO 8601) and conditions")
+    invalid = S3Error(
+        "InvalidPolicyDocument", "A policy must be JSON in Base64, with expiration (ISO 8601) and conditions"
+    )
     try:
         policy = json.loads(b64decode(text))
         expires, listed = parse_iso_date(policy["expiration"]), policy["conditions"]
@@ -172,7 +174,7 @@ def _policy(text: str) -> tuple[float, list[tuple[str, str, str]]]:
                 conditions.append(("content-length-range", str(least), str(most)))
             case _:
                 raise S3Error(
-                    "InvalidPolicyDocument", "A condition is a field, eq, starts-with or content-length-range"
+                    "InvalidPolicyDocument", "A condition must be a field, eq, starts-with or content-length-range"
                 )
     return expires, conditions
 

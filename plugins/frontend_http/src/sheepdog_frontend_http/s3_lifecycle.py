@@ -63,25 +63,27 @@ def _rule(rule: Element) -> Rule:
     """
     _once(only(rule, "ID", "Status", "Prefix", "Filter", "Expiration", "AbortIncompleteMultipartUpload"))
     if rule.findtext("Status") not in ("Enabled", "Disabled"):
-        raise S3Error("MalformedXML", "The Status of a rule is Enabled or Disabled")
+        raise S3Error("MalformedXML", "The Status of a rule must be Enabled or Disabled")
     scope = _scope(rule)
     tags = {only(tag, "Key", "Value").findtext("Key", ""): tag.findtext("Value", "") for tag in scope.findall("Tag")}
     if len(tags) != len(scope.findall("Tag")):
-        raise S3Error("InvalidRequest", "The tags of a filter have different keys")
+        raise S3Error("InvalidRequest", "The tags of a filter must have different keys")
     larger, smaller = (_number(scope, name, 0) for name in CONDITIONS[2:])
     days = date = abort_days = None
     if (expiration := rule.find("Expiration")) is not None:
         if expiration.findtext("ExpiredObjectDeleteMarker", "").strip() == "false":  # some clients always send that
             expiration.remove(expiration.findall("ExpiredObjectDeleteMarker")[0])
         if len(only(expiration, "Days", "Date")) != 1:
-            raise S3Error("MalformedXML", "An Expiration has either Days or Date")
+            raise S3Error("MalformedXML", "An Expiration must have either Days or Date")
         days = _number(expiration, "Days", 1)
         date = None if days else parse_iso_date(expiration.findtext("Date", "").strip())
         if not days and (date is None or date % DAY_S):
-            raise S3Error("InvalidArgument", "The Date of an Expiration is a midnight UTC, as in 2030-01-01T00:00:00Z")
+            raise S3Error(
+                "InvalidArgument", "The Date of an Expiration must be midnight UTC, as in 2030-01-01T00:00:00Z"
+            )
     if (abort := rule.find("AbortIncompleteMultipartUpload")) is not None:
         if len(only(abort, "DaysAfterInitiation")) != 1:
-            raise S3Error("MalformedXML", "AbortIncompleteMultipartUpload has DaysAfterInitiation")
+            raise S3Error("MalformedXML", "AbortIncompleteMultipartUpload requires DaysAfterInitiation")
         if tags or larger is not None or smaller is not None:
             raise S3Error("InvalidRequest", "A rule for multipart uploads can filter by prefix only")
         abort_days = _number(abort, "DaysAfterInitiation", 1)
@@ -97,11 +99,11 @@ def _scope(rule: Element) -> Element:
     """The element whose children are the conditions of the rule."""
     filter_ = rule.find("Filter")
     if (filter_ is None) == (rule.find("Prefix") is None):
-        raise S3Error("MalformedXML", "A rule has either Filter or Prefix; an empty one stands for all objects")
+        raise S3Error("MalformedXML", "A rule must have either Filter or Prefix; an empty one matches all objects")
     scope = rule
     if filter_ is not None:
         if len(only(filter_, "And", *CONDITIONS)) > 1:
-            raise S3Error("MalformedXML", "A Filter has one condition: put several into And")
+            raise S3Error("MalformedXML", "A Filter must have one condition: combine several with And")
         both = filter_.find("And")
         scope = filter_ if both is None else _once(only(both, *CONDITIONS))
     for prefix in scope.findall("Prefix"):
@@ -129,10 +131,10 @@ async def put(call: Call) -> None:
     """PutBucketLifecycleConfiguration."""
     root = only(await call.document(ROOT, RULES_BYTES_MAX), "Rule")
     if not 0 < len(root) <= RULES_MAX:
-        raise S3Error("MalformedXML", f"A lifecycle configuration has 1 to {RULES_MAX} rules")
+        raise S3Error("MalformedXML", f"A lifecycle configuration must have 1 to {RULES_MAX} rules")
     names = [name for rule in root if (name := rule.findtext("ID"))]
     if len(set(names)) != len(names) or any(len(name) > 255 for name in names):
-        raise S3Error("InvalidArgument", "Each rule has an ID of its own, of at most 255 characters")
+        raise S3Error("InvalidArgument", "Each rule must have a unique ID of at most 255 characters")
     async with call.open() as bucket:
         for rule in root:
             _rule(rule)

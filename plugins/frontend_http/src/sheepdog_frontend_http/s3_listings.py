@@ -162,4 +162,4 @@ def _token(call: Call) -> bytes:
     try:
         return b64decode(call.query.get("continuation-token", "").encode(), altchars=b"-_", validate=True)
     except ValueError:
-        raise S3Error("InvalidArgument", "The continuation token is not one of ours") from None
+        raise S3Error("InvalidArgument", "The continuation token is not valid") from None

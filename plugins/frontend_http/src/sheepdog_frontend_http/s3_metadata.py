@@ -72,10 +72,11 @@ def _tags(pairs: Iterable[tuple[str, str]]) -> dict[str, str]:
     for key, value in pairs:
         if not 0 < len(key) <= TAG_KEY_MAX or len(value) > TAG_VALUE_MAX:
             raise S3Error(
-                "InvalidTag", f"A tag has a key of 1 to {TAG_KEY_MAX} and a value of 0 to {TAG_VALUE_MAX} characters"
+                "InvalidTag",
+                f"A tag must have a key of 1 to {TAG_KEY_MAX} and a value of 0 to {TAG_VALUE_MAX} characters",
             )
         if key in tags or len(tags) == TAGS_MAX:
-            raise S3Error("InvalidTag", f"An object has at most {TAGS_MAX} tags, with different keys")
+            raise S3Error("InvalidTag", f"An object may have at most {TAGS_MAX} tags, with different keys")
         tags[key] = value
     return tags
 

@@ -189,7 +189,7 @@ async def complete(call: Call) -> None:
     root = only(await call.document("CompleteMultipartUpload", own_checksums=False), "Part")
     wanted = [_listed(part) for part in root]
     if not 0 < len(wanted) <= PARTS_MAX:
-        raise S3Error("MalformedXML", f"An upload is completed with 1 to {PARTS_MAX} parts")
+        raise S3Error("MalformedXML", f"An upload must be completed with 1 to {PARTS_MAX} parts")
     if any(one.number >= following.number for one, following in pairwise(wanted)):
         raise S3Error("InvalidPartOrder", "The parts must be listed in ascending order")
     made = None
@@ -229,10 +229,10 @@ async def _complete(call: Call, container: Container, wanted: Sequence[Listed]) 
         return there.onode
     parts = await _parts(container, upload, wanted)
     if any(part.onode.size < PART_BYTES_MIN for part in parts[:-1]):
-        raise S3Error("EntityTooSmall", f"Every part but the last one has at least {PART_BYTES_MIN} bytes")
+        raise S3Error("EntityTooSmall", f"Every part but the last one must have at least {PART_BYTES_MIN} bytes")
     extents = joined([part.onode for part in parts])
     if len(extents) > EXTENTS_MAX:
-        raise S3Error("EntityTooLarge", "The object would lie in too many pieces")
+        raise S3Error("EntityTooLarge", "The object would have too many extents")
     sizes = [part.onode.size for part in parts]
     runs = [(size, len(list(same))) for size, same in groupby(sizes)]
     sums = await _whole_sums(call, container, upload, parts)
@@ -269,7 +269,7 @@ async def _parts(container: Container, upload: Multipart, wanted: Sequence[Liste
         if part is None or part.onode.etag != listed.etag:
             if await container.find(upload.head.onode.name) is None:
                 raise Changed("the upload has ended meanwhile")
-            raise S3Error("InvalidPart", f"Part {listed.number} did not come, or has another ETag")
+            raise S3Error("InvalidPart", f"Part {listed.number} was not uploaded, or has another ETag")
         for kind, value in listed.sums.items():
             if await _sum_of(container, part, kind) != value:
                 raise S3Error("InvalidPart", f"Part {listed.number} has another {kind.upper()}")

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Final
 from xml.etree.ElementTree import Element
 
-from sheepdog.api import Buffer, SheepdogError, VdiNotFound
+from sheepdog.api import Buffer, SheepdogError, VdiNotFound, plural
 from sheepdog_frontend_http import checksums
 from sheepdog_frontend_http.conditions import check_read, check_write
 from sheepdog_frontend_http.container import Container, Found
@@ -68,7 +68,7 @@ def part_number(call: Call) -> int:
     """:raises S3Error: the query has no valid one."""
     text = call.query.get("partNumber", "")
     if not re.fullmatch("[0-9]{1,5}", text) or not 1 <= int(text) <= PARTS_MAX:
-        raise S3Error("InvalidArgument", f"A part has a number from 1 to {PARTS_MAX}")
+        raise S3Error("InvalidArgument", f"A part number must be from 1 to {PARTS_MAX}")
     return int(text)
 
 
@@ -76,9 +76,9 @@ def _part(call: Call, onode: Onode) -> tuple[int, int] | None:
     """(first byte, length) of the part that is asked for. An object that came in one piece is its only part."""
     number = part_number(call)
     if "range" in call.headers:
-        raise S3Error("InvalidRequest", "A request has either Range or partNumber")
+        raise S3Error("InvalidRequest", "A request cannot have both Range and partNumber")
     if number > max(onode.parts, 1):
-        raise S3Error("InvalidPartNumber", f"The object has {max(onode.parts, 1)} parts")
+        raise S3Error("InvalidPartNumber", f"The object has {plural(max(onode.parts, 1), 'part')}")
     runs = onode.metadata.get("parts") if onode.parts > 1 else [(onode.size, 1)]
     if not runs:
         raise S3Error("NotImplemented", "The sizes of this object's parts were not kept: use Range")
@@ -133,7 +133,7 @@ async def _remove(container: Container, key: bytes, conditions: Mapping[str, str
     etag, size, time = (conditions.get(name) for name in DELETE_CONDITIONS.values())
     seconds = None if time is None else parse_iso_date(time) or parse_http_date(time)
     if (time is not None and seconds is None) or (size is not None and not re.fullmatch("[0-9]{1,19}", size)):
-        raise S3Error("InvalidArgument", "The size or the time that the object must have is not valid")
+        raise S3Error("InvalidArgument", "The size or time in the condition is not valid")
 
     def decide(old: Found | None) -> None:
         if etag is not None:
@@ -166,7 +166,7 @@ async def delete_many(call: Call) -> None:
         except VdiNotFound:
             raise  # the bucket is gone
         except (SheepdogError, TimeoutError):
-            errors[one] = S3Error("InternalError", "The cluster cannot do that at the moment: please try again")
+            errors[one] = S3Error("InternalError", "The cluster is temporarily unavailable: please try again")
 
     async with call.open() as bucket:
         await for_each(objects, remove)

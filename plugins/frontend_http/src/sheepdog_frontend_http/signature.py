@@ -162,7 +162,7 @@ async def _check_query(request: Request, users: Users, now: float) -> Signed:
         raise S3Error(malformed, f"The query has no {missing}") from None
     signed_at = _seconds(date)
     if signed_at is None or not re.fullmatch("[0-9]{1,6}", expires) or int(expires) > EXPIRES_S_MAX:
-        raise S3Error(malformed, "X-Amz-Date or X-Amz-Expires (at most 604800) makes no sense")
+        raise S3Error(malformed, "X-Amz-Date or X-Amz-Expires (at most 604800) is invalid")
     if now > signed_at + int(expires):
         raise S3Error("AccessDenied", "Request has expired")
     if signed_at - now > SKEW_S:
@@ -203,7 +203,7 @@ async def _signer(users: Users, credential: str, date: str, malformed: str) -> t
 
 def _compare(key: bytes, text: str, signature: str) -> None:
     if not hmac.compare_digest(_mac(key, text).hex().encode(), signature.encode("utf-8", "surrogatepass")):
-        raise S3Error("SignatureDoesNotMatch", "The signature is not that of this request with the user's secret key")
+        raise S3Error("SignatureDoesNotMatch", "The signature does not match the request and the user's secret key")
 
 
 def canonical(

@@ -36,7 +36,7 @@ async def check_query(request: Request, headers: Mapping[str, str], hosted: str,
     query = request.query
     expires = query.get("Expires", "")
     if not re.fullmatch("[0-9]{1,12}", expires):
-        raise S3Error("AccessDenied", "A presigned URL has Expires, in seconds since 1970")
+        raise S3Error("AccessDenied", "A presigned URL requires Expires, in seconds since 1970")
     if int(expires) < now:
         raise S3Error("AccessDenied", "Request has expired")
     return await verify(users, query["AWSAccessKeyId"], query["Signature"], _texts(request, headers, hosted, expires))
@@ -71,7 +71,7 @@ async def verify(users: Users, key: str, signature: str, texts: Sequence[str]) -
         wanted = b64encode(hmac.new(user.secret.encode(), text.encode("utf-8", "surrogateescape"), sha1).digest())
         if hmac.compare_digest(wanted, signature.encode("utf-8", "surrogatepass")):
             return user
-    raise S3Error("SignatureDoesNotMatch", "The signature is not that of this request with the user's secret key")
+    raise S3Error("SignatureDoesNotMatch", "The signature does not match the request and the user's secret key")
 
 
 def _texts(request: Request, headers: Mapping[str, str], hosted: str, date: str) -> list[str]:

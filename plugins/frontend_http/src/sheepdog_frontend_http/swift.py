@@ -76,7 +76,7 @@ class Swift:
                 raise
             refusal = refusal_for(error, request)
             if answer.started:
-                raise ClientGone(f"the answer ended early: {error}") from None
+                raise ClientGone(f"the response ended early: {error}") from None
             await answer.whole(refusal.status, f"{refusal}\n".encode(), refusal.headers)
 
     async def _serve(self, request: Request, answer: Answer) -> None:
@@ -94,7 +94,7 @@ class Swift:
         if who.account and who.account != account:
             raise Refused(403, f"Account {account} is not yours")
         if not who.may_write and request.method not in ("GET", "HEAD"):
-            raise Refused(403, "You may read only")
+            raise Refused(403, "You have read-only access")
         if request.method == "POST":
             raise Refused(501, "Metadata can only be given together with the data")
         for word in UNKEPT_PROMISES if request.method in ("PUT", "DELETE") else ():
@@ -225,7 +225,7 @@ class Swift:
             elif flag == "append":
                 made = await _append(request, bucket.container, name)
             elif flag:
-                raise Refused(400, "FLAG is append or eof")
+                raise Refused(400, "FLAG must be append or eof")
             else:
                 made = await _put(request, bucket.container, name)
         shown = [("ETag", made.etag), ("Last-Modified", http_date(made.modified // 10**9))] if made else []
@@ -244,14 +244,14 @@ def _target(path: bytes) -> tuple[str, str, bytes]:
     if not account:
         raise Refused(404, "The path must be /VERSION/ACCOUNT[/CONTAINER[/OBJECT]]")
     if len(name) > OBJECT_NAME_BYTES_MAX:
-        raise Refused(400, f"The name of an object has at most {OBJECT_NAME_BYTES_MAX} bytes")
+        raise Refused(400, f"An object name must not exceed {OBJECT_NAME_BYTES_MAX} bytes")
     try:
         name.decode()
         found = account.decode(), container.decode(), name
     except UnicodeDecodeError:
-        raise Refused(400, "Names are UTF-8") from None
+        raise Refused(400, "Names must be UTF-8") from None
     if b"\0" in account + container + name:
-        raise Refused(400, "Names have no NUL")
+        raise Refused(400, "Names must not contain NUL")
     return found
 
 
@@ -264,20 +264,20 @@ def refusal_for(error: Exception, request: Request) -> Refused:
     if isinstance(error, NoAccount):
         return Refused(404, "There is no such account")
     if isinstance(error, NotEmpty):
-        return Refused(409, "There is something in it")
+        return Refused(409, "The account or container is not empty")
     if isinstance(error, (BadName, Malformed)):
         return Refused(400, str(error))
     if isinstance(error, TooLarge):
         return Refused(413, str(error))
     if isinstance(error, Changed):
-        return Refused(409, "Somebody else has changed the object meanwhile")
+        return Refused(409, "Another client changed the object in the meantime")
     if isinstance(error, StoreFull):
         return Refused(503, "The cluster is full")
     if isinstance(error, (SheepdogError, TimeoutError, Vanished)):
-        logger.warning("%s %s: %s", request.method, request.path.decode("latin-1"), str(error) or "it took too long")
-        return Refused(503, "The cluster cannot do that at the moment: please try again")
+        logger.warning("%s %s: %s", request.method, request.path.decode("latin-1"), str(error) or "timed out")
+        return Refused(503, "The cluster is temporarily unavailable: please try again")
     logger.error("%s %s failed", request.method, request.path.decode("latin-1"), exc_info=error)
-    return Refused(500, "Something went wrong that should not; the log of the sheep says more")
+    return Refused(500, "Internal error; see the log of the sheep for details")
 
 
 async def _answer_list(
@@ -288,7 +288,7 @@ async def _answer_list(
         await answer.whole(200, json.dumps(rows).encode(), headers, "application/json; charset=utf-8")
         return
     if wanted != "plain":
-        raise Refused(406, "Listings are plain or json")
+        raise Refused(406, "The listing format must be plain or json")
     text = "".join(f"{row.get('name') or row['subdir']}\n" for row in rows)
     await answer.whole(200, text.encode("utf-8", "surrogateescape"), headers, "text/plain; charset=utf-8")
 
@@ -297,7 +297,7 @@ def _limit(text: str | None) -> int:
     if text is None:
         return LISTED_MAX
     if not re.fullmatch("[0-9]{1,9}", text):
-        raise Refused(400, "limit is no number")
+        raise Refused(400, "limit is not a number")
     return min(int(text), LISTED_MAX)
 
 
@@ -360,7 +360,7 @@ def _range(text: str, size: int) -> tuple[int, int, int]:
 def _metadata(request: Request) -> dict[str, Any]:
     headers = request.headers
     if "x-object-manifest" in headers or "multipart-manifest" in request.query:
-        raise Refused(501, "Manifests are not known: an object of any size can be uploaded in one piece")
+        raise Refused(501, "Manifests are not supported: an object of any size can be uploaded in one request")
     if "x-copy-from" in headers:
         raise Refused(501, "Objects cannot be copied")
     kept: dict[str, Any] = {key: headers[key] for key in KEPT if headers.get(key)}
@@ -378,7 +378,7 @@ def _refuse_incomplete(old: Found | None) -> None:
 
 def _refuse_second(old: Found | None) -> None:
     if old is not None:
-        raise Refused(409, "Somebody is uploading the object")
+        raise Refused(409, "Another client is uploading the object")
 
 
 async def _put(request: Request, container: Container, name: bytes) -> Onode:
@@ -388,7 +388,7 @@ async def _put(request: Request, container: Container, name: bytes) -> Onode:
     async with received(container, request.body(), claim=own, expected=request.length) as content:
         wanted = request.headers.get("etag", "").strip('"').lower()
         if wanted and wanted != content.md5.hex():
-            raise Refused(422, "The data is not what its ETag says")
+            raise Refused(422, "The data does not match its ETag")
         made = content.onode(container, name, metadata=metadata)
 
         def decide(old: Found | None) -> tuple[Onode, Buffer]:
@@ -433,7 +433,7 @@ async def _append(request: Request, container: Container, name: bytes) -> Onode:
 
         def decide(old: Found | None) -> tuple[Onode, Buffer]:
             if (old.onode if old else None) != (before.onode if before else None):
-                raise Refused(409, "Somebody else has changed the object meanwhile")
+                raise Refused(409, "Another client changed the object in the meantime")
             return made, b""
 
         await container.change(name, decide, sources=content.sources)

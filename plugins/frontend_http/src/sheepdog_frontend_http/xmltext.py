@@ -74,7 +74,7 @@ def parse(data: bytes, name: str) -> Element:
         parser.Parse(data, True)
         root = builder.close()
     except (ExpatError, ValueError, LookupError) as error:
-        raise S3Error("MalformedXML", f"The body is no XML: {error}") from None
+        raise S3Error("MalformedXML", f"The body is not valid XML: {error}") from None
     for one in root.iter():
         one.tag = one.tag.rpartition(":")[2]
     if root.tag != name:

@@ -72,7 +72,7 @@ class _Exporter(SpanExporter):
             result = SpanExportResult.FAILURE
         if result is not SpanExportResult.SUCCESS and self._now() - self._said >= SILENCE_S:
             self._said = self._now()
-            logger.warning("traces are lost: %s does not take them", self._endpoint)
+            logger.warning("dropping traces: %s does not accept them", self._endpoint)
         return result
 
     def shutdown(self) -> None:

@@ -40,9 +40,9 @@ def families(now: Measurements, cluster: ClusterState | None) -> Iterator[Metric
     for some in _pieces(volumes, LINES_AT_ONCE // (len(COARSE) + 3)):
         yield _volume_durations(some)
     for some in _pieces(volumes, LINES_AT_ONCE):
-        yield _volume_counter("volume_request_bytes", "Bytes of requests to a volume.", some, "bytes")
+        yield _volume_counter("volume_request_bytes", "Bytes transferred by requests to a volume.", some, "bytes")
     for some in _pieces(volumes, LINES_AT_ONCE):
-        yield _volume_counter("volume_requests_failed", "Requests to a volume that got an error.", some, "failed")
+        yield _volume_counter("volume_requests_failed", "Failed requests to a volume.", some, "failed")
 
 
 def _pieces(volumes: Sequence[T], length: int) -> Iterator[Sequence[T]]:
@@ -56,27 +56,27 @@ def _gauge(name: str, text: str, value: float | bool) -> GaugeMetricFamily:
 
 
 def _cluster(now: Measurements) -> Iterator[Metric]:
-    info = GaugeMetricFamily("sheepdog_info", "Who this sheep is.", labels=["node", "version"])
+    info = GaugeMetricFamily("sheepdog_info", "Identity and version of this sheep.", labels=["node", "version"])
     info.add_metric([now.node, now.version], 1)
     yield info
-    yield _gauge("serving", "1 while volumes are read and written through this sheep.", now.serving)
+    yield _gauge("serving", "1 while this sheep serves reads and writes.", now.serving)
     yield _gauge("formatted", "1 once the cluster was formatted.", now.formatted)
-    yield _gauge("epoch", "Number of the membership.", now.epoch)
+    yield _gauge("epoch", "Epoch of the cluster membership.", now.epoch)
     yield _gauge("members", "Sheep in the cluster, as this one sees it.", now.members)
     yield _gauge("zones", "Failure zones that store objects.", now.zones)
-    yield _gauge("awaited_members", "Sheep without whom the cluster does not go on.", len(now.awaited))
+    yield _gauge("awaited_members", "Sheep that the cluster is waiting for.", len(now.awaited))
     yield _gauge("short_volumes", "Volumes and snapshots that need more zones than there are.", now.short_volumes)
-    yield _gauge("clock_seconds", "The host's clock, since 1970.", now.time)
-    yield _gauge("measurements_stale", "1 while disks or cluster driver do not answer.", now.stale)
+    yield _gauge("clock_seconds", "The host's clock, in seconds since 1970.", now.time)
+    yield _gauge("measurements_stale", "1 while the disks or the cluster driver do not respond.", now.stale)
 
 
 def _health(cluster: ClusterState) -> Iterator[Metric]:
     yield _gauge(
-        "health", "Of the cluster, as 'dog cluster health' says: 0 healthy, 1 degraded, 2 broken.",
+        "health", "Cluster health, as in 'dog cluster health': 0 healthy, 1 degraded, 2 broken.",
         max((problem.severity for problem in cluster.problems), default=0),
     )  # fmt: skip
     problems = GaugeMetricFamily(
-        "sheepdog_problems", "What is wrong in the cluster, by the words of 'dog cluster health -r'.", labels=["about"]
+        "sheepdog_problems", "Problems in the cluster, by their keyword in 'dog cluster health -r'.", labels=["about"]
     )
     for about, count in Counter(problem.about for problem in cluster.problems if problem.severity).items():
         problems.add_metric([about], count)
@@ -97,11 +97,11 @@ def _ages(now: Measurements) -> Iterator[Metric]:
 def _requests(now: Measurements) -> Iterator[Metric]:
     durations = HistogramMetricFamily(
         "sheepdog_request_duration_seconds",
-        "Requests of clients, by all protocols, and how long they took.",
+        "Latency of client requests, over all protocols.",
         labels=["kind"],
     )
-    size = CounterMetricFamily("sheepdog_request_bytes", "Bytes of requests of clients.", labels=["kind"])
-    failed = CounterMetricFamily("sheepdog_requests_failed", "Requests of clients that got an error.", labels=["kind"])
+    size = CounterMetricFamily("sheepdog_request_bytes", "Bytes transferred by client requests.", labels=["kind"])
+    failed = CounterMetricFamily("sheepdog_requests_failed", "Failed client requests.", labels=["kind"])
     for kind, load in now.loads.items():
         _add(durations, [kind], load.durations, FINE)
         size.add_metric([kind], load.bytes)
@@ -110,12 +110,18 @@ def _requests(now: Measurements) -> Iterator[Metric]:
 
     requests = CounterMetricFamily(
         "sheepdog_protocol_requests",
-        "Requests by Sheepdog's own protocol, as 'dog node stat' counts them.",
+        "Requests over the Sheepdog protocol, as 'dog node stat' counts them.",
         labels=["source", "kind"],
     )
-    active = GaugeMetricFamily("sheepdog_protocol_requests_active", "Those that have no answer yet.", labels=["source"])
-    received = CounterMetricFamily("sheepdog_protocol_received_bytes", "Bytes that came with them.", labels=["source"])
-    sent = CounterMetricFamily("sheepdog_protocol_sent_bytes", "Bytes that they asked for.", labels=["source"])
+    active = GaugeMetricFamily(
+        "sheepdog_protocol_requests_active", "Sheepdog protocol requests in flight.", labels=["source"]
+    )
+    received = CounterMetricFamily(
+        "sheepdog_protocol_received_bytes", "Bytes received in Sheepdog protocol requests.", labels=["source"]
+    )
+    sent = CounterMetricFamily(
+        "sheepdog_protocol_sent_bytes", "Bytes requested by Sheepdog protocol requests.", labels=["source"]
+    )
     for source, counters in now.protocol.items():
         for kind, count in (("read", counters.reads), ("write", counters.writes), ("other", counters.others)):
             requests.add_metric([source, kind], count)
@@ -126,31 +132,35 @@ def _requests(now: Measurements) -> Iterator[Metric]:
 
 
 def _state(now: Measurements) -> Iterator[Metric]:
-    queues = GaugeMetricFamily("sheepdog_queue_length", "What waits or is under way.", labels=["queue"])
+    queues = GaugeMetricFamily("sheepdog_queue_length", "Items queued or in progress, by queue.", labels=["queue"])
     for queue, length in now.queues.items():
         queues.add_metric([queue], length)
     yield queues
-    delay = HistogramMetricFamily("sheepdog_loop_delay_seconds", "How much too late the event loop comes to things.")
+    delay = HistogramMetricFamily("sheepdog_loop_delay_seconds", "Scheduling delay of the event loop.")
     _add(delay, [], now.loop_delay, FINE)
     yield delay
 
     recovery, scrub = now.recovery, now.scrub
-    yield _gauge("recovery_active", "1 while objects are brought here.", recovery.active)
-    yield _gauge("recovery_unfinished", "1 while objects are missing here.", recovery.unfinished)
-    yield _gauge("recovery_disabled", "1 while recovery is switched off.", recovery.disabled)
-    yield _gauge("recovery_objects_finished", "Objects that the present recovery is done with.", recovery.finished)
-    yield _gauge("recovery_objects", "Objects that it is about.", recovery.total)
-    yield _gauge("scrub_running", "1 while stored objects are compared with their checksums.", scrub.running)
-    yield _gauge("scrub_objects_finished", "Objects that this pass, or the last one, has looked at.", scrub.objects)
-    yield _gauge("scrub_objects", "Objects that it is about.", scrub.total)
-    yield _gauge("scrub_finished_timestamp_seconds", "When a pass was last complete; 0: never.", scrub.finished)
-    yield _gauge("scrub_corrupt", "Corrupt objects that were found since the pass began.", scrub.found)
-    yield _gauge("scrub_repaired", "Those that were repaired.", scrub.repaired)
-    yield _gauge("scrub_unrepairable", "Those of which nobody has a good copy.", scrub.unrepairable)
+    yield _gauge("recovery_active", "1 while this sheep is recovering objects.", recovery.active)
+    yield _gauge("recovery_unfinished", "1 while objects are missing on this sheep.", recovery.unfinished)
+    yield _gauge("recovery_disabled", "1 while recovery is disabled.", recovery.disabled)
+    yield _gauge("recovery_objects_finished", "Objects that the current recovery has finished.", recovery.finished)
+    yield _gauge("recovery_objects", "Total objects of the current recovery.", recovery.total)
+    yield _gauge("scrub_running", "1 while a scrub is running.", scrub.running)
+    yield _gauge("scrub_objects_finished", "Objects that the current or last scrub has checked.", scrub.objects)
+    yield _gauge("scrub_objects", "Total objects of the current or last scrub.", scrub.total)
+    yield _gauge(
+        "scrub_finished_timestamp_seconds",
+        "Time at which the last complete scrub finished; 0 if none has.",
+        scrub.finished,
+    )
+    yield _gauge("scrub_corrupt", "Corrupt objects found since the scrub began.", scrub.found)
+    yield _gauge("scrub_repaired", "Corrupt objects that the scrub repaired.", scrub.repaired)
+    yield _gauge("scrub_unrepairable", "Corrupt objects without an intact replica.", scrub.unrepairable)
 
-    size = GaugeMetricFamily("sheepdog_disk_size_bytes", "Room of a disk.", labels=["path"])
-    free = GaugeMetricFamily("sheepdog_disk_free_bytes", "What is free of it.", labels=["path"])
-    failed = GaugeMetricFamily("sheepdog_disk_failed", "1: the disk was taken out.", labels=["path"])
+    size = GaugeMetricFamily("sheepdog_disk_size_bytes", "Capacity of a disk.", labels=["path"])
+    free = GaugeMetricFamily("sheepdog_disk_free_bytes", "Free space on a disk.", labels=["path"])
+    failed = GaugeMetricFamily("sheepdog_disk_failed", "1 if the disk failed and was removed.", labels=["path"])
     for disk in now.disks:
         path = text(disk.path)
         failed.add_metric([path], bool(disk.failure))
@@ -162,18 +172,20 @@ def _state(now: Measurements) -> Iterator[Metric]:
 
 def _driver(now: Measurements) -> Iterator[Metric]:
     """Drivers have words of their own. Numbers are shown as they are; Raft's voters are what alerts need."""
-    numbers = GaugeMetricFamily("sheepdog_driver", "What the cluster driver says of itself.", labels=["word"])
+    numbers = GaugeMetricFamily("sheepdog_driver", "Numeric status values of the cluster driver.", labels=["word"])
     for word, value in now.driver.items():
         if isinstance(value, int | float):
             numbers.add_metric([word], value)
         elif word == "state":
             numbers.add_metric(["alive"], value == "alive")
     yield numbers
-    voters = GaugeMetricFamily("sheepdog_raft_voter", "Who votes in a Raft cluster.", labels=["address"])
+    voters = GaugeMetricFamily("sheepdog_raft_voter", "Voters of a Raft cluster.", labels=["address"])
     for address in filter(None, str(now.driver.get("voters") or "").split(",")):
         voters.add_metric([address], 1)
     yield voters
-    own = GaugeMetricFamily("sheepdog_raft_address", "Where this sheep answers other voters.", labels=["address"])
+    own = GaugeMetricFamily(
+        "sheepdog_raft_address", "Address at which this sheep's Raft server listens.", labels=["address"]
+    )
     if now.driver.get("answers_at"):
         own.add_metric([str(now.driver["answers_at"])], 1)
     yield own
@@ -214,7 +226,7 @@ def labelled(volumes: Mapping[str, T]) -> dict[str, T]:
 def _volume_durations(volumes: Sequence[VolumeLoad]) -> HistogramMetricFamily:
     family = HistogramMetricFamily(
         "sheepdog_volume_request_duration_seconds",
-        "Requests to a volume and its snapshots, and how long they took.",
+        "Latency of requests to a volume and its snapshots.",
         labels=["volume", "kind"],
     )
     for label, kind, load in volumes:

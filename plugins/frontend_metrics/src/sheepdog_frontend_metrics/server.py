@@ -61,7 +61,7 @@ class _Page:
             await self._context.measure()  # what is measured only from the first time on begins now
             await self._health.run()
         except Exception:  # what ends here would end the sheep
-            logger.exception("metrics are not complete")
+            logger.exception("the metrics are incomplete")
 
     async def __call__(
         self, scope: Message, receive: Callable[[], Awaitable[Message]], send: Callable[[Message], Awaitable[None]]
@@ -83,6 +83,6 @@ class _Page:
         try:
             pieces = await write(await self._context.measure(), self._health.state(), self._process)
         except Exception:
-            logger.exception("metrics cannot be told")
-            return 500, PLAIN, b"The log of the sheep says why there are no metrics.\n"
+            logger.exception("cannot collect the metrics")
+            return 500, PLAIN, b"The metrics cannot be collected. See the log of the sheep for details.\n"
         return 200, CONTENT_TYPE, b"".join(pieces)

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 SHEEPDOG_API = (1, 1)
 EVERY: Final = 1000
 LAST_S: Final = 2.0  # for what is in the queue when the sheep ends
-USAGE: Final = "write URL[,every=N], for example http://127.0.0.1:4318,every=1000"
+USAGE: Final = "use URL[,every=N], for example http://127.0.0.1:4318,every=1000"
 
 logger = logging.getLogger(__name__)
 
@@ -48,14 +48,14 @@ def parse(text: str) -> Options:
             raise ConfigError(f"traces: unknown setting {setting!r}; {USAGE}")
         every = value.strip()
     if not (every.isascii() and every.isdecimal() and int(every) >= 1):
-        raise ConfigError(f"traces: every={every}: a number from 1 on")
+        raise ConfigError(f"traces: every={every}: expected a positive integer")
     try:
         url = urlsplit(address)
         valid = url.scheme in ("http", "https") and url.hostname and url.port != 0
     except ValueError:
         valid = False
     if not valid:
-        raise ConfigError(f"traces: {address!r} is no address of a collector; {USAGE}")
+        raise ConfigError(f"traces: {address!r} is not a collector URL; {USAGE}")
     return Options(address if url.path.strip("/") else f"{address.rstrip('/')}/v1/traces", int(every))
 
 
@@ -84,7 +84,7 @@ class TracesFrontEnd(FrontEnd):
 
         exporting = Exporting(self._options.endpoint, context.services.clock.monotonic)
         context.trace(self._options.every, exporting.send)
-        logger.info("one of %d requests is traced, for %s", self._options.every, self._options.endpoint)
+        logger.info("tracing one in %d requests, to %s", self._options.every, self._options.endpoint)
         task_status.started(())
         try:
             await anyio.sleep_forever()

@@ -480,7 +480,9 @@ class Connection:
     def _block_status(self, volume: Volume, flags: int, cookie: int, offset: int, length: int) -> None:
         allowed = protocol.FLAGS_OF[Command.BLOCK_STATUS]
         if not self.block_status or flags & ~allowed or not length or offset + length > self._size_bytes:
-            self._refuse_read(cookie, Errno.EINVAL, "base:allocation is not agreed on, or not inside the export")
+            self._refuse_read(
+                cookie, Errno.EINVAL, "base:allocation was not negotiated, or the range is not inside the export"
+            )
             return
         extents = volume.extents(offset, length)[: 1 if flags & FLAG_REQ_ONE else EXTENTS_MAX]
         states = [

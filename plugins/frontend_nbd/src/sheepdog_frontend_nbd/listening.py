@@ -42,7 +42,9 @@ class Listening:
         elif self._place != (
             place := (f"unix:{policy.socket_path}" if policy.socket_path else "", policy.socket_group)
         ):
-            logger.info("nbd does not listen on %s: it asks for no certificate there", options.address)
+            logger.info(
+                "nbd does not listen on %s: it would accept clients without a certificate there", options.address
+            )
             try:
                 await self._move(*place)
             except SheepdogError as error:  # the sheep must go on storing for the cluster

@@ -132,8 +132,8 @@ class Negotiation:
             self._starttls(data != b"")
         elif self._tls_missing:
             if code == Option.EXPORT_NAME:
-                raise ProtocolViolation("an export is asked for without TLS")
-            connection.send(option_error(code, Reply.ERR_TLS_REQD, "this server wants TLS"))
+                raise ProtocolViolation("an export was requested without TLS")
+            connection.send(option_error(code, Reply.ERR_TLS_REQD, "this server requires TLS"))
         elif code == Option.EXPORT_NAME:
             if data is None or len(data) > protocol.NAME_BYTES_MAX:
                 raise ProtocolViolation("an export name of more than 4096 bytes")
@@ -161,11 +161,11 @@ class Negotiation:
             self._later(code, lambda: self._meta_context(code, name, queries))
         elif code == Option.LIST:
             if data:
-                raise BadOption("LIST has no data")
+                raise BadOption("LIST takes no data")
             self._later(code, self._list)
         elif code == Option.STRUCTURED_REPLY:
             if data:
-                raise BadOption("STRUCTURED_REPLY has no data")
+                raise BadOption("STRUCTURED_REPLY takes no data")
             self._structured = True
             self._connection.send(option_reply(code, Reply.ACK))
         else:
@@ -178,7 +178,7 @@ class Negotiation:
         elif self._start_tls is None:
             connection.send(option_error(Option.STARTTLS, Reply.ERR_POLICY, "this server has no TLS"))
         elif has_data:
-            connection.send(option_error(Option.STARTTLS, Reply.ERR_INVALID, "STARTTLS has no data"))
+            connection.send(option_error(Option.STARTTLS, Reply.ERR_INVALID, "STARTTLS takes no data"))
         else:
             connection.send(option_reply(Option.STARTTLS, Reply.ACK))
             self._start_tls()

@@ -9,7 +9,7 @@ from sheepdog.api import ConfigError, ServerCertificate
 
 CONNECTIONS_MAX = 256
 _USAGE = (
-    "write [host:]port or unix:PATH, then any of tls-cert=FILE, tls-key=FILE, tls-ca=FILE, tls=require|on, "
+    "use [host:]port or unix:PATH, then any of tls-cert=FILE, tls-key=FILE, tls-ca=FILE, tls=require|on, "
     "max-connections=N, read-only, group=GROUP, volume=NAME"
 )
 
@@ -54,17 +54,17 @@ def parse(text: str) -> Options:
         if key in given:
             raise ConfigError(f"nbd: {key} is set twice")
         if bool(equals) == (key == "read-only") or (equals and not value):
-            raise ConfigError(f"nbd: {setting!r} makes no sense; {_USAGE}")
+            raise ConfigError(f"nbd: {setting!r} is invalid; {_USAGE}")
         given[key] = value
     mode = given.get("tls", "require" if "tls-cert" in given else "off")
     if mode not in ("require", "on") and "tls" in given:
-        raise ConfigError(f"nbd: tls={mode}: require or on")
+        raise ConfigError(f"nbd: tls={mode}: expected require or on")
     context = _tls_context(given) if mode != "off" else None
     if context is None and (unused := given.keys() & {"tls-key", "tls-ca"}):
         raise ConfigError(f"nbd: {min(unused)} needs tls-cert")
     if "group" in given:
         if not address.startswith("unix:"):
-            raise ConfigError("nbd: group= is for a Unix socket: write unix:PATH,group=GROUP")
+            raise ConfigError("nbd: group= is for a Unix socket: use unix:PATH,group=GROUP")
         group_id(given["group"])
     return Options(
         address=_address(address),
@@ -85,7 +85,7 @@ def group_id(name: str) -> int:
     try:
         return int(name) if name.isascii() and name.isdecimal() else grp.getgrnam(name).gr_gid
     except KeyError:
-        raise ConfigError(f"nbd: there is no group {name}; make it with: groupadd --system {name}") from None
+        raise ConfigError(f"nbd: there is no group {name}; create it with: groupadd --system {name}") from None
 
 
 def _address(text: str) -> str:
@@ -95,7 +95,7 @@ def _address(text: str) -> str:
         return text
     host, _, port = text.rpartition(":")
     if not (port.isascii() and port.isdecimal() and int(port) <= 0xFFFF):
-        raise ConfigError(f"nbd: {text!r} is no address; {_USAGE}")
+        raise ConfigError(f"nbd: {text!r} is not an address; {_USAGE}")
     if ":" in host and not (host.startswith("[") and host.endswith("]")):
         raise ConfigError(f"nbd: {text!r}: an IPv6 address is written [address]:port")
     return f"{host}:{port}"
@@ -103,7 +103,7 @@ def _address(text: str) -> str:
 
 def _connections(text: str) -> int:
     if not (text.isascii() and text.isdecimal() and 1 <= int(text) <= 100_000):
-        raise ConfigError(f"nbd: max-connections={text}: a number from 1 to 100000")
+        raise ConfigError(f"nbd: max-connections={text}: expected a number from 1 to 100000")
     return int(text)
 
 

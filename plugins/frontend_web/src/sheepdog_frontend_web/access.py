@@ -58,7 +58,8 @@ class Access:
             return
         raise Refused(
             421,
-            f"This page does not go by the name {name[:100]}. If it should, start the sheep with --web …,name=NAME.",
+            f"This page is not served under the host name {name[:100]}. To allow it, start the sheep with --web "
+            "…,name=NAME.",
         )
 
     def check_origin(self, request: Request) -> None:
@@ -87,7 +88,7 @@ class Access:
         if not hmac.compare_digest(
             self.word(request).encode(), request.form.get("word", "").encode("utf-8", "replace")
         ):
-            raise Refused(403, "This form is out of date. Nothing was changed: load the page again.")
+            raise Refused(403, "This form has expired. Nothing was changed: reload the page.")
 
     async def log_in(self, request: Request) -> str | None:
         """The header ``Set-Cookie`` for him, ``None`` if the token is wrong, which takes a moment.
@@ -104,13 +105,13 @@ class Access:
                 del self._sessions[next(iter(self._sessions))]
             return self._set_cookie(request, text, SESSION_S)
         if self._failing >= FAILURES_MAX:
-            raise Refused(429, "Too many try to log in. Try again in a moment.")
+            raise Refused(429, "Too many login attempts. Try again in a moment.")
         self._failing += 1
         try:
             await anyio.sleep(FAILURE_S)
         finally:
             self._failing -= 1
-        logger.warning("web client %s has not logged in: wrong token", request.client)
+        logger.warning("web client %s failed to log in: wrong token", request.client)
         return None
 
     def log_out(self, request: Request) -> str:

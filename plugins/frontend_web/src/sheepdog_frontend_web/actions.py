@@ -37,7 +37,7 @@ class Target:
         try:
             return cls(unquoted(fields.get("volume", "")), int(snapshot) if snapshot else None, int(vid or "0", 16))
         except ValueError:
-            raise InvalidParameters("the form is damaged") from None
+            raise InvalidParameters("the form is invalid") from None
 
 
 async def _create(orders: Orders, form: Form) -> Outcome:
@@ -49,7 +49,7 @@ async def _create(orders: Orders, form: Form) -> Outcome:
 async def _snapshot(orders: Orders, form: Form) -> Outcome:
     target, tag = Target.of(form), form.get("tag", "").strip()
     if not tag:
-        raise InvalidParameters("a snapshot has a name")
+        raise InvalidParameters("a snapshot needs a name")
     made = await orders.snapshot(target.name, tag)
     return Outcome(f"Snapshot {shown(made.tag)} was taken.", page_of(target.name))
 
@@ -57,7 +57,7 @@ async def _snapshot(orders: Orders, form: Form) -> Outcome:
 async def _clone(orders: Orders, form: Form) -> Outcome:
     target, name = Target.of(form), form.get("name", "").strip()
     await orders.clone(target.name, target.snapshot or 0, name)
-    return Outcome(f"{shown(name)} was made from a snapshot of {shown(target.name)}.", page_of(name))
+    return Outcome(f"{shown(name)} was created from a snapshot of {shown(target.name)}.", page_of(name))
 
 
 async def _resize(orders: Orders, form: Form) -> Outcome:
@@ -66,20 +66,20 @@ async def _resize(orders: Orders, form: Form) -> Outcome:
     if text.startswith("+"):
         size += number(form.get("seen", ""))  # so a second click does not make it larger once more
     made = await orders.resize(target.name, size)
-    return Outcome(f"{shown(target.name)} has {format_size(made.size_bytes)} now.", page_of(target.name))
+    return Outcome(f"{shown(target.name)} was resized to {format_size(made.size_bytes)}.", page_of(target.name))
 
 
 async def _roll_back(orders: Orders, form: Form) -> Outcome:
     target = _confirmed(form)
     await orders.roll_back(target.name, target.snapshot or 0, vid=target.vid, force="force" in form)
-    return Outcome(f"{shown(target.name)} is as it was in that snapshot.", page_of(target.name))
+    return Outcome(f"{shown(target.name)} was rolled back to the snapshot.", page_of(target.name))
 
 
 async def _delete(orders: Orders, form: Form) -> Outcome:
     target = _confirmed(form)
     await orders.delete(target.name, target.snapshot, vid=target.vid, force="force" in form)
     if target.snapshot is None:
-        return Outcome(f"{shown(target.name)} was deleted. Its space is given back by and by.")
+        return Outcome(f"{shown(target.name)} was deleted. Its space is freed in the background.")
     return Outcome(f"A snapshot of {shown(target.name)} was deleted.", page_of(target.name))
 
 
@@ -121,7 +121,7 @@ ACTIONS: Final = {
         Action(
             "clone", "New volume from {name}", "Create", "Failed to create VDI {new}", "Creating {new}", _clone, True
         ),
-        Action("resize", "More room for {name}", "Resize", "Failed to resize {name}", "Resizing {name}", _resize),
+        Action("resize", "Resize {name}", "Resize", "Failed to resize {name}", "Resizing {name}", _resize),
         Action(
             "rollback", "Roll {name} back", "Roll back", "Failed to roll {name} back", "Rolling {name} back",
             _roll_back, True, True,

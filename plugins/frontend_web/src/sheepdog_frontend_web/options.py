@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from sheepdog.api import ConfigError, ServerCertificate, read_secret
+from sheepdog.api import ConfigError, ServerCertificate, plural, read_secret
 
 LOOPBACK = "127.0.0.1"
 TOKEN_CHARACTERS_MIN = 12
 _KEYS = ("token-file", "name", "tls-cert", "tls-key")
 _USAGE = (
-    "write [HOST:]PORT, for example 8080 for this host alone or 0.0.0.0:8080 for everybody, then any of "
+    "use [HOST:]PORT, for example 8080 for loopback only or 0.0.0.0:8080 for all interfaces, then any of "
     "token-file=FILE, name=HOST, tls-cert=FILE, tls-key=FILE"
 )
 
@@ -42,7 +42,7 @@ def parse(text: str) -> Options:
     for setting in settings:
         key, _, value = (part.strip() for part in setting.partition("="))
         if key not in _KEYS or not value:
-            raise ConfigError(f"web: {setting!r} is not understood; {_USAGE}")
+            raise ConfigError(f"web: {setting!r} is invalid; {_USAGE}")
         if key == "name":
             names.append(value.lower().rstrip("."))
         elif key in given:
@@ -59,9 +59,11 @@ def parse(text: str) -> Options:
 def _address(text: str) -> str:
     host, colon, port = text.rpartition(":")
     if "/" in text or not (port.isascii() and port.isdecimal() and len(port) < 6 and int(port) <= 0xFFFF):
-        raise ConfigError(f"web: {text!r} is no address; {_USAGE}")
+        raise ConfigError(f"web: {text!r} is not an address; {_USAGE}")
     if colon and not host:
-        raise ConfigError(f"web: {text!r} names no host: write {port} for this one alone, 0.0.0.0:{port} for all")
+        raise ConfigError(
+            f"web: {text!r} names no host: use {port} for loopback only, 0.0.0.0:{port} for all interfaces"
+        )
     if ":" in host and not (host.startswith("[") and host.endswith("]")):
         raise ConfigError(f"web: {text!r}: an IPv6 address is written [address]:port")
     return f"{host or LOOPBACK}:{port}"
@@ -71,8 +73,8 @@ def _token(path: str) -> str:
     token = read_secret(path, "web token file")
     if len(token) < TOKEN_CHARACTERS_MIN:
         raise ConfigError(
-            f"web: the token in {path} has {len(token)} characters, and fewer than {TOKEN_CHARACTERS_MIN} can be "
-            "guessed; this makes a good one: openssl rand -hex 16"
+            f"web: the token in {path} has {plural(len(token), 'character')}, and fewer than {TOKEN_CHARACTERS_MIN} "
+            "can be guessed; generate one with: openssl rand -hex 16"
         )
     return token
 

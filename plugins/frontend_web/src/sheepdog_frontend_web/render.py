@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from functools import partial
 from hashlib import sha256
 from importlib.resources import files
 from typing import Any, Final
@@ -11,7 +12,7 @@ from typing import Any, Final
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
-from sheepdog.api import format_size
+from sheepdog.api import format_size, plural
 from sheepdog_frontend_web.http import quoted
 from sheepdog_frontend_web.names import shown
 
@@ -36,7 +37,7 @@ class Renderer:
         )  # fmt: skip
         self._environment.filters |= {
             "shown": shown, "quoted": quoted, "size": format_size, "moment": moment, "ago": ago, "rate": rate,
-            "percent": percent, "used": used, "plural": plural,
+            "percent": percent, "used": used, "plural": partial(plural, grouped=True),
         }  # fmt: skip
         self._environment.globals |= {"asset": self._asset, "line": line}
         macros: Any = self._environment.get_template("macros.html").module  # Any: has the macros as attributes
@@ -70,11 +71,6 @@ def ago(seconds: float, now: float) -> str:
         if passed >= length:
             return f"{plural(int(passed // length), unit)} ago"
     return "just now"
-
-
-def plural(count: int, word: str) -> str:
-    """``1 volume``, ``1,200 volumes``; sheep are sheep."""
-    return f"{count:,} {word}{'' if count == 1 or word == 'sheep' else 's'}"
 
 
 def rate(value: float) -> str:

@@ -55,7 +55,7 @@ class WebFrontEnd(FrontEnd):
                 scheme = "http" if options.tls is None else "https"
                 logger.info("the web page is at %s", " and ".join(f"{scheme}://{at}/" for at in addresses))
                 if not options.token:
-                    logger.info("it changes nothing; to allow that, give it a secret: --web …,token-file=FILE")
+                    logger.info("the web page is read-only; to allow changes, give it a token: --web …,token-file=FILE")
                 task_status.started(addresses)
                 tasks.start_soon(watch.run)
                 await server.run()
@@ -94,7 +94,7 @@ class Site:
             logger.exception("web page %r", scope.get("raw_path"))
             if responder.started:
                 raise
-            await responder.send(self._error(500, "This page cannot be shown. The log of the sheep says why."))
+            await responder.send(self._error(500, "This page cannot be shown. See the log of the sheep for details."))
 
     async def _reply(self, request: Request) -> Reply:
         name = request.path.removeprefix("/")
@@ -124,7 +124,7 @@ class Site:
         self._access.check_origin(request)
         cookie = await self._access.log_in(request)
         if cookie is None:
-            return self._views.log_in(request, "This is not the token.", status=403)
+            return self._views.log_in(request, "Wrong token.", status=403)
         return redirect(_local(request.form.get("next", "")), [("set-cookie", cookie)])
 
     def _error(self, status: int, message: str) -> Reply:

@@ -158,9 +158,9 @@ class Views:
                 if snapshot is None:
                     raise Refused(404, "There is no such snapshot.")
             elif action.snapshot:
-                raise Refused(404, "A snapshot has to be chosen first.")
+                raise Refused(404, "Choose a snapshot first.")
             elif family.working is None:
-                raise Refused(404, "This volume was deleted; only snapshots of it are left.")
+                raise Refused(404, "This volume was deleted; only its snapshots remain.")
             if action.grave:
                 values["users"] = await self._users(family, values["snapshot"] if action.path == "delete" else None)
             title = words(title, family.name, snapshot=values["snapshot"] if action.snapshot is not False else None)
@@ -212,7 +212,7 @@ class Views:
     def _work(self, request: Request) -> Reply:
         work = self._works.get(request.query.get("work", ""))
         if work is None:
-            raise Refused(404, "Nobody remembers this any more.")
+            raise Refused(404, "The result of this operation is no longer available.")
         if work.outcome is not None:
             return self._where(work)
         seconds = self._context.services.clock.monotonic() - work.began

@@ -81,7 +81,7 @@ class Watch:
             self.trouble = str(error)
         except Exception:  # what ends here would end the sheep
             logger.exception("the volumes cannot be listed")
-            self.trouble = "the log of the sheep says why"
+            self.trouble = "see the log of the sheep for details"
         else:
             self._listing, self.trouble = listing, ""
             if self._listed_until:  # nothing has changed meanwhile
@@ -126,7 +126,7 @@ class Watch:
         try:
             return {member.name: member.loads for member in (await self.cluster()).members if member.loads}
         except Exception:  # what ends here would end the sheep
-            logger.exception("the load cannot be had")
+            logger.exception("cannot read the load statistics")
             return {}
 
 

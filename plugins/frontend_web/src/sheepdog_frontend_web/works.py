@@ -75,7 +75,7 @@ class Works:
         work = self._known.get(number)
         if work is None:
             if sum(known.outcome is None for known in self._known.values()) >= UNDER_WAY_MAX:
-                raise Refused(503, "Too much is being done at the moment. Nothing was changed: try again.")
+                raise Refused(503, "Too many operations are in progress. Nothing was changed: try again.")
             work = self._known[number] = Work(number, title, self._clock.monotonic())
             while len(self._known) > KEPT_MAX:
                 self._known.popitem(last=False)
@@ -97,7 +97,7 @@ class Works:
             work.outcome = failed
             logger.info("web client %s: %s: %s", who, work.title, error)
         except Exception:  # what ends here would end the sheep
-            failed.text = f"{failed.text}: the log of the sheep says why"
+            failed.text = f"{failed.text}: see the log of the sheep for details"
             failed.done = False
             work.outcome = failed
             logger.exception("web client %s: %s", who, work.title)

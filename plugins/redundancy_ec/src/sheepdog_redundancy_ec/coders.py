@@ -215,6 +215,6 @@ def fastest_coder() -> Coder:
             logger.info("erasure coder %s not used: %s", name, error)
             continue
         level = logging.DEBUG if name == IsalCoder.name else logging.WARNING
-        logger.log(level, "erasure coding by %s", name)
+        logger.log(level, "erasure coding uses %s", name)
         return coder
     raise AssertionError("the coder in plain Python works everywhere")

@@ -38,7 +38,7 @@ def unpack_policy(policy: int) -> tuple[int, int]:
     data, parity = (policy >> 4) * 2, policy & 15
     if not 0 <= policy <= 0xFF or data not in DATA_STRIPS or not 1 <= parity <= PARITY_MAX:
         raise ConfigError(
-            f"policy {policy:#04x} is no erasure code; data strips are 2, 4, 8 or 16, parity strips 1 to 15"
+            f"policy {policy:#04x} is not an erasure code; use 2, 4, 8 or 16 data shards and 1 to 15 parity shards"
         )
     return data, parity
 

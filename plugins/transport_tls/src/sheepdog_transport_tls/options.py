@@ -10,7 +10,7 @@ from sheepdog.api import ConfigError, Credentials
 FILES = ("cert", "key", "ca", "renew")
 ANYWHERE = "anywhere"
 LOOPBACK = "loopback"
-_USAGE = "write tls:cert=FILE, then any of key=FILE, ca=FILE, renew=FILE, plain=anywhere"
+_USAGE = "use tls:cert=FILE, then any of key=FILE, ca=FILE, renew=FILE, plain=anywhere"
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,13 +41,13 @@ class TlsOptions:
             if key not in (*FILES, "plain"):
                 raise ConfigError(f"unknown option {word!r} of the transport tls; {_USAGE}")
             if key in values or not value:
-                raise ConfigError(f"tls: {key}= {'stands there twice' if key in values else 'has no value'}; {_USAGE}")
+                raise ConfigError(f"tls: {key}= {'is given twice' if key in values else 'has no value'}; {_USAGE}")
             values[key] = value
         if "cert" not in values:
-            raise ConfigError(f"the transport tls needs a certificate; {_USAGE}. 'dog cluster certificate' makes one")
+            raise ConfigError(f"the transport tls needs a certificate; {_USAGE}. 'dog cluster certificate' issues one")
         plain = values.pop("plain", LOOPBACK)
         if plain not in (ANYWHERE, LOOPBACK):
-            raise ConfigError(f"tls: plain={plain}: {LOOPBACK} or {ANYWHERE}")
+            raise ConfigError(f"tls: plain={plain}: expected {LOOPBACK} or {ANYWHERE}")
         paths = {key: os.path.abspath(path) for key, path in values.items()}
         return cls(**paths, plain_anywhere=plain == ANYWHERE)
 

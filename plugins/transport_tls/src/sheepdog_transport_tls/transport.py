@@ -94,7 +94,9 @@ class SecureTransport(Transport):
 
         def check(channel: Channel) -> Receiver:
             if channel.identity is None or channel.identity.role is not Role.NODE:
-                raise NotTrusted(f"{address} has the certificate of {channel.identity or 'nobody'}, not of a node")
+                raise NotTrusted(
+                    f"{address} has the certificate of {channel.identity or 'an unknown identity'}, not of a node"
+                )
             return make_receiver(channel)
 
         try:
@@ -139,7 +141,7 @@ class SecureTransport(Transport):
             self._handshakes.end(plain)
             return plain
         why = "local access is by Unix socket" if same_host(plain.remote, plain.local) else "is on another host"
-        logger.warning("client=%s does not speak TLS and %s: refused", plain.remote, why)
+        logger.warning("client=%s does not use TLS and %s: refused", plain.remote, why)
         self._handshakes.begin(plain)
         return StrangerChannel(plain)
 

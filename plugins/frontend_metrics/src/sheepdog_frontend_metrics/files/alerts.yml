@@ -1,7 +1,7 @@
 # Alert rules for Prometheus. Sheep of one cluster are the targets of one job (docs/monitoring.md).
 #
-# The first two groups repeat what "dog cluster health" says: each of its rows that is not healthy has a rule.
-# Any sheep that is scraped tells, so one is enough. The last group is about single sheep.
+# The first two groups mirror "dog cluster health": each problem that it can report has a rule.
+# Every sheep reports these problems, so scraping one is enough. The last group is about individual sheep.
 groups:
   - name: sheepdog-broken
     rules:
@@ -10,28 +10,28 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: The cluster {{ $labels.job }} waits for sheep that are not there
-          description: Start them. If they are lost for good, "dog cluster recover force" goes on without them.
+          summary: The cluster {{ $labels.job }} is waiting for absent sheep
+          description: Start them. If they are permanently lost, "dog cluster recover force" resumes without them.
       - alert: SheepdogUnformatted
         expr: max by (job) (sheepdog_problems{about="unformatted"}) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: The cluster {{ $labels.job }} is not formatted
-          description: It serves nothing before "dog cluster format".
+          description: It serves no volumes until you run "dog cluster format".
       - alert: SheepdogOutside
         expr: max by (job) (sheepdog_problems{about="outside"}) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: A sheep of {{ $labels.job }} takes no part in the cluster
-          description: '"dog cluster health" names it, and "dog cluster driver -a ADDRESS" says what it knows.'
+          summary: A sheep of {{ $labels.job }} is not a cluster member
+          description: '"dog cluster health" names it, and "dog cluster driver -a ADDRESS" shows its view of the cluster.'
       - alert: SheepdogVolumesUnavailable
         expr: max by (job) (sheepdog_problems{about="unavailable"}) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: Nobody can read some volumes of {{ $labels.job }} until sheep that are away come back
+          summary: Some volumes of {{ $labels.job }} are unavailable until absent sheep return
           description: '"dog cluster health" names the volumes and the sheep.'
       - alert: SheepdogVolumesLost
         expr: max by (job) (sheepdog_problems{about="lost"}) > 0
@@ -49,7 +49,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: A member of {{ $labels.job }} does not answer
-          description: Look at its host. If the cluster counts it out, the others copy what it had.
+          description: Check its host. If the cluster removes it, the other nodes rebuild its replicas.
       - alert: SheepdogDataPathBroken
         expr: max by (job) (sheepdog_problems{about="network"}) > 0
         for: 1m
@@ -70,7 +70,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Replicas in {{ $labels.job }} may differ, and the resync does not finish
-          description: Start the nodes that are gone.
+          description: Start the nodes that are down.
       - alert: SheepdogReplicasDamaged
         expr: max by (job) (sheepdog_problems{about="damaged"}) > 0
         for: 1m
@@ -83,55 +83,55 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: Volumes of {{ $labels.job }} have fewer copies than they should
+          summary: Volumes of {{ $labels.job }} have too few replicas
           description: Start sheep on more hosts.
       - alert: SheepdogRecovery
         expr: max by (job) (sheepdog_problems{about="recovery"}) > 0
         labels: { severity: info }
         annotations:
-          summary: '{{ $labels.job }} recovers'
-          description: It ends by itself; "dog cluster health" says when.
+          summary: '{{ $labels.job }} is recovering'
+          description: No action is needed; "dog cluster health" estimates the remaining time.
       - alert: SheepdogObjectsMissing
         expr: max by (job) (sheepdog_problems{about="missing"}) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: Copies are missing in {{ $labels.job }}, and nothing brings them back
-          description: Recovery is switched off, or no member has them. "dog cluster health" says which.
+          summary: Replicas are missing in {{ $labels.job }} and are not being recovered
+          description: Recovery is disabled, or no member has them. "dog cluster health" says which.
       - alert: SheepdogDiskFailed
         expr: max by (job) (sheepdog_problems{about="disk"}) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: '{{ $value }} disks of {{ $labels.job }} were taken out'
-          description: '"dog cluster health" names them. Replace them, then "dog node md plug".'
+          summary: 'Failed disks in {{ $labels.job }}: {{ $value }}'
+          description: '"dog cluster health" names them. Replace them, then run "dog node md plug".'
       - alert: SheepdogDiskFull
         expr: max by (job) (sheepdog_problems{about="space"}) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: '{{ $value }} disks of {{ $labels.job }} have less than a tenth of their room left'
+          summary: 'Disks with less than 10 % free space in {{ $labels.job }}: {{ $value }}'
           description: Add disks or hosts, or delete snapshots.
       - alert: SheepdogVoters
         expr: max by (job) (sheepdog_problems{about="voter"}) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: The Raft voters of {{ $labels.job }} are not all there, or too few
-          description: '"dog cluster health" says how to change that.'
+          summary: A Raft voter of {{ $labels.job }} is down, or there are too few voters
+          description: '"dog cluster health" shows the remedy.'
       - alert: SheepdogCertificate
         expr: max by (job) (sheepdog_problems{about="certificate"}) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: Certificates of {{ $labels.job }} run out, or have
+          summary: Certificates of {{ $labels.job }} expire soon or have expired
           description: '"dog cluster health" names them, and the command that renews them.'
       - alert: SheepdogSchedule
         expr: max by (job) (sheepdog_problems{about="schedule"}) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: Snapshots or commands that are scheduled in {{ $labels.job }} fail
+          summary: Scheduled snapshots or commands are failing in {{ $labels.job }}
           description: '"dog vdi schedule list" says which, and why.'
       - alert: SheepdogClocks
         expr: max by (job) (sheepdog_problems{about="clock"}) > 0
@@ -139,7 +139,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The clocks of hosts in {{ $labels.job }} differ
-          description: Let all be set by NTP.
+          description: Synchronize all clocks with NTP.
 
   - name: sheepdog-sheep
     rules:
@@ -149,19 +149,19 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: '{{ $labels.instance }} of {{ $labels.job }} cannot be scraped'
-          description: The sheep has ended, or its host is gone. Where all have, nobody else can tell.
+          description: The sheep has exited, or its host is down. If all sheep are down, only this alert fires.
       - alert: SheepdogStalled
         expr: sheepdog_measurements_stale == 1
         for: 1m
         labels: { severity: warning }
         annotations:
           summary: A disk or the cluster driver of {{ $labels.instance }} does not answer
-          description: Its log names what hangs.
+          description: Its log names the component that is not responding.
       - alert: SheepdogCorrupt
         expr: sheepdog_scrub_unrepairable > 0
         labels: { severity: critical }
         annotations:
-          summary: '{{ $labels.instance }} has {{ $value }} corrupt objects of which nobody has a good copy'
+          summary: 'Corrupt objects without an intact replica on {{ $labels.instance }}: {{ $value }}'
           description: '"dog node scrub status" names them.'
       - alert: SheepdogLoopDelay
         expr: histogram_quantile(0.99, rate(sheepdog_loop_delay_seconds_bucket[5m])) > 0.1
@@ -169,4 +169,4 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: '{{ $labels.instance }} is overloaded: requests wait for {{ $value | humanizeDuration }}'
-          description: Its log names what keeps it. Else its host has too little CPU for it.
+          description: Its log names what blocks the event loop. Otherwise its host has too little CPU.

@@ -54,7 +54,7 @@
     if (silent || (source && source.readyState === EventSource.CLOSED)) {
       if (lost.hidden) {
         const since = new Date(heard).toLocaleTimeString();
-        lost.textContent = `This sheep has not answered since ${since}. What you see is from then. It is asked again all the time.`;
+        lost.textContent = `This sheep has not answered since ${since}. The page shows the state at that time and keeps retrying.`;
         lost.hidden = false;
       }
       close();
