@@ -271,7 +271,7 @@ def main_job(hosts: Sequence[Host], image: Path, story: Story) -> list[tuple[str
     wait_until(lambda: second.members() == 2, "the killed sheep to be dropped", timeout_s=WAIT_S)
     first.run("sheep", "--config", str(first.config))
     wait_until(first.sees_health, "a healthy cluster", timeout_s=WAIT_S)
-    story.note(f"{first.members()} hosts, and 'dog cluster health' has no complaint")
+    story.note(f"hosts in the cluster: {first.members()}; 'dog cluster health' reports no problems")
     results.append(("clone, by dog from the restarted sheep", dog_read(first, "clone") == sha256(changed)))
     return results
 

@@ -118,7 +118,7 @@ def test_ran_out(place):
     write_text("old.pem", authority.issue(Identity(Role.NODE, "n"), 0), mode=0o600)
     authority.write("authority.pem")
 
-    with pytest.raises(ConfigError, match=r"old.pem ran out on 20\d\d-.*: dog cluster certificate renew old.pem"):
+    with pytest.raises(ConfigError, match=r"old.pem expired on 20\d\d-.*: dog cluster certificate renew old.pem"):
         Credentials("old.pem")
 
     assert Credentials("old.pem", renew="authority.pem").identity == Identity(Role.NODE, "n")

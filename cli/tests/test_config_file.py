@@ -264,7 +264,7 @@ def test_unreadable(tmp_path: Path) -> None:
     for name, reason in {
         "none.toml": "No such file or directory",
         "": "Is a directory",
-        "old.toml": "line 1 is no text in UTF-8; save the file as UTF-8",
+        "old.toml": "line 1 is not valid UTF-8; save the file as UTF-8",
     }.items():
         with standard_streams(b"") as (_, err), pytest.raises(sheep.BadUsage):
             sheep.parse(["sheep", "--config", f"{tmp_path}/{name}"])

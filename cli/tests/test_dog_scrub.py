@@ -69,7 +69,7 @@ def test_text() -> None:
         "Repairing:      0",
         "Unrepairable:   2",
         "  80a3f10000000001: it differs",
-        "  00a3f10000000002 strip 2: it grew",
+        "  00a3f10000000002 shard 2: it grew",
     ]
 
 

@@ -292,7 +292,7 @@ def test_local_access(monkeypatch) -> None:
     assert first._local_access(Given(), Questions(False)) == "loopback"
     assert first._local_access(Given(flags={"no-tls"}), typed(monkeypatch)) == "loopback"
     for given, words in (
-        (Given({"local-access": "socket"}, flags={"no-tls"}), "needs TLS"),
+        (Given({"local-access": "socket"}, flags={"no-tls"}), "requires TLS"),
         (Given({"local-access": "unix"}), "socket or loopback is expected"),
     ):
         with pytest.raises(ConfigError, match=words):

@@ -54,8 +54,8 @@ def test_mistyped() -> None:
     [
         ("", "not a token.*show-token"),
         ("10.0.0.1:7000", "not a token"),
-        (f"{str(TOKEN)[:30]}…", "has no '…'"),
-        (f"{TOKEN}AAAA", "too many"),
+        (f"{str(TOKEN)[:30]}…", "cannot contain '…'"),
+        (f"{TOKEN}AAAA", "extra character"),
     ],
 )
 def test_something_else(text: str, words: str) -> None:

@@ -141,7 +141,7 @@ def one_of_two_disks_fails(scene: Scene) -> None:
 DISK_FAILED = (
     r"disk .* failed",
     r"cannot write .*recovery",
-    r"journal: .*; going on without a journal",  # of strips
+    r"journal: .*; continuing without a journal",  # of strips
     r"the journal file .* cannot be removed",
 )
 DISKS = (

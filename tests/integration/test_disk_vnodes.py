@@ -168,7 +168,7 @@ def test_nodes_come_and_go(fresh_cluster: Start, tmp_path: Path) -> None:
     (cluster.sheep[2].directory / "sheepdog-accept").touch()  # a new base directory beside disks that were in use
     cluster.restart(2, wait=False)
     assert exited(cluster, 2) == 1
-    assert "every sheep of this cluster is started with --disk-vnodes" in cluster.sheep[2].log_tail()
+    assert "start every sheep of this cluster with --disk-vnodes" in cluster.sheep[2].log_tail()
     shutil.rmtree(cluster.sheep[2].directory)
     shutil.move(tmp_path / "aside", cluster.sheep[2].directory)
     cluster.options = ("--disk-vnodes",)

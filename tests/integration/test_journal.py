@@ -142,7 +142,7 @@ def test_another_program_after_a_crash(one):
 
     assert read(one, "alpha", 0, 4 * MiB) == pattern(3, 4 * MiB)
     assert (directory / "strip_log0.unused").exists()
-    assert "something else has used" in one.sheep[0].log_tail()
+    assert "another program has used" in one.sheep[0].log_tail()
 
 
 def test_switches(one):

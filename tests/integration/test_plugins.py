@@ -263,7 +263,7 @@ def test_a_stranger_changes_no_volume(site: Site, tmp_path: Path, sheep_cluster:
         assert cluster.dog("vdi", "read", "disk", "0", str(len(content))).stdout == content
         cluster.dog("vdi", "create", "-c", "2:1", "more", "8M")
         refused = cluster.dog("vdi", "create", "-c", "2:1", "--redundancy", "acme", "other", "8M", check=False)
-        assert b"are made by ec in this cluster" in refused.stderr and refused.returncode == 1
+        assert b"use ec in this cluster" in refused.stderr and refused.returncode == 1
         refused = cluster.dog("vdi", "create", "-c", "4:1", "other", "8M", check=False)
         assert b"0x21 is claimed by acme and ec" in refused.stderr and refused.returncode == 1
         refused = cluster.dog("vdi", "create", "-c", "2", "--redundancy", "ec", "other", "8M", check=False)

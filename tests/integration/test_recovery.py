@@ -271,7 +271,7 @@ def test_short_absence(fresh_cluster: Start) -> None:
     def settled() -> set[int]:
         """The last writes before the end may not have been told to be complete."""
         logs = [cluster.sheep[index].log_path.read_text() for index in (0, 1)]
-        return {int(oid, 16) for log in logs for oid in re.findall(r"oid=([0-9a-f]{16}) was settled", log)}
+        return {int(oid, 16) for log in logs for oid in re.findall(r"oid=([0-9a-f]{16}) was resynced", log)}
 
     def moved() -> set[int]:
         return {oid for index in (0, 1) for oid, ino in files(index).items() if before[index].get(oid) != ino}

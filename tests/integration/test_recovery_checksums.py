@@ -47,9 +47,9 @@ def test_spoilt_sources(start_cluster: Callable[..., SheepCluster], transport: s
     def log() -> str:
         return cluster.sheep[2].log_tail(MiB)
 
-    wait_until(lambda: "1 objects are missing" in log(), "the end of the recovery", timeout_s=120)
+    wait_until(lambda: "objects missing: 1" in log(), "the end of the recovery", timeout_s=120)
     here = shards(cluster, 2)
     assert (oids[-1], -1) not in here
     for index, oid in enumerate(oids[:-1]):
         assert Path(here[oid, -1]).read_bytes() == content[index * size : (index + 1) * size], f"object {index}"
-    assert ("does not fit its checksums" in log()) == (transport == "tcp")
+    assert ("does not match its checksums" in log()) == (transport == "tcp")

@@ -328,7 +328,9 @@ def test_all_killed(fresh_cluster: Callable[..., SheepCluster]) -> None:
     cluster_start(cluster)
 
     for sheep in cluster.sheep:
-        wait_until(lambda s=sheep: b" have no checksums" in s.log_since(logged[s.index]), "it looks for unknown copies")
+        wait_until(
+            lambda s=sheep: b"objects without checksums" in s.log_since(logged[s.index]), "it looks for unknown copies"
+        )
         wait_until(lambda sheep=sheep: not status(cluster, sheep.index)["unknown"], "they were compared")
     assert first.read_bytes() == before
     assert [status(cluster, node)["started"] for node in range(3)] == [0, 0, 0], "no pass has begun"

@@ -151,7 +151,7 @@ def test_revocation(fresh_cluster, short):
     wait_until(lambda: len(json.loads(cluster.dog("cluster", "revoke", "--json").stdout)) == 2, "the list")
     for words, message in (
         ((cluster.certificate(Role.NODE),), "contact a sheep that uses another one"),
-        ((str(cluster.base / "authority.pem"),), "is an authority"),
+        ((str(cluster.base / "authority.pem"),), "is a certificate authority"),
         ((str(short / "none"),), "cannot read the certificate"),
         (("--host", "192.0.2.1"), "has no certificate on record for 192.0.2.1"),
     ):
@@ -214,7 +214,7 @@ def test_strangers_under_a_memory_cap(fresh_cluster, short):
             guest.write(0, b"served")
         assert cluster.dog("vdi", "read", "disk", "0", "6").stdout == b"served"
         assert kib("VmHWM") - before < 160 * 1024
-        assert "too many are waiting" in sheep.log_tail(MiB)
+        assert "too many handshakes are pending" in sheep.log_tail(MiB)
 
 
 class Hosts:
@@ -331,7 +331,7 @@ def test_hosts_with_sockets(hosts, qemu):
         assert sorted(path.name for path in hosts.etc(host).glob("[as][ue]*")) == ["authority.pem", "secret"]
         assert (hosts.etc(host) / "node.pem").read_text().count("BEGIN CERTIFICATE") == 2
         hosts.run(host, "dog", "vdi", "list", "--certificate", kept)
-        assert "not of the authority" in hosts.run(host, "dog", "vdi", "list", "--certificate", thief, code=2)
+        assert "not issued by the authority" in hosts.run(host, "dog", "vdi", "list", "--certificate", thief, code=2)
         assert ask(f"127.0.0.{host}:{hosts.raft_port}", Keyring(old_secret)) is None
 
     hosts.run(3, "sheep", "join", "--new-keys", hosts.run(2, "sheep", "init", "--show-token").strip())

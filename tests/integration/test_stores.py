@@ -192,7 +192,7 @@ def test_other_layout(two: SheepCluster) -> None:
     two.options = ("--store", "tree")
     two.restart(1, wait=False)
     assert sheep.process is not None and sheep.process.wait(30) == 1
-    assert "in the places of another store" in sheep.log_tail() and "store-convert" in sheep.log_tail()
+    assert "in the layout of another store" in sheep.log_tail() and "store-convert" in sheep.log_tail()
     assert sorted((sheep.directory / "obj").rglob("*")) == before
 
     two.options = ()

@@ -75,7 +75,7 @@ def test_who_may_do_what(fresh_cluster: Callable[..., SheepCluster], wires: netw
     here = cluster.dog("cluster", "health", "--certificate", "").stdout.decode()
 
     assert plain[0] and "Protocol version mismatch" in plain[1]
-    assert wrong[0] and "not of the authority that is trusted here" in wrong[1]
+    assert wrong[0] and "not issued by the authority that is trusted here" in wrong[1]
     assert f"{cluster.sheep[1].address} was not queried: it requires a certificate" in here
     assert written == (0, "") and read == (0, "mine")
     for outcome in (others, deleted, listed):
@@ -100,9 +100,9 @@ def test_who_may_join(fresh_cluster: Callable[..., SheepCluster], wires: network
     client = issue(tmp_path / "client.pem", authority, Identity(Role.CLIENT, "c", frozenset({b"web"})))
 
     for transport, words in (
-        (f"tls:cert={foreign}", "its certificate is not of the authority that is trusted here"),
-        ("tcp", "speaks nothing but TLS, and it does not"),
-        (f"tls:cert={old}", f"a new one is made with: dog cluster certificate renew {old}"),
+        (f"tls:cert={foreign}", "its certificate was not issued by the authority that is trusted here"),
+        ("tcp", "accepts only TLS, and it does not"),
+        (f"tls:cert={old}", f"renew it with: dog cluster certificate renew {old}"),
         (f"tls:cert={client}", "is that of a client, and a sheep needs one of a node"),
     ):
         cluster.options = ("--transport", transport)
@@ -168,7 +168,7 @@ def test_from_tcp_to_tls(fresh_cluster: Callable[..., SheepCluster], wires: netw
     load.verify()
     from_afar = Elsewhere(cluster, wires)
 
-    assert "speaks nothing but TLS" in early and "plain=anywhere" in early
+    assert "accepts only TLS" in early and "plain=anywhere" in early
     assert not load.refusals()
     assert from_afar.dog("vdi", "list")[0] != 0
     assert from_afar.dog("vdi", "list", certificate=administrator)[0] == 0

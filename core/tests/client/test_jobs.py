@@ -38,7 +38,7 @@ async def test_what_a_sheep_hears():
     assert [job["id"] for job in known.told()] == ["c"]
     for number in range(JOBS_MAX - 1):
         await known.order(report(str(number)))
-    with pytest.raises(InvalidParameters, match="jobs already"):
+    with pytest.raises(InvalidParameters, match="jobs, which is the limit"):
         await known.order(report("one more"))
     with pytest.raises(InvalidParameters, match="no such what"):
         await known.order(report("c", what="x" * 10_000))

@@ -44,7 +44,9 @@ def test_two_claimants() -> None:
     factories = {"acme": Coder(), "copies": CopiesFactory(), "ec": Coder(2)}
 
     assert Schemes({"copies": CopiesFactory(), "ec": Coder(2)}, {}).coding(POLICY) == Coding("ec", 2)
-    with pytest.raises(ConfigError, match="0x21 is claimed by acme and ec: 'dog vdi create --redundancy NAME' chooses"):
+    with pytest.raises(
+        ConfigError, match="0x21 is claimed by acme and ec: select one with 'dog vdi create --redundancy NAME'"
+    ):
         Schemes(factories, {})(POLICY, 3)
     assert Schemes(factories, {}, "ec").coding(POLICY) == Coding("ec", 2)
     assert Schemes(factories, {}).coding(POLICY, "acme") == Coding("acme", 1)

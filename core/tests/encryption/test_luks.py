@@ -143,7 +143,7 @@ def test_passphrases_of_commands(tmp_path):
     assert Passphrases("command:printf '%s\\n' 'x {}'").of("a b; `c`") == b"x a b; `c`"
     with pytest.raises(ConfigError, match=r"sh exited with code 3: no such secret"):
         Passphrases("command:sh -c 'echo no such secret >&2; exit 3'").of("vm")
-    with pytest.raises(ConfigError, match="what true printed is empty"):
+    with pytest.raises(ConfigError, match="the output of true is empty"):
         Passphrases("command:true").of("vm")
     with pytest.raises(ConfigError, match="does not exist: name a file, a directory, or command:PROGRAM"):
         Passphrases("correct horse")

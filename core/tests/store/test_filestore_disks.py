@@ -429,7 +429,7 @@ def test_objects_of_another_layout(tmp_path):
         (path / "notes" / "README").write_bytes(b"x")
         before = sorted(path.rglob("*"))
 
-        with pytest.raises(ConfigError, match=r"in the places of another store(.|\n)*store-convert"):
+        with pytest.raises(ConfigError, match=r"in the layout of another store(.|\n)*store-convert"):
             FileStore(options, other)
         assert sorted(path.rglob("*")) == before
         assert get(FileStore(options, mine), KEYS[0]) == b"kept"

@@ -81,7 +81,7 @@ def test_wrong_clock_without_renewal(authority: str, set_clock: SetClock, caplog
     set_clock(400)
 
     assert "is not valid before" in caplog.text and "set the clock" in caplog.text
-    with pytest.raises(ConfigError, match=r"ran out on .*, and the clock of this host says"):
+    with pytest.raises(ConfigError, match=r"expired on .*, and the clock of this host says"):
         Credentials(path)
 
 
@@ -150,5 +150,5 @@ def test_rotation_of_separate_files(authority: str, tmp_path: Path) -> None:
     assert [name for name, _ in names_in(trusted.read_text())] == [foreign.name, new.name]
     assert Credentials(node).issuer == Authority.read(authority).name == new.name
     assert other.read_text() == before
-    with pytest.raises(ConfigError, match="in a file of its own"):
+    with pytest.raises(ConfigError, match="in a separate file"):
         rotate("accept", old, [new.name], [(node, "key.pem", node)], "")

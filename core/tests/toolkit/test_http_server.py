@@ -165,6 +165,6 @@ async def test_certificate_is_reloaded(tmp_path, caplog):
         new_certificate, new_key = new.issue("server")
         new_certificate.replace(certificate)
         assert b" 200 " in await ask(old)
-        assert "the former certificate stays in use" in caplog.text
+        assert "keeping the previous certificate" in caplog.text
         new_key.replace(key)
         assert b" 200 " in await ask(new)

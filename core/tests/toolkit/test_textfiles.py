@@ -59,5 +59,5 @@ def test_unreadable(tmp_path: Path) -> None:
         read_secret(f"{tmp_path}/none", "key file")
     with pytest.raises(ConfigError, match=f"^cannot read key file {tmp_path}: Is a directory$"):
         read_secret(str(tmp_path), "key file")
-    with pytest.raises(ConfigError, match=r"^line 2 is no text in UTF-8; save the file as UTF-8$"):
+    with pytest.raises(ConfigError, match=r"^line 2 is not valid UTF-8; save the file as UTF-8$"):
         read_text(f"{tmp_path}/old")

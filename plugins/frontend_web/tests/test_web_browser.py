@@ -135,7 +135,7 @@ def test_every_action_by_keyboard(cluster, open_page):
     said(page, "Snapshot first was taken")
     choose(page, "Resize")
     fill(page, "size", "+64M")
-    said(page, "has 128 MB now")
+    said(page, "was resized to 128 MB")
     choose(page, "New volume from first")
     fill(page, "name", "twin")
     said(page, "twin was created")

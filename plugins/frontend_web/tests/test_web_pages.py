@@ -106,7 +106,7 @@ async def test_every_action(site, volumes):
         page = await browser.send(clone, "/clone", name="twin")
         assert "twin was created from a snapshot of web01." in page.text
         page = await browser.send(await browser.get("/resize?name=web01"), "/resize", size="+512M")
-        assert "web01 has 2.0 GB now." in page.text
+        assert "web01 was resized to 2.0 GB." in page.text
         back = await browser.get(next(link for link in page.links if link.startswith("/rollback")))
         assert "web01 was rolled back" in (await browser.send(back, "/rollback", confirm="web01")).text
         assert volumes.info("web01").size_bytes == 3 << 29
@@ -197,7 +197,7 @@ async def test_two_people_at_once(site, volumes):
         back = await one.get("/rollback?name=web01&snapshot=1")
         await two.send(await two.get("/snapshot?name=web01"), "/snapshot", tag="work of two hours")
         for form, action in ((delete, "/delete"), (back, "/rollback")):
-            assert "changed meanwhile" in (await one.send(form, action, confirm="web01")).text
+            assert "changed in the meantime" in (await one.send(form, action, confirm="web01")).text
 
         assert len(await volumes.list()) == 3
 

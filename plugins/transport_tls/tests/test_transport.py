@@ -92,7 +92,10 @@ class TestWho:
         (tmp_path / "foreign").mkdir()
         other = SecureTransport(Certificates(tmp_path / "foreign").credentials(NODE))
 
-        with anyio.fail_after(10), pytest.raises(TransportError, match="not of the authority that is trusted here"):
+        with (
+            anyio.fail_after(10),
+            pytest.raises(TransportError, match="not issued by the authority that is trusted here"),
+        ):
             await other.connect(address, RecordingReceiver)
 
         assert receivers == []

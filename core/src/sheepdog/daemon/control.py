@@ -282,7 +282,7 @@ class Control:
         :raises ClusterUnavailable: there is no running cluster.
         """
         if not self.state.serving:
-            raise ClusterUnavailable("the cluster is not formatted, or waits for members")
+            raise ClusterUnavailable("the cluster is not formatted, or is waiting for members")
         wanted = VdiRequest(vdi_size=HYPERVOLUME_BYTES_MAX, store_policy=1, block_size_shift=HYPERVOLUME_SHIFT)
         await self.vdis.make(name, wanted)
 

@@ -203,7 +203,7 @@ def _dog(config: SheepConfig, transport: Transport) -> Dog:
 
 
 def _no_store(name: str) -> ObjectStore:
-    raise AssertionError(f"a gateway opens no store, and not {name!r}")
+    raise AssertionError(f"a gateway has no store, so it cannot use {name!r}")
 
 
 def _log_missing_extensions() -> None:
@@ -213,7 +213,8 @@ def _log_missing_extensions() -> None:
     names = ("daemon.storage._block_sums", "encryption._xts", "toolkit._open_files", "toolkit._stripes")
     if missing := [name.rpartition("._")[2] for name in names if find_spec(f"sheepdog.{name}") is None]:
         logger.info(
-            "not compiled at the installation, and slower in Python: %s; 'pip install -v' shows why", ", ".join(missing)
+            "not compiled during installation, using slower Python code: %s; 'pip install -v' shows why",
+            ", ".join(missing),
         )
 
 

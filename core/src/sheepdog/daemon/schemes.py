@@ -72,16 +72,16 @@ class Schemes:
         if wanted or (len(known) == 1 and not plugin):
             return (wanted or known)[0]
         if plugin:
-            raise ConfigError(f"the redundancy plugin {plugin!r} is not installed, or does not know 0x{policy:02x}")
+            raise ConfigError(f"the redundancy plugin {plugin!r} is not installed, or does not support 0x{policy:02x}")
         if not known:
             raise ConfigError(
-                f"no installed redundancy plugin knows the policy 0x{policy:02x}; "
-                "try: pip install sheepdog-redundancy-ec"
+                f"no installed redundancy plugin supports the policy 0x{policy:02x}; try: pip install "
+                "sheepdog-redundancy-ec"
             )
         names = " and ".join(one.plugin for one in known)
         raise ConfigError(
-            f"the policy 0x{policy:02x} is claimed by {names}: 'dog vdi create --redundancy NAME' chooses for new "
-            "volumes, 'sheep --redundancy NAME' says what older ones were made with"
+            f"the policy 0x{policy:02x} is claimed by {names}: select one with 'dog vdi create --redundancy NAME' "
+            "for new volumes, and with 'sheep --redundancy NAME' for older ones"
         )
 
 
@@ -105,7 +105,7 @@ def unpack_codings(value: Any) -> dict[int, Coding]:  # Any: as above
     if not isinstance(value, list) or not all(
         isinstance(one, list) and len(one) == 3 and isinstance(one[0], int) for one in value
     ):
-        raise ProtocolError(f"{value!r} is no record of redundancy plugins")
+        raise ProtocolError(f"{value!r} is not a valid record of redundancy plugins")
     return {int(policy): unpack_coding(rest) for policy, *rest in value}
 
 
@@ -115,7 +115,7 @@ def unpack_coding(value: Any) -> Coding:  # Any: as above
     :raises ProtocolError: it is something else.
     """
     if not (isinstance(value, list) and len(value) == 2 and isinstance(value[0], str) and isinstance(value[1], int)):
-        raise ProtocolError(f"{value!r} is no redundancy plugin")
+        raise ProtocolError(f"{value!r} is not a redundancy plugin")
     return Coding(*value)
 
 

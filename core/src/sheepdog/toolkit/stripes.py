@@ -125,7 +125,7 @@ def _check(target: memoryview, fits: bool) -> None:
     if target.readonly:
         raise TypeError("the target is read-only")
     if not fits:
-        raise ValueError("whole stripes are needed, and strips that fit them")
+        raise ValueError("whole stripes are needed, and shards that fit them")
 
 
 def _blocks(address: int, count: int, block_bytes: int, stride_bytes: int, *, readonly: bool) -> memoryview:

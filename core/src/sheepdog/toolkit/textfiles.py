@@ -29,7 +29,7 @@ def read_text(path: str) -> str:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise ConfigError(f"line {line} is no text in {encoding.upper()}; save the file as UTF-8") from error
+        raise ConfigError(f"line {line} is not valid {encoding.upper()}; save the file as UTF-8") from error
     return io.StringIO(text.removeprefix("\ufeff"), newline=None).read()
 
 
@@ -68,7 +68,7 @@ def write_text(path: str, text: str, *, mode: int = 0o644) -> None:
             os.fsync(file.fileno())
         os.rename(new, path)
     except UnicodeEncodeError:
-        raise ConfigError(f"a path in it is no text, so {path} cannot name it") from None
+        raise ConfigError(f"a path in it is not valid UTF-8, so {path} cannot name it") from None
     except OSError as error:
         raise ConfigError(f"cannot write {path}: {error.strerror}") from None
 

@@ -40,7 +40,7 @@ async def test_the_first_volume_decides():
         await world.agreed(*sheep)
         assert [one.state.codings for one in sheep] == [{POLICY: EC}] * 2
         assert await bind(sheep[0]) == "ec"
-        assert "are made by ec in this cluster, and new ones are, too" in await bind(sheep[0], "acme")
+        assert "use ec in this cluster, and so must new ones" in await bind(sheep[0], "acme")
 
 
 async def test_several_know_the_byte():

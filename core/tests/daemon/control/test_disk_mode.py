@@ -155,8 +155,8 @@ async def test_other_kind(by_disk, gateway, formatted):
         assert isinstance(refused.error, JoinRefused)
         assert str(refused.error) == (
             f"failed to join for vnode mode unmatch.  cluster:{'disk' if by_disk else 'node'}, "
-            f"joined:{'node' if by_disk else 'disk'}; "
-            f"every sheep of this cluster is started {'with' if by_disk else 'without'} --disk-vnodes"
+            f"joined:{'node' if by_disk else 'disk'}; start every sheep of this cluster "
+            f"{'with' if by_disk else 'without'} --disk-vnodes"
         )
         assert [node.id for node in same.state.ring.nodes] == [member.node.id, same.node.id]
         assert member.state.epoch == (2 if formatted else 0)
@@ -172,7 +172,7 @@ def test_no_more_members():
     assert refusal(state, members, joiner) is None
     members[829] = Member(state.me, greeting, admitted=True)
 
-    assert refusal(state, members, joiner) == "failed to join, the cluster has 830 members, which is the most"
+    assert refusal(state, members, joiner) == "failed to join, the cluster has 830 members, which is the maximum"
 
 
 def test_messages():

@@ -246,7 +246,7 @@ async def test_what_is_in_use_stays():
             "gone": TEST + 1,
         }
         assert await two.lock(b"test") == 0
-        why = f"it is in use by the holder of its lock at node {two.node.id.text}"
+        why = f"it is in use by its lock owner at node {two.node.id.text}"
         assert await order(one, "delete", name=b"test") == {"result": Result.VDI_LOCKED, "why": why}
         await world.kill(two)
         assert await order(one, "delete", name=b"test", force=True) == {"vid": TEST + 2}

@@ -95,7 +95,7 @@ async def test_limits():
         await first.format(copies=1)
         with pytest.raises(InvalidParameters, match=f"at most {TEXT_BYTES_MAX} bytes"):
             await first.control.settings.change([Change("s", b"a", "x" * (TEXT_BYTES_MAX + 1))])
-        with pytest.raises(InvalidParameters, match="in pieces of"):
+        with pytest.raises(InvalidParameters, match="is limited to"):
             await first.control.settings.change([Change("s", b"%d" % n, "x" * TEXT_BYTES_MAX) for n in range(40)])
         assert texts(first, "s") == {}
 

@@ -301,7 +301,7 @@ def test_write_error(machine, caplog):
     put(machine.store, OTHER, b"o" * 10, durable=True)
     machine.store.write(KEY, b"c" * 10, offset_bytes=20, durable=True)
 
-    assert "going on without a journal" in caplog.text
+    assert "continuing without a journal" in caplog.text
     assert not any(os.path.exists(path) for path in file_paths(machine.directory))
     machine.medium.lose_power()
     store = MemoryStore(OPTIONS, machine.medium)

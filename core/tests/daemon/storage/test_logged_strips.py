@@ -207,7 +207,7 @@ def test_no_room_for_what_is_under_way(machine, monkeypatch, caplog):
         assert machine.change(count, 0, b"b" * 190_000, key=key) is None
         monkeypatch.setattr(os, "posix_fallocate", full)  # once the log exists
 
-    assert "could not be taken back" in caplog.text
+    assert "could not be rolled back" in caplog.text
     monkeypatch.undo()
     machine.crash()
     assert machine.get(keys[0])[:1] == b"b"
@@ -339,7 +339,7 @@ def test_failing_disk_and_log(machine, caplog):
         file._fd = os.open(os.devnull, os.O_RDONLY)
     assert machine.change(3, 0, b"d" * 10) is None
 
-    assert "going on without a journal" in caplog.text
+    assert "continuing without a journal" in caplog.text
     machine.medium.lose_power()
     assert machine.get(STRIP)[:10] == b"d" * 10
 

@@ -240,7 +240,9 @@ def test_config_of_another_version(directory, version):
         f"This sheep version is not compatible with the existing data layout, {version}",
         "use '-u' option to upgrade sheep store",
     ]
-    with pytest.raises(ConfigError, match=r"\na sheep converts no layout itself; .* 'dog upgrade'$"):
+    with pytest.raises(
+        ConfigError, match=r"\nsheep does not convert store layouts; use 'dog upgrade' for files of older releases$"
+    ):
         directory.read_config(upgrade=True)
 
 
@@ -382,7 +384,7 @@ def test_vnode_mode(mode, gateway):
     how = "with" if other is VnodeMode.DISK else "without"
     assert str(caught.value).splitlines() == [
         "This sheep can't run because exists data format mismatch",
-        f"the store was formatted {how} --disk-vnodes, start the sheep so, too",
+        f"the store was formatted {how} --disk-vnodes; start the sheep the same way",
     ]
 
 

@@ -255,7 +255,7 @@ async def test_unreadable_beginning(make_cluster):
     await write(disk, 8 * MiB, b"rest")
 
     del cluster.objects[cluster.working("vm") << 32]
-    with pytest.raises(StoreError, match="may say that it is encrypted"):
+    with pytest.raises(StoreError, match="to see whether it is encrypted"):
         await volumes.open("vm")
     assert await read(await volumes.open("vm", read_only=True), 8 * MiB, 4) == b"rest"
 

@@ -110,7 +110,7 @@ class Expiry:
                     expired += row.entry is not None and await _expire(bucket, row.entry, rules, now)
         await bucket.records.set(DONE, stamp)
         if aborted or expired:
-            logger.info("bucket %s: %d objects expired, %d uploads aborted", bucket.container.name, expired, aborted)
+            logger.info("bucket %s: objects expired: %d, uploads aborted: %d", bucket.container.name, expired, aborted)
 
 
 def _prefixes(rules: Sequence[Rule]) -> list[bytes]:

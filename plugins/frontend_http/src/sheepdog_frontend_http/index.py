@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import anyio
 
-from sheepdog.api import ClusterUnavailable, HeldMap, SheepdogError
+from sheepdog.api import ClusterUnavailable, HeldMap, SheepdogError, plural
 from sheepdog_frontend_http.container import Container, Gone
 from sheepdog_frontend_http.layout import HIDDEN, LOG_MAX, Damaged, Onode, Page
 from sheepdog_frontend_http.records import Records
@@ -151,7 +151,7 @@ class Index:
         page = await container.flush()
         async with container.holding() as map_:
             slots = set(map_.blocks())
-        logger.info("container %s: building the index of %d entries", container.name, len(slots))
+        logger.info("container %s: building the index of %s", container.name, plural(len(slots), "entry"))
         changes: dict[int, Change] = {}
         while slots:
             batch = [slots.pop() for _ in range(min(SCAN_BATCH, len(slots)))]

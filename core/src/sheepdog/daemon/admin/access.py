@@ -50,7 +50,9 @@ STEPS = ("accept", "use", "retire")
 CERTIFICATES_KEPT = 8  # of one host: a renewal leaves the former certificate valid
 LOOK_S = 60.0  # how soon the cluster learns of a renewed certificate, and a failed write is tried again
 CHANGES_MAX = 100  # in one broadcast
-NEEDS_TLS = "local access by socket needs TLS without plain=anywhere, because nothing else tells who connects by TCP"
+NEEDS_TLS = (
+    "local access by socket requires TLS without plain=anywhere, because only a certificate identifies a TCP client"
+)
 
 
 class Access:
@@ -96,7 +98,7 @@ class Access:
         enforces = type(self._transport).enforce is not Transport.enforce  # a transport for API 1.1 does not
         self._authenticates = enforces and proof is not None and proof.needed
         if config.sockets_only and not self._authenticates:
-            raise ConfigError(f"{NEEDS_TLS}: add --transport tls:cert=FILE, or leave out --local-access socket")
+            raise ConfigError(f"{NEEDS_TLS}: add --transport tls:cert=FILE, or omit --local-access socket")
         if proof is not None and proof.key in stored.revoked:
             raise ConfigError(
                 f"{proof.certificate} is revoked; 'sheep join --new-keys TOKEN' gives this host a new one"
@@ -127,7 +129,7 @@ class Access:
         mode, _, group = self._local_access.partition(" ")
         sockets_only = self._authenticates and (self._config.sockets_only or mode == SOCKET)
         if (sockets_only, group) != (self._policy.sockets_only, self._policy.socket_group):
-            logger.info("local access is by %s", SOCKET if sockets_only else LOOPBACK)
+            logger.info("local access mode: %s", SOCKET if sockets_only else LOOPBACK)
             self._policy.set_local_access(sockets_only=sockets_only, group=group)
             self.guard_socket()
 
@@ -186,7 +188,7 @@ class Access:
             raise InvalidParameters(f"a request is not CBOR: {error}") from None
         order = self._orders.get(str(fields.get("do"))) if isinstance(fields, dict) else None
         if order is None:
-            raise InvalidParameters("a request that is not known here")
+            raise InvalidParameters("unknown request")
         try:
             answer = await order(fields)
         except SheepdogError as error:
@@ -213,13 +215,13 @@ class Access:
     async def _set_local_access(self, fields: Fields) -> Fields:
         mode, group = messages.text(fields, "mode"), messages.text(fields, "group")
         if mode not in (SOCKET, LOOPBACK):
-            raise InvalidParameters(f"local access is by {SOCKET} or {LOOPBACK}, not by {mode}")
+            raise InvalidParameters(f"the local access mode must be {SOCKET} or {LOOPBACK}, not {mode}")
         await self._change([Change(LOCAL_ACCESS, b"", f"{mode} {group}".rstrip())])
         return {}
 
     async def _change(self, changes: list[Change]) -> None:
         if not self._state.serving:
-            raise InvalidParameters("the cluster does not run; 'dog cluster health' says why")
+            raise InvalidParameters("the cluster is not running; see 'dog cluster health'")
         await self._settings.change(changes)
         await self._save()
 
@@ -243,7 +245,7 @@ class Access:
     async def _rotate_secret(self, fields: Fields) -> Fields:
         step, secret = _step(fields), messages.text(fields, "secret")
         if not secret or secret != secret.strip() or not secret.isprintable():
-            raise InvalidParameters("a secret is one line of text")
+            raise InvalidParameters("a secret must be one line of text")
         async with self._writing:
             await self._executor.run(partial(self._driver.rotate_secret, step, secret))
         return {}
@@ -259,5 +261,5 @@ def _step(fields: Fields) -> str:
 def _texts(fields: Fields, key: str) -> list[str]:
     found = fields.get(key)
     if not isinstance(found, list) or not all(isinstance(text, str) for text in found):
-        raise InvalidParameters(f"field {key!r} is no list of texts")
+        raise InvalidParameters(f"field {key!r} is not a list of strings")
     return found

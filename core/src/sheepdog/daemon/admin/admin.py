@@ -155,7 +155,9 @@ class Admin:
         flags = ClusterFlag(messages.integer(fields, "flags"))
         auto = bool(flags & ClusterFlag.AUTO_VNODES)
         if any(m.greeting.auto_vnodes != auto for m in self._membership.members() if not m.greeting.gateway):
-            raise RequestError("some sheep number their vnodes in the other way", result=Result.INVALID_VNODES_STRATEGY)
+            raise RequestError(
+                "some sheep use another vnode mode (fixed or automatic)", result=Result.INVALID_VNODES_STRATEGY
+            )
         state.install(status=ClusterStatus.WAIT)  # no I/O while objects and epochs go
         self._sections.reset()
         self._vdis.reset()
@@ -218,7 +220,7 @@ class Admin:
 
     def _check_waiting(self) -> None:
         if self._state.status is not ClusterStatus.WAIT or not self._state.epoch:
-            raise RequestError("the cluster does not wait for members", result=Result.FORCE_RECOVER)
+            raise RequestError("the cluster is not waiting for members", result=Result.FORCE_RECOVER)
 
     async def _apply_force_recover(self, fields: Fields, sender: NodeId) -> None:
         self._check_waiting()

@@ -96,7 +96,7 @@ class VolumeHeaders:
         :raises InvalidParameters: there is no list.
         """
         if len(request.body) % 4:
-            raise InvalidParameters(f"{len(request.body)} bytes are no list of vids")
+            raise InvalidParameters(f"{len(request.body)} bytes are not a valid list of vids")
         return Response(body=b"".join(await self._here(memoryview(bytes(request.body)).cast("I").tolist())))
 
     async def _by_primary(self, vids: Sequence[int]) -> dict[NodeId, list[int]]:

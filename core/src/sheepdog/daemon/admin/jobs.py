@@ -44,7 +44,7 @@ class Jobs:
         """
         self._forget()
         if number not in self._jobs and len(self._jobs) >= JOBS_MAX:
-            raise InvalidParameters(f"this sheep hears of {JOBS_MAX} jobs already")
+            raise InvalidParameters(f"this sheep already tracks {JOBS_MAX} jobs, which is the limit")
         self._jobs[number] = job
 
     def ended(self, number: str) -> None:

@@ -145,7 +145,7 @@ class Measuring:
                 for disk in used
             ] + [DiskUse(path, failure=why) for path, why in backend.failed.items()]
         except Exception as error:  # what was known last stays; a store or driver that fails here fails elsewhere, too
-            logger.debug("disks or cluster driver do not tell how they are", exc_info=error)
+            logger.debug("the disks or the cluster driver do not report their state", exc_info=error)
         finally:
             self._looked = None
             looked.set()

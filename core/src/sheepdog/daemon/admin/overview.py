@@ -166,9 +166,9 @@ class ClusterOverview(Overview):
                 health = cbor2.loads(response.body)
                 return Member(name, health, float(health["time"]) - (asked + self._clock.time()) / 2)
             except SheepdogError as error:
-                logger.debug("node=%s does not say how it is: %s", name, error)
+                logger.debug("node=%s did not report its health: %s", name, error)
             except (ValueError, TypeError, KeyError) as error:
-                logger.info("node=%s says of its health what nobody understands: %r", name, error)
+                logger.info("node=%s sent an invalid health report: %r", name, error)
                 return Member(name, {})
         return Member(name, None)
 

@@ -113,7 +113,7 @@ class Schedules:
             try:
                 await self.look()
             except SheepdogError as error:
-                logger.info("what is scheduled waits: %s", error)
+                logger.info("scheduled work is deferred: %s", error)
 
     def failing(self) -> Mapping[str, str]:
         """Schedules whose last run failed, and why."""
@@ -196,7 +196,7 @@ class Schedules:
                     logger.warning("schedule %s: dog %s: %s", shown, schedule.command, error)
                 await self._ended(key, schedule, now, error, COMMAND_RETRY_S)
         except SheepdogError as error_:
-            logger.info("schedule %s: what came of it is not known to all: %s", shown, error_)
+            logger.info("schedule %s: cannot record the result in the cluster: %s", shown, error_)
             self._schedules = None
         finally:
             self._running.discard(key)
@@ -288,7 +288,7 @@ class Schedules:
             try:
                 await self._orders.delete(name, snapshot.snap_id, vid=snapshot.vid)
             except VdiLocked as error:
-                logger.info("the snapshot %s of %s stays for now: %s", snapshot.tag, name, error)
+                logger.info("the snapshot %s of %s is kept for now: %s", snapshot.tag, name, error)
             except SheepdogError as error:
                 logger.warning("the snapshot %s of %s cannot be deleted: %s", snapshot.tag, name, error)
 

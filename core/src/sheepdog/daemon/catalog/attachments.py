@@ -54,7 +54,7 @@ class Users:
             holders = [participant.node for participant in known.participants]
             for node in [known.owner] if known.owner is not None else holders:
                 if not found.get(node):
-                    found[node] = ["the holder of its lock"]
+                    found[node] = ["its lock owner"]
         return [f"{user} at node {node.text}" for node in sorted(found, key=NodeId.pack) for user in found[node]]
 
     async def elsewhere(self, vid: int) -> bool:
@@ -82,7 +82,7 @@ class Users:
                 if response.result == Result.SUCCESS:  # a sheep of release 0.1.0 does not know the question
                     found[node] = [str(user) for user in cbor2.loads(response.body)]
             except (TransportError, ValueError, TypeError) as error:
-                logger.info("node=%s does not say who has vid=%x open: %s", node.text, vid, error)
+                logger.info("node=%s did not report which clients have vid=%x open: %s", node.text, vid, error)
 
     async def answer(self, request: Request) -> Response:
         """VOLUME_USERS."""

@@ -234,7 +234,7 @@ class ClassicMaps(MapLeaseListener):
                 if not use.right or use.right != self._right(vid):
                     continue  # lost again: a snapshot was made, or this sheep has left and come back
             except (ClusterUnavailable, SessionLost) as error:
-                logger.debug("vid=%x: clients that change the map have to wait: %s", vid, error)
+                logger.debug("vid=%x: clients that change the block map must wait: %s", vid, error)
                 await anyio.sleep(LOOK_S)
                 continue
             except SheepdogError as error:

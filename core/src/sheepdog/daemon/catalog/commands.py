@@ -95,7 +95,7 @@ class How(NamedTuple):
     def check(self, vid: int) -> None:
         """:raises RequestError: this is another volume."""
         if self.vid not in (0, vid):
-            raise RequestError("it has changed meanwhile: look at it again", result=Result.AGAIN)
+            raise RequestError("it was changed in the meantime: check its state and try again", result=Result.AGAIN)
 
 
 class RolledBack(NamedTuple):
@@ -148,14 +148,14 @@ class Commands:
         try:
             fields = cbor2.loads(request.body)
         except (cbor2.CBORDecodeError, ValueError, RecursionError) as error:
-            raise InvalidParameters(f"an order is not CBOR: {error}") from None
+            raise InvalidParameters(f"a management command is not CBOR: {error}") from None
         order = self._known.get(str(fields.get("do"))) if isinstance(fields, dict) else None
         if order is None:
-            raise InvalidParameters("an order that is not known here")
+            raise InvalidParameters("unknown management command")
         try:
             answer = await order(fields)
         except SheepdogError as error:
-            logger.info("order=%s name=%r is refused: %s", fields["do"], fields.get("name"), error)
+            logger.info("command=%s name=%r was refused: %s", fields["do"], fields.get("name"), error)
             answer = {"result": error.result, "why": str(error)[:WHY_BYTES_MAX]}
             if error.unwritten:
                 answer["unwritten"] = error.unwritten
@@ -193,7 +193,7 @@ class Commands:
         async with vdis.sections.exclusive() as section:
             _, snapshot = (await vdis.lookup(section, *which)).found()
             if not snapshot.is_snapshot:
-                raise TagNotFound("no snapshot is named to go back to")
+                raise TagNotFound("no snapshot was specified for the rollback")
             now = await vdis.lookup(section, snapshot.name)
             if now.outcome is Outcome.FOUND:
                 now.found()  # it has to be read, to become a snapshot on the way

@@ -80,7 +80,7 @@ class ConditionalCommands:
         changes = unpack_changes(fields.get("changes", []))
         step = self._steps.get(messages.text(fields, "then") if "then" in fields else None)
         if step is None:
-            raise InvalidParameters(f"this sheep does not know the step {fields['then']!r:.40}; update it")
+            raise InvalidParameters(f"this sheep does not support the step {fields['then']!r:.40}; update it")
 
         async def prepare(section: Section) -> None:
             differ = [one.name for one in expected if not await self._holds(section, one, bool(fields.get("unused")))]
@@ -137,7 +137,7 @@ class ConditionalCommands:
         async with vdis.sections.exclusive() as section:
             _, snapshot = (await vdis.lookup(section, names[0], messages.octets(fields, "tag"))).found()
             if not snapshot.is_snapshot:
-                raise TagNotFound("no snapshot is named to go back to")
+                raise TagNotFound("no snapshot was specified for the rollback")
             await prepare(section)
             now = await vdis.lookup(section, names[0])
             header, gone = await vdis.roll_back(section, names[0], snapshot)
@@ -152,7 +152,7 @@ class ConditionalCommands:
             await prepare(section)
             vid, header = (await vdis.lookup(section, names[0])).found()
             if vdis.settings.text(INCOMPLETE, names[0]) is None:
-                raise InvalidParameters("only an incomplete volume gets its size in this way")
+                raise InvalidParameters("this command can resize only an incomplete volume")
             if size > flat_bytes_max(header.block_size_shift):
                 raise InvalidParameters(f"{size} bytes, at most {flat_bytes_max(header.block_size_shift)} are possible")
             await vdis.objects.write(inode_oid(vid), VDI_SIZE_OFFSET, size.to_bytes(8, "little"))
@@ -170,12 +170,12 @@ class ConditionalCommands:
 def _expected(value: object) -> list[_Expected]:
     """:raises ProtocolError: this is no list of expectations, or an empty one."""
     if not isinstance(value, list) or not value:
-        raise ProtocolError("the order does not say what it expects")
+        raise ProtocolError("the management command has no preconditions")
     found = []
     for one in value:
         match one:
             case [bytes(name), int() | None as vid, str() | None as note] if name:
                 found.append(_Expected(name, vid, note))
             case _:
-                raise ProtocolError(f"{one!r:.100} is no expectation")
+                raise ProtocolError(f"{one!r:.100} is not a valid precondition")
     return found

@@ -181,7 +181,7 @@ class Deletions:
                     async with self._places:
                         await self._free(vid)
                 except SheepdogError as error:
-                    logger.info("what vid=%x holds cannot be freed yet: %s", vid, error)
+                    logger.info("the objects of vid=%x cannot be freed yet: %s", vid, error)
                     failures += 1
                     if failures >= ATTEMPTS_MAX and error.result in (Result.NO_OBJ, Result.EIO):
                         await self._give_up(vid)
@@ -210,7 +210,7 @@ class Deletions:
         """All who had the inode are away. What it referred to is found by the search for what deleted volumes left."""
         known = self._state.vdis.get(vid)
         if known is not None:
-            logger.warning("nobody has the inode of vid=%x any more; its deletion ends without it", vid)
+            logger.warning("no node has the inode of vid=%x any more; finishing its deletion without it", vid)
             try:
                 await self._end(vid, presumed(known))
             except SheepdogError as error:
@@ -228,13 +228,13 @@ class Deletions:
                 except ObjectNotFound:
                     continue
                 if header.is_deleted and header.vdi_size and vid not in self._state.vdis.going:
-                    logger.info("the deletion of vid=%x was interrupted and goes on", vid)
+                    logger.info("resuming the interrupted deletion of vid=%x", vid)
                     async with self._sections.exclusive() as section:
                         if vid in self._state.vdis.deleted:
                             await section.finish(DELETING, vid=vid)
             await self._sections.submit(SEARCHED)
         except SheepdogError as error:
-            logger.info("deletions that were interrupted cannot be looked for yet: %s", error)
+            logger.info("cannot search for interrupted deletions yet: %s", error)
             await anyio.sleep(RETRY_S)
             self._spawn(self._again)
         finally:
@@ -263,7 +263,7 @@ class Deletions:
             for vid, runner, batch, pause in value["vids"]:
                 going[int(vid)] = Going(NodeId.unpack(runner), int(batch), int(pause))
         except (KeyError, TypeError, ValueError) as error:
-            raise ProtocolError(f"the deletions that go on are malformed: {error!r}") from None
+            raise ProtocolError(f"the list of pending deletions is malformed: {error!r}") from None
 
     def reset(self) -> None:
         """The cluster was formatted."""

@@ -23,7 +23,7 @@ from sheepdog.wire.results import Result, describe, error_for
 def _name(text: str) -> bytes:
     name = encode_name(text)
     if not name:
-        raise InvalidParameters("a volume has a name")
+        raise InvalidParameters("a volume needs a name")
     return name
 
 
@@ -54,7 +54,7 @@ class FrontEndCommands(Orders):
             wanted = CopyPolicy.parse(copies) if copies else CopyPolicy(0)
             limit = flat_bytes_max(self._vdis.state.block_size_shift)
             if not 0 < size_bytes <= limit:
-                raise InvalidParameters(f"a volume has 1 byte to {format_size(limit)} in this cluster")
+                raise InvalidParameters(f"a volume must have 1 byte to {format_size(limit)} in this cluster")
             request = VdiRequest(vdi_size=size_bytes, copies=wanted.copies, copy_policy=wanted.policy)
             header, _ = await self._vdis.make(_name(name), request)
             return info_of(header, 0)

@@ -54,7 +54,7 @@ class GroupSnapshots:
         :raises SheepdogError: no snapshot was made.
         """
         if not 0 < len(names) <= VOLUMES_MAX:
-            raise InvalidParameters(f"snapshots of 1 to {VOLUMES_MAX} volumes are made at once, not {len(names)}")
+            raise InvalidParameters(f"a group snapshot takes 1 to {VOLUMES_MAX} volumes, not {len(names)}")
         if len(set(names)) < len(names):
             raise InvalidParameters("a volume is named twice")
         async with self._vdis.sections.exclusive() as section:

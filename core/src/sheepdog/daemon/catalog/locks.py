@@ -94,7 +94,7 @@ class Locks:
         """
         known = self._state.vdis.get(vid)
         if self.enforced and (known is None or known.owner != self._state.me.id):
-            raise VdiLocked(f"the lock of vid={vid:x} was lost with the session, and somebody else has had it since")
+            raise VdiLocked(f"the lock of vid={vid:x} was lost with the session, and another client has held it since")
 
     async def _lock(
         self, name: bytes, tag: bytes, snap_id: int, kind: LockType, *, incomplete: bool = False
@@ -131,7 +131,7 @@ class Locks:
         try:
             await self._release_own(vid)
         except ClusterError as error:
-            logger.info("the lock of vid=%x is released later: %s", vid, error)
+            logger.info("the lock of vid=%x will be released later: %s", vid, error)
             known = self._state.vdis.get(vid)
             if known is not None and not self._membership.admitted:
                 # What the table says is what we shall claim when we join again.
@@ -204,7 +204,7 @@ class Locks:
                 logger.info("vid=%x is unlocked by node=%s (%s)", vid, sender.text, kind.name.lower())
                 return
             if kind is not LockType.NORMAL or vid not in moved:
-                logger.debug("vid=%x is not locked in that way", vid)
+                logger.debug("vid=%x has no such lock", vid)
                 return
             # The client did not notice a snapshot: its lock went to the working volume.
             vid = moved.pop(vid)

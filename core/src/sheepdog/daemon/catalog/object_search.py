@@ -103,11 +103,11 @@ class ObjectSearch:
                     f"{node.text} runs an older release, which cannot list {self._order}", result=Result.AGAIN
                 )
             if response.result:
-                raise RequestError(f"{node.text} does not tell its {self._order}", result=response.result)
+                raise RequestError(f"{node.text} did not report its {self._order}", result=response.result)
             answer = cbor2.loads(response.body)
             told = answer.get("oids")
             if not isinstance(told, list) or not all(isinstance(oid, int) for oid in told):
-                raise ProtocolError(f"{node.text} tells no list of {self._order}")
+                raise ProtocolError(f"{node.text} sent an invalid list of {self._order}")
             found += told
             if len(told) < AT_ONCE:
                 return found, bool(answer.get("all"))

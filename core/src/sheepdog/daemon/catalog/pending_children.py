@@ -78,7 +78,7 @@ class PendingChildren:
             try:
                 _, pending = await read_pending(self._objects, vid)
             except ObjectNotFound:
-                logger.warning("vid=%x was prepared but never created, taking it back", vid)
+                logger.warning("vid=%x was prepared but never created, rolling it back", vid)
                 await self.undo(section, vid, retired)
                 continue
             if pending is None:
@@ -92,14 +92,16 @@ class PendingChildren:
             try:
                 await read_pending(self._objects, vid)
             except ObjectNotFound:
-                logger.warning("snapshots of %d volumes were not all begun, taking them back", len(group))
+                logger.warning(
+                    "a group snapshot of %d volumes did not start on all of them, rolling it back", len(group)
+                )
                 for other in group:
                     await self.take_back(section, other)
                 return
 
     async def complete(self, section: Section, vid: int, pending: PendingChild) -> None:
         """What is left to do of the child is done."""
-        logger.warning("vid=%x was left half done, completing it", vid)
+        logger.warning("the creation of vid=%x was interrupted, completing it", vid)
         header = await self._children.complete(vid, pending)
         state = messages.pack_state(state_of(vid, header))
         await section.change(CREATED, vid=vid, retired=pending.retired, state=state)
@@ -139,7 +141,7 @@ class PendingChildren:
             async with self._sections.exclusive() as section:
                 await self.settle(section)
         except SheepdogError as error:
-            logger.warning("a half-done volume could not be settled yet: %s", error)
+            logger.warning("a partly created volume cannot be completed or rolled back yet: %s", error)
 
     # ---- state transfer
 
@@ -163,7 +165,7 @@ class PendingChildren:
         """A joiner knows volumes that were half done when it left. Those that are known here were completed."""
         for entry in entries:
             if not isinstance(entry, list) or len(entry) != 4:
-                raise ProtocolError("a half-done volume is malformed")
+                raise ProtocolError("the record of a partly created volume is malformed")
             state = messages.unpack_state(entry[3])
             (_, base, retired), vid = number_lists([entry[:3]], 3)[0], state.vid
             if vid in self._state.vdis.in_use:

@@ -52,7 +52,7 @@ class Renames:
         """
         vdis = self._vdis
         if not target or len(target) >= NAME_BYTES or b"\0" in target:
-            raise InvalidParameters(f"no name for a volume: {target[:40]!r}")
+            raise InvalidParameters(f"not a valid volume name: {target[:40]!r}")
         async with vdis.sections.exclusive() as section:
             found = await vdis.lookup(section, name)
             if not found.vid:
@@ -78,10 +78,10 @@ class Renames:
         """Finishes the renames of sheep that died."""
         for name, setting in list(self._vdis.settings.of(RENAMING).items()):
             try:
-                logger.warning("the renaming of %s is completed", decode_name(name))
+                logger.warning("completing the interrupted rename of %s", decode_name(name))
                 await self._carry_out(section, name, encode_name(setting.text or ""))
             except SheepdogError as error:  # other operations must not wait for that
-                logger.warning("the renaming of %s cannot be completed yet: %s", decode_name(name), error)
+                logger.warning("the rename of %s cannot be completed yet: %s", decode_name(name), error)
 
     async def _carry_out(self, section: Section, name: bytes, target: bytes) -> None:
         vids = sorted({*self._called(name), *self._called(target)})

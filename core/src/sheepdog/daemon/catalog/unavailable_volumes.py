@@ -110,7 +110,7 @@ class Absence:
         ``name`` is empty when the volume was deleted, by all that is known.
         """
         if len(request.body) % 4:
-            raise InvalidParameters(f"{len(request.body)} bytes are no list of vids")
+            raise InvalidParameters(f"{len(request.body)} bytes are not a valid list of vids")
         vids = [vid for (vid,) in iter_unpack("<I", bytes(request.body))]
         # Behind the list is room for the answer.
         told = await self.away(vids[: vids.index(0)] if 0 in vids else vids)

@@ -226,7 +226,7 @@ class Vdis:
                 if result.outcome is Outcome.FOUND and not self._in_between():
                     return result.found()
             except (HalfDone, SheepdogError) as error:
-                logger.debug("lookup of %r is repeated in a section: %r", name, error)
+                logger.debug("repeating the lookup of %r under the cluster-wide lock: %r", name, error)
         async with self.sections.exclusive() as section:
             return (await self.lookup(section, name, tag, snap_id)).found()
 
@@ -320,7 +320,7 @@ class Vdis:
             elif result.outcome is Outcome.FOUND:
                 raise VdiExists(
                     f"a vdi of that name exists as vid={result.vid:x}"
-                    + (", though nobody who has it is there now" if result.unreadable else "")
+                    + (", though no node that stores it is present" if result.unreadable else "")
                 )
             elif wanted.base_vdi_id:
                 header = await self._new_child(section, wanted, name, result, 0)
@@ -372,7 +372,7 @@ class Vdis:
         if base_header.is_deleted or base in self.state.vdis.deleted:
             raise VdiNotFound(f"the base vid={base:x} is deleted")
         if base != working and not base_header.is_snapshot:
-            raise RequestError(f"the base vid={base:x} is no snapshot", result=Result.INVALID_PARMS)
+            raise RequestError(f"the base vid={base:x} is not a snapshot", result=Result.INVALID_PARMS)
         header = self.children.new_header(wanted, name, result, base_header)
         await self._bind(header.copy_policy)
         vid = header.vdi_id
@@ -455,7 +455,7 @@ class Vdis:
         oid = request.oid
         vid, index = vid_of(oid), index_of(oid)
         if not is_data(oid):
-            raise InvalidParameters(f"oid={oid:016x} is no data object")
+            raise InvalidParameters(f"oid={oid:016x} is not a data object")
         if self.state.vdis.readonly(vid):
             # A client that has not heard of the snapshot yet looks the name up again upon this, as after a write.
             raise ReadOnlyObject(f"vid={vid:x} is a snapshot")
@@ -463,7 +463,7 @@ class Vdis:
             await self._reclaimer.discard_from_tree(vid, index)
             return Response()
         if index >= MAP_ENTRIES:
-            raise InvalidParameters(f"oid={oid:016x} lies behind the map")
+            raise InvalidParameters(f"oid={oid:016x} lies beyond the block map")
         owner = await self.objects.read(inode_oid(vid), map_offset(index), MAP_ENTRY_BYTES)
         if self.state.vdis.readonly(vid):
             raise ReadOnlyObject(f"vid={vid:x} has become a snapshot")
@@ -611,7 +611,7 @@ class Vdis:
         for state in states:
             async with self.sections.exclusive() as section:
                 if state.vid not in self.state.vdis.in_use:
-                    logger.info("vid=%x is not known to the cluster any more, but to this sheep", state.vid)
+                    logger.info("vid=%x is known to this sheep, but no longer to the cluster", state.vid)
                     await section.finish(ADDED, old=0, used=1, state=messages.pack_state(state))
 
     def _export_moved(self) -> list[list[int]]:
@@ -648,7 +648,7 @@ def child_of(base: InodeHeader, *, snapid: int = 0) -> VdiRequest:
 def _vid(fields: Fields, key: str) -> int:
     vid = messages.integer(fields, key)
     if not 0 < vid < 1 << 24:
-        raise ProtocolError(f"field {key!r} is no vid: {vid:x}")
+        raise ProtocolError(f"field {key!r} is not a vid: {vid:x}")
     return vid
 
 

@@ -70,8 +70,8 @@ class VolumeKeys:
             except (ConfigError, WrongPassphrase) as error:
                 logger.warning("volume %s stays locked: %s", name, error)
                 raise KeyMissing(
-                    f"volume {name} is encrypted, and this sheep has no key for it ({error}); "
-                    f"'dog vdi key load' on the host of the sheep gives it one"
+                    f"volume {name} is encrypted, and this sheep has no key for it ({error}); run 'dog vdi key load' "
+                    "on the host of the sheep"
                 ) from None
         return key
 
@@ -95,7 +95,7 @@ class VolumeKeys:
                 self.give(header.mark, key)
                 break
         if key is None:
-            raise WrongPassphrase("the passphrase that it has opens none of the volume's key slots")
+            raise WrongPassphrase("its passphrase opens none of the volume's key slots")
         return key
 
     async def _compute(self, work: Callable[[], T]) -> T:

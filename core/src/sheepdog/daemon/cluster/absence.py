@@ -73,7 +73,7 @@ class Absence:
                     if entry.ctime == self._log.own_ctime:
                         found[node] = entry.epoch
             except (TransportError, ProtocolError):
-                logger.debug("node=%s does not say in which epoch it is", node.text)
+                logger.debug("node=%s did not report its epoch", node.text)
 
         with anyio.move_on_after(ANSWER_S):
             async with anyio.create_task_group() as tasks:

@@ -100,14 +100,15 @@ def refusal(state: SheepState, members: Mapping[Any, Member], joiner: Member) ->
     if greeting.vnode_mode is not state.mode:
         how = "with" if state.mode is VnodeMode.DISK else "without"
         return (
-            f"failed to join for vnode mode unmatch.  cluster:{state.mode.value}, joined:{greeting.vnode_mode.value}; "
-            f"every sheep of this cluster is started {how} --disk-vnodes"
+            f"failed to join for vnode mode unmatch.  cluster:{state.mode.value}, "
+            f"joined:{greeting.vnode_mode.value}; start every sheep of this cluster {how} --disk-vnodes"
         )
     for policy, coding in state.codings.items():
         theirs = greeting.codings.get(policy, coding)
         if theirs != coding:
             return (
-                f"volumes with policy 0x{policy:02x} are made by {coding.text} here, and by {theirs.text} where it was"
+                f"volumes with policy 0x{policy:02x} use {coding.text} in this cluster, but {theirs.text} on the "
+                "joining sheep"
             )
         if greeting.installed and coding not in greeting.installed:
             return f"volumes of this cluster need {missing(coding)}"
@@ -115,11 +116,11 @@ def refusal(state: SheepState, members: Mapping[Any, Member], joiner: Member) ->
         if member.admitted and not member.greeting.speaks & greeting.speaks:
             tls, plain = ("it", member.node.id.text) if greeting.speaks & messages.TLS else (member.node.id.text, "it")
             return (
-                f"{tls} speaks nothing but TLS, and {plain} does not; a cluster changes over by plain=anywhere "
-                "behind --transport tls:cert=FILE"
+                f"{tls} accepts only TLS, and {plain} does not use it; to migrate a cluster, add plain=anywhere to "
+                "--transport tls:cert=FILE"
             )
     if sum(member.admitted for member in members.values()) >= state.mode.nodes_max:
-        return f"failed to join, the cluster has {state.mode.nodes_max} members, which is the most"
+        return f"failed to join, the cluster has {state.mode.nodes_max} members, which is the maximum"
     if greeting.gateway or not (state.ctime or greeting.ctime):
         return None
     if state.ctime:
@@ -258,5 +259,5 @@ class Transfer:
 def _vids(fields: Fields, key: str) -> list[int]:
     vids = messages.sequence(fields, key)
     if not all(isinstance(vid, int) and 0 <= vid < VIDS for vid in vids):
-        raise ProtocolError(f"field {key!r} is no list of volumes")
+        raise ProtocolError(f"field {key!r} is not a list of volumes")
     return vids

@@ -61,9 +61,9 @@ class Barrier:
                     # It is ending or not serving: it answers no client either until it joins again.
                     logger.debug("node=%s answers a barrier with result=0x%02x", node.text, response.result)
             except TransportError as error:
-                logger.debug("node=%s cannot be asked: %s", node.text, error)
+                logger.debug("cannot query node=%s: %s", node.text, error)
             if self._clock.monotonic() > deadline:
-                logger.warning("node=%s did not follow within %.0f s, going on without it", node.text, PATIENCE_S)
+                logger.warning("node=%s did not catch up within %.0f s, continuing without it", node.text, PATIENCE_S)
                 return
             await anyio.sleep(RETRY_S)
 

@@ -66,7 +66,7 @@ class Codings:
                 raise InvalidParameters(str(error)) from None
         if plugin and known.plugin != plugin:
             raise InvalidParameters(
-                f"volumes with policy 0x{policy:02x} are made by {known.plugin} in this cluster, and new ones are, too"
+                f"volumes with policy 0x{policy:02x} use {known.plugin} in this cluster, and so must new ones"
             )
         if not policy or policy in self._state.codings:
             return known
@@ -81,9 +81,11 @@ class Codings:
         policy = messages.integer(fields, "policy")
         coding = Coding(messages.text(fields, "plugin"), messages.integer(fields, "form"))
         if messages.integer(fields, "ctime") != state.ctime:
-            raise InvalidParameters("the cluster was formatted meanwhile")
+            raise InvalidParameters("the cluster was formatted in the meantime")
         if state.codings.setdefault(policy, coding) != coding:
-            raise InvalidParameters(f"the policy 0x{policy:02x} was given to {state.codings[policy].plugin} meanwhile")
+            raise InvalidParameters(
+                f"the policy 0x{policy:02x} was assigned to {state.codings[policy].plugin} in the meantime"
+            )
         await self._save()
 
     def _restore(self, value: Any) -> None:  # Any: what CBOR carries
@@ -107,7 +109,7 @@ class Codings:
             except InvalidParameters as error:
                 logger.error("volumes cannot be used: %s", error)
             except SheepdogError as error:
-                logger.info("the meaning of policy=0x%02x is not on record yet: %s", policy, error)
+                logger.info("the plugin for policy=0x%02x is not recorded yet: %s", policy, error)
 
     async def _save(self) -> None:
         state = self._state

@@ -150,7 +150,7 @@ class Connectivity:
         try:
             await self._membership.sections.submit(SURVEY, epoch=self._state.epoch)
         except (ClusterUnavailable, SessionLost) as error:
-            logger.debug("no survey of the data path now: %s", error)  # the watch asks again
+            logger.debug("cannot probe the data path now: %s", error)  # the watch asks again
         finally:
             self._opening = False
 
@@ -270,7 +270,7 @@ class Connectivity:
 
 def _nodes(packed: object) -> list[NodeId]:
     if not isinstance(packed, list) or not all(isinstance(one, bytes) and len(one) == NODE_ID_BYTES for one in packed):
-        raise ProtocolError("the report of a survey is malformed")
+        raise ProtocolError("a connectivity report is malformed")
     return [NodeId.unpack(one) for one in packed]
 
 

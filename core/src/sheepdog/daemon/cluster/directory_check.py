@@ -151,7 +151,7 @@ class DirectoryCheck(DirectoryGuard):
     def _outdated(self, node: NodeId, report: Report, gap: str) -> str:
         expected = self._reports.generation(report.former or node.text)
         return (
-            f"{report.base} is an old copy (generation {report.generation}, expected {expected}), and the other hosts "
-            f"cannot replace it: {gap}. Put back the current directory. If it is lost, the old objects are used where "
-            f"no other host has them after: touch {report.base}/{ACCEPT_FILE}"
+            f"{report.base} is an old copy (generation {report.generation}, expected {expected}), and the other "
+            f"hosts cannot replace it: {gap}. Put back the current directory. If it is lost, to use the old objects "
+            f"where no other host has them: touch {report.base}/{ACCEPT_FILE}"
         )

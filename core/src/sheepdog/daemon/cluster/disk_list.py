@@ -66,12 +66,12 @@ class DiskList:
                 continue  # a size that makes no vnode more or less is not worth an epoch
             try:
                 await self._membership.update(record)
-                logger.info("disks=%d space=%d were announced", len(record.disks), record.space)
+                logger.info("announced disks=%d space=%d", len(record.disks), record.space)
                 if self._state.formatted:
                     await self._membership.log.write_config()
             except SheepdogError as error:
                 if not complained:
-                    logger.warning("the disks of this sheep have to be announced again: %s", error)
+                    logger.warning("cannot announce the disks of this sheep, will retry: %s", error)
                 complained = True
                 seen -= 1
                 await anyio.sleep(RETRY_S)

@@ -114,7 +114,7 @@ class KnownVolumes:
                 try:
                     await self._tell_unknown()
                 except SheepdogError as error:
-                    logger.info("the cluster does not know all volumes that this sheep knows yet: %s", error)
+                    logger.info("the cluster has not yet learned all volumes that this sheep knows: %s", error)
                 await self.save()
 
     def _news(self) -> bool:
@@ -157,7 +157,7 @@ class KnownVolumes:
             try:
                 await self._backend.executor.run(lambda: write(pack(ctime, states, gone), more=not whole))
             except SheepdogError as error:
-                logger.warning("what volumes there are cannot be written down: %s", error)
+                logger.warning("cannot store the list of volumes: %s", error)
                 return
             self._table, self._ctime = table, ctime
             self._records = len(states) + len(gone) + (0 if whole else self._records)

@@ -163,7 +163,7 @@ class Membership(SessionKeeper):
         while True:
             member = self._members.get(node.id)
             if self._session is not session:
-                raise SessionLost("the session ended while the cluster was told about this sheep's new record")
+                raise SessionLost("the session ended while this sheep was announcing its new record")
             if member is not None and member.node == node:
                 return
             await self._progress.wait()
@@ -276,7 +276,7 @@ class Membership(SessionKeeper):
         try:
             greeting = Greeting.unpack(event.greeting)
         except ProtocolError as error:
-            logger.warning("node=%s joins with a greeting that is not understood: %s", event.node.id.text, error)
+            logger.warning("node=%s joins with an invalid greeting: %s", event.node.id.text, error)
             greeting = Greeting(proto=0, nonce=0)
         self._members[event.node.id] = Member(
             event.node, greeting, complete=greeting.complete, inventory=greeting.inventory
@@ -354,9 +354,9 @@ class Membership(SessionKeeper):
             elif kind == messages.STAMP:
                 await self.log.stamped(fields.get("e"))
             else:
-                logger.debug("node=%s says %r, which is not known here", event.sender.text, kind)
+                logger.debug("node=%s sent the unknown message %r", event.sender.text, kind)
         except ProtocolError as error:
-            logger.warning("a message of node=%s is not understood: %s", event.sender.text, error)
+            logger.warning("node=%s sent an invalid message: %s", event.sender.text, error)
 
     @property
     def _ending(self) -> bool:
@@ -498,7 +498,7 @@ class Membership(SessionKeeper):
             self.welcomer = None
         if data is None:
             # Everybody who had it is gone. Younger members may have a newer state, and take us for the oldest.
-            logger.warning("nobody is left who could hand over the state")
+            logger.warning("no member is left that could transfer the cluster state")
             self._give_up = True
             return
         transfer = Transfer.unpack(data)
@@ -636,7 +636,7 @@ class Membership(SessionKeeper):
         await self._start_serving(self.epoch_nodes, state.epoch)
         ring = self._ring()
         state.install(status=ClusterStatus.OK, members=tuple(member.node for member in self.members()), ring=ring)
-        logger.info("epoch=%d goes on, members=%d", state.epoch, len(ring.nodes))
+        logger.info("epoch=%d continues, members=%d", state.epoch, len(ring.nodes))
         if not self.log.clean:
             self._backend.recovery.membership_changed(ring, False)
         self.log.clean = False

@@ -109,7 +109,7 @@ def text(fields: Mapping[str, Any], key: str) -> str:
     """
     value = fields.get(key, "")
     if not isinstance(value, str):
-        raise ProtocolError(f"field {key!r} is not a text: {type(value).__name__}")
+        raise ProtocolError(f"field {key!r} is not a string: {type(value).__name__}")
     return value
 
 

@@ -71,7 +71,7 @@ async def tell_refusal(peers: PeerCaller, members: Iterable[NodeId], address: st
         try:
             await peers.call(node, request)
         except TransportError as error:
-            logger.debug("node=%s cannot be told of the refusal: %s", node.text, error)
+            logger.debug("cannot notify node=%s of the refusal: %s", node.text, error)
 
     with anyio.move_on_after(TELL_S):
         async with anyio.create_task_group() as tasks:

@@ -104,7 +104,7 @@ class Sections:
         self._waiters.clear()
         self._turns.clear()
         for waiter in waiters:
-            waiter.settle(None, SessionLost("the session ended; the operation may or may not have been done"))
+            waiter.settle(None, SessionLost("the session ended; the operation may or may not have taken effect"))
 
     def reset(self) -> None:
         """The cluster was formatted: no section goes on, and changes that belong to one do not count any more."""
@@ -112,7 +112,7 @@ class Sections:
         turns = list(self._turns.values())
         self._turns.clear()
         for turn in turns:
-            turn.settle(None, ClusterUnavailable("the cluster was formatted meanwhile"))
+            turn.settle(None, ClusterUnavailable("the cluster was formatted in the meantime"))
 
     # ---- sending
 
@@ -149,7 +149,7 @@ class Sections:
         :raises ClusterUnavailable: no claim was made.
         """
         if len(self._turns) >= CLAIMS_MAX:
-            raise ClusterUnavailable("too many cluster operations wait on this sheep")
+            raise ClusterUnavailable("too many cluster operations are waiting on this sheep")
         token = self._token()
         payload = messages.message(messages.CLAIM, token)
         section = Section(self, token)
@@ -202,13 +202,13 @@ class Sections:
         result: Any = None
         error: Exception | None = None
         if claim.token and (not self.claims or self.claims[0] != claim):
-            error = SessionLost("the section of this change is over")
+            error = SessionLost("the cluster-wide lock for this change has been released")
         else:
             name = messages.text(fields, "n")
             applier = self._appliers.get(name)
             arguments = fields.get("f")
             if applier is None or not isinstance(arguments, dict):
-                logger.warning("a change called %r from node=%s is not known here", name, sender.text)
+                logger.warning("unknown change %r from node=%s", name, sender.text)
                 error = ProtocolError(f"unknown change {name!r}")
             else:
                 try:
@@ -260,7 +260,7 @@ class Sections:
         :raises ProtocolError: it did not.
         """
         if not isinstance(value, list):
-            raise ProtocolError("the queue of sections is missing")
+            raise ProtocolError("the queue of the cluster-wide lock is missing")
         claims = []
         for entry in value:
             if not isinstance(entry, list) or len(entry) != 2 or not isinstance(entry[0], bytes) or len(entry[0]) != 40:

@@ -213,7 +213,7 @@ class SessionKeeper(ABC):
                 status["status"] = await session.status()
                 status["round_trip_s"] = await self._round_trip(monotonic)
         except TimeoutError:
-            status["error"] = f"a broadcast did not come back within {PING_S:.0f} s"
+            status["error"] = f"a broadcast was not delivered within {PING_S:.0f} s"
         except (ClusterUnavailable, SessionLost) as error:
             status["error"] = str(error)
         return status
@@ -254,7 +254,7 @@ class SessionKeeper(ABC):
                 except SessionLost:
                     return  # the reader sees it too
                 except ClusterUnavailable as error:
-                    logger.warning("a message to the cluster has to wait: %s", error)
+                    logger.warning("a message to the cluster is delayed: %s", error)
                     await anyio.sleep(RESEND_S)
 
     def _send_soon(self, kind: str, **fields: object) -> None:

@@ -110,7 +110,7 @@ class Settings:
         try:
             await self._sections.submit(SET, ctime=self._state.ctime, changes=[list(change) for change in changes])
         except PayloadTooLarge:
-            raise InvalidParameters(f"settings are changed in pieces of {CHANGE_BYTES_MAX} bytes") from None
+            raise InvalidParameters(f"one change of settings is limited to {CHANGE_BYTES_MAX} bytes") from None
         await self._save()
 
     def volume_gone(self, name: bytes) -> None:
@@ -160,16 +160,18 @@ class Settings:
 
     async def _apply_set(self, fields: Fields, sender: NodeId) -> None:
         if messages.integer(fields, "ctime") != self._state.ctime:
-            raise InvalidParameters("the cluster was formatted meanwhile")
+            raise InvalidParameters("the cluster was formatted in the meantime")
         changes = unpack_changes(fields.get("changes"))
         total = self._bytes
         for change in changes:
             now = self.of(change.subject).get(change.name)
             if change.version is not None and change.version != (now.version if now else 0):
-                raise RequestError("somebody else has changed it meanwhile: look at it again", result=Result.AGAIN)
+                raise RequestError(
+                    "another command changed it in the meantime: check its state and try again", result=Result.AGAIN
+                )
             total += _size(change.name, change.text) - (_size(change.name, now.text) if now else 0)
         if total > max(TOTAL_BYTES_MAX, self._bytes):
-            raise InvalidParameters(f"the cluster keeps settings of {TOTAL_BYTES_MAX >> 20} MiB at most")
+            raise InvalidParameters(f"the settings of the cluster are limited to {TOTAL_BYTES_MAX >> 20} MiB")
         self._put([(change.subject, change.name, change.text) for change in changes])
 
     def _put(self, changes: Iterable[tuple[str, bytes, str | None]]) -> None:
@@ -244,7 +246,7 @@ class Settings:
                         await self._sections.submit(KNOWN, ctime=ctime, settings=some)
                     break
                 except SheepdogError as error:
-                    logger.info("settings of before are not known in the cluster yet: %s", error)
+                    logger.info("the stored settings have not reached the cluster yet: %s", error)
                     await anyio.sleep(RETRY_S)
         await self._save_later()
 
@@ -252,7 +254,7 @@ class Settings:
         try:
             await self._save()
         except SheepdogError as error:
-            logger.warning("the settings of the cluster cannot be written down: %s", error)
+            logger.warning("cannot store the settings of the cluster: %s", error)
 
     async def _save(self) -> None:
         """The file has what is set now. Who comes while it is being written shares the next time."""
@@ -297,7 +299,7 @@ def unpack_changes(value: Any) -> list[Change]:
             case [str(subject), bytes(name), str() | None as text, int() | None as version]:
                 found.append(Change(subject, name, text, version))
             case _:
-                raise ProtocolError(f"{one!r:.100} is no change of a setting")
+                raise ProtocolError(f"{one!r:.100} is not a valid change of a setting")
     return found
 
 
@@ -309,7 +311,7 @@ def _settings(value: Any) -> list[tuple[Key, Setting]]:
             case [[str(subject), bytes(name)], [int(version), str() | None as text]]:
                 found.append(((subject, name), Setting(version, text)))
             case _:
-                raise ProtocolError(f"{one!r:.100} is no setting")
+                raise ProtocolError(f"{one!r:.100} is not a valid setting")
     return found
 
 
@@ -336,5 +338,5 @@ def _unpack(data: bytes, ctime: int) -> list[tuple[Key, Setting]]:
         cluster, settings = cbor2.loads(data)
         return _settings(settings) if cluster == ctime else []
     except (cbor2.CBORDecodeError, ProtocolError, TypeError, ValueError) as error:
-        logger.error("the file of settings is damaged, those of the other sheep count: %s", error)
+        logger.error("the settings file is damaged, using the settings of the other sheep: %s", error)
         return []

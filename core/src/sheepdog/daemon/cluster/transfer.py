@@ -93,7 +93,7 @@ async def _fetch_from(peers: PeerCaller, nonce: int, node: NodeId) -> bytes | No
         try:
             response = await peers.call(node, request)
         except TransportError as error:
-            logger.debug("node=%s cannot hand over the state: %s", node.text, error)
+            logger.debug("node=%s cannot transfer the cluster state: %s", node.text, error)
             return None
         if response.result != Result.SUCCESS:
             return None

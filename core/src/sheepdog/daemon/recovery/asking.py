@@ -162,7 +162,7 @@ class Asker:
                     else:
                         incoming = receive()
                 elif found.rest <= offset:
-                    raise TransportError(f"node {node.text} tells nothing more of oid={key.oid:016x}")
+                    raise TransportError(f"node {node.text} sent no further data for oid={key.oid:016x}")
                 vouched = vouched and answer.vouched
                 pieces = [(at, data[: length - at]) for at, data in found.pieces if at < length]
                 if incoming is not None:
@@ -271,7 +271,7 @@ class Asker:
         :raises RequestError: OLD_NODE_VER, the epoch moved on.
         """
         if self._state.epoch != epoch:
-            raise RequestError("the epoch moved on", result=Result.OLD_NODE_VER)
+            raise RequestError("the epoch changed", result=Result.OLD_NODE_VER)
 
     async def _ask_own(self, key: ShardKey, older: int, length: int) -> Answer:
         reader = self._reader
@@ -312,7 +312,7 @@ class Asker:
         sums = sums_of(memoryview(response.body)) if summary else None
         if sums is not None and summary_of(sums) != summary:
             # It was written to meanwhile, is corrupt there, or was spoilt on its way: the source finds out which.
-            logger.info("oid=%016x from node=%s does not fit its checksums, asking again", key.oid, node.text)
+            logger.info("oid=%016x from node=%s does not match its checksums, retrying", key.oid, node.text)
             response, sums = await ask(flags=Flag.RECOVERY), None
         version, lossy, removed, doubted, busy, as_asked = _told(response)
         if busy:
@@ -320,7 +320,7 @@ class Asker:
         if response.result == Result.NO_OBJ:
             return Answer(None, version, lossy, removed)
         if response.result == Result.OLD_NODE_VER:
-            raise RequestError("the epoch moved on", result=Result.OLD_NODE_VER)
+            raise RequestError("the epoch changed", result=Result.OLD_NODE_VER)
         if response.result == Result.EIO:
             return Answer(None, LIVE, lossy, removed, corrupt=True)
         if response.result:
@@ -397,4 +397,4 @@ def _ignore(_: ShardCorrupt) -> None:
 
 def _gone(error: Exception | None, _: object) -> None:
     if error is not None:
-        logger.warning("what was not wanted may be left until the next start: %s", error)
+        logger.warning("unused transfer data may remain until the next start: %s", error)

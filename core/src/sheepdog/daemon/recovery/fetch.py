@@ -252,7 +252,7 @@ class Finder(Asker):
             if answer.corrupt:
                 found.corrupt = True
             elif answer.content is not None:
-                logger.warning("oid=%016x is taken from node=%s, epoch=%d", oid, source.text, answer.version)
+                logger.warning("took oid=%016x from node=%s, epoch=%d", oid, source.text, answer.version)
                 found.parts[index] = answer.content
                 found.vouched = answer.vouched
                 found.version = answer.version

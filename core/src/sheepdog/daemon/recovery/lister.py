@@ -116,7 +116,7 @@ class Lister:
             elif result:
                 asked += 1
                 if asked % 20 == 0:
-                    logger.warning("node=%s does not give its object list: result=0x%02x", node.text, result)
+                    logger.warning("node=%s did not return its object list: result=0x%02x", node.text, result)
                 await anyio.sleep(LIST_RETRY_S)
             else:
                 found.pages.append(bytes(response.body))

@@ -234,7 +234,7 @@ class Missing:
         if not found.doubtful:
             return Result.NO_OBJ
         if key not in self.in_vain:
-            why = "what is left of it is corrupt" if found.corrupt else "the nodes that may have it are absent"
+            why = "its remaining data is corrupt" if found.corrupt else "the nodes that may have it are absent"
             logger.warning("cannot recover oid=%016x: %s", key.oid, why)
         self.in_vain[key] = None
         return Result.EIO

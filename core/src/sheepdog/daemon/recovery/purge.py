@@ -64,9 +64,9 @@ class Purger:
                 if lacking is None or not await self._wanted.in_use(oid):
                     continue
             except SheepdogError as error:
-                logger.info("what was set aside is kept: %s", error)
+                logger.info("keeping the stale objects: %s", error)
                 return
-            logger.info("what was set aside is kept: node=%s does not have oid=%016x", lacking.text, oid)
+            logger.info("keeping the stale objects: node=%s does not have oid=%016x", lacking.text, oid)
             return
         await self.purge(generation)
 
@@ -83,7 +83,7 @@ class Purger:
             except SheepdogError as error:
                 logger.info("oid=%016x is kept: %s", oid, error)
         if dropped:
-            logger.info("%d versions that nobody needs made room", dropped)
+            logger.info("freed space by removing unneeded stale objects: %d", dropped)
         return dropped > 0
 
     async def _lacking(self, oid: int) -> NodeId | None:

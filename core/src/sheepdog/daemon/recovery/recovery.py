@@ -51,6 +51,7 @@ from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import vid_of
 from sheepdog.model.moves import moves
 from sheepdog.model.node import NodeId
+from sheepdog.model.plural import plural
 from sheepdog.model.ring import Ring
 from sheepdog.wire.results import Result
 
@@ -232,7 +233,7 @@ class Recovery:
                 marked = self.standing.notes.recall()
                 self.standing.unsettled.be_cautious(marked)
                 if marked:
-                    logger.info("%d objects may differ between their holders", len(marked))
+                    logger.info("objects whose replicas may differ: %d", len(marked))
 
     async def retire_all(self, epoch: int) -> None:
         """Every live shard is in the stale area of ``epoch``, but for inodes of deleted volumes."""
@@ -248,7 +249,7 @@ class Recovery:
                 except StoreDeviceError as error:
                     await self._keep.disk_failed(error)
                 except SheepdogError as error:
-                    logger.warning("setting aside has to be tried again: %s", error)
+                    logger.warning("cannot mark objects stale, will retry: %s", error)
                     await anyio.sleep(RETRY_S)
 
     async def _surely_valid(self, epoch: int) -> int:
@@ -347,7 +348,7 @@ class Recovery:
         disks = list(self._store().weights()) if self._shards is not None else []
         gone = sorted(set(progress.disks).difference(disks))
         if gone:
-            logger.warning("disks that were in use are not there any more: %s", ", ".join(gone))
+            logger.warning("disks that were in use are missing: %s", ", ".join(gone))
             progress.lossy = self._state.epoch
         if disks != progress.disks:
             progress.disks = disks
@@ -428,7 +429,7 @@ class Recovery:
         except StoreDeviceError as error:
             await self._keep.disk_failed(error)
         except SheepdogError as error:
-            logger.warning("recovery has to try again: %s", error)
+            logger.warning("recovery will retry: %s", error)
             await anyio.sleep(RETRY_S)
         return False
 
@@ -481,7 +482,7 @@ class Recovery:
         self._total = len(self.missing.todo)
         self._held = overfull
         self._phase = RECOVERING
-        logger.info("recovery for epoch %d: %d objects to recover", epoch, self._total)
+        logger.info("recovery for epoch %d: %s to recover", epoch, plural(self._total, "object"))
         return True
 
     def _sources(self, old_ring: Ring) -> tuple[set[NodeId] | None, set[NodeId]]:
@@ -509,7 +510,7 @@ class Recovery:
             if self.missing.no_room and self._purger is not None and await self._purger.make_room():
                 continue
             if self.missing.no_room:
-                logger.warning("no space for %d objects that belong here, trying again", len(self.missing.no_room))
+                logger.warning("no space to recover objects, retrying; objects left: %d", len(self.missing.no_room))
             # What is left: some holder does not answer at the moment, or it is to be waited for space.
             until = self._clock.monotonic() + (ROOM_RETRY_S if self.missing.no_room else RETRY_S)
             while self.missing.todo and not self._halted() and self._clock.monotonic() < until:
@@ -539,7 +540,7 @@ class Recovery:
         epoch = self._state.epoch
         again = self.standing.progress.gathered == epoch
         if self.missing.in_vain:
-            logger.warning("%d objects are missing; what was set aside is kept", len(self.missing.in_vain))
+            logger.warning("keeping the stale objects; objects missing: %d", len(self.missing.in_vain))
         elif not await self._settled():
             return True
         else:

@@ -92,7 +92,7 @@ class Mender:
         except StoreDeviceError as error:
             self._shards.disk_failed(error)
         except SheepdogError as error:
-            logger.warning("oid=%016x cannot be settled now: %s", oid, error)
+            logger.warning("oid=%016x cannot be resynced now: %s", oid, error)
             result = error.result
         finally:
             with self._outbox:
@@ -205,10 +205,10 @@ class Mender:
         for node in sources:
             answer = await self._finder.ask(node, key, placement, self._state.epoch)
             if answer.content is not None:
-                logger.info("oid=%016x: our copy is replaced by that of node=%s", key.oid, node.text)
+                logger.info("oid=%016x: replacing the local replica with that of node=%s", key.oid, node.text)
                 size = max(placement.object_bytes, len(answer.content))
                 return await self._keep.store(key, answer.content, size, replace=True)
-        logger.error("oid=%016x: no good copy is left", key.oid)
+        logger.error("oid=%016x: no intact replica is left", key.oid)
         return Result.EIO
 
     async def push_copy(
@@ -227,7 +227,7 @@ class Mender:
             if result:
                 return result
             opcode = Op.WRITE_PEER
-        logger.info("oid=%016x was settled: copy to node=%s", key.oid, node.text)
+        logger.info("oid=%016x was resynced: copied to node=%s", key.oid, node.text)
         return 0
 
     async def _change(
@@ -269,7 +269,7 @@ class Mender:
                     self._standing.unsettled.settled(oid)
                     return Result.NO_OBJ
                 logger.warning(
-                    "oid=%016x cannot be rebuilt: %d strips are there, %d needed", oid, len(found.parts), need
+                    "oid=%016x cannot be rebuilt: shards available: %d, needed: %d", oid, len(found.parts), need
                 )
                 return Result.EIO
             if not await self._wanted.again(oid, found.version):
@@ -337,7 +337,7 @@ class Mender:
         key = ShardKey(oid, index)
         node = placement.holders[index]
         size = max(placement.shard_bytes, len(strip))
-        logger.debug("oid=%016x: strip %d to node=%s", oid, index, node.text)
+        logger.debug("oid=%016x: sending shard %d to node=%s", oid, index, node.text)
         if node == self._state.me.id:
             if placement.ring is not self._state.ring:
                 return Result.OLD_NODE_VER

@@ -97,7 +97,7 @@ class Sweeper:
                 except StoreDeviceError as error:
                     self._shards.disk_failed(error)
                 except SheepdogError as error:
-                    logger.warning("what deleted volumes left cannot be looked for: %s", error)
+                    logger.warning("cannot search for orphaned objects of deleted volumes: %s", error)
         finally:
             self._running = False
 
@@ -132,16 +132,16 @@ class Sweeper:
             try:
                 if await self._wiped(vid):
                     continue
-                logger.warning("vid=%x is deleted, but some copy of its inode is not wiped; its objects stay", vid)
+                logger.warning("vid=%x is deleted, but a replica of its inode is not wiped; keeping its objects", vid)
             except SheepdogError as error:
-                logger.info("what vid=%x left stays for now: %s", vid, error)
+                logger.info("keeping the orphaned objects of vid=%x for now: %s", vid, error)
             del candidates[vid]
         await self._leave_named(candidates)
         count = 0
         for oid in sorted(oid for oids in candidates.values() for oid in oids):
             count += await self._remove(oid, epoch)
         if count:
-            logger.info("%d objects of deleted volumes were left over, and are removed", count)
+            logger.info("removing orphaned objects of deleted volumes: %d", count)
         return count
 
     def _deleted(self, vid: int) -> bool:
@@ -175,7 +175,7 @@ class Sweeper:
             try:
                 maps = await self._maps(heir, max(_index(oid) for vid in vids for oid in candidates[vid] or (0,)))
             except SheepdogError as error:
-                logger.info("what the ancestors of vid=%x left stays for now: %s", heir, error)
+                logger.info("keeping the orphaned objects of the ancestors of vid=%x for now: %s", heir, error)
                 for vid in vids:
                     candidates[vid] = set()
                 continue
@@ -228,7 +228,9 @@ class Sweeper:
             if not response.result:
                 found.append(response.body)
             elif response.result != Result.NO_OBJ:
-                raise RequestError(f"node={node.text} does not give its copy of oid={oid:016x}", result=response.result)
+                raise RequestError(
+                    f"node={node.text} did not return its replica of oid={oid:016x}", result=response.result
+                )
         return found
 
 

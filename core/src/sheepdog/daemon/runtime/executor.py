@@ -87,7 +87,7 @@ class ThreadExecutor:
             self._put(None)
         if scope.cancelled_caught:
             # Daemon threads: work that hangs in a dead disk cannot keep the process from ending.
-            logger.warning("%d pieces of work did not end within %.0f s", self._outstanding, CLEANUP_S)
+            logger.warning("worker tasks still running: %d, after waiting %.0f s", self._outstanding, CLEANUP_S)
             return
         for thread in self._threads:
             thread.join()

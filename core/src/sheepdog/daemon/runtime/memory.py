@@ -31,7 +31,7 @@ def keep_freed() -> None:
     try:
         mallopt = ctypes.CDLL(None).mallopt
     except (OSError, AttributeError):
-        logger.debug("this C library keeps no memory on request")
+        logger.debug("this C library cannot be told to retain freed memory")
         return
     mallopt(_MMAP_THRESHOLD, LARGE_BYTES)
     mallopt(_TRIM_THRESHOLD, KEPT_BYTES)

@@ -116,7 +116,7 @@ class Repairs:
 
     async def _repair(self, oid: int, placement: Placement, at: int) -> Response:
         if not placement.identical:
-            raise InvalidParameters(f"oid={oid:016x} is stored in strips, which are rebuilt, not copied")
+            raise InvalidParameters(f"oid={oid:016x} is erasure coded: its shards are rebuilt, not copied")
         target = placement.holders[at]
         async with self._alone(oid, placement):
             looks = await self._looks(oid, placement)
@@ -124,7 +124,7 @@ class Repairs:
                 return Response(Result.NO_OBJ)
             best = best_of(looks, by_majority=True)
             if best is None:
-                raise RequestError(f"no majority among the copies of oid={oid:016x}", result=Result.EIO)
+                raise RequestError(f"no majority among the replicas of oid={oid:016x}", result=Result.EIO)
             if looks[target].digest == best and looks[target].verdict in (Verdict.RIGHT, Verdict.UNKNOWN):
                 return Response(variant=bytes([REPAIR_NEEDLESS]))
             await self._copy_best(oid, placement, looks, best, target)
@@ -141,7 +141,7 @@ class Repairs:
         if placement.here:
             return await self._compare(oid, placement)
         if placement.primary is None:
-            raise RequestError(f"nobody stores oid={oid:016x}", result=Result.HALT)
+            raise RequestError(f"no node stores oid={oid:016x}", result=Result.HALT)
         response = await self._ask_primary(COMPARE, oid, placement)
         if response.result:
             raise RequestError(f"oid={oid:016x} cannot be compared now", result=response.result)
@@ -167,7 +167,7 @@ class Repairs:
                 if all(look.verdict is Verdict.MISSING for look in looks.values()):
                     return Outcome()
                 if oid in self._primary.unsettled.oids:
-                    raise RequestError(f"oid={oid:016x} is being settled", result=Result.NETWORK_ERROR)
+                    raise RequestError(f"oid={oid:016x} is being resynced", result=Result.NETWORK_ERROR)
                 damaged = [look for look in looks.values() if look.verdict is Verdict.CORRUPT]
                 return Outcome(len(damaged), 0, True)
             damaged_at = [
@@ -292,7 +292,7 @@ class Repairs:
         found = await self._recovery.finder.ask(source, key, placement, self._state.epoch)
         content = found.content
         if content is None or hashlib.sha1(content, usedforsecurity=False).digest() != digest:
-            raise TransportError(f"oid={oid:016x} is not on node {source.text} any more as it was compared")
+            raise TransportError(f"oid={oid:016x} has changed on node {source.text} since it was compared")
         if target == self._state.me.id:
             result = await self._recovery.store_shard(
                 key, content, max(placement.object_bytes, len(content)), replace=True
@@ -334,14 +334,14 @@ class Repairs:
             )
             if wrong is None:
                 if oid in self._primary.unsettled.oids:
-                    raise RequestError(f"oid={oid:016x} is being settled", result=Result.NETWORK_ERROR)
+                    raise RequestError(f"oid={oid:016x} is being resynced", result=Result.NETWORK_ERROR)
                 corrupt = sum(look.verdict is Verdict.CORRUPT for look in looks.values())
                 return Outcome(corrupt, 0, True)
             for index, strip in wrong.items():
                 result = await mender.push_strip(oid, index, strip, placement)
                 if result:
-                    raise RequestError(f"strip {index} of oid={oid:016x} cannot be repaired", result=result)
-                logger.info("oid=%016x: strip %d was repaired on node=%s", oid, index, placement.holders[index].text)
+                    raise RequestError(f"shard {index} of oid={oid:016x} cannot be repaired", result=result)
+                logger.info("oid=%016x: shard %d was repaired on node=%s", oid, index, placement.holders[index].text)
             for index, node in enumerate(placement.holders):
                 if looks[node].verdict is Verdict.UNKNOWN and index not in wrong:
                     await self._accept(node, ShardKey(oid, index), placement, looks[node].digest)
@@ -372,7 +372,7 @@ class Repairs:
         try:
             await entered.wait()
             if placement.ring is not self._state.ring:
-                raise RequestError("the epoch moved on", result=Result.OLD_NODE_VER)
+                raise RequestError("the epoch changed", result=Result.OLD_NODE_VER)
             yield
         finally:
             left = True

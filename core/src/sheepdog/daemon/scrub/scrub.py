@@ -37,6 +37,7 @@ from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, SheepdogError, StoreDeviceError
 from sheepdog.model.clusterinfo import ClusterStatus
+from sheepdog.model.plural import plural
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result
 
@@ -269,7 +270,7 @@ class Scrubber:
             self._shards.disk_failed(error)
             return
         self._unknown = len(unknown)
-        logger.info("scrub: %d objects have no checksums", len(unknown))
+        logger.info("scrub: objects without checksums: %d", len(unknown))
         for done, key in enumerate(unknown):
             self._unknown = len(unknown) - done
             await self._calm()
@@ -279,7 +280,7 @@ class Scrubber:
                 await self._look_at(key, ScrubState())
         self._unknown = 0
         if unknown:
-            logger.info("scrub: what had no checksums was compared")
+            logger.info("scrub: compared the objects that had no checksums")
 
     async def _calm(self) -> None:
         while self._running or self._waits():
@@ -301,7 +302,7 @@ class Scrubber:
             )
         self._running = True
         self._debt_s = 0.0
-        logger.info("scrub: %s", "going on" if state.objects else "started")
+        logger.info("scrub: %s", "resuming" if state.objects else "started")
         try:
             ended = await self._go_through(state)
         finally:
@@ -312,11 +313,11 @@ class Scrubber:
             state.finished = max(now, state.started)
             state.cursor = [0, 0]
             logger.info(
-                "scrub: done, %d objects, %d bytes, %d found corrupt or different, %d repaired, %d unrepairable",
-                state.objects, state.bytes, state.found, state.repaired, len(state.unrepairable),
+                "scrub: done, %s, %d bytes, %d found corrupt or different, %d repaired, %d unrepairable",
+                plural(state.objects, "object"), state.bytes, state.found, state.repaired, len(state.unrepairable),
             )  # fmt: skip
         else:
-            logger.info("scrub: stopped after %d objects", state.objects)
+            logger.info("scrub: stopped after %s", plural(state.objects, "object"))
         self._due = now + self._config.interval_s
         await self._executor.run(self._notes.save)
 
@@ -387,14 +388,14 @@ class Scrubber:
             self._shards.disk_failed(error)
             return
         except SheepdogError as error:
-            logger.warning("scrub: oid=%016x is left out: %s", key.oid, error)
+            logger.warning("scrub: skipping oid=%016x: %s", key.oid, error)
             return
         if complete:
             self._unlist(key)
             return
         state.bytes += unknown
         await self._pace(size * len(placement.holders))  # all of them read it
-        await self._compare(key, "some of it has no checksum, and it differs from the other holders'")
+        await self._compare(key, "part of it has no checksum, and it differs from the other replicas")
 
     async def _pace(self, count: int) -> None:
         for _ in range(BUSY_MAX):
@@ -438,7 +439,7 @@ class Scrubber:
             self._shards.disk_failed(error)
             return False
         except SheepdogError as error:
-            logger.info("scrub: oid=%016x has to wait: %s", key.oid, error)
+            logger.info("scrub: oid=%016x is deferred: %s", key.oid, error)
             return False
         state = self._notes.state
         if key not in self._queue:
@@ -448,7 +449,7 @@ class Scrubber:
             state.repaired += 1
         if outcome.undecided:
             if self._listed(key) is None:
-                logger.error("oid=%016x cannot be repaired: no good copy is known (%s)", key.oid, reason)
+                logger.error("oid=%016x cannot be repaired: no intact replica is known (%s)", key.oid, reason)
                 if len(state.unrepairable) < LIST_MAX:
                     state.unrepairable.append([key.oid, key.index, reason])
         else:

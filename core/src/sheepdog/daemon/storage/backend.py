@@ -138,7 +138,7 @@ class LocalBackend:
             try:
                 store.remove_disk(path)
             except StoreError as failure:
-                logger.error("disk %s cannot be taken out: %s", path, failure)
+                logger.error("disk %s cannot be removed: %s", path, failure)
             else:
                 self._paths.remove(path)
                 self.failed[path] = str(error)

@@ -121,7 +121,7 @@ class CheckedReads(StoreWrapper):
             if self._certain(key, state, changes):
                 raise ShardCorrupt(key.oid, key.index, reason)
             self._closed.wait(_PAUSE_S)
-        raise StoreBusy(f"oid={key.oid:016x} changes all the time")
+        raise StoreBusy(f"oid={key.oid:016x} keeps changing")
 
     def unread(self, key: ShardKey, offset: int, length: int) -> tuple[FileRange, int] | None:
         """What ``read_into`` would give, for somebody else to compare, and the summary of its checksums.

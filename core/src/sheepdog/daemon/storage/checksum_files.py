@@ -105,7 +105,7 @@ class ChecksumFiles:
         try:
             os.makedirs(os.path.join(self._root, ASIDE), 0o770, exist_ok=True)
         except OSError as error:
-            raise ConfigError(f"cannot make {self._root}: {error.strerror}") from error
+            raise ConfigError(f"cannot create {self._root}: {error.strerror}") from error
         self.generation = 0
         self._former_generation = 0  # of the files that a sheep of 0.1.0 left
         self._next: list[int] = []  # identity of a config file that is about to get its name
@@ -129,12 +129,12 @@ class ChecksumFiles:
         elif not state["durable"] and state["boot"] != self._boot_id:
             reason = "the machine went down while the sheep ran without flushing (-n)"
         elif not state["durable"] and self.durable:
-            reason = "the sheep ran without flushing (-n) so far"
+            reason = "the sheep previously ran without flushing (-n)"
         elif found not in ours:
-            reason = "the base directory was used by something else since"
+            reason = "another program has used the base directory since"
         if state is None or reason:
             if state is not None:
-                logger.info("checksums are made anew: %s", reason)
+                logger.info("recomputing the checksums: %s", reason)
             self.generation = self._former_generation = secrets.randbits(63)
         else:
             self._former_generation = state["generation"]

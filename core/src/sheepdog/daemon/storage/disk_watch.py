@@ -74,7 +74,7 @@ class DiskWatch:
             hanging = ", ".join(sorted(self._asked))
             leave(f"no answer from {hanging} for {self._limit_s:.0f} s", self.answered)
             await self.answered()
-            logger.warning("%s answers again", hanging)
+            logger.warning("%s responds again", hanging)
 
     def _ask(self) -> None:
         for directory in self._directories():

@@ -335,7 +335,9 @@ class Journal:
                 buffers += (before, data, behind)
                 length += len(entry)
         if left_out:
-            logger.warning("journal: %d changes of strips under way could not be taken back after a crash", left_out)
+            logger.warning(
+                "journal: shard writes in progress that could not be rolled back after a crash: %d", left_out
+            )
         if buffers:
             file.append(buffers, length)
 
@@ -397,7 +399,7 @@ class Journal:
 
     def _fail(self, error: OSError, batch: Iterable[JournalEntry]) -> None:
         """No journal any more: everything is flushed, and nothing of it can be replayed over what comes."""
-        logger.error("journal: %s; going on without a journal", error)
+        logger.error("journal: %s; continuing without a journal", error)
         with self._lock:
             self._unsafe = {key for file in self._files for key in file.keys}
             self._pending[:0] = batch
@@ -481,7 +483,7 @@ class Journal:
         try:
             self.empty()
         except StoreError as error:
-            logger.error("journal: %s; its files are left to the next start", error)
+            logger.error("journal: %s; keeping its files until the next start", error)
             self.close(remove=False)
         else:
             self.close(remove=True)

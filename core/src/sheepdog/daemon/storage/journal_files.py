@@ -34,6 +34,7 @@ from sheepdog.errors import (
 from sheepdog.model.ids import inode_oid, is_sparse, object_bytes, vid_of
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.journal_entry import REPLICA, UNIT_BYTES, JournalEntry, JournalKind, PlacedEntry, scan
+from sheepdog.model.plural import plural
 
 logger = logging.getLogger(__name__)
 
@@ -269,8 +270,8 @@ def replay(
         return _replay_entries(entries, store, block_size_shift, left)
     except (struct.error, InvalidParameters, ProtocolError) as error:
         raise ConfigError(
-            f"the journal in {directory} has an entry that makes no sense ({error}); to give up what was written last, "
-            "remove the files journal_file* and strip_log*"
+            f"the journal in {directory} has an invalid entry ({error}); to discard the most recent writes, remove "
+            "the files journal_file* and strip_log*"
         ) from error
 
 
@@ -358,7 +359,7 @@ class _Replay:
                 continue
             except StoreFull as error:
                 raise ConfigError(
-                    f"no space to replay the journal ({error}); free some, or start with -j ...,skip to give it up"
+                    f"no space to replay the journal ({error}); free some, or start with -j ...,skip to discard it"
                 ) from error
             except StoreDeviceError as error:
                 self._refuse_if_last(error)
@@ -367,7 +368,7 @@ class _Replay:
             touched[key] = None
             applied += 1
         self._flush(list(touched))
-        logger.info("journal: replayed %d of %d entries", applied, len(entries))
+        logger.info("journal: replayed %d of %s", applied, plural(len(entries), "entry"))
         return applied
 
     def _exchange(self, exchanges: Sequence[Staged], kept: Iterable[tuple[ShardKey, int]]) -> list[ShardKey]:
@@ -381,8 +382,8 @@ class _Replay:
         """:raises ConfigError: there is one disk, and only the journal has what it should have."""
         if len(self._store.weights()) == 1:
             raise ConfigError(
-                f"cannot replay the journal: {error}\ncheck the file system of the disk and start again; "
-                "to give up what was written last, remove the files journal_file* and strip_log*"
+                f"cannot replay the journal: {error}\ncheck the file system of the disk and start again; to discard "
+                "the most recent writes, remove the files journal_file* and strip_log*"
             ) from error
 
     def _flush(self, keys: list[ShardKey]) -> None:

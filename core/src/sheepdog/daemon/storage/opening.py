@@ -51,7 +51,7 @@ class LocalStores:
         :param started_ns: since 1970. Object files that changed before without our doing lose their checksums.
         :raises ConfigError: the disks cannot be used, or what was left cannot be read.
         """
-        logger.debug("checksums of many blocks are made %s", "in C" if IN_C else "by xxhash")
+        logger.debug("checksums of multiple blocks are computed %s", "in C" if IN_C else "by xxhash")
         by_disk = config.vnode_mode is VnodeMode.DISK
         self._small_writes = small_writes = SmallWriteLog(config.base, synced=not config.nosync)
         self._disks = disks = usable_disks(config.disks, config.base)
@@ -141,6 +141,6 @@ def start_journal(
             if leaving is not None:
                 leaving(left)
                 leaving = None
-            logger.warning("removing %s, which a former run with a journal left", path)
+            logger.warning("removing %s, left by an earlier run with a journal", path)
             os.unlink(path)
     return None

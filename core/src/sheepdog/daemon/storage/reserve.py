@@ -95,7 +95,7 @@ class NoteFile:
         except OSError as error:
             if error.errno not in FULL:
                 os.close(self._fd)
-                raise ConfigError(f"cannot make room for {path}: {error.strerror}") from error
+                raise ConfigError(f"cannot allocate space for {path}: {error.strerror}") from error
             logger.warning("there is no space for all of %s", path)
 
     def read(self, offset: int, length: int) -> bytes:

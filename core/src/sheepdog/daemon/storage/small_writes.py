@@ -89,7 +89,7 @@ class SmallWriteLog:
         for path in file_paths(self._directory, SMALL_WRITES):
             if os.path.exists(path):
                 os.rename(path, f"{path}.unused")
-                logger.warning("something else has used %s since %s was written, it is %s.unused now",
+                logger.warning("another program has used %s since %s was written; renamed it to %s.unused",
                                self._directory, path, path)  # fmt: skip
 
     def remove(self) -> None:
@@ -130,7 +130,7 @@ class SmallWriteLog:
                 try:
                     self._made = self._make()
                 except ConfigError as error:
-                    logger.error("%s; no log: changes of strips cannot be taken back after a crash", error)
+                    logger.error("%s; without a log, shard writes cannot be rolled back after a crash", error)
                     self._given_up = True
             return self._made
 

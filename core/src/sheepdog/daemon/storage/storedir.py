@@ -36,7 +36,7 @@ VNODE_STRATEGY_DIFFERS = "Designation of before a restart and a vnodes option is
 DISK_MODE_DIFFERS = "This sheep can't run because exists data format mismatch"
 CREATE_CLUSTER_FAILED = "failed to create sheepdog cluster"
 UPGRADE_HINT = "use '-u' option to upgrade sheep store"
-UPGRADE_OFF_LINE = "a sheep converts no layout itself; for files of older releases there is 'dog upgrade'"
+UPGRADE_OFF_LINE = "sheep does not convert store layouts; use 'dog upgrade' for files of older releases"
 
 _TEMPORARY = ".tmp"
 _NODE_CONFIG_BYTES = 16
@@ -379,7 +379,9 @@ def check_config(config: DiskConfig, *, fixed_vnodes: bool, gateway: bool, mode:
     used = mode_of_flags(config.flags)
     if used is not mode:
         how = "with" if used is VnodeMode.DISK else "without"
-        raise ConfigError(f"{DISK_MODE_DIFFERS}\nthe store was formatted {how} --disk-vnodes, start the sheep so, too")
+        raise ConfigError(
+            f"{DISK_MODE_DIFFERS}\nthe store was formatted {how} --disk-vnodes; start the sheep the same way"
+        )
     if not gateway and bool(config.flags & ClusterFlag.AUTO_VNODES) == fixed_vnodes:
         raise ConfigError(VNODE_STRATEGY_DIFFERS)
 

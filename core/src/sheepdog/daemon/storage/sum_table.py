@@ -127,7 +127,7 @@ class SumTable:
         modified_ns = self.modified_ns(key, epoch)
         if not modified_ns or modified_ns == found.modified_ns or modified_ns >= self._files.started_ns:
             return found
-        logger.info("oid=%016x was changed while no sheep ran: its checksums are void", key.oid)
+        logger.info("oid=%016x was changed while the sheep was stopped: discarding its checksums", key.oid)
         self._files.drop(key, epoch)
         return None
 
@@ -226,7 +226,7 @@ class SumTable:
         try:
             self._rest_all(list(self._changed.items()))
         except StoreError as error:
-            logger.warning("what changed last could not be flushed: %s", error)
+            logger.warning("the most recent changes could not be flushed: %s", error)
             self.keep(list(self._changed.items()))
 
     def _rest_all(self, shards: Iterable[tuple[ShardKey, KnownSums]]) -> None:

@@ -490,9 +490,9 @@ class BlockDevice:
             except SheepdogError as error:
                 outdated = generation != self.generation or not self.serving()
                 if not retries.allow(error.result, self.now(), outdated=outdated, mapped=True):
-                    logger.warning("cannot read volume %s again: %s", self.label, error)
+                    logger.warning("cannot reload volume %s: %s", self.label, error)
                     return error
-                logger.debug("volume %s: trying again: %s", self.label, error)
+                logger.debug("volume %s: retrying: %s", self.label, error)
             await anyio.sleep(max(RETRY_S, retries.pause_s))
         return self.ended
 
@@ -615,7 +615,7 @@ class BlockDevice:
         finally:
             self._touched = None
         if vid != self.vid:
-            logger.info("volume %s goes on as vid=%x after vid=%x became a snapshot", self.label, vid, self.vid)
+            logger.info("volume %s continues as vid=%x after vid=%x became a snapshot", self.label, vid, self.vid)
         self._adopt(header, map_)
         if not self._releasing:
             self.exact = int(self.snapshot) or (lease if lease == self._control.map_lease(vid) else 0)

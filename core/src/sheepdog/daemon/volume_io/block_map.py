@@ -225,7 +225,7 @@ async def _read_node(io: ObjectIO, oid: int, offset: int, *, root: bool) -> Buff
     depth, count = int.from_bytes(head[2:4], "little"), int.from_bytes(head[4:8], "little")
     length = count * (16 if root and depth == INNER_DEPTH else 8)
     if length > 4 * MiB - _HEAD_BYTES:
-        raise ProtocolError(f"oid={oid:016x} is no B-tree node: {count} entries")
+        raise ProtocolError(f"oid={oid:016x} is not a B-tree node: {count} entries")
     return head + bytes(await read_object(io, oid, offset + _HEAD_BYTES, length)) if length else head
 
 

@@ -90,7 +90,7 @@ class PlainVolumes:
                 try:
                     seen[key] = await self._read(vdi.header, vdi.first, many=True)
                 except SheepdogError as error:
-                    logger.debug("the beginning of vid=%x: %s", vdi.vid, error)
+                    logger.debug("cannot read the start of vid=%x: %s", vdi.vid, error)
 
         async with anyio.create_task_group() as tasks:
             for _ in range(min(LOOKS_MAX, len(vdis))):
@@ -206,8 +206,8 @@ class PlainVolumes:
             if volume.read_only:
                 return None  # so that an operator can save what is left
             raise StoreError(
-                f"the beginning of volume {name} cannot be read, and may say that it is encrypted: "
-                f"it opens for reading only ({error})"
+                f"cannot read the start of volume {name} to see whether it is encrypted, so it can be opened only "
+                f"for reading ({error})"
             ) from error
         try:
             return await self._classify(volume.info.vid, begin, writable=not volume.read_only)

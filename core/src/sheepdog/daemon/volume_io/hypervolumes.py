@@ -61,7 +61,7 @@ class GatewayHypervolumes:
         device = opened.shared.device
         if not device.header.is_hypervolume:
             await opened.aclose()
-            raise InvalidParameters(f"volume {name} is no hypervolume")
+            raise InvalidParameters(f"volume {name} is not a hypervolume")
         return OpenHypervolume(opened, device, self._io)
 
 

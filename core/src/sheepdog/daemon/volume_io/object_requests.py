@@ -363,7 +363,7 @@ class Free(Part):
 
     def _freed(self, result: int) -> None:
         if result and result != Result.NO_OBJ:
-            logger.warning("oid=%06x%08x is left behind: result=0x%02x", self.vid, self.index, result)
+            logger.warning("oid=%06x%08x could not be removed: result=0x%02x", self.vid, self.index, result)
         self.device.release(self.index)
         self.done(None, None)
 

@@ -108,7 +108,7 @@ class GatewayVolumes(VolumeListener):
     ) -> OpenVolume:
         encoded = encode_name(name)
         if not encoded:
-            raise VdiNotFound("a VDI has a name")
+            raise VdiNotFound("a VDI needs a name")
         encoded = self._control.present_name(encoded)
         vid = 0
         key: bytes | int = encoded
@@ -144,7 +144,7 @@ class GatewayVolumes(VolumeListener):
             volume.opened()
             if not (read_only or opened.device.locked or opened.claimed):
                 opened.claimed = True
-                logger.info("volume %s is opened while somebody else has its lock", name)
+                logger.info("opening volume %s while another client holds its lock", name)
                 self.spawn(self._claim, opened)
             return volume
 
@@ -230,7 +230,7 @@ class GatewayVolumes(VolumeListener):
                     await anyio.sleep(LOCK_RETRY_S)
             error = opened.device.ended
             if patience.cancelled_caught:
-                error = VdiLocked(f"volume {decode_name(opened.name)} is locked by somebody else")
+                error = VdiLocked(f"volume {decode_name(opened.name)} is locked by another client")
         finally:
             then(error)
 
@@ -312,7 +312,7 @@ class GatewayVolumes(VolumeListener):
         try:
             await device.refresh()
         except SheepdogError as error:
-            logger.warning("cannot read volume %s again: %s", device.label, error)
+            logger.warning("cannot reload volume %s: %s", device.label, error)
 
     @property
     def longest_wait_s(self) -> float:

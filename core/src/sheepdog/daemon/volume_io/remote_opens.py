@@ -88,7 +88,7 @@ class RemoteOpens:
             volume = await volumes.open(name, snapshot=snapshot, read_only=read_only, user=user)
             if volume.info.encrypted and not _is_private(connection.channel):
                 await _close(volume)
-                raise KeyMissing(f"volume {name} is encrypted, and shown on this host and over TLS alone")
+                raise KeyMissing(f"volume {name} is encrypted, and is served only on this host or over TLS")
         except Exception as error:
             self._answer(connection, request)(error, None)
             return
@@ -137,7 +137,7 @@ async def _close(volume: Volume) -> None:
 def _names(body: Buffer) -> tuple[str, str, str]:
     """:raises InvalidParameters: they are not there."""
     if len(body) < 3 * FIELD_BYTES:
-        raise InvalidParameters("no volume is named")
+        raise InvalidParameters("no volume was specified")
     name, tag, user = (
         bytes(body[at : at + FIELD_BYTES]).partition(b"\0")[0].decode("utf-8", "surrogateescape")
         for at in range(0, 3 * FIELD_BYTES, FIELD_BYTES)

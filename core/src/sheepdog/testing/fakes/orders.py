@@ -114,7 +114,7 @@ class MemoryOrders(Orders):
 
     def _check_free(self, info: VolumeInfo, vid: int, force: bool) -> None:
         if vid not in (0, info.vid):
-            raise RequestError("it has changed meanwhile: look at it again")
+            raise RequestError("it was changed in the meantime: check its state and try again")
         users = self._volumes.users(info.vid)
         if users and not force:
             raise VdiLocked(f"it is in use by {', '.join(users)}")

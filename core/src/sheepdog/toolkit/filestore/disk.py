@@ -320,7 +320,7 @@ def left_by_another(path: str, layout: Layout) -> str | None:
                 elif "" not in known and _is_object(entry.name):
                     return entry.name
     except OSError as error:  # taking the disk into use will tell
-        logger.debug("looking at %s: %s", path, error)
+        logger.debug("cannot inspect %s: %s", path, error)
     return None
 
 
@@ -329,9 +329,8 @@ def refuse_another_layout(path: str, layout: Layout) -> None:
     found = left_by_another(path, layout)
     if found is not None:
         raise ConfigError(
-            f"{path} has objects in the places of another store, for example {found}\n"
-            "start the sheep with the store that they were written by, or convert them: "
-            "dog upgrade store-convert PATH STORE"
+            f"{path} has objects in the layout of another store, for example {found}\nstart the sheep with the store "
+            "that wrote them, or convert them: dog upgrade store-convert PATH STORE"
         )
 
 

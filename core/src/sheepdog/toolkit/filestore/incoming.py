@@ -137,5 +137,5 @@ class IncomingFile(Incoming):
     def _trouble(self, error: OSError) -> StoreError:
         if isinstance(error, FileNotFoundError):
             self._disk.check()
-            return StoreBusy(f"{os.path.basename(self._temporary)} was removed before it was whole")
+            return StoreBusy(f"{os.path.basename(self._temporary)} was removed before it was complete")
         return self._disk.trouble(error, f"writing {os.path.basename(self._temporary)}")

@@ -93,7 +93,7 @@ def _place(paths: Paths, key: ShardKey, epoch: int) -> tuple[str, Disk]:
             return path, disk
     for disk in paths.disks:
         disk.check()
-    raise ObjectNotFound(f"no version of {file_name(key)} was set aside at epoch {epoch}")
+    raise ObjectNotFound(f"{file_name(key)} has no stale version of epoch {epoch}")
 
 
 def _path(disk: Disk, key: ShardKey, epoch: int) -> str:

@@ -108,11 +108,11 @@ class FileStore(ObjectStore):
             try:
                 self._drop_doubles()
             except (OSError, StoreError) as error:  # the first request that meets the failing disk reports it
-                logger.error("looking for doubles: %s", error)
+                logger.error("searching for duplicate files: %s", error)
 
     def _say_whether_direct(self, disk: Disk) -> None:
         if self._direct and not io.direct_supported(os.path.join(disk.path, f"direct{TEMPORARY}")):
-            logger.warning("direct I/O is not possible on %s: its file system does not offer it", disk.path)
+            logger.warning("direct I/O is not possible on %s: its file system does not support it", disk.path)
 
     def _use(self, disks: Iterable[Disk]) -> Paths:
         ordered = tuple(sorted(disks, key=lambda disk: disk.path))
@@ -348,7 +348,7 @@ class FileStore(ObjectStore):
         try:
             touched = self._spares.finish(exchanges, kept, live)
         except OSError as error:
-            raise StoreDeviceError(f"bringing files to their places: {error.strerror}") from error
+            raise StoreDeviceError(f"moving files to their disks: {error.strerror}") from error
         self._renamed.note(touched)
         return touched
 

@@ -127,7 +127,7 @@ class GroupState:
             for member in map(_member, members):
                 state.members[member.session] = member
         except (TypeError, ValueError, IndexError, SheepdogError) as error:
-            raise RecordDamaged("a snapshot makes no sense") from error
+            raise RecordDamaged("a snapshot is invalid") from error
         return state, state.snapshot_at
 
     def apply(self, record: bytes) -> Event | None:
@@ -167,7 +167,7 @@ class GroupState:
             self.members[session] = replace(known, number=number, node=node)
             return Updated(node, self.view)
         except (TypeError, ValueError, IndexError, SheepdogError) as error:
-            raise RecordDamaged(f"a {kind.name} record makes no sense") from error
+            raise RecordDamaged(f"a {kind.name} record is invalid") from error
 
 
 def _fields(member: GroupMember) -> list[Any]:  # Any: bytes and integers, as CBOR takes them

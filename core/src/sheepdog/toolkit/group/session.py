@@ -158,7 +158,7 @@ class GroupSession(ClusterSession):
         if event is None:
             return None
         if mine and isinstance(event, Left):
-            self.lose("the others reported us dead")
+            self.lose("the other members declared this node dead")
             return event
         while len(self._events) >= EVENTS_MAX and self.lost is None:
             await self._changed.wait()
@@ -237,7 +237,7 @@ class GroupSession(ClusterSession):
     async def expel(self, node: NodeId, is_dead: Callable[[], Awaitable[bool]]) -> None:
         member = next((member for member in self.state.members.values() if member.node.id == node), None)
         if member is not None and await is_dead() and member.session in self.state.members:
-            logger.info("%s is dead: its process has ended", node.text)
+            logger.info("%s is dead: its process has exited", node.text)
             await self.report_death(member)
 
     async def report_death(self, member: GroupMember) -> None:
@@ -316,7 +316,7 @@ class ServiceSession(GroupSession):
         with anyio.move_on_after(self.disconnect_limit_s, shield=True) as scope:
             await self.disconnect()
         if scope.cancelled_caught:
-            logger.info("the connection to %s does not end; it is left behind", self.service)
+            logger.info("the connection to %s does not close; abandoning it", self.service)
 
     def contact(self, asked_s: float) -> None:
         """Records the response to a request sent at ``asked_s``. The session is valid for one timeout from then."""

@@ -84,7 +84,7 @@ class FastCgi:
             return b"%x\r\n%s\r\n" % (len(content), content)
         self._left -= len(content)
         if self._left < 0 or (self._left and not content):
-            raise ProtocolError("the FastCGI body is not as long as CONTENT_LENGTH says")
+            raise ProtocolError("the length of the FastCGI body does not match CONTENT_LENGTH")
         return content
 
     def _head(self, pairs: list[tuple[bytes, bytes]]) -> bytes:
@@ -103,7 +103,7 @@ class FastCgi:
             headers.append((NO_QUERY, b"1"))
         if length := params.get(b"CONTENT_LENGTH"):
             if not re.fullmatch(rb"[0-9]{1,18}", length):
-                raise ProtocolError("CONTENT_LENGTH is no number")
+                raise ProtocolError("CONTENT_LENGTH is not a number")
             self._left = int(length)
         headers.append((b"content-length", length) if length else (b"transfer-encoding", b"chunked"))
         method = params.get(b"REQUEST_METHOD", b"")

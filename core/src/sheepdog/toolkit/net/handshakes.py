@@ -36,7 +36,7 @@ class Handshakes:
         if channel not in self._timers:
             if len(self._timers) >= self._count_max:
                 self.make_room()
-            self._timers[channel] = call_later(self._timeout_s, partial(self._abort, channel, "it took too long"))
+            self._timers[channel] = call_later(self._timeout_s, partial(self._abort, channel, "timed out"))
 
     def end(self, channel: Channel) -> None:
         """The connection has authenticated, or has ended."""
@@ -47,7 +47,9 @@ class Handshakes:
     def make_room(self) -> None:
         """Aborts the oldest connection of the host that has the most. There must be one."""
         ((host, _),) = Counter(map(_host, self._timers)).most_common(1)
-        self._abort(next(channel for channel in self._timers if _host(channel) == host), "too many are waiting")
+        self._abort(
+            next(channel for channel in self._timers if _host(channel) == host), "too many handshakes are pending"
+        )
 
     def _abort(self, channel: Channel, why: str) -> None:
         logger.info("client %s is disconnected before its handshake is complete: %s", channel.remote, why)

@@ -205,7 +205,7 @@ class _Protocol(HttpToolsProtocol):
         self._unreported_bytes += len(data)
         super().data_received(data)
         if self._unreported_bytes > self._bytes_max and not self.transport.is_closing():
-            self.send_400_response("The head of the request is too long.")
+            self.send_400_response("The request headers are too long.")
 
     def send_400_response(self, msg: str) -> None:
         self._connection.linger()
@@ -247,7 +247,7 @@ class _Protocol(HttpToolsProtocol):
     def _count(self, size: int) -> None:
         self._head_bytes += size
         if self._head_bytes > self._bytes_max or len(self.headers) >= HEADERS_MAX:
-            raise ValueError("the head is too long")  # the parser turns it into a 400
+            raise ValueError("the headers are too long")  # the parser turns it into a 400
 
 
 class _Connection(asyncio.Transport):

@@ -91,7 +91,9 @@ class Spliced:
             if _libc.mremap(copy, length, length, _MOVE_THERE, address) != -1:  # one step: a worker may be reading
                 return
             _libc.munmap(copy, length)
-        logger.warning("%d bytes that were on their way stay in use: %s", length, os.strerror(ctypes.get_errno()))
+        logger.warning(
+            "%d bytes of buffers that were in transit cannot be released: %s", length, os.strerror(ctypes.get_errno())
+        )
         _never_freed.append(self.pages)
 
     __del__ = abandon

@@ -599,7 +599,7 @@ def _unlink_stale(path: str) -> None:
             return
         except BlockingIOError:
             pass
-    raise TransportError(f"cannot listen on unix:{path}: another process does")
+    raise TransportError(f"cannot listen on unix:{path}: another process is listening there")
 
 
 def unix_socket_identity(path: str) -> tuple[int, int] | None:

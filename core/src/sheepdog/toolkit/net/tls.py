@@ -188,7 +188,7 @@ class TlsChannel(Channel, Receiver):
         self._incoming.write(data)
         self._step()
         if self._incoming.pending > LEFTOVER_BYTES_MAX:
-            self._fail(TransportError(f"{self.remote} sends although it was not read from"))
+            self._fail(TransportError(f"{self.remote} kept sending while reading was paused"))
 
     def finished(self) -> None:
         """See ``Receiver``. A peer that has closed its side of TLS cleanly can still receive responses."""
@@ -207,14 +207,14 @@ class TlsChannel(Channel, Receiver):
             self._policy.release(self)
         broken = error is not None and not isinstance(error.__cause__, ConnectionResetError)
         if self._receiver is None and self._error is None and not self._heard and not broken:
-            error = NoTls(f"{self.remote} ended the connection instead of beginning TLS")
+            error = NoTls(f"{self.remote} closed the connection before the TLS handshake")
         if error is None and not self._farewell:
-            error = TransportError(f"{self.remote} ended the connection without ending TLS")
+            error = TransportError(f"{self.remote} closed the connection without a TLS shutdown")
         error = self._error or error
         if self._receiver is not None:
             self._receiver.closed(error)
         elif self._failed is not None:
-            self._failed(error or TransportError(f"the TLS handshake with {self.remote} was given up"))
+            self._failed(error or TransportError(f"the TLS handshake with {self.remote} was aborted"))
 
     # the engine
 

@@ -184,7 +184,7 @@ def revocation_key(path: str) -> str:
     if found is None or certificate is None:
         raise ConfigError(f"there is no certificate in {path}")
     if certificate.subject == certificate.issuer:
-        raise ConfigError(f"{path} is an authority; 'dog cluster rotate authority' replaces that")
+        raise ConfigError(f"{path} is a certificate authority; use 'dog cluster rotate authority' to replace it")
     digits = f"{certificate.serial_number:X}"
     serial = digits.zfill(len(digits) + len(digits) % 2)  # whole bytes, as ssl shows it
     return certificate_key({"serialNumber": serial, "issuer": [[("commonName", _common_names(found[0])[1])]]})
@@ -240,7 +240,7 @@ def _host(text: str) -> x509.GeneralName:
     try:
         return x509.DNSName(text.encode("idna").decode())
     except UnicodeError:
-        raise ConfigError(f"'{text}' is neither an address nor the name of a host") from None
+        raise ConfigError(f"'{text}' is neither an address nor a host name") from None
 
 
 def _pem(certificate: x509.Certificate) -> str:

@@ -71,7 +71,7 @@ class Credentials:
         self.refresh()
         check_time(self.certificate, self._loaded.ends_s)
         if self.due_s < time.time():
-            logger.warning("%s runs out on %s; %s %s", certificate, day(self.ends_s), RENEW, certificate)
+            logger.warning("%s expires on %s; %s %s", certificate, day(self.ends_s), RENEW, certificate)
         self._warn_if_early()
 
     def server(self) -> ssl.SSLContext:
@@ -148,7 +148,7 @@ class Credentials:
             loaded = self._load()
             check_time(self.certificate, loaded.ends_s)
         except ConfigError as error:
-            logger.warning("the former certificate stays in use: %s", error)
+            logger.warning("keeping the previous certificate: %s", error)
             return
         self._loaded = loaded
         logger.info("%s was renewed and is valid until %s", self.certificate, day(loaded.ends_s))
@@ -160,7 +160,7 @@ class Credentials:
 
             authority = Authority.read(path)
             if authority.name != self.issuer:  # it would bring back an authority that was withdrawn
-                raise ConfigError(f"{path} is not the authority that issued it; put the present authority there")
+                raise ConfigError(f"{path} is not the authority that issued it; put the current authority there")
             authority.renew(self.certificate)
         except (ConfigError, ImportError) as error:
             logger.warning("%s cannot be renewed: %s", self.certificate, error)
@@ -168,7 +168,7 @@ class Credentials:
     def _load(self) -> _Loaded:
         certificate, key, authority = (_read(path) for path in self._paths)
         if "ENCRYPTED" in key:
-            raise ConfigError(f"the key in {self._paths[1]} is encrypted, and nobody is there to type its password")
+            raise ConfigError(f"the key in {self._paths[1]} is encrypted; use a key without a password")
         texts = [certificate] if key == certificate else [certificate, key]
         chain = linux.memory_file("certificate")  # ssl reads keys only from files, and only in ASCII
         try:
@@ -179,7 +179,7 @@ class Credentials:
             client = _context(ssl.PROTOCOL_TLS_CLIENT, path, authority)
             shown = _own_certificate(path, authority)
         except ssl.SSLCertVerificationError as error:
-            what = f"the certificate in {self._paths[0]} is not of the authority in {self._paths[2]}"
+            what = f"the certificate in {self._paths[0]} was not issued by the authority in {self._paths[2]}"
             raise ConfigError(f"{what}: {error.verify_message}") from error
         except (ssl.SSLError, ValueError) as error:
             files = " and ".join(dict.fromkeys(self._paths))
@@ -214,8 +214,8 @@ def check_time(path: str, ends_s: float) -> None:
     """
     if ends_s <= time.time():
         raise ConfigError(
-            f"the certificate {path} ran out on {day(ends_s)}, and the clock of this host says {day(time.time())}; "
-            f"a new one is made with: {RENEW} {path}"
+            f"the certificate {path} expired on {day(ends_s)}, and the clock of this host says {day(time.time())}; "
+            f"renew it with: {RENEW} {path}"
         )
 
 
@@ -273,16 +273,16 @@ def reason(error: Exception) -> str:
     return str(error)
 
 
-_FOREIGN = "its certificate is not of the authority that is trusted here"
+_FOREIGN = "its certificate was not issued by the authority that is trusted here"
 _VERIFICATION = {
     9: "its certificate is not valid yet; are both clocks right?",
-    10: "its certificate has run out",
+    10: "its certificate has expired",
     **dict.fromkeys((18, 19, 20, 21), _FOREIGN),
 }
 _ALERTS = {
-    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "it says that our certificate has run out",
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "it reports that our certificate has expired",
     "SSLV3_ALERT_BAD_CERTIFICATE": "it refuses our certificate; are both clocks right?",
-    "TLSV1_ALERT_UNKNOWN_CA": "our certificate is not of the authority that it trusts",
-    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "it wants a certificate, and we showed none",
+    "TLSV1_ALERT_UNKNOWN_CA": "our certificate was not issued by the authority that it trusts",
+    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "it requires a certificate, and none was presented",
     "WRONG_VERSION_NUMBER": "it does not speak TLS",
 }

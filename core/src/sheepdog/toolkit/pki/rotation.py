@@ -33,7 +33,7 @@ def rotate(step: str, new: Authority, old: Sequence[str], files: Iterable[tuple[
     for certificate, key, trusted in files:
         outdated = any(issuer in old for _, issuer in names_in(_read(certificate))[:1])
         if outdated and key != certificate:
-            raise ConfigError(f"the key of {certificate} is in a file of its own; put both into one file first")
+            raise ConfigError(f"the key of {certificate} is in a separate file; put both into one file first")
         if step == "accept":
             text = _read(trusted)
             names = {subject for subject, _ in names_in(text)}

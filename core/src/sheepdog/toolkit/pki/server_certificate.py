@@ -47,7 +47,7 @@ class ServerCertificate:
             try:
                 self._context = self._load()
             except ConfigError as error:
-                logger.warning("the former certificate stays in use: %s", error)
+                logger.warning("keeping the previous certificate: %s", error)
             else:
                 logger.info("%s was reloaded", self.certificate)
         return self._context
