@@ -53,7 +53,7 @@ static PyObject *ended(Py_buffer *target, Py_buffer *source, int possible)
     PyBuffer_Release(source);
     if (possible)
         Py_RETURN_NONE;
-    PyErr_SetString(PyExc_ValueError, "whole stripes are needed, and strips that fit them");
+    PyErr_SetString(PyExc_ValueError, "whole stripes are needed, and shards that fit them");
     return NULL;
 }
 
