@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 import trio
 
-from sheepdog.daemon.objects import loans
-from sheepdog.daemon.objects.client_reads import ClientReads
-from sheepdog.daemon.objects.peer_writes import PeerWrites
+from sheepdog.daemon.objects import leases
+from sheepdog.daemon.objects.batch_decoder import BatchDecoder
+from sheepdog.daemon.objects.fanout import FanOut
 from sheepdog.daemon.recovery import recovery
-from sheepdog.daemon.requests.peers import MADE, PeerPool
+from sheepdog.daemon.requests.peers import SUCCEEDED, PeerPool
 from sheepdog.testing.simulation import SimulationFailed, simulate
 from sheepdog.testing.simulation.workload import Workload
 
@@ -139,9 +139,9 @@ def test_few_are_asked(seed, monkeypatch):
 @pytest.fixture
 def eager(monkeypatch):
     """Each write makes its gateway ask for the order of the object, also where others write."""
-    monkeypatch.setattr(loans, "HABIT", 1)
-    monkeypatch.setattr(loans, "MUCH_BYTES", 8192)
-    monkeypatch.setattr(loans, "SHARED", 0)
+    monkeypatch.setattr(leases, "FORWARDED_MAX", 1)
+    monkeypatch.setattr(leases, "LARGE_BYTES", 8192)
+    monkeypatch.setattr(leases, "SHARED", 0)
 
 
 async def crowded(simulation, faults, *, gateways=0, **load):
@@ -192,11 +192,11 @@ def test_client_that_went_unseen():
 def test_order_given_back_too_early(monkeypatch):
     """The judge notices a gateway that gives an order back while changes of its own are under way."""
 
-    def hasty(borrower, oid, number, answer):
-        borrower.borrowed.pop(oid, None)
+    def hasty(lessee, oid, number, answer):
+        lessee.held.pop(oid, None)
         answer(0)
 
-    monkeypatch.setattr(loans.Loans, "give_back", hasty)
+    monkeypatch.setattr(leases.Leases, "release", hasty)
     with pytest.raises(SimulationFailed, match="differs"):
         for seed in range(1, 60):
             simulate(seed, lambda simulation: crowded(simulation, calm), nosync=True)
@@ -208,22 +208,22 @@ BATCHES = {"guests": 2, "objects": 2, "blocks": 48, "snapshots": 1, "gather_s": 
 @pytest.mark.usefixtures("eager")
 @pytest.mark.parametrize("seed", seeds())
 @pytest.mark.parametrize("faults", [broken_connections, mixed], ids=lambda faults: faults.__name__)
-def test_convoys(faults, seed):
+def test_write_batches(faults, seed):
     """Writes that guests send together travel together, with and without flushes, and nothing is lost by it."""
     simulate(seed, lambda simulation: crowded(simulation, faults, gateways=1, **BATCHES), nosync=bool(seed % 2))
 
 
 @pytest.mark.usefixtures("eager")
-def test_convoy_that_ends_too_early(monkeypatch):
-    """The judge notices a convoy that is answered while its writes are still on their way to the holders."""
-    send = PeerPool.send_common
+def test_batch_that_ends_too_early(monkeypatch):
+    """The judge notices a batch that is acknowledged while its writes are still on their way to the replicas."""
+    send = PeerPool.broadcast
 
-    def hasty(pool, links, ids, requests, low_water, done):
-        send(pool, links, ids, requests, low_water, lambda response: None)
-        for _ in range(len(links) * len(ids)):
-            pool.outbox.defer(lambda: done(MADE))
+    def hasty(pool, links, epoch, batch, **options):
+        send(pool, links, epoch, [(message, lambda response: None) for message, _ in batch], **options)
+        for _, done in list(batch) * len(links):
+            pool.outbox.defer(lambda done=done: done(SUCCEEDED))
 
-    monkeypatch.setattr(PeerPool, "send_common", hasty)
+    monkeypatch.setattr(PeerPool, "broadcast", hasty)
     with pytest.raises(SimulationFailed, match=r"differs|allowed"):
         for seed in range(20, 80):
             simulate(seed, lambda simulation: crowded(simulation, broken_connections, **BATCHES), setup="classic")
@@ -277,24 +277,37 @@ def test_flush_that_fails(seed):
     simulate(seed, scenario, disks=("/a", "/b"), nosync=False)
 
 
-def test_the_short_ways_are_taken(monkeypatch):
+def test_the_batch_decoder_is_used(monkeypatch):
     """Most requests that these simulations make are served as they are in a real cluster."""
-    served = dict.fromkeys((PeerWrites, ClientReads), 0)
+    served = {"_peer_writes": 0, "_reads": 0}
 
     def count(kind, serve):
-        def counted(short_way, connection, view, start, end):
-            stop = serve(short_way, connection, view, start, end)
+        def counted(decoder, connection, view, start, end):
+            stop = serve(decoder, connection, view, start, end)
             served[kind] += stop > start
             return stop
 
-        monkeypatch.setattr(kind, "serve", counted)
+        monkeypatch.setattr(BatchDecoder, kind, counted)
 
     for kind in served:
-        count(kind, kind.serve)
+        count(kind, getattr(BatchDecoder, kind))
     workload = simulate(1, lambda simulation: under_faults(simulation, mixed))
 
-    assert served[PeerWrites] > workload.requests / 2
-    assert served[ClientReads] > workload.requests / 10
+    assert served["_peer_writes"] > workload.requests / 2
+    assert served["_reads"] > workload.requests / 10
+
+
+def test_broken_invariant_fails_the_run(monkeypatch):
+    """The daemon only logs a callback that fires twice, and goes on. The simulation fails."""
+    stored = FanOut.stored
+
+    def twice(fan, result, _=None):
+        stored(fan, result)
+        stored(fan, result)
+
+    monkeypatch.setattr(FanOut, "stored", twice)
+    with pytest.raises(SimulationFailed, match="more results than nodes"):
+        simulate(1, lambda simulation: under_faults(simulation, calm, rounds=1))
 
 
 def test_one_seed_one_history():

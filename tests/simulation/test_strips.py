@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects import loans
+from sheepdog.daemon.objects import leases
 from sheepdog.model.ids import data_oid
 from sheepdog.testing.simulation import simulate
 from sheepdog.testing.simulation.workload import Workload
@@ -19,9 +19,9 @@ POLICY, STRIPS, STRIP_BYTES = 0x11, 3, 256  # 2:1
 
 @pytest.fixture(autouse=True)
 def _eager(monkeypatch):
-    monkeypatch.setattr(loans, "HABIT", 1)
-    monkeypatch.setattr(loans, "MUCH_BYTES", 8192)
-    monkeypatch.setattr(loans, "SHARED", 0)
+    monkeypatch.setattr(leases, "FORWARDED_MAX", 1)
+    monkeypatch.setattr(leases, "LARGE_BYTES", 8192)
+    monkeypatch.setattr(leases, "SHARED", 0)
 
 
 class StripedWorkload(Workload):
@@ -78,7 +78,7 @@ def run(seed, faults, guests, **options):
 @pytest.mark.parametrize("guests", [1, 3])
 @pytest.mark.parametrize("faults", FAULTS, ids=lambda faults: faults.__name__)
 def test_order_that_is_lent(faults, guests, seed):
-    """With one guest faults strike during long loans, with three while the order goes back and forth."""
+    """With one guest faults strike during long leases, with three while the order goes back and forth."""
     run(seed, faults, guests)
 
 

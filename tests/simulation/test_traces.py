@@ -7,7 +7,7 @@ import trio
 
 from sheepdog.contracts.services import completed
 from sheepdog.contracts.traces import Span
-from sheepdog.daemon.objects import loans
+from sheepdog.daemon.objects import leases
 from sheepdog.daemon.volume_io.tracing import TracedVolumes
 from sheepdog.testing.simulation import Simulation, simulate
 from sheepdog.testing.simulation.client import SimulatedClient
@@ -78,8 +78,8 @@ def test_a_write(through: str) -> None:
 
 def test_order_that_goes_back_and_forth(monkeypatch: pytest.MonkeyPatch) -> None:
     """Several sheep bring changes of one object to the others for one request; each span has a number of its own."""
-    monkeypatch.setattr(loans, "HABIT", 1)
-    monkeypatch.setattr(loans, "SHARED", 0)
+    monkeypatch.setattr(leases, "FORWARDED_MAX", 1)
+    monkeypatch.setattr(leases, "SHARED", 0)
 
     async def scenario(simulation: Simulation) -> None:
         await simulation.start(4)

@@ -8,21 +8,11 @@ from contextlib import asynccontextmanager
 import anyio
 
 from sheepdog.builtin.copies import CopiesFactory
-from sheepdog.daemon.objects.access import ObjectAccess
-from sheepdog.daemon.objects.changes import Changes
-from sheepdog.daemon.objects.copying import Copying
-from sheepdog.daemon.objects.discards import Discards
-from sheepdog.daemon.objects.gateway import Gateway
-from sheepdog.daemon.objects.operations import ObjectOperations
+from sheepdog.daemon.objects.client_requests import ClientRequests
+from sheepdog.daemon.objects.data_path import DataPath
 from sheepdog.daemon.objects.placement import Placer
-from sheepdog.daemon.objects.primary import Primary
-from sheepdog.daemon.objects.references import References
-from sheepdog.daemon.objects.settler import Settler
-from sheepdog.daemon.objects.striped import Striped
-from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.requests.dispatch import Dispatcher
-from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.server import Server
 from sheepdog.daemon.requests.stats import Stats
@@ -47,11 +37,9 @@ class Plane:
         self.state = SheepState(Node(NodeId.of("127.0.0.1", 1), 128, 0, 1 << 30))
         self.outbox = Outbox()
         self.stats = Stats()
-        self.unsettled = Unsettled()
         self.clock = clock = SystemClock()
         self.dispatcher = Dispatcher(self.state, self.outbox, spawn, clock.monotonic)
-        self.server = Server(self.dispatcher, self.outbox, self.unsettled.abandon, None)
-        self.peers = PeerPool(transport, self.outbox, clock, spawn)
+        self.peers = PeerPool(transport, self.outbox, clock, spawn, ring=lambda: self.state.ring)
         self.placer = Placer(
             self.state,
             Schemes({"copies": CopiesFactory(), **{str(factory): factory for factory in factories}}, {}),
@@ -60,28 +48,21 @@ class Plane:
         self.store = store
         shards = Shards(store, executor, self.outbox, clock, spawn, durable=durable, device_failed=lambda error: False)
         self.shards = shards
-        self.recovery = Recovery(self.state, shards, self.placer, self.peers, executor, clock, self.outbox, spawn)
-        self.primary = Primary(self.state, shards, self.peers, self.placer, self.unsettled, self.recovery)
-        striped = Striped(self.state, self.primary, self.peers, shards, start=start)
-        self.gateway = Gateway(self.state, self.placer, self.primary, striped, self.peers, shards, self.outbox, clock)
-        self.references = References(self.primary, self.gateway, drop_first=lambda: True)
-        discards = Discards(self.primary, self.gateway, striped)
-        copying = Copying(self.state, self.placer, self.primary, striped, self.peers)
-        self.gateway.changes = Changes(
-            self.primary, self.gateway.submit_read, self.references, striped, discards, copying
+        self.recovery = Recovery(
+            self.state, shards, self.placer, self.peers, executor, clock, self.outbox, spawn, lambda: self.gateway
         )
-        self.gateway.recovery = self.recovery
-        self.fences = Fences(self.state, self.peers, self.dispatcher, clock)
-        self.gateway.fences = self.fences
-        self.server.gone.append(self.fences.closed)
-        self.recovery.gateway = self.gateway
-        self.operations = ObjectOperations(
-            self.state, self.dispatcher, self.gateway, self.primary, self.gateway.changes, shards, self.unsettled,
-            self.stats, self.outbox, self.fences, copying,
+        self.unsettled = self.recovery.standing.unsettled
+        self.server = Server(self.dispatcher, self.outbox, self.unsettled.abandon, None)
+        self.path = path = DataPath(
+            self.dispatcher, self.placer, self.peers, shards, self.recovery, self.unsettled, self.stats, clock,
+            start=start, logs=tuple,
         )  # fmt: skip
-        self.operations.recover_by(self.recovery)
-        self.settler = Settler(self.state, self.unsettled, self.primary, self.placer, self.peers, self.outbox)
-        self.objects = ObjectAccess(self.gateway, self.outbox)
+        self.gateway, self.primary, self.fences = path.gateway, path.primary, path.fences
+        self.settler, self.objects = path.settler, path.objects
+        self.references = self.gateway.changes.references
+        self.references._drop_first = lambda: True
+        self.server.gone.append(self.fences.closed)
+        ClientRequests(self.dispatcher, self.gateway, self.stats, self.outbox)
         self.listener = None
         self.node = None
 
@@ -103,11 +84,7 @@ class Plane:
             await anyio.sleep(0.02)
             with self.outbox:
                 self.peers.tick()
-                self.gateway.parked.tick(clock.monotonic())
-                self.primary.tick()
-                self.gateway.loans.tick()
-                self.fences.tick(clock.monotonic())
-                self.settler.tick(clock.monotonic())
+                self.path.tick(clock.monotonic())
 
 
 @asynccontextmanager

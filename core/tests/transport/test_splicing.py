@@ -17,6 +17,7 @@ from sheepdog.toolkit import huge_pages
 from sheepdog.toolkit.net import splicing
 from sheepdog.wire.header import HEADER_BYTES, pack_answer
 from sheepdog.wire.opcodes import Op
+from sheepdog.wire.peer_messages import ReplicaWrite
 from sheepdog.wire.results import Result
 
 pytestmark = pytest.mark.anyio
@@ -154,7 +155,7 @@ async def test_request_to_another_sheep(wire, answered):
         results.append(response.result)
         body[:] = bytes(MiB)
 
-    link.change_request(Op.WRITE_PEER, 1, 1, 0, body, 3, 0, 0, 0, 0, done)
+    pool.broadcast([link], 1, [(ReplicaWrite(1, 0, body, 3), done)])
     assert link._pending[1][0] is not done, "it is copied"
     if answered:
         arrived = await wire.read(HEADER_BYTES + MiB)

@@ -7,6 +7,7 @@ data path can be callbacks as core's own is.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -39,6 +40,9 @@ class FrontEndContext:
     """Gives access to hypervolumes as tables of blocks; always set inside a node (since API 1.1)."""
     trace: Trace = nothing_traced
     """Traces single requests across nodes (since API 1.1)."""
+    batch: AbstractContextManager[None] = field(default_factory=nullcontext)
+    """The requests to volumes that are made inside ``with batch`` share network sends and flushes. The block must not
+    await (since API 1.2)."""
 
 
 class FrontEnd(ABC):

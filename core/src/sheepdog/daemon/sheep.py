@@ -35,24 +35,15 @@ from sheepdog.daemon.control import Control
 from sheepdog.daemon.exposure import permitted, sentences
 from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.interfaces import StoreDirectory
-from sheepdog.daemon.objects.access import ObjectAccess
-from sheepdog.daemon.objects.changes import Changes
-from sheepdog.daemon.objects.copying import Copying
-from sheepdog.daemon.objects.discards import Discards
+from sheepdog.daemon.objects.client_requests import ClientRequests
+from sheepdog.daemon.objects.data_path import DataPath
 from sheepdog.daemon.objects.gateway import Gateway
-from sheepdog.daemon.objects.operations import ObjectOperations
 from sheepdog.daemon.objects.placement import Placer
-from sheepdog.daemon.objects.primary import Primary
-from sheepdog.daemon.objects.references import References
-from sheepdog.daemon.objects.settler import Settler
-from sheepdog.daemon.objects.striped import Striped
-from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.recovery.notes import Notes
 from sheepdog.daemon.recovery.progress import ProgressReport
 from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.requests.client_access import Inodes
 from sheepdog.daemon.requests.dispatch import CLIENT_IO, Dispatcher
-from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.probes import Probes
 from sheepdog.daemon.requests.server import Server
@@ -78,7 +69,7 @@ from sheepdog.daemon.volume_io.throttles import Throttles
 from sheepdog.daemon.volume_io.tracing import TracedVolumes
 from sheepdog.encryption.passphrases import Passphrases
 from sheepdog.errors import SheepdogError, TransportError
-from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
+from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.health import LOOPBACK_NOTICE
 from sheepdog.model.node import Node, NodeId
 from sheepdog.plugins import Announcer
@@ -161,16 +152,17 @@ class Sheep:
         self.outbox = Outbox()
         self.state = SheepState(me, config.vnode_mode)
         self.stats = Stats()
-        self.unsettled = Unsettled(parts.notes)
         self.state.recovery_disabled = parts.notes.progress.disabled
         self.dispatcher = Dispatcher(self.state, self.outbox, self.spawn, clock.monotonic)
         self.server = Server(
             self.dispatcher,
             self.outbox,
-            self.unsettled.abandon,
+            lambda log: self.unsettled.abandon(log),
             Inodes(lambda *read: self.gateway.submit_read(*read), self._settle_encryption),
         )
-        self.peers = PeerPool(services.transport, self.outbox, clock, self.spawn, self.state.object_bytes_max)
+        self.peers = PeerPool(
+            services.transport, self.outbox, clock, self.spawn, self.state.object_bytes_max, lambda: self.state.ring
+        )
         schemes = Schemes(parts.redundancies, self.state.codings, config.redundancy)
         self.placer = Placer(self.state, schemes, self.peers)
         self.backend = LocalBackend(
@@ -189,38 +181,22 @@ class Sheep:
         self.backend.shards = shards
         self.recovery = Recovery(
             self.state, shards, self.placer, self.peers, services.executor, clock, self.outbox, self.spawn,
-            disks=len(parts.store.weights()) if parts.store is not None else 1, wildcard=config.wildcard_recovery,
-            notes=parts.notes, delay_s=config.recovery_delay_s,
+            lambda: self.gateway, disks=len(parts.store.weights()) if parts.store is not None else 1,
+            wildcard=config.wildcard_recovery, notes=parts.notes, delay_s=config.recovery_delay_s,
         )  # fmt: skip
+        self.unsettled = self.recovery.standing.unsettled
         self.recovery.requests = self.stats.client_requests
         throttle = config.recovery_throttle
         self.recovery.set_throttle(throttle.max_exec_count, throttle.interval_ms, throttle.active)
         self.backend.recovery = self.recovery
-        self.primary = Primary(self.state, shards, self.peers, self.placer, self.unsettled, self.recovery)
-        striped = Striped(self.state, self.primary, self.peers, shards, int(clock.time()) & 0xFFFFFFFF)
-        self.gateway = Gateway(self.state, self.placer, self.primary, striped, self.peers, shards, self.outbox, clock)
-        references = References(
-            self.primary, self.gateway, drop_first=lambda: bool(self.state.flags & ClusterFlag.RECYCLE_VID)
-        )
-        discards = Discards(self.primary, self.gateway, striped)
-        copying = Copying(self.state, self.placer, self.primary, striped, self.peers)
-        self.changes = Changes(self.primary, self.gateway.submit_read, references, striped, discards, copying)
-        self.gateway.changes = self.changes
-        self.gateway.recovery = self.recovery
-        self.fences = Fences(self.state, self.peers, self.dispatcher, clock)
-        self.gateway.fences = self.fences
+        self.data_path = path = DataPath(
+            self.dispatcher, self.placer, self.peers, shards, self.recovery, self.unsettled, self.stats, clock,
+            start=int(clock.time()) & 0xFFFFFFFF,
+            logs=lambda: (connection.applied for connection in self.server.connections),
+        )  # fmt: skip
+        self.gateway: Gateway = path.gateway
+        self.primary, self.fences, self.objects = path.primary, path.fences, path.objects
         self.server.gone.append(self.fences.closed)
-        self.recovery.gateway = self.gateway
-        self.operations = ObjectOperations(
-            self.state, self.dispatcher, self.gateway, self.primary, self.changes, shards, self.unsettled,
-            self.stats, self.outbox, self.fences, copying,
-        )  # fmt: skip
-        self.operations.recover_by(self.recovery)
-        self.settler = Settler(
-            self.state, self.unsettled, self.primary, self.placer, self.peers, self.outbox,
-            lambda: (connection.applied for connection in self.server.connections),
-        )  # fmt: skip
-        self.objects = ObjectAccess(self.gateway, self.outbox)
         keys = VolumeKeys(parts.passphrases)
         self.control = Control(
             state=self.state, driver=parts.driver, backend=self.backend, peers=self.peers, objects=self.objects,
@@ -234,7 +210,7 @@ class Sheep:
             CrashWatch(self.state, membership, services.transport, clock, self.spawn)
         repairs = Repairs(
             self.state, self.primary, shards, self.placer, self.peers, services.executor, self.outbox, self.dispatcher,
-            self.recovery, striped,
+            self.recovery, path.striped,
         )  # fmt: skip
         self.control.info.repairs = repairs
         self.backend.disks_changed = self.control.disk_list.changed
@@ -243,13 +219,15 @@ class Sheep:
             services.executor, clock, services.random, self.stats, parts.announcer.object_corrupt,
         )  # fmt: skip
         self.dispatcher.task(SCRUB, self.scrubber.serve, force=True)
-        self.operations.coherence = Coherence(self.state, self.control.coherence, self.spawn, self.outbox)
-        self.operations.header_writes = self.control.header_writes
         self.recovery.ring_of = self.control.epoch_ring
         self.recovery.announce = self.control.announce_recovered
-        self.operations.maps = ClassicMaps(
-            self.control.vdis.map_leases, self.gateway, lambda: self.state.vdis, self.spawn, self.outbox, clock
-        )
+        ClientRequests(
+            self.dispatcher, self.gateway, self.stats, self.outbox,
+            Coherence(self.state, self.control.coherence, self.spawn, self.outbox), self.control.header_writes,
+            ClassicMaps(
+                self.control.vdis.map_leases, self.gateway, lambda: self.state.vdis, self.spawn, self.outbox, clock
+            ),
+        )  # fmt: skip
         self.spans = Spans(self.state, self.peers, clock, services.random, self.fences.incoming)
         self.throttles = Throttles(
             self.state, self.control.settings, clock, self.spawn, self.outbox, self._limits_changed
@@ -317,7 +295,7 @@ class Sheep:
 
     def _limits_changed(self) -> None:
         self.volumes.limits_changed()
-        self.dispatcher.hold(CLIENT_IO, self.throttles.hold if self.throttles else None)
+        self.dispatcher.hold(CLIENT_IO, self.throttles.hold if self.throttles else None, self.throttles.concerns)
 
     def _trace(self, every: int, told: Told | None) -> None:
         self.spans.follow(every, told)
@@ -437,7 +415,7 @@ class Sheep:
                     services, TracedVolumes(self.plain_volumes, self.spans), self.measuring.measure,
                     self.control.overview,
                     EncryptedCommands(self.control.front_end_orders, self.plain_volumes, self.control.lookup),
-                    GatewayHypervolumes(self.volumes, self.gateway, self.control), self._trace,
+                    GatewayHypervolumes(self.volumes, self.gateway, self.control), self._trace, self.outbox,
                 )  # fmt: skip
                 addresses = [address for listener in listeners for address in listener.addresses]
                 ports = [(tuple(addresses), permitted(transport.proof))]
@@ -481,20 +459,14 @@ class Sheep:
                 now = clock.monotonic()
                 self.peers.tick()
                 self.connectivity.tick(now)
-                self.gateway.parked.tick(now)
-                self.primary.tick()
-                self.gateway.loans.tick()
-                self.fences.tick(now)
-                self.settler.tick(now)
+                self.data_path.tick(now)
                 self.progress.tick()
                 self.directories.generations.tick()
                 self.recovery.pace.look()
 
     def _waits(self) -> bool:
         """Something is to be tried again soon, or to be told."""
-        parts = (self.fences, self.settler, self.progress)
-        retries = self.gateway.parked or self.gateway.loans.unreached
-        return bool(retries) or self.primary.behind or self.peers.waiting or any(part.busy for part in parts)
+        return self.data_path.busy or self.peers.waiting or self.progress.busy
 
     async def _rest(self) -> None:
         """Large buffers are kept for the next requests only as long as there are some.

@@ -23,7 +23,7 @@ DISCARD = 0xE6
 # the primary of oid gives every holder the same version; offset 1: shards may differ, 0: some are missing
 SETTLE = 0xE7
 # Holder number ec_index wants to put the changes of oid in order itself; cow_oid: its number for that
-# (daemon/objects/loans.py)
+# (daemon/objects/leases.py)
 LEND = 0xF1
 RECALL = 0xF2  # the primary of oid wants to do so again
 LOW_WATER = 0xE8  # tail: every change of the sender with a smaller number is complete

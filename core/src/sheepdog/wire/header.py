@@ -7,7 +7,7 @@ protocol, sections 3 and 4.
 
 from __future__ import annotations
 
-from struct import Struct
+from struct import Struct, calcsize
 from typing import ClassVar, TypeAlias
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
@@ -27,6 +27,38 @@ pack_answer = Struct("<xB2xIIII28x").pack  # a response with opcode, epoch, id, 
 RESPONSE_HEAD = Struct("<BBHIIII")
 _ZEROS28 = bytes(28)
 assert REQUEST.size == RESPONSE.size == HEADER_BYTES
+
+# ``head`` is proto, opcode and flags as one number (``head_of``).
+_COMMON = {"head": "I", "epoch": "I", "id": "I", "data_length": "I"}
+_REQUEST_FIELDS = _COMMON | {
+    "oid": "Q", "cow_oid": "Q", "copies": "B", "copy_policy": "B", "ec_index": "B", "reserved": "B", "tgt_epoch": "I",
+    "offset": "I", "tail": "I",
+}  # fmt: skip
+_RESPONSE_FIELDS = _COMMON | {"result": "I", "variant": "28s"}
+
+
+def _selected(fields: dict[str, str], names: tuple[str, ...]) -> Struct:
+    assert list(names) == [name for name in fields if name in names], f"{names} are not fields in their order"
+    layout = Struct(
+        "<" + "".join(code if name in names else f"{calcsize('<' + code)}x" for name, code in fields.items())
+    )
+    assert layout.size == HEADER_BYTES
+    return layout
+
+
+def request_fields(*names: str) -> Struct:
+    """The layout of a request header that skips all other fields, which is cheaper to unpack."""
+    return _selected(_REQUEST_FIELDS, names)
+
+
+def response_fields(*names: str) -> Struct:
+    """As ``request_fields``, for a response."""
+    return _selected(_RESPONSE_FIELDS, names)
+
+
+def head_of(proto: int, opcode: int, flags: int = 0) -> int:
+    """The first three fields of a header as one number."""
+    return proto | opcode << 8 | flags << 16
 
 
 class Request:

@@ -1,4 +1,4 @@
-"""The short way of small reads: it answers what the long way answers, and leaves to it whatever is unusual."""
+"""Small reads of classic clients: the batch decoder and the general one give the same responses."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.client.connection import Connection
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects.client_reads import ClientReads
+from sheepdog.daemon.objects.batch_decoder import BatchDecoder
 from sheepdog.daemon.requests.loads import Loads
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.checksums import ChecksummedStore
@@ -36,16 +36,17 @@ CONTENT = random_bytes(1, OBJECT)
 
 @pytest.fixture
 def served(monkeypatch):
-    """Bytes of requests that took the short way, one number for each time that it was tried."""
-    serve = ClientReads.serve
+    """Bytes of requests that the batch decoder took, one number for each time that it was tried."""
+    serve = BatchDecoder._reads
     counts = []
 
     def counted(reads, connection, view, start, end):
         stop = serve(reads, connection, view, start, end)
-        counts.append(stop - start)
+        if view[start + 1] == Op.READ_OBJ:
+            counts.append(stop - start)
         return stop
 
-    monkeypatch.setattr(ClientReads, "serve", counted)
+    monkeypatch.setattr(BatchDecoder, "_reads", counted)
     return counts
 
 
@@ -105,7 +106,7 @@ async def test_counted_by_volume(make_store, served):
 
 
 async def test_same_answers(make_store):
-    """Whatever a client asks for, the answer is that of the long way, to the last byte of its header."""
+    """Whatever a client asks for, the answer is that of the general decoder, to the last byte of its header."""
 
     class Tracer:
         def run(self, handler, connection, request):
@@ -157,17 +158,18 @@ def is_written(plane):
 
 
 @pytest.mark.parametrize("what", [hold, doubt, close_gate, lose, is_written])
-async def test_something_is_in_the_way(make_store, served, what):
-    """Then the long way is taken, which knows what to do."""
+async def test_something_is_in_the_way(make_store, what):
+    """Then the read takes the whole read path, instead of the cached bytes of our replica."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         await begin(sheep)
         plane = elsewhere(sheep)
+        plane.gateway.submit_read = submit = Mock(wraps=plane.gateway.submit_read)
         assert (await ask(plane, [(OID, 0, BLOCK)]))[0][1] == CONTENT[:BLOCK]
-        assert served.pop() == HEADER_BYTES
+        assert not submit.called
         what(plane)
 
         assert (await ask(plane, [(OID, 0, BLOCK)]))[0][1] == CONTENT[:BLOCK]
-        assert served == [0]
+        assert submit.called
 
 
 async def test_not_a_member(make_store, served):
@@ -184,7 +186,7 @@ async def test_not_a_member(make_store, served):
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(read)
             await anyio.sleep(0.1)
-            assert served == [0]
+            assert not served
             assert not answers
             plane.state.alive = lambda: True
         assert answers[0][1] == CONTENT[:BLOCK]
@@ -234,7 +236,7 @@ async def test_corrupt(make_store, served, tmp_path):
         read = partial(ask, plane, [(OID, 0, BLOCK), (OID, BLOCK, BLOCK), (OID, 2 * BLOCK, BLOCK)])
 
         assert b"".join([body for _, body in await read()]) == CONTENT[: 3 * BLOCK]
-        assert sum(served) == HEADER_BYTES
+        assert sum(served) == 3 * HEADER_BYTES
         assert len(found) == 1
 
 

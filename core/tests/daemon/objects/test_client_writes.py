@@ -1,4 +1,4 @@
-"""The short way of small writes of clients: it answers what the long way answers, and leaves to it what is unusual."""
+"""Small writes of classic clients: the batch decoder and the general one give the same responses."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.anyio
 
 
 async def send(plane, opcode=Op.WRITE_OBJ, **fields):
-    """The header of the answer to one request, and whether that took the short way."""
+    """The header of the answer to one request, and whether the batch decoder took it."""
     usual = {"oid": OID, "id": 77, "flags": Flag.WRITE, "data_length": 4, "body": b"data"}
     request = Request(opcode, **usual | fields)
     handle, seen = plane.dispatcher.handle, []
@@ -60,11 +60,11 @@ async def send(plane, opcode=Op.WRITE_OBJ, **fields):
     ],
 )
 async def test_same_answers(make_store, fields, short):
-    """To the last byte of the header; and where requests are held back, none takes the short way."""
+    """To the last byte of the header; and where requests are held back, it takes none."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         await begin(sheep)
         header, was_short = await send(sheep[0], **fields)
-        sheep[0].dispatcher.hold([Op.WRITE_OBJ], lambda request, go_on: go_on())
+        sheep[0].dispatcher.hold([Op.WRITE_OBJ, Op.READ_OBJ], lambda request, go_on: go_on())
 
         assert was_short == short
         assert await send(sheep[0], **fields) == (header, False)
@@ -128,7 +128,7 @@ async def test_wide_buffers_for_some(make_store, monkeypatch):
 async def test_a_fault_of_ours(make_store):
     """It costs the request, and not the connection."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
-        sheep[0].gateway.submit_write = None
+        sheep[0].gateway.placer.placement = None
         header, _ = await send(sheep[0])
 
         assert unpack_response(memoryview(header), 0).result == Result.SYSTEM_ERROR

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections import deque
+from itertools import permutations
+from types import SimpleNamespace
 
 import anyio
 import pytest
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.objects.primary import FanOut
+from sheepdog.daemon.objects.fanout import FanOut
+from sheepdog.daemon.objects.primary import PlainChange
 from sheepdog.daemon.objects.unsettled import LOG_MAX, Unsettled
 from sheepdog.daemon.requests import connection
 from sheepdog.daemon.requests.client import Client
@@ -81,27 +84,28 @@ def answer_lost(original, connection, request):
 # ---- what is remembered of changes that failed
 
 
-def test_a_change_that_nobody_confirmed_is_remembered():
-    """Refused by a newer epoch or cut off, a holder may have applied a change all the same: its object is marked."""
-    unsettled = Unsettled()
-    ended = []
-    fan = FanOut(2, unsettled, OID, ended.append)
-    fan.one(Result.OLD_NODE_VER)
-    fan.one(Result.NETWORK_ERROR)
+@pytest.mark.parametrize(
+    ("results", "outcome", "divergent"),
+    [
+        ([0, 0], 0, False),
+        ([Result.NO_OBJ, Result.NO_OBJ], Result.NO_OBJ, False),
+        ([0, Result.NO_OBJ], Result.NETWORK_ERROR, True),
+        ([Result.OLD_NODE_VER, Result.OLD_NODE_VER], Result.OLD_NODE_VER, True),
+        ([Result.NO_OBJ, Result.OLD_NODE_VER], Result.OLD_NODE_VER, True),
+        ([0, Result.NO_OBJ, Result.NETWORK_ERROR, Result.NO_SPACE], Result.NO_SPACE, True),
+    ],
+)
+def test_one_result_of_many(results, outcome, divergent):
+    """In any order. Unless all nodes made the change or all lack the object, the replicas may differ."""
+    for order in permutations(results):
+        unsettled, ended = Unsettled(), []
+        fan = FanOut(SimpleNamespace(epoch=1), unsettled, OID, len(order), ended.append)
+        for result in order:
+            fan.stored(result)
 
-    assert ended == [Result.NETWORK_ERROR] and list(unsettled.oids) == [OID]
-
-
-@pytest.mark.parametrize("results", [[0, 0], [Result.NO_OBJ, Result.NO_OBJ]])
-def test_a_change_that_all_agree_on_is_not(results):
-    """Done everywhere, or nowhere since nobody has the object: nothing can differ."""
-    unsettled = Unsettled()
-    ended = []
-    fan = FanOut(2, unsettled, OID, ended.append)
-    for result in results:
-        fan.one(result)
-
-    assert ended == [results[0]] and not unsettled.oids
+        assert (ended, OID in unsettled.oids) == ([outcome], divergent)
+        with pytest.raises(AssertionError, match="more results"):
+            fan.stored(0)
 
 
 def test_holders_remember_until_it_is_settled():
@@ -160,10 +164,10 @@ async def test_change_that_waited_through_a_new_ring(make_store):
         primary = primary_of(sheep, OID)
         await primary.objects.create(OID, 0, b"a" * 512)
         release = []
-        primary.primary.enter(OID, True, release.append, lambda _: None)
+        primary.primary.queues.enter(OID, release.append, lambda _: None)
         results = []
         placement = primary.placer.placement(OID)
-        primary.primary.write(OID, 0, b"b" * 512, placement, results.append)
+        primary.primary.write([PlainChange(OID, 0, b"b" * 512, placement, results.append)])
         nodes = [plane.node for plane in sheep]
         for plane in sheep:
             plane.join(nodes, 2, 3)
@@ -179,8 +183,8 @@ async def test_change_that_waited_until_the_session_was_lost(make_store):
     async with planes(1, make_store, sheepdog_transport) as (plane,):
         await plane.objects.create(OID, 0, b"a" * 512)
         release, results = [], []
-        plane.primary.enter(OID, True, release.append, lambda _: None)
-        plane.primary.write(OID, 0, b"b" * 512, plane.placer.placement(OID), results.append)
+        plane.primary.queues.enter(OID, release.append, lambda _: None)
+        plane.primary.write([PlainChange(OID, 0, b"b" * 512, plane.placer.placement(OID), results.append)])
         plane.state.install(status=ClusterStatus.WAIT)
         release[0](0)
 

@@ -143,7 +143,7 @@ async def test_removal_waits_for_a_discard(make_store):
         await make_object([plane], b"x" * 8192)
         held, answers = [], []
         with plane.outbox:
-            plane.primary.enter(OID, True, held.append, lambda _: None)
+            plane.primary.queues.enter(OID, held.append, lambda _: None)
             plane.gateway.submit_discard(OID, 4096, 4096, lambda *_: None)
             plane.gateway.submit_remove(OID, lambda result: answers.append((result, holders([plane]))))
             held[0](0)

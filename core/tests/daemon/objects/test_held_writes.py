@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections import deque
 from types import SimpleNamespace
 
 import anyio
 import pytest
 
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.objects.held_writes import HeldWrites
+from sheepdog.daemon.objects.replica import Replica
+from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.wire.results import Result
 
 from ..data_plane import random_bytes
@@ -110,11 +112,12 @@ class _Scene:
         self.state = SimpleNamespace(epoch=5)
         self.missing = True
         self.applied, self.answers, self.fetches = [], [], []
-        self.connection = SimpleNamespace(open=True)
+        self.connection = SimpleNamespace(open=True, applied=deque())
         recovery = SimpleNamespace(
             may_find=lambda _: True, has_no_room=lambda _: False, fetch=lambda _, __, done: self.fetches.append(done)
         )
-        self.held = HeldWrites(self.state, SimpleNamespace(write=self.store), recovery)
+        shards = SimpleNamespace(write=self.store, try_write=lambda *_: None)
+        self.replica = Replica(self.state, shards, Unsettled(), recovery)
         self.write(1)
         self.write(2)
 
@@ -126,8 +129,8 @@ class _Scene:
             done(0, None)
 
     def write(self, offset):
-        request = SimpleNamespace(offset=offset, body=b"x", epoch=5)
-        self.held.write(KEY, self.connection, request, lambda result, _: self.answers.append(result))
+        batch = [(offset, KEY, offset, b"x", offset, 1)]
+        self.replica.write(self.connection, batch, lambda _, result, __: self.answers.append(result), lent=True)
 
 
 def test_order_is_kept_after_the_copy_came():

@@ -1,4 +1,4 @@
-"""The short way of reads between sheep: a gateway without a copy gets what the long way would give it."""
+"""Small reads between sheep: a gateway without a replica gets the same bytes from either decoder."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects.peer_reads import PeerReads
+from sheepdog.daemon.objects.batch_decoder import BatchDecoder
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.checksums import ChecksummedStore
@@ -28,8 +28,8 @@ CONTENT = random_bytes(1, OBJECT)
 
 @pytest.fixture
 def served(monkeypatch):
-    """Requests that took the short way, by the sheep that answered them."""
-    serve = PeerReads.serve
+    """Requests that the batch decoder took, by the sheep that answered them."""
+    serve = BatchDecoder._reads
     found = []
 
     def counted(reads, connection, view, start, end):
@@ -37,7 +37,7 @@ def served(monkeypatch):
         found.extend([reads._state.me.id] * ((stop - start) // HEADER_BYTES))
         return stop
 
-    monkeypatch.setattr(PeerReads, "serve", counted)
+    monkeypatch.setattr(BatchDecoder, "_reads", counted)
     return found
 
 

@@ -1,4 +1,4 @@
-"""The short way of small writes between sheep: taken where nothing is in the way, and right when something comes."""
+"""Small writes between sheep, with the batch decoder and when something interferes."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import pytest
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects import loans
-from sheepdog.daemon.objects.peer_writes import PeerWrites
+from sheepdog.daemon.objects import leases
+from sheepdog.daemon.objects.batch_decoder import BatchDecoder
 from sheepdog.daemon.requests.client import Client
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.storage.store_wrapper import StoreWrapper
@@ -31,18 +31,18 @@ BLOCK = 4096
 
 
 class Served:
-    """Bytes that took the short way."""
+    """Bytes that the batch decoder took."""
 
     def __init__(self, monkeypatch):
         self.count = 0
-        serve = PeerWrites.serve
+        serve = BatchDecoder._peer_writes
 
         def counted(writes, connection, view, start, end):
             stop = serve(writes, connection, view, start, end)
             self.count += stop - start
             return stop
 
-        monkeypatch.setattr(PeerWrites, "serve", counted)
+        monkeypatch.setattr(BatchDecoder, "_peer_writes", counted)
 
     def since(self):
         """Since the last call."""
@@ -52,7 +52,7 @@ class Served:
 
 @pytest.fixture
 def served(monkeypatch):
-    monkeypatch.setattr(loans, "HABIT", 1 << 30)  # every write goes through the primary
+    monkeypatch.setattr(leases, "FORWARDED_MAX", 1 << 30)  # every write goes through the primary
     return Served(monkeypatch)
 
 
@@ -83,7 +83,7 @@ def away_from(sheep):
 
 
 async def begin(sheep, served):
-    """A guest whose last write took the short way, and what the object has."""
+    """A guest whose last write the batch decoder took, and what the object has."""
     know(sheep, copies=3)
     await sheep[0].objects.create(OID, 0, random_bytes(1, 4 << 20))
     guest = Guest(away_from(sheep))
@@ -275,7 +275,7 @@ class Disk(StoreWrapper):
 
 @pytest.mark.parametrize("at_primary", [True, False])
 async def test_durable_everywhere(make_store, served, at_primary):
-    """Without ``-n`` a write is answered when the last holder has flushed it, also one that took the short way."""
+    """Without ``-n`` a write is answered when the last holder has flushed it, also one that the batch decoder took."""
     async with planes(3, lambda number: Disk(make_store(number)), sheepdog_transport, durable=True) as sheep:
         guest, content = await begin(sheep, served)
         disk = next(plane for plane in sheep if plane.placer.placement(OID).here is at_primary).store
@@ -318,7 +318,6 @@ async def test_head_start(make_store):
         holder = next(other for other in sheep if other is not plane)
         guest = Guest(plane)
         assert await guest.write(0, bytes(BLOCK)) == 0
-        plane.primary._lone = False  # as after another batch
         counts = holder.stats.peer.by_opcode
         before, results = counts[Op.WRITE_PEER], []
 
@@ -360,7 +359,7 @@ async def test_lone_write_leaves_first(make_store, monkeypatch):
                     plane.gateway.submit_write(OID, 0, b"data", lambda *end: results.append(end), client=guest.client)
             await until(lambda: len(results) == len(sent), "the answers")
 
-        assert sent == [1, 1, 1, 0, 1]
+        assert sent == [1, 0, 0, 0, 0]
         assert [copy[:4] for copy in copies(sheep)] == [b"data"] * 3
 
 

@@ -61,11 +61,10 @@ def lose_changes(plane, targets, *, opcode=Op.WRITE_PEER):
     """From now on what ``plane`` sends to these nodes to change strips never arrives, and is never answered."""
     for node in targets:
         link = plane.peers.link(node)
-        real = link.object_request
 
-        def request(op, *arguments, _real=real, **fields):
-            if op != opcode:
-                _real(op, *arguments, **fields)
+        def request(message, *arguments, _real=link.request, **options):
+            if message.opcode != opcode:
+                _real(message, *arguments, **options)
 
         # A method of a slotted class: the link is replaced by one that filters.
         plane.peers._links[node] = _Filter(link, request)
@@ -76,7 +75,7 @@ def lose_changes(plane, targets, *, opcode=Op.WRITE_PEER):
 class _Filter:
     def __init__(self, link, request):
         self._link = link
-        self.object_request = request
+        self.request = request
 
     def __getattr__(self, name):
         return getattr(self._link, name)
@@ -440,12 +439,12 @@ def count_requests(plane, counted):
         if other.id == plane.node.id:
             continue
         link = plane.peers.link(other.id)
-        real = link.object_request
 
-        def request(op, epoch, oid, done, *, _real=real, **fields):
+        def request(message, *arguments, _real=link.request, **options):
+            op = message.opcode
             counted[op] = counted.get(op, 0) + 1
-            counted.setdefault("of", []).append((op, fields.get("ec_index", 0), fields.get("length", 0)))
-            _real(op, epoch, oid, done, **fields)
+            counted.setdefault("of", []).append((op, getattr(message, "index", 0), getattr(message, "length", 0)))
+            _real(message, *arguments, **options)
 
         plane.peers._links[other.id] = _Filter(link, request)
 

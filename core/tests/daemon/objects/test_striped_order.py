@@ -21,7 +21,7 @@ async def test_later_writes_do_not_overtake():
         plane = made.sheep[0]
         await plane.objects.create(oid, 0, b"first")
         release = []
-        plane.primary.enter(oid, True, release.append, lambda result: None)
+        plane.primary.queues.enter(oid, release.append, lambda result: None)
         results = {}
 
         async def do(name, change, *arguments):
@@ -65,10 +65,10 @@ async def test_many_that_are_refused():
     async with striped_world(3, TWO_ONE) as made:
         primary, oid = made.sheep[0].primary, data_oid(VID, 0)
         release, results = [], []
-        primary.enter(oid, True, release.append, lambda result: None)
+        primary.queues.enter(oid, release.append, lambda result: None)
         for number in range(4000):
-            primary.enter(oid, True, lambda finish, number=number: finish(number), results.append)
+            primary.queues.enter(oid, lambda finish, number=number: finish(number), results.append)
         release[0](0)
 
         assert results == list(range(4000))
-        assert not primary.busy(oid)
+        assert oid not in primary.queues

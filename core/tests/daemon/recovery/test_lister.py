@@ -29,7 +29,7 @@ async def test_the_next_epoch_begins_at_once() -> None:
         raise TransportError("nobody is there")
 
     state.install(epoch=2, ring=SimpleNamespace(with_disks=members(), nodes=(here, dead)))
-    lister = Lister(state, SimpleNamespace(call=call), None, None, None)
+    lister = Lister(state, SimpleNamespace(call=call), None, None, None, lambda node, epoch: None)
 
     with anyio.fail_after(5):
         assert await lister.others() is None

@@ -7,7 +7,6 @@ from dataclasses import replace
 import anyio
 import pytest
 
-from sheepdog.daemon.objects.peer_reads import PeerReads
 from sheepdog.daemon.recovery import sweep
 from sheepdog.errors import StoreFull
 from sheepdog.model.clusterinfo import ClusterFlag
@@ -184,7 +183,6 @@ async def test_every_copy_of_a_map_counts(make_store):
 
 async def test_copy_of_a_map_that_is_not_given(make_store, monkeypatch):
     """While a holder does not say what its copy of the descendant's map names, everything stays."""
-    monkeypatch.setattr(PeerReads, "serve", lambda reads, connection, view, start, end: start)
     async with world(3, make_store, copies=3) as w:
         await gathered(w)
         await make(w, GONE, {1: GONE})

@@ -38,9 +38,7 @@ def year(maps):
     state.vdis.put(VdiState(vid=1, deleted=True))
     for vid in range(2, DAYS):
         state.vdis.put(VdiState(vid=vid, parent_vid=vid - 1, snapshot=vid < DAYS - 1))
-    wanted = Wanted(state, Standing(state, Notes(), wildcard=False), nullcontext())
-    wanted.gateway = maps
-    return wanted
+    return Wanted(state, Standing(state, Notes(), wildcard=False), nullcontext(), lambda: maps)
 
 
 async def test_what_the_next_snapshot_does_not_name_nobody_names():

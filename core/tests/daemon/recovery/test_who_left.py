@@ -10,7 +10,7 @@ import pytest
 from sheepdog.contracts.store import StoreOptions
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
-from sheepdog.wire.opcodes import Op
+from sheepdog.wire.peer_messages import ShardRead
 from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
@@ -31,8 +31,8 @@ async def test_not_asked_until_it_is_back():
         await asking.objects.create(oid, 0, b"x")
 
         def read(done):
-            asking.peers.link(made.sheep[2].node.id).object_request(
-                Op.READ_PEER, asking.state.epoch, oid, lambda response: done(response.result), length=1
+            asking.peers.link(made.sheep[2].node.id).request(
+                ShardRead(oid, 0, 1), asking.state.epoch, lambda response: done(response.result)
             )
 
         with anyio.fail_after(15):

@@ -70,6 +70,7 @@ class _Server:
         self._policy = context.services.access
         self._handshakes = Handshakes(options.connections_max + 1, NEGOTIATION_S)
         self._volumes = context.volumes
+        self.batch = context.batch
         if options.volume:
             self._volumes = OwnVolumes(
                 self._volumes, Identity(Role.CLIENT, volumes=frozenset({encode(options.volume)}))
@@ -222,7 +223,8 @@ class _Client:
         return self.receiver.get_buffer(size_hint)
 
     def buffer_updated(self, count: int) -> None:
-        self.receiver.buffer_updated(count)
+        with self._server.batch:
+            self.receiver.buffer_updated(count)
 
     def finished(self) -> None:
         self.receiver.finished()

@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.requests.retries import RETRYABLE, Retries
 from sheepdog.daemon.runtime.outbox import Outbox
-from sheepdog.daemon.state import SheepState, always
+from sheepdog.daemon.state import SheepState
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.wire.results import Result
 
@@ -35,6 +35,7 @@ class Parked:
 
     def add(self, operation: Operation) -> None:
         """The operation is started again under the next epoch, or when its delay is over."""
+        assert not operation.finished, f"a request for oid={operation.oid:016x} is parked after its end"
         self._operations.append(operation)
         if operation.retries is None:
             operation.retries = Retries(self.now)
@@ -86,28 +87,33 @@ class Parked:
 class Operation:
     """One request, from its start to its final result, over as many attempts as it takes."""
 
-    __slots__ = ("copies", "done", "due", "oid", "parked", "policy", "retries", "wanted")
-
-    def __init__(self, parked: Parked, oid: int, done: Done, copies: int, policy: int) -> None:
-        self.parked = parked
-        self.oid = oid
-        self.done = done
-        self.copies = copies
-        self.policy = policy
-        self.retries: Retries | None = None  # made at the first failure
-        self.due = 0.0
-        self.wanted: Callable[[], bool] = always
+    parked: Parked
+    oid: int
+    done: Done
+    retries: Retries | None = None  # made at the first failure
+    due = 0.0
+    finished = False
 
     def start(self) -> None:
         """One attempt."""
         raise AssertionError("an operation says how it starts")
 
+    def wanted(self) -> bool:
+        """Another attempt is still right."""
+        return True
+
     def is_there(self) -> bool:
-        """Whoever asked has certainly not gone unseen."""
+        """The client has certainly not gone unnoticed."""
         return True
 
     def finish(self, result: int, data: Any) -> None:  # Any: the bytes of a read, else None
-        self.done(result, data)
+        """The request ends. An exception in its callback does not reach the other requests of the batch."""
+        assert not self.finished, f"a request for oid={self.oid:016x} finishes twice"
+        self.finished = True
+        try:
+            self.done(result, data)
+        except Exception:
+            logger.exception("the callback of a request for oid=%016x failed", self.oid)
 
     def ended(self, epoch: int, result: int, data: Any) -> None:  # Any: as in finish
         """An attempt that began under ``epoch`` is over."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -10,9 +10,11 @@ from sheepdog.contracts.store import Buffer
 from sheepdog.daemon.objects.copying import Copying
 from sheepdog.daemon.objects.discards import Discards
 from sheepdog.daemon.objects.placement import Placement
-from sheepdog.daemon.objects.primary import Done, Primary
+from sheepdog.daemon.objects.primary import Change, Primary
+from sheepdog.daemon.objects.queues import Done
 from sheepdog.daemon.objects.references import References, is_map_write
 from sheepdog.daemon.objects.striped import Striped
+from sheepdog.model.ids import INODE_BIT
 from sheepdog.wire.extensions import DISCARD, FORWARD_CREATE, FORWARD_REMOVE, FORWARD_WRITE
 from sheepdog.wire.results import Result
 
@@ -40,45 +42,48 @@ class Changes:
         self._discards = discards
         self._copying = copying
 
-    def apply(
-        self, opcode: int, oid: int, offset: int, data: Buffer, cow_oid: int, placement: Placement, done: Done
-    ) -> None:
-        """The change is made at every holder, then ``done(result)``.
-
-        :param opcode: one of the FORWARD opcodes, or DISCARD.
-        :param cow_oid: for a create, the object whose bytes surround ``data``, 0 for zeros; for a discard, its length.
-        """
-        if opcode == FORWARD_REMOVE:
-            self._discards.remove(oid, placement, done)
-        elif offset + len(data) > placement.object_bytes:
-            done(Result.INVALID_PARMS)
-        elif opcode == FORWARD_WRITE:
-            if not placement.identical:
-                self._striped.write(oid, offset, data, placement, done)
-            elif is_map_write(oid, offset, len(data)):
-                self.references.write_map(oid, offset, data, placement, done)
+    def apply(self, batch: Sequence[Change]) -> None:
+        """Each change is made at all nodes of its object, in this order. Consecutive plain writes stay a batch."""
+        writes: list[Change] = []
+        for change in batch:
+            oid, offset, data, placement = change.oid, change.offset, change.data, change.placement
+            fits = offset + len(data) <= placement.object_bytes
+            is_write = change.opcode == FORWARD_WRITE and fits
+            if is_write and placement.identical and not (oid & INODE_BIT and is_map_write(oid, offset, len(data))):
+                writes.append(change)
+                continue
+            if writes:
+                self._primary.write(writes)
+                writes = []
+            if is_write:
+                write = self.references.write_map if placement.identical else self._striped.write
+                write(oid, offset, data, placement, change.applied)
+            elif change.opcode == FORWARD_REMOVE:
+                self._discards.remove(oid, placement, change.applied)
+            elif not fits:
+                change.applied(Result.INVALID_PARMS)
+            elif change.opcode == DISCARD:
+                self._discards.discard(oid, offset, change.length, placement, change.applied)
             else:
-                self._primary.write(oid, offset, data, placement, done)
-        elif opcode == DISCARD:
-            self._discards.discard(oid, offset, cow_oid, placement, done)
-        else:
-            assert opcode == FORWARD_CREATE, f"opcode 0x{opcode:02x} is no change"
-            self._create(oid, offset, data, cow_oid, placement, done)
+                assert change.opcode == FORWARD_CREATE, f"opcode 0x{change.opcode:02x} is no change"
+                self._create(oid, offset, data, change.source, placement, change.applied)
+        if writes:
+            self._primary.write(writes)
 
-    def _create(self, oid: int, offset: int, data: Buffer, cow_oid: int, placement: Placement, done: Done) -> None:
+    def _create(self, oid: int, offset: int, data: Buffer, source: int, placement: Placement, done: Done) -> None:
         create_now = self._primary.create_now if placement.identical else self._striped.create_now
-        if not cow_oid or len(data) >= placement.object_bytes:
+        if not source or len(data) >= placement.object_bytes:
             start = partial(create_now, oid, offset, data, placement)
-        elif self._copying.possible(cow_oid, placement):
-            start = partial(self._copy_then_write, oid, offset, data, cow_oid, placement)
+        elif self._copying.possible(source, placement):
+            start = partial(self._copy_then_write, oid, offset, data, source, placement)
         else:
-            start = partial(self._read_then_create, oid, offset, data, cow_oid, placement)
-        self._primary.enter(oid, True, start, done)
+            start = partial(self._read_then_create, oid, offset, data, source, placement)
+        self._primary.queues.enter(oid, start, done)
 
     def _copy_then_write(
         self, oid: int, offset: int, data: Buffer, source: int, placement: Placement, finish: Done
     ) -> None:
-        """Each holder makes its shard by itself (``copying``)."""
+        """Each node makes its shard by itself (``copying``)."""
         write_now = self._primary.write_now if placement.identical else self._striped.write_now
 
         def copied(result: int) -> None:
@@ -94,7 +99,7 @@ class Changes:
     def _read_then_create(
         self, oid: int, offset: int, data: Buffer, source: int, placement: Placement, finish: Done
     ) -> None:
-        """The whole object comes here, from whoever has it right, and goes to every holder."""
+        """The whole object comes here, from a node that has it intact, and goes to all its nodes."""
         create_now = self._primary.create_now if placement.identical else self._striped.create_now
 
         def read(result: int, found: Any) -> None:  # Any: the bytes on success

@@ -26,8 +26,10 @@ from typing import Any, TypeAlias
 
 from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import REPLICA, Buffer, ObjectStore, ShardKey
+from sheepdog.daemon.objects.fanout import FanOut
 from sheepdog.daemon.objects.placement import Placement, Placer
-from sheepdog.daemon.objects.primary import Done, FanOut, Primary
+from sheepdog.daemon.objects.primary import Primary
+from sheepdog.daemon.objects.queues import Done
 from sheepdog.daemon.objects.striped import Striped
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.peers import PeerPool
@@ -36,9 +38,8 @@ from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, RequestError, ShardCorrupt
 from sheepdog.model.ids import is_data
 from sheepdog.model.node import NodeId
-from sheepdog.wire.extensions import COPY_SHARD
-from sheepdog.wire.header import Request, Response
-from sheepdog.wire.opcodes import Op
+from sheepdog.wire.header import Response
+from sheepdog.wire.peer_messages import ShardCopy, ShardRead
 from sheepdog.wire.results import Result
 
 PIECE_BYTES = 1 << 20
@@ -113,7 +114,7 @@ class Copying:
                 placement = self._placer.placement(source)
                 self._striped.read_computed(source, 0, 1, placement, lambda outcome, _: done(outcome))
 
-        if recovery is not None and recovery.must_mend(source):
+        if recovery.must_mend(source):
             recovery.mend(source, mended)
         else:
             mended(0)
@@ -125,43 +126,36 @@ class Copying:
             self._send(oid, source, 0, placement, done)
 
     def _send(self, oid: int, source: int, summary: int, placement: Placement, done: Done) -> None:
-        refused = self._primary.refusal(oid, placement)
-        if refused:
-            done(refused)
+        fan = self._primary.fan_out(oid, placement, done)
+        if fan is None:
             return
-        epoch = self._state.epoch
-        unsettled = self._primary.unsettled
-        fan = FanOut(len(placement.holders), unsettled, oid, done)
         for index, node in enumerate(placement.holders):
             if node != self._state.me.id:
-                self._peers.link(node).object_request(
-                    COPY_SHARD, epoch, oid, partial(self._answered, node, fan), cow_oid=source, ec_index=index,
-                    copies=placement.copies, copy_policy=placement.policy, tgt_epoch=fan.sequence, offset=summary,
-                    tail=unsettled.low_water, patient=True,
+                message = ShardCopy(
+                    oid, source, summary, placement.copies, placement.policy, index, fan.sequence,
+                    self._primary.unsettled.low_water,
                 )  # fmt: skip
-        self._make(
-            oid, source, placement.index, summary, self._state.me.id, placement, lambda: True,
-            lambda result, _: fan.one(self._primary.ended_at(epoch, result)),
-        )  # fmt: skip
+                answered = partial(self._answered, node, fan)
+                self._peers.link(node).request(message, self._state.epoch, answered, patient=True)
+        self._make(oid, source, placement.index, summary, self._state.me.id, placement, lambda: True, fan.stored)
 
     def _answered(self, node: NodeId, fan: FanOut, response: Response) -> None:
         if response.result == Result.INVALID_PARMS:
             self._unable.add(node)
-            fan.one(Result.EIO)
-        else:
-            fan.answered(response)
+            response = Response(Result.EIO)
+        fan.answered(response)
 
     # ---- as a holder
 
-    def serve(self, connection: ClientConnection, request: Request, answer: Answer) -> None:
-        """COPY_SHARD. ``tgt_epoch`` is the number of the change, ``offset`` the summary of the source or 0."""
-        self._primary.unsettled.applied(connection.applied, request.tgt_epoch, request.oid, request.tail)
-        placement = self._placer.placement(request.oid, request.copies, request.copy_policy)
-        if placement.index != request.ec_index or placement.primary is None:
+    def serve(self, connection: ClientConnection, copy: ShardCopy, answer: Answer) -> None:
+        """The primary asks for a copy."""
+        self._primary.unsettled.applied(connection.applied, copy.sequence, copy.oid, copy.low_water)
+        placement = self._placer.placement(copy.oid, copy.copies, copy.policy)
+        if placement.index != copy.index or placement.primary is None:
             answer(Result.NETWORK_ERROR, None)  # the two sheep disagree on the volume for a moment
             return
         self._make(
-            request.oid, request.cow_oid, placement.index, request.offset, placement.primary, placement,
+            copy.oid, copy.source, copy.index, copy.summary, placement.primary, placement,
             lambda: connection.open, answer,
         )  # fmt: skip
 
@@ -205,16 +199,14 @@ class Copying:
         if node == self._state.me.id:
             self._read_own(key, offset, length, done)
             return
-        self._peers.link(node).object_request(
-            Op.READ_PEER, self._state.epoch, key.oid, lambda response: done(response.result, response.body),
-            ec_index=max(key.index, 0), copy_policy=placement.policy, offset=offset, length=length,
-        )  # fmt: skip
+        message = ShardRead(key.oid, offset, length, max(key.index, 0), placement.policy)
+        self._peers.link(node).request(message, self._state.epoch, lambda said: done(said.result, said.body))
 
     def _read_own(self, key: ShardKey, offset: int, length: int, done: Answer) -> None:
         shards, recovery = self._primary.shards, self._primary.recovery
 
         def read(result: int, data: Any) -> None:  # Any: as in Answer
-            if result == Result.NO_OBJ and key.index == REPLICA and recovery is not None and recovery.may_find(key.oid):
+            if result == Result.NO_OBJ and key.index == REPLICA and recovery.may_find(key.oid):
                 recovery.fetch(key.oid, REPLICA, fetched)
             else:
                 done(result, data)

@@ -23,7 +23,8 @@ from typing import Any, Protocol
 
 from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
-from sheepdog.daemon.objects.primary import Done, Primary
+from sheepdog.daemon.objects.primary import Primary
+from sheepdog.daemon.objects.queues import Done
 from sheepdog.daemon.objects.striped import Striped
 from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.model.ids import index_of, inode_oid, is_data, vid_of
@@ -64,7 +65,7 @@ class Discards:
         def start(finish: Done) -> None:
             _Discard(self, oid, placement, finish).start(offset, length)
 
-        self.primary.enter(oid, True, start, done)
+        self.primary.queues.enter(oid, start, done)
 
     def remove(self, oid: int, placement: Placement, done: Done) -> None:
         """The object is gone at every holder, or will be before anything that comes later is done to it."""
@@ -72,7 +73,7 @@ class Discards:
             self.clearing[oid] = True
             done(0)
         else:
-            self.primary.remove(oid, placement, done)
+            self.primary.queues.enter(oid, partial(self.primary.remove_now, oid, placement), done)
 
 
 class _Discard:
@@ -115,7 +116,7 @@ class _Discard:
 
     def _looked(self, result: int, blank: Any) -> None:  # Any: the answer on success
         primary = self._discards.primary
-        mender = primary.recovery.mender if primary.recovery is not None else None
+        mender = primary.recovery.mender
         if result or not blank:
             self._end(0)
         elif self._oid in primary.unsettled.oids and mender is not None and not self._settled:

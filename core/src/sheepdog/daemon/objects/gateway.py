@@ -1,7 +1,9 @@
-"""The gateway: what a sheep does with object requests of its own clients.
+"""The gateway: the one entry to the objects for all front ends of a sheep, and for its control plane.
 
-Each request is a small object advanced by callbacks. A change goes to the object's primary, a read to the best holder
-(``reads``), over as many attempts as it takes (``attempts``). Nothing here makes a task.
+A read goes to the best replica (``reads``). Changes collect into a batch until the end of the pass, or until the batch
+is full. Then each one is admitted and goes to the sheep that orders its object: this one if it is the primary or has
+the write lease, otherwise the primary. An attempt that fails is repeated as ``attempts`` says. Nothing here makes a
+task.
 """
 
 from __future__ import annotations
@@ -14,28 +16,27 @@ import anyio
 
 from sheepdog.contracts.services import Clock
 from sheepdog.contracts.store import Buffer
-from sheepdog.daemon.objects import loans
 from sheepdog.daemon.objects.attempts import Done, Operation, Parked
 from sheepdog.daemon.objects.changes import Changes
-from sheepdog.daemon.objects.loans import Loans
-from sheepdog.daemon.objects.missing import Recovery
+from sheepdog.daemon.objects.leases import Leases
 from sheepdog.daemon.objects.placement import Placement, Placer
-from sheepdog.daemon.objects.primary import MOVED, Primary
-from sheepdog.daemon.objects.reads import FarRead, Read
+from sheepdog.daemon.objects.primary import BATCH_MAX, MOVED, Change, Primary
+from sheepdog.daemon.objects.reads import Read
 from sheepdog.daemon.objects.striped import Striped
 from sheepdog.daemon.requests.client import Client
 from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.requests.peers import LOST, PeerPool
 from sheepdog.daemon.runtime.outbox import Outbox
-from sheepdog.daemon.state import OK, SheepState, always
+from sheepdog.daemon.runtime.unexpected import failure_result
+from sheepdog.daemon.state import OK, SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import vid_of
 from sheepdog.model.node import NodeId
 from sheepdog.wire.extensions import DISCARD, FORWARD_CREATE, FORWARD_DECREF, FORWARD_REMOVE, FORWARD_WRITE
 from sheepdog.wire.header import Request, Response
-from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.payloads import RefRequest
+from sheepdog.wire.peer_messages import ForwardedChange
 from sheepdog.wire.results import Result
 
 
@@ -48,27 +49,33 @@ class Gateway:
         placer: Placer,
         primary: Primary,
         striped: Striped,
+        leases: Leases,
+        fences: Fences,
         peers: PeerPool,
         shards: Shards | None,
         outbox: Outbox,
         clock: Clock,
+        make_changes: Callable[[Gateway], Changes],
     ) -> None:
+        """:param make_changes: gets the gateway, because a change can need requests for other objects."""
         self.state = state
         self.placer = placer
+        self.primary = primary
+        self.recovery = primary.recovery
+        self.striped = striped
+        self.leases = leases
+        self.fences = fences
         self.peers = peers
         self.shards = shards
-        self.primary = primary
-        self.changes: Changes
-        self.striped = striped
-        self.recovery: Recovery | None = None
-        self.fences: Fences
-        self.loans = Loans(state, placer, primary, peers, striped.undo)
-        self._borrowed = self.loans.borrowed
         self.parked = Parked(state, outbox, clock)
         self.in_flight: dict[int, int] = {}  # oid -> changes in flight through us
-        self._drains: list[_Drain] = []
+        self.drains: list[_Drain] = []
+        self._outbox = outbox
+        self._batch: list[_Change] = []
+        self._starting = False
+        self.changes = make_changes(self)
 
-    # ---- what the others call
+    # ---- reads
 
     def submit_read(
         self, oid: int, offset: int, length: int, done: Done, *, copies: int = 0, to_send: bool = False
@@ -77,34 +84,21 @@ class Gateway:
 
         :param to_send: as in ``Shards.read``.
         """
-        state = self.state
-        placement = self.placer.placement(oid, copies)
-        if (
-            placement.local or not placement.identical or not placement.links
-            or state.status is not OK or not state.alive()
-        ):  # fmt: skip
-            Read(self, oid, offset, length, done, copies, to_send=to_send).start()
-        else:
-            self.read_far(oid, offset, length, done, copies, placement)
+        Read(self, oid, offset, length, done, copies, to_send).start()
 
-    def read_far(self, oid: int, offset: int, length: int, done: Done, copies: int, placement: Placement) -> None:
-        """As ``submit_read``, for whoever knows that others have whole copies and we have none."""
-        epoch = self.state.epoch
-        far = FarRead(self, oid, offset, length, done, copies, placement, epoch)
-        placement.links[0].read_request(epoch, oid, offset, length, far.answered)
+    def submit_read_whole(self, oid: int, offset: int, length: int, done: Done) -> None:
+        """As ``submit_read``, but the shards of an erasure-coded object are never read during a change."""
+        Read(self, oid, offset, length, done, 0, whole=True).start()
 
     def reads_here(self, oid: int, placement: Placement) -> bool:
-        """Our own copy is as good as the primary's: no change of it is under way, as far as this sheep can know."""
+        """Our replica is as good as the primary's: as far as this sheep can know, no change of it is under way."""
         return (
             placement.local
             and self.shards is not None
             and (placement.here or (oid not in self.in_flight and oid not in self.primary.unsettled.oids))
         )
 
-    def submit_read_whole(self, oid: int, offset: int, length: int, done: Done) -> None:
-        """As ``submit_read``, and the bytes are those of one moment. Without it strips may come from before and after a
-        change that is made meanwhile."""
-        Read(self, oid, offset, length, done, 0, whole=True).start()
+    # ---- changes
 
     def submit_write(
         self,
@@ -121,37 +115,16 @@ class Gateway:
         """Bytes of an existing object are replaced.
 
         :param checked: refuse data objects of snapshots.
-        :param client: whoever asks. When it has gone, a change that is not on its way is dropped, and none is applied
-            after a change of somebody who came later (see ``fencing``). ``None`` for this sheep itself.
+        :param client: ``None`` for this sheep itself. When a client has gone, its changes that have not left are
+            dropped, and none is applied after a change of a client that came later (see ``fencing``).
         """
-        placement = self.placer.plain()[oid]
-        if (
-            placement is None or client is None or placement.primary not in client.fenced or not client.is_open()
-            or self.state.status is not OK or not self.state.alive()
-            or offset + len(data) > placement.object_bytes
-        ):  # fmt: skip
-            self._change(FORWARD_WRITE, oid, offset, data, done, copies, policy, 0, 0, checked, client)
-            return
-        writing = self.in_flight
-        writing[oid] = writing.get(oid, 0) + 1
-        epoch = self.state.epoch
-        write = FirstAttempt(self, oid, offset, data, done, copies, policy, client, epoch)
-        link = placement.primary_link
-        if link is not None and len(data) >= loans.MUCH_BYTES:
-            self.loans.will_write_much(oid, placement)
-        if link is None or oid in self._borrowed:
-            (self.primary if placement.identical else self.striped).write(oid, offset, data, placement, write.applied)
-            return
-        link.change_request(
-            FORWARD_WRITE, epoch, oid, offset, data, placement.copies, placement.policy, 0, 0, 0, write.answered,
-            client.may_go_on,
-        )  # fmt: skip
-        if len(placement.links) > 1:  # with one it would be as far
-            self.loans.wrote(oid, placement)
+        self._submit(_Change(self, FORWARD_WRITE, oid, offset, data, done, copies, policy, checked, client))
 
     def submit_write_while(self, oid: int, offset: int, data: Buffer, done: Done, wanted: Callable[[], bool]) -> None:
         """As ``submit_write`` for this sheep itself, of a change that is right only while ``wanted()``."""
-        self._change(FORWARD_WRITE, oid, offset, data, done, 0, 0, 0, 0, True, None, wanted)
+        change = _Change(self, FORWARD_WRITE, oid, offset, data, done, 0, 0, True, None)
+        change.condition = wanted
+        self._submit(change)
 
     def submit_create(
         self,
@@ -167,8 +140,9 @@ class Gateway:
         client: Client | None = None,
     ) -> None:
         """The object exists: ``data``, and around it the bytes of ``cow_oid`` or zeros."""
-        flags = Flag.COW if cow_oid else 0
-        self._change(FORWARD_CREATE, oid, offset, data, done, copies, policy, cow_oid, flags, checked, client)
+        change = _Change(self, FORWARD_CREATE, oid, offset, data, done, copies, policy, checked, client)
+        change.source = cow_oid
+        self._submit(change)
 
     def submit_remove(
         self,
@@ -178,12 +152,14 @@ class Gateway:
         client: Client | None = None,
         wanted: Callable[[], bool] | None = None,
     ) -> None:
-        """The object is gone everywhere; NO_OBJ if nobody had it.
+        """The object is gone everywhere; NO_OBJ if no node had it.
 
         :param client: as in ``submit_write``.
         :param wanted: whether a removal that must be tried again is still right: others may have made the object again.
         """
-        self._change(FORWARD_REMOVE, oid, 0, b"", lambda result, _: done(result), 0, 0, 0, 0, False, client, wanted)
+        change = _Change(self, FORWARD_REMOVE, oid, 0, b"", lambda result, _: done(result), 0, 0, False, client)
+        change.condition = wanted
+        self._submit(change)
 
     def submit_discard(
         self,
@@ -200,41 +176,102 @@ class Gateway:
 
         NO_OBJ: there is no such object. Where nothing was left in it, its volume has a hole there now.
         """
-        self._change(DISCARD, oid, offset, b"", done, copies, policy, length, Flag.COW, True, client)
+        change = _Change(self, DISCARD, oid, offset, b"", done, copies, policy, True, client)
+        change.length = length
+        self._submit(change)
 
     def submit_decref(self, ledger: int, generation: int, count: int, done: Callable[[int], None]) -> None:
-        """A reference to the ledger's data object is dropped, once. EIO: nobody knows whether it was."""
+        """A reference to the ledger's data object is dropped, once. EIO: it is unknown whether it was."""
         _Decref(self, ledger, generation, count, lambda result, _: done(result)).start()
 
     def submit_sync(self, done: Done) -> None:
         """Everything acknowledged is on stable storage: it was when it was acknowledged (except under ``-n``)."""
         done(0, None)
 
-    def _change(
-        self,
-        opcode: int,
-        oid: int,
-        offset: int,
-        data: Buffer,
-        done: Done,
-        copies: int,
-        policy: int,
-        cow_oid: int,
-        flags: int,
-        checked: bool,
-        client: Client | None,
-        wanted: Callable[[], bool] | None = None,
-    ) -> None:
-        if client is not None:
-            if not client.is_open():
-                done(Result.NETWORK_ERROR, None)
-                return
-            wanted = client.may_wait
-        writing = self.in_flight
-        writing[oid] = writing.get(oid, 0) + 1
-        _Change(
-            self, opcode, oid, offset, data, done, copies, policy, cow_oid, flags, checked, client, wanted or always
-        ).start()
+    def _submit(self, change: _Change) -> None:
+        client = change.client
+        if client is not None and not client.is_open():
+            change.done(Result.NETWORK_ERROR, None)
+            return
+        self.in_flight[change.oid] = self.in_flight.get(change.oid, 0) + 1
+        self.attempt(change)
+
+    def attempt(self, change: _Change) -> None:
+        """The change joins the batch."""
+        trace = self.peers.trace
+        if trace is not None and self._batch:  # a traced change is a batch of its own, so that its hops are its own
+            self.peers.trace = None
+            self._start_batch()
+            self.peers.trace = trace
+        batch = self._batch
+        batch.append(change)
+        if len(batch) == 1:
+            self._outbox.defer(self._start_batch)
+        if len(batch) == BATCH_MAX or trace is not None:
+            self._start_batch()
+
+    def _start_batch(self) -> None:
+        if self._starting or not self._batch:
+            return  # what a callback submits in the middle of a batch starts at the end of the pass
+        batch, self._batch = self._batch, []
+        self._starting = True
+        try:
+            self.changes.apply(self._route(batch))
+        finally:
+            self._starting = False
+
+    def _route(self, batch: list[_Change]) -> list[Change]:
+        """Admits the changes and forwards those that another sheep orders. Returns those that this sheep orders."""
+        state, ordered_here = self.state, list[Change]()
+        serving = state.status is OK and state.alive()
+        epoch, plain, leases = state.epoch, self.placer.plain(), self.leases
+        for change in batch:
+            assert not change.running, f"two attempts of one change of oid={change.oid:016x}"
+            oid, client, is_first = change.oid, change.client, change.is_first
+            change.is_first = False
+            if not serving:
+                self.parked.add(change)
+                continue
+            known = plain[oid]
+            placement = known or self._admit(change)
+            if placement is None:
+                continue
+            change.placement, change.epoch, change.running = placement, epoch, True
+            if client is not None and (primary := placement.primary) not in client.fenced:
+                assert primary is not None, "an object without nodes is not admitted"
+                self.fences.ask(client, primary, partial(change.fenced, primary))
+                continue
+            link = placement.primary_link
+            # What the lessee could not do goes to the primary, which then revokes the lease.
+            may_lease = is_first and known is not None and client is not None and change.opcode == FORWARD_WRITE
+            if link is None or (may_lease and (oid in leases.held or leases.asks_first(oid, change.data, placement))):
+                ordered_here.append(change)
+                continue
+            message = ForwardedChange(
+                change.opcode, oid, change.offset, change.data, placement.copies, placement.policy,
+                change.source, change.length,
+            )  # fmt: skip
+            slow = bool(change.source or change.length)
+            link.request(message, epoch, change.answered, wanted=change.may_go_on, patient=slow)
+            if may_lease:
+                leases.forwarded(oid, placement)
+        return ordered_here
+
+    def _admit(self, change: _Change) -> Placement | None:
+        """Where an object is that is not known to be plain; ``None`` if the change was refused, and has finished."""
+        try:
+            placement = self.placer.placement(change.oid, change.copies, change.policy)
+        except Exception as error:  # a redundancy plugin is missing, or has failed
+            change.finish(failure_result(error, f"placing oid={change.oid:016x}"), None)
+            return None
+        strict = self.state.flags & ClusterFlag.STRICT and change.opcode != FORWARD_REMOVE
+        if change.checked and not self.placer.writable(change.oid):
+            change.finish(Result.READONLY, None)
+        elif not placement.holders or (strict and placement.short):
+            change.finish(Result.HALT, None)
+        else:
+            return placement
+        return None
 
     # ---- waiting
 
@@ -244,37 +281,13 @@ class Gateway:
         if not oids:
             return
         drain = _Drain(oids)
-        self._drains.append(drain)
+        self.drains.append(drain)
         await drain.event.wait()
-
-    def ended(self, oid: int) -> None:
-        """One change less is ``in_flight``."""
-        count = self.in_flight[oid] - 1
-        if count:
-            self.in_flight[oid] = count
-        else:
-            del self.in_flight[oid]
-        if self._drains:
-            for drain in self._drains:
-                drain.ended(oid)
-            self._drains = [drain for drain in self._drains if drain.left]
 
     @property
     def changes_in_flight(self) -> int:
         """Changes that have not ended."""
         return sum(self.in_flight.values())
-
-    def writing(self, oid: int) -> bool:
-        """A change of the object is in flight through this gateway."""
-        return oid in self.in_flight
-
-    # ---- limits that concern every request
-
-    def halted(self, placement: Placement, opcode: int) -> bool:
-        """Nobody stores objects; or the cluster is strict, the change no removal, and zones are fewer than copies."""
-        if not placement.holders:
-            return True
-        return opcode != FORWARD_REMOVE and placement.short and bool(self.state.flags & ClusterFlag.STRICT)
 
 
 class _Drain:
@@ -294,9 +307,13 @@ class _Drain:
 
 
 class _Change(Operation):
-    """A create, write or removal: to the primary and back."""
+    """A write, creation, removal or discard, from its submission to its final result."""
 
-    __slots__ = ("checked", "client", "cow_oid", "data", "epoch", "flags", "gateway", "offset", "opcode")
+    placement: Placement  # of the present attempt
+    epoch: int  # in which that began
+    source = 0
+    length = 0
+    condition: Callable[[], bool] | None = None  # for another attempt of a change without a client
 
     def __init__(
         self,
@@ -308,137 +325,83 @@ class _Change(Operation):
         done: Done,
         copies: int,
         policy: int,
-        cow_oid: int,
-        flags: int,
         checked: bool,
         client: Client | None,
-        wanted: Callable[[], bool],
     ) -> None:
-        super().__init__(gateway.parked, oid, done, copies, policy)
         self.gateway = gateway
-        self.wanted = wanted
-        self.client = client
+        self.parked = gateway.parked
         self.opcode = opcode
-        self.offset = offset
-        self.data = data
-        self.cow_oid = cow_oid
-        self.flags = flags
-        self.checked = checked
-
-    def start(self) -> None:
-        gateway = self.gateway
-        state = gateway.state
-        if state.status is not OK or not state.alive():
-            gateway.parked.add(self)
-            return
-        oid = self.oid
-        placement = gateway.placer.placement(oid, self.copies, self.policy)
-        if self.checked and not gateway.placer.writable(oid):
-            self.finish(Result.READONLY, None)
-            return
-        if placement.short and gateway.halted(placement, self.opcode):
-            self.finish(Result.HALT, None)
-            return
-        epoch = self.epoch = state.epoch
-        client = self.client
-        if client is not None and placement.primary not in client.fenced:
-            primary = placement.primary
-            assert primary is not None, "without holders everything is halted"
-            gateway.fences.ask(client, primary, partial(self._fenced, epoch, primary))
-            return
-        if placement.here:
-            gateway.changes.apply(self.opcode, oid, self.offset, self.data, self.cow_oid, placement, self._applied)
-            return
-        link = placement.primary_link
-        assert link is not None, "the primary is another sheep"
-        link.change_request(
-            self.opcode, epoch, oid, self.offset, self.data, placement.copies, placement.policy, self.flags,
-            self.cow_oid, 0, self._answered, self._may_go_on, bool(self.flags),
-        )  # fmt: skip
-
-    def is_there(self) -> bool:
-        return self.client is None or self.client.is_there()
-
-    def _may_go_on(self) -> bool:
-        return self.wanted() and self.is_there()
-
-    def _applied(self, result: int) -> None:
-        if result:
-            self.ended(self.epoch, result, None)
-        else:
-            self.finish(0, None)
-
-    def _answered(self, response: Response) -> None:
-        self._applied(response.result)
-
-    def _fenced(self, epoch: int, primary: NodeId, result: int) -> None:
-        """The primary has made the fence that the client's first change there waits for, or has not."""
-        if result:
-            self.ended(epoch, result, None)
-            return
-        self.gateway.loans.let_go(primary)
-        if self.client is None or self.client.is_open():  # each first change waits for this, also impatient ones
-            self.start()
-        else:
-            self.finish(Result.NETWORK_ERROR, None)
-
-    def finish(self, result: int, data: Any) -> None:  # Any: as in Operation
-        self.gateway.ended(self.oid)
-        self.done(result, data)
-
-
-class FirstAttempt:
-    """The first attempt of a guest's write, as most of them are. What it cannot finish goes on as a ``_Change``."""
-
-    __slots__ = ("client", "copies", "data", "done", "epoch", "gateway", "offset", "oid", "policy")
-
-    def __init__(
-        self,
-        gateway: Gateway,
-        oid: int,
-        offset: int,
-        data: Buffer,
-        done: Done,
-        copies: int,
-        policy: int,
-        client: Client,
-        epoch: int,
-    ) -> None:
-        self.gateway = gateway
         self.oid = oid
         self.offset = offset
         self.data = data
         self.done = done
         self.copies = copies
         self.policy = policy
+        self.checked = checked
         self.client = client
-        self.epoch = epoch
+        self.is_first = True  # no attempt has begun
+        self.running = False  # an attempt has begun and has no result yet
 
-    def applied(self, result: int) -> None:
-        if not result:
-            self.gateway.ended(self.oid)
-            self.done(0, None)
-            return
-        change = _Change(
-            self.gateway, FORWARD_WRITE, self.oid, self.offset, self.data, self.done, self.copies, self.policy, 0, 0,
-            True, self.client, self.client.may_wait,
-        )  # fmt: skip
-        if result == MOVED and self.client.may_go_on():
-            change.start()
-        else:
-            change.ended(self.epoch, Result.NETWORK_ERROR if result == MOVED else result, None)
+    def start(self) -> None:
+        self.gateway.attempt(self)
+
+    def wanted(self) -> bool:
+        if self.client is not None:
+            return self.client.may_wait()
+        return self.condition is None or self.condition()
+
+    def is_there(self) -> bool:
+        return self.client is None or self.client.is_there()
+
+    def may_go_on(self) -> bool:
+        return self.wanted() and self.is_there()
 
     def answered(self, response: Response) -> None:
         self.applied(response.result)
+
+    def applied(self, result: int) -> None:
+        """The present attempt has its result."""
+        assert self.running, f"a change of oid={self.oid:016x} gets a result without an attempt"
+        self.running = False
+        if not result:
+            self.finish(0, None)
+        elif result != MOVED:
+            self.ended(self.epoch, result, None)
+        elif self.may_go_on():
+            self.start()
+        else:
+            self.ended(self.epoch, Result.NETWORK_ERROR, None)
+
+    def fenced(self, primary: NodeId, result: int) -> None:
+        """The primary has made the fence that the client's first change there waits for, or has failed to."""
+        if result:
+            self.applied(result)
+            return
+        self.running = False
+        self.gateway.leases.abandon(primary)
+        if self.client is None or self.client.is_open():  # each first change waits for this, also impatient ones
+            self.start()
+        else:
+            self.finish(Result.NETWORK_ERROR, None)
+
+    def finish(self, result: int, data: Any) -> None:  # Any: as in Operation
+        gateway, oid = self.gateway, self.oid
+        if (count := gateway.in_flight.pop(oid)) > 1:
+            gateway.in_flight[oid] = count - 1
+        if gateway.drains:
+            for drain in gateway.drains:
+                drain.ended(oid)
+            gateway.drains = [drain for drain in gateway.drains if drain.left]
+        Operation.finish(self, result, data)
 
 
 class _Decref(Operation):
     """A dropped reference: to the primary of the ledger."""
 
-    __slots__ = ("count", "gateway", "generation")
-
     def __init__(self, gateway: Gateway, oid: int, generation: int, count: int, done: Done) -> None:
-        super().__init__(gateway.parked, oid, done, 0, 0)
+        self.parked = gateway.parked
+        self.oid = oid
+        self.done = done
         self.gateway = gateway
         self.generation = generation
         self.count = count

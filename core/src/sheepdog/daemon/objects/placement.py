@@ -28,8 +28,8 @@ class Placement:
     """
 
     __slots__ = (
-        "copies", "here", "holders", "identical", "index", "keepers", "links", "local", "object_bytes", "others",
-        "policy", "primary", "primary_link", "replica", "ring", "scheme", "shard_bytes", "short", "writes_well",
+        "copies", "here", "holders", "identical", "index", "links", "local", "object_bytes", "others", "policy",
+        "primary", "primary_link", "replica", "replica_set", "ring", "scheme", "shard_bytes", "short", "writes_well",
     )  # fmt: skip
 
     def __init__(
@@ -59,10 +59,9 @@ class Placement:
         self.links = tuple(peers.link(node) for node in self.others)
         self.primary_link = self.links[0] if self.links and not self.here else None
         self.identical = scheme.identical
-        # Equal where the same sheep have whole copies, in whatever order.
-        self.keepers = (self.local, *sorted(map(id, self.links))) if self.identical else None
+        self.replica_set = frozenset(self.links)  # equal for objects with the same other nodes, in whatever order
         self.short = len(self.holders) < scheme.shards  # fewer zones than copies
-        self.writes_well = False  # the last small write to our copy succeeded, and there are others; no promise
+        self.writes_well = False  # the last small write to our copy succeeded; no promise for the next one
 
 
 class PlainObjects(dict[int, Placement | None]):
@@ -103,14 +102,6 @@ class Placer:
         self._ring: Ring | None = None
         self._cache: dict[int, tuple[Placement, tuple[int, ...]]] = {}
         self._plain = PlainObjects(self, state.ring, state.vdis)
-        self._members: tuple[Ring | None, frozenset[NodeId]] = (None, frozenset())
-        peers.in_ring = self._in_ring  # placements outlive their ring in work that is under way
-
-    def _in_ring(self, node: NodeId) -> bool:
-        ring = self._state.ring
-        if self._members[0] is not ring:
-            self._members = (ring, frozenset(member.id for member in ring.nodes))
-        return node in self._members[1]
 
     def placement(self, oid: int, copies: int = 0, policy: int = 0) -> Placement:
         """Where ``oid`` belongs now.
@@ -153,10 +144,6 @@ class Placer:
         if known.ring is not state.ring or known.edition is not state.vdis.edition:
             known = self._plain = PlainObjects(self, state.ring, state.vdis)
         return known
-
-    def holders_in(self, ring: Ring, oid: int) -> tuple[NodeId, ...]:
-        """Where ``oid`` belonged under another ring."""
-        return tuple(node.id for node in ring.holders(oid, self.placement(oid).scheme.shards))
 
     def writable(self, oid: int) -> bool:
         """Data objects of snapshots are read-only."""

@@ -22,8 +22,9 @@ from typing import Any, Protocol
 
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
-from sheepdog.daemon.objects.primary import Done, Primary
-from sheepdog.daemon.requests.retries import RETRYABLE
+from sheepdog.daemon.objects.primary import Primary
+from sheepdog.daemon.objects.queues import Done
+from sheepdog.daemon.requests.retries import RETRYABLE, worse
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import InvalidParameters, ObjectNotFound, StoreError
 from sheepdog.model.ids import data_oid, is_inode, ledger_oid, ledger_subject, vid_of
@@ -85,7 +86,7 @@ class References:
         if (offset - MAP_OFFSET) % 4 or len(data) % 4:
             done(Result.INVALID_PARMS)
             return
-        self._primary.enter(oid, True, lambda finish: self._write_map(oid, offset, data, placement, finish), done)
+        self._primary.queues.enter(oid, lambda finish: self._write_map(oid, offset, data, placement, finish), done)
 
     def _write_map(self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done) -> None:
         first = (offset - MAP_OFFSET) // 4
@@ -119,7 +120,7 @@ class References:
                 shards.submit(lambda: read(False), have)
 
         def have(result: int, _: Any) -> None:  # Any: read() says True here
-            if result == Result.NO_OBJ and self._primary.recovery is not None:
+            if result == Result.NO_OBJ:
                 self._primary.recovery.fetch(oid, REPLICA, fetched)
             elif result:
                 done(result)
@@ -171,7 +172,7 @@ class References:
 
         def written(result: int) -> None:
             nonlocal left, worst
-            worst = worst or result
+            worst = worse(worst, result)
             left -= 1
             if left:
                 return
@@ -242,7 +243,7 @@ class References:
 
     def decref(self, oid: int, generation: int, count: int, placement: Placement, done: Done) -> None:
         """The ledger ``oid`` loses one reference of ``generation`` that had ``count`` children."""
-        self._primary.enter(oid, True, lambda finish: self._decref(oid, generation, count, placement, finish), done)
+        self._primary.queues.enter(oid, lambda finish: self._decref(oid, generation, count, placement, finish), done)
 
     def _decref(self, oid: int, generation: int, count: int, placement: Placement, done: Done) -> None:
         key = ShardKey(oid, REPLICA)
@@ -259,7 +260,7 @@ class References:
 
         def first_loaded(result: int, ledger: Any) -> None:  # Any: what load() returned
             recovery = self._primary.recovery
-            if not result and ledger is None and recovery is not None and recovery.may_find(oid):
+            if not result and ledger is None and recovery.may_find(oid):
                 recovery.fetch(oid, REPLICA, fetched)
             else:
                 loaded(result, ledger)

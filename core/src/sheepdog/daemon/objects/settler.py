@@ -14,8 +14,8 @@ from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.clusterinfo import ClusterStatus
-from sheepdog.wire.extensions import SETTLE
 from sheepdog.wire.header import Response
+from sheepdog.wire.peer_messages import Resync
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -122,4 +122,4 @@ class Settler:
         def answered(response: Response) -> None:
             done(response.result)
 
-        self._peers.link(placement.primary).object_request(SETTLE, self._state.epoch, oid, answered, offset=1)
+        self._peers.link(placement.primary).request(Resync(oid, divergent=True), self._state.epoch, answered)

@@ -9,7 +9,7 @@ under way, in their order: their stripes are read together, each holder gets one
 and answers when one flush made them durable. So the more writes are waiting, the less each one costs. A round is one
 change: after a crash all of it stays, or all of it is taken back (``striped_undo``).
 
-A gateway that has borrowed the object's order (``loans``) makes the rounds in place of the primary.
+A gateway that holds the object's write lease (``leases``) makes the rounds in place of the primary.
 """
 
 from __future__ import annotations
@@ -24,16 +24,18 @@ from typing import Any, NamedTuple, TypeAlias
 from sheepdog.contracts.redundancy import RedundancyScheme, ShardRange
 from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
-from sheepdog.daemon.objects.primary import MOVED, Done, FanOut, Primary
+from sheepdog.daemon.objects.primary import MOVED, Primary
+from sheepdog.daemon.objects.queues import Done
 from sheepdog.daemon.objects.striped_undo import BORROWED, StripUndo
 from sheepdog.daemon.requests.peers import PeerPool
-from sheepdog.daemon.requests.retries import RETRYABLE
+from sheepdog.daemon.requests.retries import RETRYABLE, worse
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.strip_memory import Pieces
-from sheepdog.wire.extensions import DISCARDS, FORWARD_READ, STRIP_WRITE
+from sheepdog.wire.extensions import STRIP_WRITE
 from sheepdog.wire.header import Response
 from sheepdog.wire.opcodes import Op
+from sheepdog.wire.peer_messages import ForwardedRead, ShardChange, ShardRead
 from sheepdog.wire.results import Result
 
 ROUND_BYTES_MAX = 8 << 20  # of writes made together, so that what undoes them fits into the journals many times
@@ -88,10 +90,8 @@ class Striped:
             def answered(response: Response) -> None:
                 done(response.result, response.body)
 
-            placement.primary_link.object_request(
-                FORWARD_READ, self._state.epoch, oid, answered, copies=placement.copies, copy_policy=placement.policy,
-                offset=offset, length=length,
-            )  # fmt: skip
+            message = ForwardedRead(oid, offset, length, placement.copies, placement.policy)
+            placement.primary_link.request(message, self._state.epoch, answered)
             return
         found: list[Any] = []  # Any: the bytes on success
 
@@ -106,13 +106,12 @@ class Striped:
                 else:
                     self.read_alone(oid, offset, length, placement, read)
 
-            recovery = self._primary.recovery
-            if recovery is not None and not recovery.must_mend(oid):
+            if not self._primary.recovery.must_mend(oid):
                 resolved(0)  # all changes of it are complete, but for those that the lane keeps away
             else:
                 self.undo.resolve(oid, placement.scheme.shards_to_read, resolved)
 
-        self._primary.enter(oid, True, start, lambda result: done(result, found[0] if found else None))
+        self._primary.queues.enter(oid, start, lambda result: done(result, found[0] if found else None))
 
     def read_alone(self, oid: int, offset: int, length: int, placement: Placement, done: ReadDone) -> None:
         """As ``read_computed``, for a caller alone in the lane of an object without a change that is half-way."""
@@ -128,10 +127,8 @@ class Striped:
         def answered(response: Response) -> None:
             done(response.result, response.body)
 
-        self._peers.link(node).object_request(
-            Op.READ_PEER, self._state.epoch, oid, answered, ec_index=part.index, copy_policy=placement.policy,
-            offset=part.offset_bytes, length=part.length_bytes,
-        )  # fmt: skip
+        message = ShardRead(oid, part.offset_bytes, part.length_bytes, part.index, placement.policy)
+        self._peers.link(node).request(message, self._state.epoch, answered)
 
     # ---- writes
 
@@ -141,11 +138,11 @@ class Striped:
             self._write_in_parts(oid, offset, memoryview(data), placement, done)
             return
         write = Write(offset, data, placement, done)
-        # Only the last one: behind another may wait a removal, a creation or a loan, which came before this write.
-        last = self._primary.last_waiting(oid)
+        # Only the last one: behind another may wait a removal, a creation or a lease, which came before this write.
+        last = self._primary.queues.last_waiting(oid)
         if not (isinstance(last, _Round) and last.take(write)):
             round_ = _Round(self, oid, write)
-            self._primary.enter(oid, True, round_, round_.ended)
+            self._primary.queues.enter(oid, round_, round_.ended)
 
     def write_now(self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done) -> None:
         """As ``write``, for a caller alone in the lane."""
@@ -191,8 +188,7 @@ class Striped:
         def one(result: int) -> None:
             nonlocal left, worst
             left -= 1
-            if result and (not worst or worst in RETRYABLE):
-                worst = result
+            worst = worse(worst, result)
             if not left:
                 done(worst)
 
@@ -202,13 +198,13 @@ class Striped:
     def _write_now(self, oid: int, round_: list[Write], placement: Placement, done: Done) -> None:
         primary = self._primary
         if not placement.here:
-            if oid in primary.borrowed and oid not in primary.unsettled.oids:
+            if oid in primary.leased and oid not in primary.unsettled.oids:
                 self._write_whole(oid, round_, placement, done)
             else:
                 done(MOVED)  # after a change that failed, the next one would replace the records that take it back
             return
         recovery = primary.recovery
-        if recovery is None or recovery.mender is None or not recovery.must_mend(oid):
+        if recovery.mender is None or not recovery.must_mend(oid):
             self._write_whole(oid, round_, placement, done)
             return
 
@@ -237,7 +233,7 @@ class Striped:
             nonlocal left, worst
             left -= 1
             if result:
-                worst = worst or result
+                worst = worse(worst, result)
             elif old is not None:
                 segments.fill(offset, old)
             if left:
@@ -299,37 +295,35 @@ class Striped:
 
             self.undo.introduce(strangers, introduced)
             return
-        epoch = self._state.epoch
-        shard_bytes = placement.shard_bytes
-        fan = FanOut(len(holders), self._primary.unsettled, oid, done)
-        number = self.undo.number(fan.sequence)
-        if op is Op.CREATE_AND_WRITE_PEER:
-            self.undo.forget(oid)
         strips: list[list[tuple[int, Buffer]]] = [[] for _ in holders]
         for offset, data in parts:
             for write in scheme.split(data, offset_bytes=offset)[: len(holders)]:
                 strips[write.index].append((write.offset_bytes, write.data))
+        epoch = self._state.epoch
+        shard_bytes = placement.shard_bytes
+        fan = self._primary.fan_out(oid, placement, done)
+        if fan is None:
+            return
+        number = self.undo.number(fan.sequence)
+        if op is Op.CREATE_AND_WRITE_PEER:
+            self.undo.forget(oid)
         low_water = self._primary.unsettled.low_water
         start = self.undo.start if placement.here else BORROWED
         links = iter(placement.links)
         for index, pieces in enumerate(strips):
             ((offset, body),) = pieces if len(pieces) == 1 else ((0, pack_pieces(pieces)),)
             if index != placement.index:
-                next(links).object_request(
-                    op if len(pieces) == 1 else STRIP_WRITE, epoch, oid, fan.answered, ec_index=index,
-                    copies=placement.copies, copy_policy=placement.policy, offset=offset, body=body,
-                    cow_oid=number, tail=low_water, tgt_epoch=start, flags=DISCARDS if discards else 0,
+                message = ShardChange(
+                    op if len(pieces) == 1 else STRIP_WRITE, oid, offset, body, placement.copies, placement.policy,
+                    index, sequence=number, low_water=low_water, sender_start=start, discards=discards,
                 )  # fmt: skip
+                next(links).request(message, epoch, fan.answered)
                 continue
             key = ShardKey(oid, index)
-
-            def stored(result: int, _: object) -> None:
-                fan.one(self._primary.ended_at(epoch, result))
-
             if op is Op.CREATE_AND_WRITE_PEER:
-                self._primary.shards.create(key, offset, body, shard_bytes, False, stored)
+                self._primary.shards.create(key, offset, body, shard_bytes, False, fan.stored)
             else:
-                self.undo.write(key, tuple(pieces), number, start, low_water, holders, stored, discards=discards)
+                self.undo.write(key, tuple(pieces), number, start, low_water, holders, fan.stored, discards=discards)
 
 
 class Write(NamedTuple):

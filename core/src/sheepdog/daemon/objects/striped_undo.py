@@ -26,8 +26,8 @@ change; what it says is in the journal as well, and a holder that has not heard 
 its changes.
 
 Which of two records is the later one follows from epoch, start and count of the primary. The counts of two sheep cannot
-be compared. So whenever the order of an object goes to a gateway or back (``loans``), its last change is decided, and
-every holder gives up its record, in its journal too (``hand_over``). To holders a borrower is a primary like any other.
+be compared. So whenever the order of an object goes to a gateway or back (``leases``), its last change is decided, and
+every holder gives up its record, in its journal too (``hand_over``). To holders a lessee is a primary like any other.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ import anyio
 from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey, Staged
 from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.requests.peers import PeerPool
+from sheepdog.daemon.requests.retries import worse
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.journaled_store import JournaledStore
 from sheepdog.daemon.storage.shards import Shards
@@ -59,8 +60,8 @@ from sheepdog.daemon.storage.strip_memory import (
 )
 from sheepdog.errors import ObjectNotFound, StoreBusy, StoreFull
 from sheepdog.model.node import NodeId
-from sheepdog.wire.extensions import STRIP_DECIDE, STRIP_HELLO, STRIP_STATE
 from sheepdog.wire.header import Response
+from sheepdog.wire.peer_messages import UndoDecision, UndoHello, UndoQuery
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -70,7 +71,7 @@ Done: TypeAlias = Callable[[int, Any], None]  # Any: whatever the operation give
 # number, epoch, start of the primary, is the strip whole?; of the number asked for: is its primary known, is it
 # complete?; count of holders
 _STATE = Struct("<QIIBBBB")
-BORROWED = 0  # the start of a borrower: after a crash of all, what the primary changes is later, whatever clocks say
+BORROWED = 0  # the start of a lessee: after a crash of all, what the primary changes is later, whatever clocks say
 STATE_BYTES_MAX = _STATE.size + 31 * NODE_PACKED_BYTES
 
 
@@ -149,7 +150,7 @@ class StripUndo:
             nonlocal left, worst
             left -= 1
             if result:
-                worst = worst or result
+                worst = worse(worst, result)
             elif state.epoch == epoch:
                 self._introduced.add(node)
             if not left:
@@ -163,9 +164,7 @@ class StripUndo:
             if node == state.me.id:
                 self.meet(self._base, low_water, partial(one, node))
             else:
-                self._peers.link(node).object_request(
-                    STRIP_HELLO, epoch, 0, partial(answered, node), cow_oid=self._base, tail=low_water
-                )
+                self._peers.link(node).request(UndoHello(self._base, low_water), epoch, partial(answered, node))
 
     # ---- as holder
 
@@ -262,7 +261,7 @@ class StripUndo:
                 # the same: a holder that knows nothing of it would testify that it was never made.
                 old[place] = bytes(pieces[place][1])
             elif result:
-                worst = worst or result
+                worst = worse(worst, result)
             elif place >= 0:
                 old[place] = data
             if left:
@@ -375,19 +374,15 @@ class StripUndo:
         def answered(response: Response) -> None:
             done(response.result, None if response.result else _unpack(response.body))
 
-        self._peers.link(node).object_request(
-            STRIP_STATE, self._state.epoch, oid, answered, cow_oid=number, length=STATE_BYTES_MAX
-        )
+        self._peers.link(node).request(UndoQuery(oid, number, STATE_BYTES_MAX), self._state.epoch, answered)
 
     def tell(self, node: NodeId, oid: int, number: int, stays: bool, done: Callable[[int], None]) -> None:
         """``node`` does what was decided."""
         if node == self._state.me.id:
             self.decide(oid, number, stays, lambda result, _: done(result))
             return
-        self._peers.link(node).object_request(
-            STRIP_DECIDE, self._state.epoch, oid, lambda response: done(response.result), cow_oid=number,
-            tgt_epoch=int(stays),
-        )  # fmt: skip
+        message = UndoDecision(oid, number, stays)
+        self._peers.link(node).request(message, self._state.epoch, lambda response: done(response.result))
 
 
 def _unpack(body: Buffer) -> StripState:
@@ -513,26 +508,3 @@ class _Resolve:
         for node in nodes:
             self._undo.tell(node, self._oid, number, stays, told)
         told(0)
-
-
-def register(
-    undo: StripUndo, path: Callable[[int, Callable[[Any, Any], None]], None], answer: Callable[..., Done]
-) -> None:
-    """The peer operations are served.
-
-    :param path: registers a handler of (connection, request).
-    :param answer: makes what replies to a request.
-    """
-
-    def state(connection: Any, request: Any) -> None:  # Any: a ClientConnection and a Request, as path wants them
-        answer(connection, request, read=True)(0, undo.state_of(request.oid, request.cow_oid))
-
-    def decide(connection: Any, request: Any) -> None:  # Any: as above
-        undo.decide(request.oid, request.cow_oid, bool(request.tgt_epoch), answer(connection, request))
-
-    def hello(connection: Any, request: Any) -> None:  # Any: as above
-        undo.meet(request.cow_oid, request.tail, answer(connection, request))
-
-    path(STRIP_STATE, state)
-    path(STRIP_HELLO, hello)
-    path(STRIP_DECIDE, decide)

@@ -7,7 +7,7 @@ from array import array
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 import anyio
 
@@ -31,6 +31,7 @@ from sheepdog.wire.extensions import ASKER_COMPARES, WITHOUT_ZEROS
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Flag, Op
 from sheepdog.wire.payloads import HashResponse
+from sheepdog.wire.peer_messages import Message, ShardRead
 from sheepdog.wire.results import Result
 from sheepdog.wire.without_zeros import unpack
 
@@ -302,10 +303,11 @@ class Asker:
         into: memoryview | None = None,
         without_zeros: bool = False,
     ) -> Answer:
-        ask = partial(
-            self.request, node, Op.READ_PEER, key.oid, tgt_epoch=older, offset=offset, length=length, into=into,
-            ec_index=max(key.index, 0), copy_policy=placement.policy if key.index != REPLICA else 0,
-        )  # fmt: skip
+        async def ask(flags: int) -> Response:
+            policy = placement.policy if key.index != REPLICA else 0
+            read = ShardRead(key.oid, offset, length, max(key.index, 0), policy, flags, stale_epoch=older)
+            return await self.request(node, read, into)
+
         how = WITHOUT_ZEROS if without_zeros else ASKER_COMPARES if length >= COMPARED_BYTES_MIN else 0
         response = await ask(flags=Flag.RECOVERY | how)
         summary = _told(response)[-1] if how == ASKER_COMPARES else 0
@@ -343,10 +345,10 @@ class Asker:
         )
         return None if response.result else HashResponse.unpack(response.variant)
 
-    async def request(self, node: NodeId, opcode: int, oid: int, **fields: Any) -> Response:  # Any: of object_request
+    async def request(self, node: NodeId, message: Message, into: memoryview | None = None) -> Response:
         """The answer to one object request under the present epoch; NETWORK_ERROR when there is none."""
         return await self._peers.answer_to(
-            lambda done: self._peers.link(node).object_request(opcode, self._state.epoch, oid, done, **fields)
+            lambda done: self._peers.link(node).request(message, self._state.epoch, done, into=into)
         )
 
     async def send(self, node: NodeId, request: Request) -> Response:

@@ -45,7 +45,16 @@ class _Listed:
 class Lister:
     """Questions to the other members under the present epoch."""
 
-    def __init__(self, state: SheepState, peers: PeerPool, placer: Placer, finder: Finder, executor: Executor) -> None:
+    def __init__(
+        self,
+        state: SheepState,
+        peers: PeerPool,
+        placer: Placer,
+        finder: Finder,
+        executor: Executor,
+        met: Callable[[NodeId, int], None],
+    ) -> None:
+        """:param met: ``met(node, epoch)`` is called when a member has answered under that epoch."""
         self._state = state
         self._peers = peers
         self._placer = placer
@@ -53,8 +62,7 @@ class Lister:
         self._executor = executor
         self._absences = 0  # how often we ceased to be a member
         self._asked_after = -1  # which of them we have asked what was gathered meanwhile
-        self.met: Callable[[NodeId, int], None] = lambda node, epoch: None
-        """``met(node, epoch)``: a member has answered under that epoch."""
+        self._met = met
         state.observe(self._state_changed)
 
     def _state_changed(self) -> None:
@@ -110,7 +118,7 @@ class Lister:
                 result: int = Result.NETWORK_ERROR
             else:
                 result = response.result
-                self.met(node, response.epoch)
+                self._met(node, response.epoch)
             if result == Result.BUFFER_SMALL and room < LIST_BYTES_MAX:
                 room = min(4 * room, LIST_BYTES_MAX)
             elif result:

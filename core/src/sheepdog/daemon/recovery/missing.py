@@ -28,7 +28,7 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.held import digest
 from sheepdog.errors import ObjectNotFound, SheepdogError, StoreDeviceError
 from sheepdog.model.ids import is_sparse
-from sheepdog.wire.extensions import SETTLE
+from sheepdog.wire.peer_messages import Resync
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -140,13 +140,10 @@ class Missing:
         if placement.primary is None:
             done(Result.HALT)
         elif placement.here:
-            gateway = self._wanted.gateway
-            assert gateway is not None
-            gateway.primary.settle(oid, done)
+            self._wanted.gateway().primary.settle(oid, done)
         else:
-            self._peers.link(placement.primary).object_request(
-                SETTLE, self._state.epoch, oid, lambda response: done(response.result)
-            )
+            link = self._peers.link(placement.primary)
+            link.request(Resync(oid, divergent=False), self._state.epoch, lambda response: done(response.result))
 
     # ---- one shard
 

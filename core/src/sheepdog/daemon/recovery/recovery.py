@@ -78,6 +78,7 @@ class Recovery:
         clock: Clock,
         outbox: Outbox,
         spawn: Callable[..., None],
+        gateway: Callable[[], Gateway],
         *,
         disks: int = 1,
         wildcard: bool = False,
@@ -85,6 +86,7 @@ class Recovery:
         delay_s: float = 0.0,
     ) -> None:
         """
+        :param gateway: is made later, because it needs recovery itself.
         :param wildcard: the first recovery takes the newest version that any member has, in doubt too.
         :param delay_s: wait so long before moving data after a member left; it may be back soon.
         """
@@ -107,7 +109,7 @@ class Recovery:
         self.pace = Pace(clock, lambda: self.requests() - answers.served, PIECES_SPARE + self._parallel // 2)
         self.throttle, self.set_throttle = self.pace.throttle, self.pace.set_throttle
         self.finder = Finder(state, peers, executor, reader, standing, self.pace)
-        self._wanted = wanted = Wanted(state, standing, outbox)
+        self._wanted = wanted = Wanted(state, standing, outbox, gateway)
         self.missing = missing = Missing(
             standing, self._keep, wanted, self.finder, self._index, state, placer, peers, executor, outbox, spawn,
             self.pace,
@@ -117,7 +119,9 @@ class Recovery:
         self.fetch, self.fetched, self.has_no_room = missing.fetch, missing.fetched, missing.has_no_room
         self.look = missing.look
         self.mend, self.must_mend = missing.mend, standing.must_mend
-        self._lister = Lister(state, peers, placer, self.finder, executor)
+        self._lister = Lister(
+            state, peers, placer, self.finder, executor, lambda *who: gateway().primary.former.met(*who)
+        )
         self.mender: Mender | None = None
         self._aside: Aside | None = None
         self._purger: Purger | None = None
@@ -146,17 +150,6 @@ class Recovery:
         self._phase = PREPARING
         self._total = 0
         self._complete: dict[int, set[NodeId]] = {}
-
-    @property
-    def gateway(self) -> Gateway | None:
-        return self._wanted.gateway
-
-    @gateway.setter
-    def gateway(self, gateway: Gateway | None) -> None:
-        self._wanted.gateway = gateway
-        if gateway is not None:
-            self.standing.unsettled = gateway.primary.unsettled
-            self._lister.met = gateway.primary.met
 
     @property
     def ring_of(self) -> RingOf:

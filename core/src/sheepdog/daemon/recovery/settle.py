@@ -40,6 +40,7 @@ from sheepdog.model.node import NodeId
 from sheepdog.toolkit.filestore.io import nonzero_runs
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.payloads import HashResponse
+from sheepdog.wire.peer_messages import ShardChange
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -235,11 +236,11 @@ class Mender:
     ) -> int:
         if placement.ring is not self._state.ring:
             return Result.OLD_NODE_VER
-        response = await self._finder.request(
-            node, opcode, key.oid, offset=offset, body=data, copies=placement.copies, copy_policy=placement.policy,
-            ec_index=max(key.index, 0), tail=self._standing.unsettled.low_water,
+        change = ShardChange(
+            opcode, key.oid, offset, data, placement.copies, placement.policy, max(key.index, 0),
+            low_water=self._standing.unsettled.low_water,
         )  # fmt: skip
-        return response.result
+        return (await self._finder.request(node, change)).result
 
     # ---- strips
 
@@ -247,12 +248,10 @@ class Mender:
         marked = oid in self._standing.unsettled.oids
         if not marked and await self._all_there(oid, placement):
             return 0
-        gateway = self._wanted.gateway
-        if gateway is not None:
-            # Strips from before and after a change that died half-way do not fit together.
-            result = await gateway.striped.undo.resolved(oid, placement.scheme.shards_to_read)
-            if result:
-                return result
+        # Shards from before and after a change that died half-way do not fit together.
+        result = await self._wanted.gateway().striped.undo.resolved(oid, placement.scheme.shards_to_read)
+        if result:
+            return result
         scheme = placement.scheme
         need = scheme.shards_to_read
         parts = await self._live_strips(oid, placement)

@@ -18,7 +18,7 @@ class Standing:
         self.wildcard = wildcard
         self.generation = 0
         """Changes when what is fetched may not belong here any more."""
-        self.unsettled = Unsettled()  # that of the primary, once there is one
+        self.unsettled = Unsettled(notes)
         self._mended: set[int] = set()  # objects whose strips are whole in the present epoch
         self._mended_epoch = 0
 

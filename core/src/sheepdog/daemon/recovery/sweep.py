@@ -42,7 +42,7 @@ from sheepdog.errors import ObjectNotFound, RequestError, SheepdogError, StoreDe
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import index_of, inode_oid, is_attribute, is_data, is_inode, is_ledger, vid_of
 from sheepdog.model.inode import FIELDS_BYTES, MAP_ENTRIES, MAP_ENTRY_BYTES, MAP_OFFSET, InodeHeader
-from sheepdog.wire.opcodes import Op
+from sheepdog.wire.peer_messages import ShardRead
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -152,8 +152,8 @@ class Sweeper:
         def wanted() -> bool:
             return self._state.epoch == epoch and self._deleted(vid_of(oid))
 
-        gateway = self._wanted.gateway
-        if gateway is None or not wanted():
+        gateway = self._wanted.gateway()
+        if not wanted():
             return False
         return not await result_of(self._outbox, lambda done: gateway.submit_remove(oid, done, wanted=wanted))
 
@@ -224,7 +224,7 @@ class Sweeper:
                 if await self._executor.run(read):
                     found.append(buffer)
                 continue
-            response = await self._finder.request(node, Op.READ_PEER, oid, offset=offset, length=length)
+            response = await self._finder.request(node, ShardRead(oid, offset, length))
             if not response.result:
                 found.append(response.body)
             elif response.result != Result.NO_OBJ:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import anyio
@@ -24,11 +25,11 @@ STORE_POLICY_OFFSET = 553  # in the inode; not 0 for a hyper volume
 class Wanted:
     """Answers from the volume table and from inodes."""
 
-    def __init__(self, state: SheepState, standing: Standing, outbox: Outbox) -> None:
+    def __init__(self, state: SheepState, standing: Standing, outbox: Outbox, gateway: Callable[[], Gateway]) -> None:
         self._state = state
         self._standing = standing
         self._outbox = outbox
-        self.gateway: Gateway | None = None
+        self.gateway = gateway
 
     def deleted(self, vid: int) -> bool:
         """The volume is known to be deleted."""
@@ -84,8 +85,6 @@ class Wanted:
             return True  # that of a deleted volume keeps its number taken
         if not is_data(oid):
             return not self.deleted(vid) or (is_ledger(oid) and self._state.vdis.may_live_on(vid))
-        if self.gateway is None:
-            return True
         past: set[int] = set()
         for heir in self._state.vdis.living(vid, past):
             try:
@@ -106,7 +105,7 @@ class Wanted:
             return False
         if is_inode(oid):
             return not known.deleted
-        if not is_data(oid) or self.gateway is None:
+        if not is_data(oid):
             return False
         past: set[int] = set()
         for heir in self._state.vdis.living(known.vid, past):
@@ -137,8 +136,7 @@ class Wanted:
         return int.from_bytes(entry, "little") == vid_of(oid)
 
     async def _read(self, oid: int, offset: int, length: int) -> Buffer:
-        gateway = self.gateway
-        assert gateway is not None
+        gateway = self.gateway()
         event = anyio.Event()
         outcome: list[tuple[int, Any]] = []  # Any: the bytes on success
 

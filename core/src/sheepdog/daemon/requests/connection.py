@@ -36,7 +36,6 @@ from sheepdog.wire.results import Result, describe
 logger = logging.getLogger(__name__)
 
 MiB = 1024 * 1024
-HEAD_START = 8  # answers that do not wait for those of other requests, so that the client is at work meanwhile
 INFLIGHT_MAX = 4096
 INFLIGHT_BYTES_MAX = 256 * MiB
 _WRITES = frozenset(
@@ -231,7 +230,7 @@ class ClientConnection(Client):
     def answer(self, opcode: int, ids: Iterable[int], result: int, last: bool = False) -> None:
         """As ``reply``, for requests that were served by the short cut: they do not count as in flight.
 
-        :param last: no other answer follows in this pass.
+        :param last: no other answer is expected in this pass.
         """
         epoch = self._server.state.epoch
         answers: list[Buffer] = []
@@ -242,19 +241,23 @@ class ClientConnection(Client):
         else:
             self.send(answers)
 
-    def began(self, length: int, count: int = 1) -> None:
-        """Requests for so many bytes are in flight, until ``ended`` sends their answers."""
-        self._inflight += count
+    def began(self, length: int) -> None:
+        """A request for so many bytes, which the short cut took, is in flight until ``ended``."""
+        self._inflight += 1
         self._inflight_bytes += length
 
-    def ended(self, length: int, answer: list[Buffer], count: int = 1) -> None:
-        """See ``began``."""
-        self._inflight -= count
+    def ended(self, opcode: int, id_: int, length: int, result: int, body: Buffer | None) -> None:
+        """As ``reply``; see ``began``."""
+        self._inflight -= 1
         self._inflight_bytes -= length
-        if (self._inflight and count < HEAD_START) or len(answer) > 1:
-            self.send(answer)
+        if body is not None:
+            self.send([pack_answer(opcode, self._server.state.epoch, id_, len(body), result), body])
+        elif self._output:  # it is open, and will be flushed
+            self._output.append(pack_answer(opcode, self._server.state.epoch, id_, 0, result))
+        elif self._inflight:
+            self.send([pack_answer(opcode, self._server.state.epoch, id_, 0, result)])
         else:
-            self.send_now(answer[0])
+            self.send_now(pack_answer(opcode, self._server.state.epoch, id_, 0, result))
 
     def send(self, answers: list[Buffer]) -> None:
         """As ``answer``, for whole answers with their headers."""

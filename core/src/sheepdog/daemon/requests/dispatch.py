@@ -18,8 +18,8 @@ from sheepdog.daemon.requests.client import ASKED_OVER
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.failures import FailureLog
 from sheepdog.daemon.runtime.outbox import Outbox
+from sheepdog.daemon.runtime.unexpected import failure_result
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import SheepdogError
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.opcodes import OP_TABLE, PROTO_VER, SHEEP_PROTO_VER, Op, op_name
@@ -64,11 +64,12 @@ class Dispatcher:
         self._spawn = spawn
         self._handlers: list[PathHandler | None] = [None] * 256
         self._held: dict[int, PathHandler] = {}  # behind a ``hold``
+        self.may_hold: Callable[[int], bool] | None = None
+        """Whether a request for that oid has to pass a ``hold``; ``None`` while none has to."""
         self._force = [False] * 256
         self._admin: dict[int, str] = {}
         self.tracer: Tracer | None = None  # while one is switched on
         self.short_cut: ShortCut | None = None
-        """Serves what it can of the bytes of a connection, before they become requests."""
         self._tasks = 0
         self._waiting: deque[tuple[ClientConnection, Request, TaskHandler]] = deque()
         for op, spec in OP_TABLE.items():
@@ -93,8 +94,17 @@ class Dispatcher:
         if force is not None:
             self._force[opcode] = force
 
-    def hold(self, opcodes: Iterable[int], hold: Hold | None) -> None:
-        """``hold(request, begin)`` calls ``begin()`` when such a request may begin. ``None``: at once."""
+    def cut_short(self, short_cut: ShortCut) -> None:
+        """``short_cut`` sees the bytes of each later connection before they become requests."""
+        assert self.short_cut is None, "there is one short cut"
+        self.short_cut = short_cut
+
+    def hold(self, opcodes: Iterable[int], hold: Hold | None, concerns: Callable[[int], bool] = bool) -> None:
+        """``hold(request, begin)`` calls ``begin()`` when such a request may begin. ``None``: at once.
+
+        :param concerns: whether ``hold`` can delay requests for that oid.
+        """
+        self.may_hold = None if hold is None else concerns
         for opcode in opcodes:
             handler = self._held.pop(opcode, self._handlers[opcode])
             assert handler is not None, f"opcode 0x{opcode:02x} has no handler"
@@ -102,11 +112,6 @@ class Dispatcher:
                 self._held[opcode] = handler
                 handler = partial(self._hold, hold, handler)
             self._handlers[opcode] = handler
-
-    @property
-    def holds(self) -> bool:
-        """Some requests have to wait before they begin."""
-        return bool(self._held)
 
     def _hold(self, hold: Hold, handler: PathHandler, connection: ClientConnection, request: Request) -> None:
         def begin() -> None:
@@ -168,10 +173,7 @@ class Dispatcher:
     @staticmethod
     def failed(opcode: int, error: Exception) -> Response:
         """The answer to a request whose handler raised that."""
-        if isinstance(error, SheepdogError):
-            return Response(error.result)
-        logger.error("opcode=0x%02x failed unexpectedly", opcode, exc_info=error)
-        return Response(Result.SYSTEM_ERROR)
+        return Response(failure_result(error, f"opcode=0x{opcode:02x}"))
 
     def handle(self, connection: ClientConnection, request: Request) -> None:
         """The request is answered, now or later. Never raises."""

@@ -1,11 +1,9 @@
 """Connections to the other sheep: one per node, multiplexed by request id.
 
-A request is a callback: ``done(response)`` is called exactly once, with result NETWORK_ERROR when no answer came.
-Requests to one node are sent, and arrive, in the order they were made, which is what keeps the copies of an object in
-step (see ``primary``). The connection is made when first needed; an idle one stays. Nothing is sent over a new one
-before the other side knows whose it is and has ended what older ones there were (see ``fencing``).
-
-``tail`` of a request carries the low-water mark of this connection's completed writes (see ``unsettled``).
+A request takes a callback: ``done(response)`` is called exactly once, with result NETWORK_ERROR when no response came.
+Requests to one node arrive in the order in which they were made, which keeps the replicas of an object identical (see
+``objects.primary``). A connection is made when it is first needed, and stays while it is idle. Nothing is sent over a
+new connection before the other side knows the sender and has closed its older connections (see ``fencing``).
 """
 
 from __future__ import annotations
@@ -13,7 +11,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Container, Sequence
 from functools import partial
-from struct import Struct
 from typing import Protocol, TypeAlias
 
 import anyio
@@ -23,16 +20,17 @@ from sheepdog.contracts.transport import Buffer, Channel, Transport
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.errors import ProtocolError, TransportError
 from sheepdog.model.node import NodeId
+from sheepdog.model.ring import Ring
 from sheepdog.toolkit.net.splicing import SPLICED_BYTES_MIN, Spliced
 from sheepdog.toolkit.net.tcp import JOIN_BYTES, TcpChannel
 from sheepdog.wire.codec import response_decoder
-from sheepdog.wire.header import FLAG_WRITE, HEADER_BYTES, REQUEST, Request, Response
-from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op
+from sheepdog.wire.header import FLAG_WRITE, HEADER_BYTES, Request, Response, response_fields
+from sheepdog.wire.opcodes import SHEEP_PROTO_VER
+from sheepdog.wire.peer_messages import Message
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
-READ_PEER = int(Op.READ_PEER)
 CONNECT_S = 5.0
 SECOND_CONNECT_S = 2.0  # over the second network, while there is the main address to go to
 FOR_EVER = float("inf")  # instead of the time since when an answer is awaited
@@ -40,11 +38,9 @@ ANSWER_S = 30.0  # a peer that answers nothing for so long loses the connection
 TRACED = 0x80000000  # ids from here on say to which trace a request belongs (``spans``)
 COMMON = 0x40000000  # ids from here on are of requests that several nodes get alike
 ID_MAX = COMMON - 1  # of other requests; then they begin again
-HEAD_START = 8  # changes that leave before the end of the pass, for a node that has nothing else of ours to do
 RETRY_S = 0.2  # between attempts to reach a node that refused
 
-_pack_change = Struct("<BBHIIIQQBB6xII").pack  # as ``REQUEST``, without what is zero in a change
-_ANSWER = Struct("<8xIII")  # of the header of a response: id, data_length, result
+_RESPONSE = response_fields("id", "data_length", "result")
 
 Answer: TypeAlias = Callable[[Response], None]
 
@@ -61,29 +57,16 @@ class Trace(Protocol):
 
 # Given in place of an answer, compared by identity: the connection broke, and the request may have been carried out.
 LOST = Response(Result.NETWORK_ERROR)
-MADE = Response()  # to whoever asked for a change, and wants to know no more than that
-
-# What ``done`` looks at in an answer.
-ALL, RESULT, BYTES = range(3)
-
-
-class Found:
-    """The answer to a read, for whoever wants the bytes alone."""
-
-    __slots__ = ("body",)
-
-    result = 0
-
-    def __init__(self, body: bytes) -> None:
-        self.body = body
+SUCCEEDED = Response()  # stands for each successful response to a message that is ``result_only``
 
 
 class PeerLink:
     """The connection to one node."""
 
     __slots__ = (
-        "_channel", "_connecting", "_failed_at", "_forgotten", "_held", "_into", "_next_id", "_output", "_pending",
-        "_pool", "_ready", "decoder", "get_buffer", "node", "silent_since", "told", "told_at_tick",
+        "_channel", "_connecting", "_failed_at", "_forgotten", "_held", "_in_ring", "_into", "_next_id", "_output",
+        "_pending", "_pool", "_ready", "_ring", "decoder", "get_buffer", "node", "silent_since", "told",
+        "told_at_tick",
     )  # fmt: skip
 
     def __init__(self, pool: PeerPool, node: NodeId) -> None:
@@ -95,11 +78,13 @@ class PeerLink:
         self._connecting = False
         self._forgotten = False
         self._failed_at = -RETRY_S
+        self._ring: Ring | None = None  # for which ``_in_ring`` was found out
+        self._in_ring = True
         self._next_id = 1
         self._ready = False  # the other side has answered our hello
-        self._held: list[tuple[int, bytes, Buffer | None, Callable[[], bool] | None]] = []  # until then
+        self._held: list[tuple[int, bytes, Buffer, Callable[[], bool] | None]] = []  # until then
         self._output: list[Buffer] = []
-        self._pending: dict[int, tuple[Callable[..., None], float, int]] = {}  # the last: what it looks at
+        self._pending: dict[int, tuple[Answer, float, bool]] = {}  # callback, since when, result only
         self._into: dict[int, memoryview] = {}  # where the body of an answer goes
         self.told = 0
         """The low-water mark that the node heard last; 0 as long as it has had no numbered change from us."""
@@ -109,126 +94,40 @@ class PeerLink:
 
     # ---- requests
 
-    def object_request(
+    def request(
         self,
-        opcode: int,
+        message: Message,
         epoch: int,
-        oid: int,
         done: Answer,
         *,
-        flags: int = 0,
-        cow_oid: int = 0,
-        copies: int = 0,
-        copy_policy: int = 0,
-        ec_index: int = 0,
-        tgt_epoch: int = 0,
-        offset: int = 0,
-        length: int = 0,
-        body: Buffer | None = None,
-        tail: int = 0,
         wanted: Callable[[], bool] | None = None,
         into: memoryview | None = None,
         patient: bool = False,
     ) -> None:
-        """Sends an object request. With ``body`` it is a write; otherwise ``length`` bytes of answer are expected.
+        """Sends an object request.
 
-        One that has left is not asked: if it lives on, it lets the request wait for an epoch that it never sees.
+        A node that has left the ring is not asked: if it still runs, it holds the request for an epoch that it never
+        sees.
 
-        :param patient: it may take as long as the other sheep is a member.
-        :param into: of ``length`` bytes; a large answer is received there, and is a part of it then.
         :param wanted: if the request has to wait for a connection, whether it is still to be sent then.
+        :param into: a large response is received there, and its body is a part of this buffer.
+        :param patient: the request may take as long as the other sheep is a member.
         """
-        if not self._pool.in_ring(self.node):
+        ring = self._pool.ring()
+        if ring is not self._ring:
+            self._ring = ring
+            self._in_ring = ring is None or any(node.id == self.node for node in ring.nodes)
+        if not self._in_ring:
             done(Response(Result.NETWORK_ERROR))
             return
-        id_ = self._begin(opcode, done, patient)
+        id_ = self._begin(message.opcode, done, patient, message.result_only)
         if id_ is None:
             return
         if into is not None:
             self._into[id_] = into
-        if tail and cow_oid:
-            self.told = tail
-        if body is None:
-            header = REQUEST.pack(
-                SHEEP_PROTO_VER, opcode, flags, epoch, id_, length,
-                oid, cow_oid, copies, copy_policy, ec_index, 0, tgt_epoch, offset, tail,
-            )  # fmt: skip
-            self._queue(id_, header, None, wanted)
-        else:
-            header = REQUEST.pack(
-                SHEEP_PROTO_VER, opcode, flags | FLAG_WRITE, epoch, id_, len(body),
-                oid, cow_oid, copies, copy_policy, ec_index, 0, tgt_epoch, offset, tail,
-            )  # fmt: skip
-            self._queue(id_, header, body, wanted)
-
-    def change_request(
-        self,
-        opcode: int,
-        epoch: int,
-        oid: int,
-        offset: int,
-        body: Buffer,
-        copies: int,
-        copy_policy: int,
-        flags: int,
-        cow_oid: int,
-        tail: int,
-        done: Answer,
-        wanted: Callable[[], bool] | None = None,
-        patient: bool = False,
-        now: bool = False,
-    ) -> None:
-        """As ``object_request`` with a body; of the answer ``done`` may look at the result only.
-
-        By position: names for so many arguments cost half of all this.
-
-        :param now: it is small, and does not wait for the end of the pass.
-        """
-        pool = self._pool
-        at_once = self._ready and pool.trace is None
-        if at_once:  # as ``_begin`` does it: a small write makes two or three of these
-            id_ = self._next_id
-            self._next_id = id_ + 1 if id_ < ID_MAX else 1
-            self._pending[id_] = (done, FOR_EVER if patient else pool.now, RESULT)
-        else:
-            begun = self._begin(opcode, done, patient)
-            if begun is None:
-                return
-            id_ = begun
-        if tail:
-            self.told = tail
-        length = len(body)
-        header = _pack_change(
-            SHEEP_PROTO_VER, opcode, flags | FLAG_WRITE, epoch, id_, length,
-            oid, cow_oid, copies, copy_policy, offset, tail,
-        )  # fmt: skip
-        if now and at_once and not self._output and type(self._channel) is TcpChannel:
-            self._channel.write_now(header + body)
-        elif at_once and 0 < length < SPLICED_BYTES_MIN:
-            output = self._output
-            output += (header, body)
-            if len(output) == 2:
-                pool.outbox.defer(self._flush)
-            elif len(output) == 2 * HEAD_START and len(self._pending) == HEAD_START:
-                self._flush()
-        else:
-            self._queue(id_, header, body, wanted)
-
-    def read_request(
-        self, epoch: int, oid: int, offset: int, length: int, done: Callable[[Response | Found], None]
-    ) -> None:
-        """As ``object_request`` for bytes of a whole copy; of the answer ``done`` may look at result and body only."""
-        pool = self._pool
-        if not self._ready or pool.trace is not None:
-            self.object_request(READ_PEER, epoch, oid, done, offset=offset, length=length)
-            return
-        id_ = self._next_id
-        self._next_id = id_ + 1 if id_ < ID_MAX else 1
-        self._pending[id_] = (done, pool.now, BYTES)
-        output = self._output
-        output.append(REQUEST.pack(SHEEP_PROTO_VER, READ_PEER, 0, epoch, id_, length, oid, 0, 0, 0, 0, 0, 0, offset, 0))
-        if len(output) == 1:
-            pool.outbox.defer(self._flush)
+        if message.numbered:
+            self.told = message.low_water
+        self._queue(id_, message.header(epoch, id_), message.data, wanted)
 
     def send(self, request: Request, done: Answer) -> None:
         """Sends any other request (its id is replaced)."""
@@ -242,26 +141,26 @@ class PeerLink:
             request.data_length = len(request.body)
         self._queue(id_, request.pack(), request.body)
 
-    def _queue(self, id_: int, header: bytes, body: Buffer | None, wanted: Callable[[], bool] | None = None) -> None:
+    def _queue(self, id_: int, header: bytes, body: Buffer, wanted: Callable[[], bool] | None = None) -> None:
         if not self._ready:
             self._held.append((id_, header, body, wanted))
             return
         output = self._output
         first = not output
         output.append(header)
-        if body is not None and len(body) >= SPLICED_BYTES_MIN and type(self._channel) is TcpChannel:
+        if len(body) >= SPLICED_BYTES_MIN and type(self._channel) is TcpChannel:
             self._output = []
             spliced = self._channel.splice(output, body)
             if spliced is not None:
-                done, since, kind = self._pending[id_]
-                self._pending[id_] = (partial(_after_splice, spliced, done), since, kind)
+                done, since, result_only = self._pending[id_]
+                self._pending[id_] = (partial(_after_splice, spliced, done), since, result_only)
             return
-        if body is not None and len(body):
+        if len(body):
             output.append(body)
         if first:
             self._pool.outbox.defer(self._flush)
 
-    def _begin(self, opcode: int, done: Answer, patient: bool = False) -> int | None:
+    def _begin(self, opcode: int, done: Answer, patient: bool = False, result_only: bool = False) -> int | None:
         pool = self._pool
         if self._channel is None and not self._connecting:
             if pool.clock.monotonic() - self._failed_at < RETRY_S:
@@ -273,7 +172,7 @@ class PeerLink:
         self._next_id = id_ + 1 if id_ < ID_MAX else 1
         if pool.trace is not None:
             id_, done = pool.trace.hop(self.node, opcode, self._pending, done) or (id_, done)
-        self._pending[id_] = (done, FOR_EVER if patient else pool.now, ALL)
+        self._pending[id_] = (done, FOR_EVER if patient else pool.now, result_only)
         return id_
 
     def _flush(self) -> None:
@@ -336,7 +235,7 @@ class PeerLink:
         outbox.begin()
         try:
             try:
-                responses = self.decoder.received(count, self._told)
+                responses = self.decoder.received(count, self._take_successes)
             except ProtocolError as error:
                 logger.error("node=%s sent garbage: %s", self.node.text, error)
                 self.abort()
@@ -353,28 +252,17 @@ class PeerLink:
         finally:
             outbox.end()
 
-    def _told(self, view: memoryview, start: int, end: int) -> int:
-        """Most of what comes here says that a change was made, and nothing else, or is what was read: see
-        ``wire.codec.First``.
-        """
+    def _take_successes(self, view: memoryview, start: int, end: int) -> int:
+        """Most responses only say that a change succeeded, and need no object each (see ``wire.codec.First``)."""
         pending = self._pending
         while end - start >= HEADER_BYTES:
-            id_, length, result = _ANSWER.unpack_from(view, start)
+            id_, length, result = _RESPONSE.unpack_from(view, start)
             entry = pending.get(id_)
-            if result or entry is None:
+            if result or length or entry is None or not entry[2]:
                 break
-            kind = entry[2]
-            body = start + HEADER_BYTES
-            if kind == RESULT and not length:
-                del pending[id_]
-                entry[0](MADE)
-                start = body
-            elif kind == BYTES and body + length <= end:
-                del pending[id_]
-                start = body + length
-                entry[0](Found(bytes(view[body:start])))
-            else:
-                break
+            del pending[id_]
+            entry[0](SUCCEEDED)
+            start += HEADER_BYTES
         return start
 
     def writable(self) -> None:
@@ -447,8 +335,13 @@ class PeerPool:
         clock: Clock,
         spawn: Callable[..., None],
         object_bytes_max: Callable[[], int] | None = None,
+        ring: Callable[[], Ring | None] = lambda: None,
     ) -> None:
-        """:param object_bytes_max: the size of the largest object that an answer may hold at this moment."""
+        """
+        :param object_bytes_max: the size of the largest object that an answer may hold at this moment.
+        :param ring: of the present epoch; only its members get object requests.
+        """
+        self.ring = ring
         self.transport = transport
         self.object_bytes_max = object_bytes_max
         self.outbox = outbox
@@ -456,8 +349,6 @@ class PeerPool:
         self.spawn = spawn
         self.hello: Callable[[], bytes] | None = None
         """The first request of each connection, with id 0."""
-        self.in_ring: Callable[[NodeId], bool] = lambda _: True
-        """Whether a node is a member in the present epoch."""
         self.now = clock.monotonic()  # of the last tick: exact enough for deadlines
         self.trace: Trace | None = None
         """What is sent now belongs to it."""
@@ -475,29 +366,46 @@ class PeerPool:
         """All connections that were used."""
         return list(self._links.values())
 
-    def common_ids(self, links: Sequence[PeerLink], count: int) -> int:
-        """The first of so many ids for ``send_common`` in this pass; 0 where each request has to be made by itself."""
-        if self.trace is not None or not links:
-            return 0
-        for link in links:
-            if not link._ready:
-                return 0
-        first = self._next_common if self._next_common + count <= TRACED else COMMON
-        self._next_common = first + count
-        return first
-
-    def send_common(
-        self, links: Sequence[PeerLink], ids: range, requests: list[Buffer], low_water: int, done: Answer
+    def broadcast(
+        self, links: Sequence[PeerLink], epoch: int, batch: Sequence[tuple[Message, Answer]], *, at_once: bool = False
     ) -> None:
-        """As ``change_request`` for each link and each request, of which headers and bodies are given."""
-        pending = dict.fromkeys(ids, (done, self.now, RESULT))
-        if sum(map(len, requests)) <= JOIN_BYTES:
-            requests = [b"".join(requests)]
+        """As ``PeerLink.request`` for each link and each message, in order. The messages are numbered changes.
+
+        Over open connections a batch of small messages is encoded once, with ids that are valid on all of them.
+
+        :param at_once: a node that has nothing else of ours to do gets the batch before the end of the pass.
+        """
+        shared, size_bytes = self.trace is None, 0
         for link in links:
-            link.told = low_water
+            shared = shared and link._ready
+        for message, _ in batch:
+            size_bytes += (length := len(message.data))
+            shared = shared and length < SPLICED_BYTES_MIN
+        if not shared:
+            for message, done in batch:
+                for link in links:
+                    link.request(message, epoch, done)
+            return
+        id_ = self._next_common if self._next_common + len(batch) <= TRACED else COMMON
+        pending: dict[int, tuple[Answer, float, bool]] = {}
+        buffers: list[Buffer] = []
+        now = self.now
+        for message, done in batch:
+            pending[id_] = (done, now, True)
+            buffers += (message.header(epoch, id_), message.data)
+            id_ += 1
+        self._next_common = id_
+        if size_bytes < JOIN_BYTES:
+            buffers = [b"".join(buffers)]
+        for link in links:
+            idle, channel = not link._pending, link._channel
+            link.told = message.low_water
             link._pending.update(pending)
-            link._output += requests
-            if len(link._pending) == HEAD_START:
+            if at_once and idle and len(buffers) == 1 and type(channel) is TcpChannel:
+                channel.write_now(buffers[0])
+                continue
+            link._output += buffers
+            if at_once and idle:
                 link._flush()
             else:
                 self.outbox.defer(link._flush)

@@ -29,6 +29,25 @@ RETRYABLE = frozenset(
 """Results that describe the state of a node or of the network, and say nothing about the data."""
 
 
+def worse(one: int, other: int) -> int:
+    """The result of a request that needs all its parts, from the results of two of them.
+
+    A permanent error outweighs one that a retry can cure, and that outweighs a missing object.
+    """
+    if not other or (one and one != Result.NO_OBJ and (other == Result.NO_OBJ or one not in RETRYABLE)):
+        return one
+    return other
+
+
+def as_of(began: int, epoch: int, result: int) -> int:
+    """The result of a request that began in the epoch ``began`` and ends in ``epoch``.
+
+    After a change of epoch a change may have missed a new replica, and a missing object may have moved. The gateway
+    repeats the request under the new placement.
+    """
+    return Result.OLD_NODE_VER if began != epoch and (not result or result == Result.NO_OBJ) else result
+
+
 class Retries:
     """The failed attempts of one request."""
 

@@ -7,7 +7,10 @@ everything one receive brought leave in one write. Outside a pass output leaves 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
+
+logger = logging.getLogger(__name__)
 
 
 class Outbox:
@@ -35,7 +38,10 @@ class Outbox:
             while self._deferred and self._depth == 1:
                 actions, self._deferred = self._deferred, []
                 for action in actions:
-                    action()
+                    try:
+                        action()
+                    except Exception:  # the output of the other connections must leave all the same
+                        logger.exception("an action at the end of a pass failed")
         finally:
             self._depth -= 1
 

@@ -23,7 +23,8 @@ import anyio
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement, Placer
-from sheepdog.daemon.objects.primary import Done, Primary
+from sheepdog.daemon.objects.primary import Primary
+from sheepdog.daemon.objects.queues import Done
 from sheepdog.daemon.objects.striped import Striped
 from sheepdog.daemon.objects.verdicts import Look, Outcome, Verdict, best_of, judge_strips
 from sheepdog.daemon.recovery.recovery import Recovery
@@ -368,7 +369,7 @@ class Repairs:
             entered.set()
 
         with self._outbox:
-            self._primary.enter(oid, True, start, lambda result: None)
+            self._primary.queues.enter(oid, start, lambda result: None)
         try:
             await entered.wait()
             if placement.ring is not self._state.ring:

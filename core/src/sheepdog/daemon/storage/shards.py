@@ -18,6 +18,7 @@ from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ObjectStore, ShardKey, Staged
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.runtime.spawner import AsyncFunction
+from sheepdog.daemon.runtime.unexpected import failure_result
 from sheepdog.daemon.storage.gathering import Gathering
 from sheepdog.daemon.storage.journaled_store import JournaledStore
 from sheepdog.daemon.storage.small_writes import direct_way
@@ -185,7 +186,7 @@ class Shards:
             if write is not None and key[1] == REPLICA and write(key, data, offset, look):
                 return 0
             return 0 if self.store.try_write(key, data, offset_bytes=offset) else None
-        except SheepdogError as error:
+        except Exception as error:
             return self._failed(error)
 
     def write_plainly(self, key: ShardKey, offset: int, data: Buffer, done: Done) -> None:
@@ -537,9 +538,7 @@ class Shards:
             return Result.NETWORK_ERROR
         if isinstance(error, ShardCorrupt):
             self.corrupt(error)
-        if isinstance(error, SheepdogError):
-            return error.result
-        raise error
+        return failure_result(error, "a call of the store")
 
 
 def _ignore(_: ShardKey) -> None:

@@ -123,11 +123,18 @@ class Throttles:
         """The one that requests to that volume pass; ``None``: they need none."""
         return self._throttles.get(name)
 
+    def _of_object(self, oid: int) -> Throttle | None:
+        known = self._state.vdis.get(vid_of(oid)) if is_data(oid) else None
+        return None if known is None else self._throttles.get(known.name)
+
+    def concerns(self, oid: int) -> bool:
+        """Requests for the object are limited."""
+        return self._of_object(oid) is not None
+
     def hold(self, request: Request, begin: Callable[[], None]) -> None:
         """``begin()`` is called when a client's request for an object may begin. What a volume shares with its
         snapshots counts as its own."""
-        known = self._state.vdis.get(vid_of(request.oid)) if is_data(request.oid) else None
-        throttle = None if known is None else self._throttles.get(known.name)
+        throttle = self._of_object(request.oid)
         if throttle is None:
             begin()
         else:

@@ -51,6 +51,7 @@ from sheepdog.model.node import Node, NodeId, VnodeMode
 from sheepdog.testing.fakes.cluster import MemoryCluster
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.fakes.transport import MemoryNetwork, Timers
+from sheepdog.testing.simulation.bugs import raising_logged_bugs
 from sheepdog.testing.simulation.client import SimulatedClient
 from sheepdog.wire.header import FLAG_WRITE, Request
 from sheepdog.wire.opcodes import Op
@@ -94,7 +95,8 @@ def simulate(seed: int, scenario: Callable[[Simulation], Awaitable[T]], **option
         return result
 
     try:
-        return trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+        with raising_logged_bugs():
+            return trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     except Exception as error:
         raise SimulationFailed(f"seed {seed}: {_first_line(error)}") from error
     finally:
@@ -556,7 +558,7 @@ class Simulation:
                 continue
             sheep = node.sheep
             for what, value in (
-                ("lanes", sheep.primary.lanes),
+                ("object queues", len(sheep.primary.queues)),
                 ("changes", sheep.gateway.changes_in_flight),
                 ("requests that wait", len(sheep.gateway.parked)),
                 ("requests of clients", sheep.stats.gateway.active),

@@ -9,7 +9,7 @@ import pytest
 
 from sheepdog.contracts.services import completed
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects import loans
+from sheepdog.daemon.objects import leases
 from sheepdog.daemon.objects.settler import Settler
 from sheepdog.daemon.objects.striped_undo import BORROWED
 from sheepdog.daemon.requests.client import Client
@@ -22,7 +22,7 @@ from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from ..data_plane import random_bytes
 from ..recovery_world import OBJECT, VID
-from .test_loans import BLOCK, forwarded, write
+from .test_leases import BLOCK, forwarded, write
 from .test_striped import TWO_ONE, read_whole, striped_world
 
 pytestmark = pytest.mark.anyio
@@ -55,16 +55,16 @@ class Scene:
 
     async def tear(self, monkeypatch):
         """A write of the gateway reaches one strip only, and is not tried again."""
-        request, reached = PeerLink.object_request, self.made.sheep[HOLDER].node.id
+        request, reached = PeerLink.request, self.made.sheep[HOLDER].node.id
 
-        def lose(link, opcode, epoch, oid, done, **fields):
-            if opcode == Op.WRITE_PEER and link.node != reached:
+        def lose(link, message, epoch, done, **options):
+            if message.opcode == Op.WRITE_PEER and link.node != reached:
                 done(LOST)
             else:
-                request(link, opcode, epoch, oid, done, **fields)
+                request(link, message, epoch, done, **options)
 
         with monkeypatch.context() as patch:
-            patch.setattr(PeerLink, "object_request", lose)
+            patch.setattr(PeerLink, "request", lose)
             patch.setattr(self.client, "patient", False)
             assert await write(self.gateway, self.client, 0, b"torn" * 1024, self.oid)
         assert not self.is_whole()
@@ -84,9 +84,9 @@ async def lent(gateway=STRANGER):
             plane.gateway.striped.undo.start = 1000
         scene = Scene(made, gateway)
         await scene.primary.objects.create(scene.oid, 0, bytes(scene.content))
-        for number in range(loans.HABIT + 1):
+        for number in range(leases.FORWARDED_MAX + 1):
             await scene.write(scene.gateway, number * BLOCK)
-        await until(lambda: scene.oid in scene.gateway.primary.borrowed, "the loan")
+        await until(lambda: scene.oid in scene.gateway.primary.leased, "the lease")
         yield scene
 
 
@@ -104,7 +104,7 @@ async def test_one_hop(gateway):
 
 
 async def test_records_of_one_sheep():
-    """When a loan begins no record of the primary is left, which would look later than those of the borrower."""
+    """When a lease begins no record of the primary is left, which would look later than those of the lessee."""
     async with lent() as scene:
         assert scene.records() == [None] * 3
 
@@ -119,23 +119,23 @@ async def test_journals_are_told():
         assert counts[STRIP_DECIDE] == before + 1
 
 
-@pytest.mark.parametrize("then", ["the borrower writes", "the primary writes", "the borrower dies"])
+@pytest.mark.parametrize("then", ["the lessee writes", "the primary writes", "the lessee dies"])
 async def test_left_half_way(then, monkeypatch):
     """Before the next write the change is taken back, though the primary has seen nothing of it."""
     async with lent() as scene:
         await scene.write(scene.gateway, 0, 512)
         await scene.tear(monkeypatch)
-        if then == "the borrower dies":
+        if then == "the lessee dies":
             await scene.made.change(PRIMARY, HOLDER, PARITY)
             await scene.made.recovered()
-        await scene.write(scene.gateway if then == "the borrower writes" else scene.primary, 9 * BLOCK)
+        await scene.write(scene.gateway if then == "the lessee writes" else scene.primary, 9 * BLOCK)
 
         assert scene.is_whole()
-        assert not scene.primary.gateway.loans.lent
+        assert not scene.primary.gateway.leases.granted
 
 
 async def test_nothing_is_computed_of_a_mixture(monkeypatch):
-    """The borrower dies in the middle of a write, and a strip is lost."""
+    """The lessee dies in the middle of a write, and a strip is lost."""
     async with lent() as scene:
         await scene.tear(monkeypatch)
         await scene.made.change(PRIMARY, HOLDER, PARITY)

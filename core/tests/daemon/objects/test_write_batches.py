@@ -10,10 +10,13 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects import client_writes, convoys, loans
+from sheepdog.daemon.objects import leases
 from sheepdog.daemon.requests import peers
+from sheepdog.daemon.requests.client import Client
+from sheepdog.daemon.requests.loads import Loads
 from sheepdog.errors import StoreFull
 from sheepdog.model.ids import data_oid
+from sheepdog.testing.kits.transport import until
 from sheepdog.wire.header import HEADER_BYTES, Request, unpack_response
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result
@@ -71,16 +74,18 @@ class Guest:
 
 @pytest.fixture
 def guest_of(make_store, monkeypatch):
-    """``async with guest_of()``: a guest of three sheep; its ``taken`` has the sizes of the last convoys."""
+    """``async with guest_of()``: a guest of three sheep; its ``taken`` has the sizes of the last batches."""
     taken = []
 
-    def counted(*words):
-        if count := convoys.start_convoy(*words):
-            taken.append(count)
-        return count
+    broadcast = peers.PeerPool.broadcast
 
-    monkeypatch.setattr(client_writes, "start_convoy", counted)
-    monkeypatch.setattr(loans, "HABIT", 1 << 30)
+    def counted(pool, links, epoch, batch, **options):
+        if batch[0][0].opcode == Op.WRITE_PEER:
+            taken.append(len(batch))
+        broadcast(pool, links, epoch, batch, **options)
+
+    monkeypatch.setattr(peers.PeerPool, "broadcast", counted)
+    monkeypatch.setattr(leases, "FORWARDED_MAX", 1 << 30)
 
     @asynccontextmanager
     async def guest_of(**how):
@@ -99,14 +104,14 @@ def guest_of(make_store, monkeypatch):
 
 
 async def test_order_is_kept(guest_of):
-    """Of writes to the same bytes the last one stays everywhere, also across convoys."""
+    """Of writes to the same bytes the last one stays everywhere, also across batches."""
     async with guest_of() as guest:
         writes = [(guest.oids[number % 2], 100, bytes([number]) * 700) for number in range(20)]
 
         assert await guest.write(writes) == [0] * 20
         assert guest.taken == [8, 8, 4]
         assert guest.has(*writes[-1]) and guest.has(*writes[-2])
-        assert (guest.sheep[0].primary.lanes, guest.sheep[0].unsettled.in_flight) == (0, 0)
+        assert (len(guest.sheep[0].primary.queues), guest.sheep[0].unsettled.in_flight) == (0, 0)
 
 
 async def test_what_does_not_belong_goes_alone(guest_of):
@@ -119,23 +124,23 @@ async def test_what_does_not_belong_goes_alone(guest_of):
         writes = [*good[:2], (guest.oids[0], (4 << 20) - 1, b"ab"), *good[2:], (foreign, 0, b"data")]
 
         assert await guest.write(writes) == [0, 0, Result.INVALID_PARMS, 0, 0, 0]
-        assert guest.taken == [2, 2]
+        assert guest.taken == [2, 2, 1]
         assert all(guest.has(*write) for write in (*good, writes[-1]))
 
 
-@pytest.mark.parametrize("loser", [0, 1], ids=["primary", "holder"])
+@pytest.mark.parametrize("loser", [0, 1], ids=["primary", "replica"])
 async def test_a_missing_copy(guest_of, loser):
     """It is brought again, and has the write."""
     async with guest_of() as guest:
         guest.sheep[loser].store.remove(ShardKey(guest.oids[1]))
 
         assert await guest.write(guest.each()) == [0, 0]
-        assert guest.taken == [1 + loser]
+        assert guest.taken[0] == 1 + loser
         assert all(guest.has(*write) for write in guest.each())
 
 
 async def test_one_is_refused(guest_of):
-    """What a holder says of one write is the result of that one alone."""
+    """What a replica says of one write is the result of that one alone."""
     async with guest_of() as guest:
         store = guest.sheep[1].store.inner
         write = store.try_write
@@ -155,20 +160,21 @@ async def test_broken_connection(guest_of):
     """All that was on its way is made again."""
     async with guest_of() as guest:
         pool = guest.sheep[0].peers
-        send = pool.send_common
+        send = pool.broadcast
 
-        def broken(links, *words):
+        def broken(links, *words, **options):
+            del pool.broadcast
             links[0].abort()
-            send(links, *words)
+            send(links, *words, **options)
 
-        pool.send_common = broken
+        pool.broadcast = broken
 
         assert await guest.write(guest.each()) == [0, 0]
-        assert guest.taken == [2]
+        assert guest.taken[0] == 2
         assert all(guest.has(*write) for write in guest.each())
 
 
-@pytest.mark.parametrize("slow", [0, 1], ids=["primary", "holder"])
+@pytest.mark.parametrize("slow", [0, 1], ids=["primary", "replica"])
 async def test_durable_everywhere(guest_of, slow):
     """Without ``-n`` nothing is answered before the last flush, and a flush that fails has all of them made again."""
     async with guest_of(durable=True) as guest:
@@ -182,7 +188,7 @@ async def test_durable_everywhere(guest_of, slow):
 
         assert waiting.cancelled_caught
         assert await guest.results(2) == [0, 0]
-        assert guest.taken == [2] and disk.flushed
+        assert guest.taken[0] == 2 and disk.flushed
 
 
 async def test_ids_begin_again(guest_of):
@@ -193,3 +199,92 @@ async def test_ids_begin_again(guest_of):
 
         assert await guest.write(guest.each()) == [0, 0]
         assert pool._next_common == peers.COMMON + 2
+
+
+def measure(plane):
+    plane.stats.loads = Loads(plane.clock.monotonic, lambda vid: b"volume")
+
+
+def limit(plane):
+    plane.dispatcher.hold([Op.WRITE_OBJ], lambda request, begin: begin())
+
+
+def trace(plane):
+    class Tracer:
+        def run(self, handler, connection, request):
+            handler(connection, request)
+
+        def replied(self, request, result):
+            """Not of interest."""
+
+    plane.dispatcher.tracer = Tracer()
+
+
+@pytest.mark.parametrize("setting", [measure, limit, trace])
+async def test_batches_whatever_is_switched_on(guest_of, setting):
+    """Metrics, limits and tracing leave the write path as it is."""
+    async with guest_of() as guest:
+        setting(guest.sheep[0])
+
+        assert await guest.write(guest.each()) == [0, 0]
+        assert guest.taken == [2]
+
+
+async def submit(guest, writes, first_done=None):
+    """As a front end does; returns the results."""
+    plane, results = guest.sheep[0], []
+    client = Client()
+    client.fenced.add(plane.node.id)
+    guest.taken.clear()
+    with plane.outbox:
+        for number, (oid, offset, data) in enumerate(writes):
+            done = first_done if first_done and not number else lambda result, _: results.append(result)
+            plane.gateway.submit_write(oid, offset, data, done, client=client)
+    await until(lambda: not plane.gateway.in_flight, "the results")
+    return results
+
+
+async def test_callback_that_raises(guest_of, caplog):
+    """The other writes of a front end's batch get their results, and the object is not left locked."""
+
+    def broken(result, _):
+        raise RuntimeError("a bug in a front end")
+
+    async with guest_of() as guest:
+        assert await submit(guest, guest.each() * 2, broken) == [0, 0, 0]
+        assert guest.taken == [4]
+        assert not guest.sheep[0].primary.queues and "a bug in a front end" in caplog.text
+
+
+@pytest.mark.parametrize("length", [BLOCK, 1 << 20])
+@pytest.mark.parametrize("node", [0, 1], ids=["primary", "replica"])
+async def test_store_that_raises(guest_of, monkeypatch, node, length):
+    """A bug in a store costs one write. The object can be written again, and the low-water mark moves on."""
+
+    def broken(*_, **__):
+        raise RuntimeError("a bug in a store")
+
+    async with guest_of() as guest:
+        write = guest.oids[0], 0, random_bytes(1, length)
+        with monkeypatch.context() as patch:
+            for method in ("write", "try_write"):
+                patch.setattr(guest.sheep[node].store, method, broken)
+            assert await submit(guest, [write]) == [Result.SYSTEM_ERROR]
+
+        assert await submit(guest, [write]) == [0]
+        assert guest.has(*write)
+        await until(lambda: not guest.sheep[0].unsettled.in_flight, "the resync")
+
+
+async def test_large_writes_overlap_in_time(guest_of):
+    """Those of a sequential writer are on their way together. One to the same bytes waits for them."""
+    async with guest_of() as guest:
+        plane, oid = guest.sheep[0], guest.oids[0]
+        writes = [(oid, number << 20, random_bytes(number, 1 << 20)) for number in range(3)]
+        writes.append((oid, 0, random_bytes(9, 1 << 20)))
+        write, running = plane.shards.write, []
+        plane.shards.write = lambda *how: (running.append(plane.unsettled.in_flight), write(*how))
+
+        assert await submit(guest, writes) == [0] * 4
+        assert running == [1, 2, 3, 1]
+        assert all(guest.has(*write) for write in writes[1:])

@@ -9,7 +9,7 @@ import pytest
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects import loans
+from sheepdog.daemon.objects import leases
 from sheepdog.daemon.requests.client import Client
 from sheepdog.daemon.requests.peers import LOST
 from sheepdog.daemon.runtime.awaiting import result_of
@@ -60,11 +60,11 @@ async def lent(sheep, oid=OID):
     others = [plane for plane in sheep if plane is not primary]
     gateway, other = sorted(others, key=lambda plane: plane.placer.placement(oid).local)[:2]
     client = Client()
-    for number in range(loans.HABIT + 1):
+    for number in range(leases.FORWARDED_MAX + 1):
         data = random_bytes(number, BLOCK)
         assert await write(gateway, client, number * BLOCK, data, oid) == 0
         content[number * BLOCK : (number + 1) * BLOCK] = data
-    assert oid in gateway.gateway.loans.borrowed
+    assert oid in gateway.gateway.leases.held
     return primary, gateway, other, client, content
 
 
@@ -81,7 +81,7 @@ async def test_one_hop(make_store, durable):
 
         assert forwarded(sheep) == before
         assert copies(sheep) == [content] * 3
-        assert all(not plane.primary.lanes for plane in sheep)  # nothing is under way
+        assert all(not plane.primary.queues for plane in sheep)  # nothing is under way
 
 
 @pytest.mark.parametrize("durable", [False, True])
@@ -103,7 +103,7 @@ async def test_without_a_copy(make_store, durable):
         assert await write(holder, Client(), 0, data) == 0
         content[:BLOCK] = data
         assert copies(holders) == [content] * 3
-        assert OID not in gateway.gateway.loans.borrowed
+        assert OID not in gateway.gateway.leases.held
 
 
 async def test_large_write_asks_first(make_store):
@@ -144,7 +144,7 @@ async def test_somebody_else_writes(make_store, through_primary):
 
         content[:BLOCK] = last
         assert copies(sheep) == [content] * 3
-        assert OID not in gateway.gateway.loans.borrowed
+        assert OID not in gateway.gateway.leases.held
 
 
 @pytest.mark.parametrize("change", ["create", "discard", "remove", "settle"])
@@ -167,7 +167,7 @@ async def test_other_changes(make_store, change):
                 while primary.unsettled.oids:
                     await anyio.sleep(0.01)
 
-        assert OID not in gateway.gateway.loans.borrowed
+        assert OID not in gateway.gateway.leases.held
         if change == "remove":
             assert await write(gateway, client, 0, bytes(BLOCK)) == Result.NO_OBJ
             return
@@ -177,22 +177,22 @@ async def test_other_changes(make_store, change):
 
 
 async def test_a_borrower_out_of_reach(make_store):
-    """Its loan is called back again until it hears; who wants to write waits."""
+    """Its lease is called back again until it hears; who wants to write waits."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         primary, gateway, _, _, content = await lent(sheep)
         link = primary.peers.link(gateway.node.id)
-        request, lost = link.object_request, []
+        request, lost = link.request, []
 
-        def lose(opcode, *arguments, **options):
-            if opcode == RECALL and len(lost) < 3:
-                lost.append(opcode)
-                arguments[2](LOST)
+        def lose(message, epoch, done, **options):
+            if message.opcode == RECALL and len(lost) < 3:
+                lost.append(message)
+                done(LOST)
             else:
-                request(opcode, *arguments, **options)
+                request(message, epoch, done, **options)
 
-        with_loss = type("Link", (), {"object_request": staticmethod(lose)})
-        for loan in primary.gateway.loans._lent.values():
-            loan.link = with_loss
+        with_loss = type("Link", (), {"request": staticmethod(lose)})
+        for lease in primary.gateway.leases._granted.values():
+            lease.link = with_loss
         data = random_bytes(3, BLOCK)
         assert await write(primary, Client(), 0, data) == 0
 
@@ -202,12 +202,12 @@ async def test_a_borrower_out_of_reach(make_store):
 
 
 async def test_a_new_epoch(make_store):
-    """The primary has the order again, also if it does not hear from the borrower."""
+    """The primary has the order again, also if it does not hear from the lessee."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         primary, gateway, _, client, content = await lent(sheep)
         for plane in sheep:
             plane.join([other.node for other in sheep], 2, 3)
-        assert not gateway.gateway.loans.borrowed
+        assert not gateway.gateway.leases.held
         data = random_bytes(3, BLOCK)
         assert await write(primary, Client(), 0, data) == 0
         assert await write(gateway, client, BLOCK, data) == 0
@@ -230,7 +230,7 @@ async def test_a_new_client(make_store):
 
 
 async def test_a_missing_copy(make_store):
-    """The borrower's own copy is gone: the primary has it brought again."""
+    """The lessee's own copy is gone: the primary has it brought again."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         _, gateway, _, client, content = await lent(sheep)
         gateway.store.remove(ShardKey(OID))
@@ -245,12 +245,12 @@ async def test_not_too_many(make_store, monkeypatch):
     """A primary lends a limited number of objects; for one more the oldest comes back."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         primary, gateway, *_ = await lent(sheep)
-        assert primary.gateway.loans.lent == 1
-        monkeypatch.setattr(loans, "LENT_MAX", 1)
+        assert primary.gateway.leases.granted == 1
+        monkeypatch.setattr(leases, "GRANTED_MAX", 1)
         another = next(oid for oid in map(partial(data_oid, VID), range(4, 99)) if primary.placer.placement(oid).here)
         await lent(sheep, another)
         with anyio.fail_after(20):
-            while OID in gateway.gateway.loans.borrowed:
+            while OID in gateway.gateway.leases.held:
                 await anyio.sleep(0.01)
 
 
@@ -265,6 +265,7 @@ async def test_complete_is_told_when_changes_pause(make_store):
             gateway.unsettled.end(gateway.unsettled.begin(OID), complete=True)
             other = gateway.unsettled.begin(OID)
             gateway.gateway.submit_write(OID, 0, b"next", lambda *_: None, client=client)
+            gateway.gateway._start_batch()
             gateway.unsettled.end(other, complete=True)
             gateway.primary.tick()
 

@@ -1,0 +1,215 @@
+"""Decodes runs of small reads and writes straight from a receive buffer.
+
+A ``Request`` object and its way through the dispatcher cost about as much as a small cached read itself. So the
+frequent requests are taken from the received bytes, and go to the same methods that ``client_requests`` and
+``peer_requests`` call. No result is decided here. At the first request that is unusual or incomplete this decoder
+stops, and the general one goes on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from sheepdog.contracts.store import Buffer
+from sheepdog.daemon.objects.gateway import Gateway
+from sheepdog.daemon.objects.primary import BATCH_MAX, PlainChange
+from sheepdog.daemon.objects.replica import Incoming, Replica
+from sheepdog.daemon.requests import loads
+from sheepdog.daemon.requests.connection import ClientConnection
+from sheepdog.daemon.requests.dispatch import Dispatcher
+from sheepdog.daemon.requests.retries import as_of
+from sheepdog.daemon.requests.stats import Stats
+from sheepdog.daemon.state import OK
+from sheepdog.daemon.storage.shards import INLINE_BYTES_MAX
+from sheepdog.errors import SheepdogError
+from sheepdog.model.ids import TYPE_BITS, vid_of
+from sheepdog.wire.extensions import FORWARD_WRITE
+from sheepdog.wire.header import FLAG_WRITE, HEADER_BYTES, RESPONSE, head_of, request_fields
+from sheepdog.wire.opcodes import PROTO_VER, SHEEP_PROTO_VER, Flag, Op
+from sheepdog.wire.peer_messages import READ_PEER, WRITE_PEER, unpack_small_write
+
+READ_OBJ = int(Op.READ_OBJ)
+WRITE_OBJ = int(Op.WRITE_OBJ)
+OPCODE_AT = 1  # in a header
+WIDE_BYTES_MIN = 16 << 10  # of writes that are often cut by the end of the usual receive buffer
+
+_unpack = request_fields("head", "epoch", "id", "data_length", "oid", "copies", "copy_policy", "offset").unpack_from
+_MEANT = head_of(0, 0xFF, FLAG_WRITE | Flag.TGT)  # of a client's header; its other flags mean nothing here
+_CLIENT_READ = head_of(0, READ_OBJ)
+_CLIENT_WRITE = head_of(0, WRITE_OBJ, FLAG_WRITE)
+_PEER_READ = head_of(SHEEP_PROTO_VER, READ_PEER)
+_PEER_WRITE = head_of(SHEEP_PROTO_VER, WRITE_PEER, FLAG_WRITE)
+_FORWARDED_WRITE = head_of(SHEEP_PROTO_VER, FORWARD_WRITE, FLAG_WRITE)
+
+
+class BatchDecoder:
+    """Of one sheep. Each method takes requests from the front of ``view[start:end]``, and returns where it stopped."""
+
+    def __init__(self, dispatcher: Dispatcher, gateway: Gateway, replica: Replica | None, stats: Stats) -> None:
+        self._state = gateway.state
+        self._dispatcher = dispatcher
+        self._gateway = gateway
+        self._replica = replica
+        self._stats = stats
+        self._by_opcode = {
+            READ_OBJ: self._reads,
+            READ_PEER: self._reads,
+            WRITE_OBJ: self._client_writes,
+            WRITE_PEER: self._peer_writes,
+            FORWARD_WRITE: self._peer_writes,
+        }
+
+    def decode(self, connection: ClientConnection, view: memoryview, start: int, end: int) -> int:
+        """See ``wire.codec.First``. A tracer needs ``Request`` objects, so nothing is taken while there is one."""
+        state = self._state
+        # One check serves for all: they were sent before it, so no newer write can have ended elsewhere.
+        if self._dispatcher.tracer is None and state.status is OK and state.alive():
+            while end - start >= HEADER_BYTES and (take := self._by_opcode.get(view[start + OPCODE_AT])):
+                before, start = start, take(connection, view, start, end)
+                if start == before:
+                    break
+        return start
+
+    def _reads(self, connection: ClientConnection, view: memoryview, start: int, end: int) -> int:
+        """What the page cache has of our replicas is read right into the response."""
+        gateway, opcode, epoch = self._gateway, view[start + OPCODE_AT], self._state.epoch
+        of_client, shards, placer = opcode == READ_OBJ, gateway.shards, gateway.placer
+        may_hold, timing = (self._dispatcher.may_hold, self._stats.loads) if of_client else (None, None)
+        read = None if shards is None or shards.gate is not None else shards.store.try_read_into
+        stats, plain = self._stats.gateway if of_client else self._stats.peer, placer.plain()
+        responses: list[Buffer] = []
+        first, total = start, 0
+        while end - start >= HEADER_BYTES:
+            head, asked_in, id_, length, oid, copies, policy, offset = _unpack(view, start)
+            if length > INLINE_BYTES_MAX or oid & TYPE_BITS or (may_hold is not None and may_hold(oid)):
+                break
+            if of_client:
+                if head & _MEANT != _CLIENT_READ or head & 0xFF > PROTO_VER:
+                    break
+                placement = plain[oid]
+                is_here = placement is not None and placement.identical and gateway.reads_here(oid, placement)
+            elif head == _PEER_READ and asked_in == epoch and not policy:
+                placement = plain[oid] or placer.placement(oid)
+                is_here = placement.identical
+            else:
+                break
+            if is_here and read is not None and placement is not None:
+                ended = None if timing is None else timing.timed(loads.READ, vid_of(oid), length, _nothing)
+                response = bytearray(HEADER_BYTES + length)
+                try:
+                    count = read(placement.replica, memoryview(response)[HEADER_BYTES:], offset_bytes=offset)
+                except SheepdogError:
+                    count = None  # the read path meets the error again, and handles it
+                if count == length:
+                    RESPONSE.pack_into(response, 0, 0, opcode, 0, epoch, id_, length, 0, b"")
+                    responses.append(response)
+                    if ended is not None:
+                        ended(0, None)
+                    total += length
+                    start += HEADER_BYTES
+                    if start - first == BATCH_MAX * HEADER_BYTES:  # the client is at work while the others are read
+                        connection.send(responses)
+                        connection.flush()
+                        responses = []
+                    continue
+            if not of_client:
+                break
+            stats.active += 1
+            connection.began(length)
+            done: loads.Done = partial(self._ended, connection, READ_OBJ, id_, oid, length)
+            if timing is not None:
+                done = timing.timed(loads.READ, vid_of(oid), length, done)
+            try:
+                gateway.submit_read(oid, offset, length, done, copies=copies)
+            except Exception as error:
+                done(self._dispatcher.failed(READ_OBJ, error).result, None)
+            total += length
+            start += HEADER_BYTES
+        if len(responses) == 1 and start == end:
+            connection.send_now(responses[0])
+        elif responses:
+            connection.send(responses)
+        if start > first and not of_client:
+            connection.serve_sheep()
+        stats.by_opcode[opcode] += (start - first) // HEADER_BYTES
+        stats.tx_bytes += total
+        return start
+
+    def _client_writes(self, connection: ClientConnection, view: memoryview, start: int, end: int) -> int:
+        submit, may_hold = self._gateway.submit_write, self._dispatcher.may_hold
+        stats, timing = self._stats.gateway, self._stats.loads
+        while (body := start + HEADER_BYTES) <= end:
+            head, _, id_, length, oid, copies, policy, offset = _unpack(view, start)
+            if head & _MEANT != _CLIENT_WRITE or head & 0xFF > PROTO_VER or oid & TYPE_BITS:
+                break
+            if body + length > end:
+                if WIDE_BYTES_MIN <= length <= INLINE_BYTES_MAX:
+                    connection.widen()
+                break
+            if may_hold is not None and may_hold(oid):
+                break
+            start = body + length
+            stats.active += 1
+            stats.by_opcode[WRITE_OBJ] += 1
+            stats.rx_bytes += length
+            connection.began(length)
+            done: loads.Done = partial(self._ended, connection, WRITE_OBJ, id_, oid, length)
+            if timing is not None:
+                done = timing.timed(loads.WRITE, vid_of(oid), length, done)
+            submit(oid, offset, view[body:start].tobytes(), done, copies=copies, policy=policy, client=connection)
+        return start
+
+    def _ended(
+        self, connection: ClientConnection, opcode: int, id_: int, oid: int, length: int, result: int, data: Any
+    ) -> None:  # Any: the bytes of a successful read
+        self._stats.gateway.active -= 1
+        if result:
+            connection.log_failure(opcode, oid, result)
+        connection.ended(opcode, id_, length, result, None if result else data)
+
+    def _peer_writes(self, connection: ClientConnection, view: memoryview, start: int, end: int) -> int:
+        """Writes of plain replicated objects: from their primary, or from a gateway to us as their primary."""
+        opcode, epoch, plain = view[start + OPCODE_AT], self._state.epoch, self._gateway.placer.plain()
+        wanted, first = _PEER_WRITE if opcode == WRITE_PEER else _FORWARDED_WRITE, start
+        respond = partial(self._respond, connection, opcode, epoch)
+        replicated: list[Incoming] = []
+        forwarded: list[PlainChange] = []
+        while (body := start + HEADER_BYTES) <= end:
+            head, asked_in, id_, length, oid, sequence, offset, low_water = unpack_small_write(view, start)
+            if head != wanted or asked_in != epoch or (stop := body + length) > end:
+                break
+            placement = plain[oid]
+            if placement is None or not placement.identical:
+                break
+            if opcode == WRITE_PEER:
+                replicated.append((id_, placement.replica, offset, view[body:stop], sequence, low_water))
+            elif placement.here:
+                forwarded.append(PlainChange(oid, offset, bytes(view[body:stop]), placement, partial(respond, (id_,))))
+            else:
+                break
+            start = stop
+        if start == first or self._replica is None:
+            return first
+        stats, count = self._stats.peer, len(replicated) + len(forwarded)
+        stats.active += count
+        stats.by_opcode[opcode] += count
+        stats.rx_bytes += start - first - count * HEADER_BYTES
+        connection.serve_sheep()
+        if replicated:
+            self._replica.write(connection, replicated, respond, lent=True)
+        else:
+            self._gateway.changes.apply(forwarded)
+        return start
+
+    def _respond(
+        self, connection: ClientConnection, opcode: int, epoch: int, ids: Sequence[int], result: int, _: object = None
+    ) -> None:
+        stats = self._stats.peer
+        stats.active -= len(ids)
+        connection.answer(opcode, ids, as_of(epoch, self._state.epoch, result), not stats.active)
+
+
+def _nothing(_: object, __: object) -> None:
+    """The response is made by the caller."""

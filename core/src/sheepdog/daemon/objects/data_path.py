@@ -1,0 +1,87 @@
+"""The parts of the data path of one sheep, put together."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from sheepdog.contracts.services import Clock
+from sheepdog.daemon.objects.access import ObjectAccess
+from sheepdog.daemon.objects.batch_decoder import BatchDecoder
+from sheepdog.daemon.objects.changes import Changes
+from sheepdog.daemon.objects.copying import Copying
+from sheepdog.daemon.objects.discards import Discards
+from sheepdog.daemon.objects.gateway import Gateway
+from sheepdog.daemon.objects.leases import Leases
+from sheepdog.daemon.objects.missing import Recovery
+from sheepdog.daemon.objects.peer_requests import PeerRequests
+from sheepdog.daemon.objects.placement import Placer
+from sheepdog.daemon.objects.primary import Primary
+from sheepdog.daemon.objects.references import References
+from sheepdog.daemon.objects.replica import Replica
+from sheepdog.daemon.objects.settler import Settler
+from sheepdog.daemon.objects.striped import Striped
+from sheepdog.daemon.objects.unsettled import Unsettled
+from sheepdog.daemon.requests.connection import AppliedLog
+from sheepdog.daemon.requests.dispatch import Dispatcher
+from sheepdog.daemon.requests.fencing import Fences
+from sheepdog.daemon.requests.peers import PeerPool
+from sheepdog.daemon.requests.stats import Stats
+from sheepdog.daemon.storage.shards import Shards
+from sheepdog.model.clusterinfo import ClusterFlag
+
+
+class DataPath:
+    """Serves the object requests of other sheep. ``ClientRequests`` adds those of classic clients."""
+
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        placer: Placer,
+        peers: PeerPool,
+        shards: Shards | None,
+        recovery: Recovery,
+        unsettled: Unsettled,
+        stats: Stats,
+        clock: Clock,
+        *,
+        start: int,
+        logs: Callable[[], Iterable[AppliedLog]],
+    ) -> None:
+        """
+        :param start: of this process: a count that has grown since its last one.
+        :param logs: of all connections, the changes that were applied and are not known to be complete.
+        """
+        state, outbox = dispatcher.state, peers.outbox
+        self.primary = primary = Primary(state, shards, peers, unsettled, recovery)
+        self.striped = striped = Striped(state, primary, peers, shards, start)
+        self.fences = Fences(state, peers, dispatcher, clock)
+        self.leases = Leases(state, placer, primary, peers, striped.undo)
+        copying = Copying(state, placer, primary, striped, peers)
+
+        def make_changes(gateway: Gateway) -> Changes:
+            references = References(primary, gateway, drop_first=lambda: bool(state.flags & ClusterFlag.RECYCLE_VID))
+            discards = Discards(primary, gateway, striped)
+            return Changes(primary, gateway.submit_read, references, striped, discards, copying)
+
+        self.gateway = Gateway(
+            state, placer, primary, striped, self.leases, self.fences, peers, shards, outbox, clock, make_changes
+        )
+        self.objects = ObjectAccess(self.gateway, outbox)
+        self.settler = Settler(state, unsettled, primary, placer, peers, outbox, logs)
+        replica = None if shards is None else Replica(state, shards, unsettled, recovery)
+        PeerRequests(dispatcher, self.gateway, replica, copying, stats, outbox)
+        dispatcher.cut_short(BatchDecoder(dispatcher, self.gateway, replica, stats).decode)
+
+    def tick(self, now: float) -> None:
+        """Retries and deadlines; called several times a second while ``busy``."""
+        self.gateway.parked.tick(now)
+        self.primary.tick()
+        self.leases.tick()
+        self.fences.tick(now)
+        self.settler.tick(now)
+
+    @property
+    def busy(self) -> bool:
+        """Something is to be tried again soon."""
+        retries = self.gateway.parked or self.leases.unreached or self.primary.former.behind
+        return bool(retries) or self.fences.busy or self.settler.busy

@@ -1,0 +1,87 @@
+"""One change on its way to all nodes of an object, and the rule that makes one result of theirs."""
+
+from __future__ import annotations
+
+from sheepdog.daemon.objects.queues import Done, ObjectQueues
+from sheepdog.daemon.objects.unsettled import Unsettled
+from sheepdog.daemon.requests.retries import as_of, worse
+from sheepdog.daemon.state import SheepState
+from sheepdog.wire.header import Response
+from sheepdog.wire.results import Result
+
+
+class FanOut:
+    """Numbers a change, collects the results of its nodes, and calls ``done`` when the last one is in.
+
+    The change succeeds if all nodes have made it, and ends with NO_OBJ if all of them lack the object. Any other
+    outcome marks the object as possibly divergent: a node that did not respond, or responded from a newer epoch, may
+    have made the change all the same.
+    """
+
+    __slots__ = ("_done", "_epoch", "_found", "_left", "_oid", "_queues", "_result", "_state", "_unsettled", "sequence")
+
+    def __init__(
+        self,
+        state: SheepState,
+        unsettled: Unsettled,
+        oid: int,
+        count: int,
+        done: Done,
+        queues: ObjectQueues | None = None,
+    ) -> None:
+        """
+        :param count: of the results that will come.
+        :param queues: the change has joined its object's queue there, and leaves it before ``done``.
+        """
+        self._state = state
+        self._epoch = state.epoch
+        self._unsettled = unsettled
+        self._queues = queues
+        self._oid = oid
+        self._left = count
+        self._done = done
+        self._result = 0
+        self._found = False  # some node has the object
+        self.sequence = unsettled.begin(oid)
+
+    def answered(self, response: Response) -> None:
+        """Another sheep has responded."""
+        if response.result:
+            self._result = worse(self._result, response.result)
+        else:
+            self._found = True
+        self._left -= 1
+        if self._left > 0:
+            return
+        assert not self._left, f"more results than nodes for oid={self._oid:016x}"
+        result = self._result
+        if result and self._found and result == Result.NO_OBJ:
+            result = Result.NETWORK_ERROR  # the resync gives the object to all, and then the gateway's retry succeeds
+        self._end(result, not result or result == Result.NO_OBJ)
+
+    def stored(self, result: int, _: object = None) -> None:
+        """The local store has made the change, or has failed."""
+        self.answered(Response(as_of(self._epoch, self._state.epoch, result)))
+
+    def made_here(self) -> None:
+        """As ``stored``, for a change that succeeded just now and needs no flush."""
+        if self._left > 1:
+            self._found = True
+            self._left -= 1
+        else:
+            self.stored(0)
+
+    def unsent(self, result: int, *, unchanged: bool = True) -> None:
+        """Instead of all results: no other node has heard of the change.
+
+        :param unchanged: the local replica is certainly as it was.
+        """
+        assert self._left > 0, f"a change of oid={self._oid:016x} ends twice"
+        self._left = 0
+        self._end(result, unchanged)
+
+    def _end(self, result: int, complete: bool) -> None:
+        self._unsettled.end(self.sequence, complete)
+        if self._queues is not None:
+            self._queues.leave(self._oid)
+        self._done(result)

@@ -1,0 +1,132 @@
+"""A sheep as a replica node: it applies the writes that an object's primary sends, in the order in which they arrive.
+
+The writes of one receive are a batch. They share one flush, and their responses leave together.
+
+A new replica node lacks an object until recovery reaches it, and a change is complete only when every node has it. So
+the first write to such an object has it fetched at once, and the writes are *held* until it is here. The fetch reads
+piece by piece while the other nodes go on applying changes, so the result may have all, a part or nothing of each one.
+That does no harm: every change since the fetch began is held here and applied afterwards, so each byte ends as the last
+change left it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import NamedTuple, TypeAlias
+
+from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
+from sheepdog.daemon.objects.missing import Recovery
+from sheepdog.daemon.objects.unsettled import Unsettled
+from sheepdog.daemon.requests.connection import ClientConnection
+from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.shards import Done, Shards
+from sheepdog.toolkit.filestore.open_files import new_look
+from sheepdog.wire.peer_messages import ReplicaDiscard
+from sheepdog.wire.results import Result
+
+Incoming: TypeAlias = tuple[int, ShardKey, int, Buffer, int, int]
+"""A write: the id of its request, the replica, offset, data, sequence number and low-water mark."""
+Respond: TypeAlias = Callable[[Sequence[int], int, object], None]
+"""``respond(ids, result, None)``; called once for each id."""
+
+
+class _Write(NamedTuple):
+    """A write that could not be made at once."""
+
+    connection: ClientConnection
+    epoch: int
+    key: ShardKey
+    offset: int
+    data: Buffer
+    done: Done
+
+
+class Replica:
+    """Of one sheep that stores objects."""
+
+    def __init__(self, state: SheepState, shards: Shards, unsettled: Unsettled, recovery: Recovery) -> None:
+        self._state = state
+        self._shards = shards
+        self._unsettled = unsettled
+        self._recovery = recovery
+        self._held: dict[ShardKey, list[_Write]] = {}
+
+    def write(self, connection: ClientConnection, batch: Sequence[Incoming], respond: Respond, *, lent: bool) -> None:
+        """Bytes of replicas are replaced. The requests are of the present epoch.
+
+        :param lent: the data lies in a receive buffer, and is valid only during this call.
+        """
+        shards, held, applied, log = self._shards, self._held, self._unsettled.applied, connection.applied
+        look = new_look() if len(batch) > 1 else None
+        made: list[int] = []
+        keys: list[ShardKey] = []
+        for id_, key, offset, data, sequence, low_water in batch:
+            applied(log, sequence, key[0], low_water)
+            result = None if held and key in held else shards.try_write(key, offset, data, look)
+            if result == 0:
+                made.append(id_)
+                keys.append(key)
+                continue
+            done = partial(respond, (id_,))
+            write = _Write(connection, self._state.epoch, key, offset, bytes(data) if lent else data, done)
+            if result is None:
+                self._write_later(write)
+            else:
+                self._ended(write, result)
+        if made and shards.durable:
+            shards.commit_all(keys, partial(respond, made))
+        elif made:
+            respond(made, 0, None)
+
+    def discard(self, connection: ClientConnection, discard: ReplicaDiscard, done: Done) -> None:
+        """Bytes of a replica become zeros. For a replica that is still to come, that is a write of zeros."""
+        self._unsettled.applied(connection.applied, discard.sequence, discard.oid, discard.low_water)
+        key, epoch = ShardKey(discard.oid, REPLICA), self._state.epoch
+
+        def ended(result: int, _: object = None) -> None:
+            if result == Result.NO_OBJ:
+                self._ended(_Write(connection, epoch, key, discard.offset, bytes(discard.length), done), result)
+            else:
+                done(result, None)
+
+        if discard.offset + discard.length > self._state.object_bytes_max():
+            done(Result.INVALID_PARMS, None)
+        elif key in self._held:
+            ended(Result.NO_OBJ)
+        else:
+            self._shards.discard(key, discard.offset, discard.length, ended)
+
+    def _write_later(self, write: _Write) -> None:
+        if write.key in self._held:  # also when the replica is here already, and the earlier writes are not in it yet
+            self._held[write.key].append(write)
+        else:
+            self._shards.write(write.key, write.offset, write.data, partial(self._ended, write))
+
+    def _ended(self, write: _Write, result: int, _: object = None) -> None:
+        """The store has given its result. A write whose replica is missing is held."""
+        key = write.key
+        if result != Result.NO_OBJ:
+            write.done(result, None)
+        elif key in self._held:
+            self._held[key].append(write)
+        elif self._recovery.has_no_room(key):
+            write.done(Result.NO_SPACE, None)  # the client is told, instead of waiting for what cannot be stored
+        elif self._recovery.may_find(key.oid):
+            self._held[key] = [write]
+            self._recovery.fetch(key.oid, key.index, partial(self._fetched, key))
+        else:
+            write.done(result, None)
+
+    def _fetched(self, key: ShardKey, result: int) -> None:
+        for write in self._held.pop(key):
+            if not write.connection.open:
+                # The sender knows that it may be lost, and may have sent newer writes over another connection.
+                write.done(Result.NETWORK_ERROR, None)
+            elif write.epoch != self._state.epoch:
+                write.done(Result.OLD_NODE_VER, None)
+            elif result:
+                # The primary then resyncs the object, which brings the replica.
+                write.done(Result.NO_SPACE if result == Result.NO_SPACE else Result.NO_OBJ, None)
+            else:
+                self._shards.write(key, write.offset, write.data, write.done)
