@@ -56,6 +56,7 @@ from sheepdog.api import (
     ServiceSession,
     SessionLost,
 )
+from sheepdog_cluster_zk.library import adjust_connection
 from sheepdog_cluster_zk.options import ZookeeperOptions
 from sheepdog_cluster_zk.pulse import Pulse
 from sheepdog_cluster_zk.tls import handshake_failure, tls_context
@@ -173,32 +174,9 @@ class ZookeeperSession(ServiceSession):
         """Runs in kazoo's thread."""
         self.mailbox.post(lambda: self._members_dirty.set())
 
-    def _adjust_kazoo(self) -> None:
-        """Two things that kazoo has no option for.
-
-        It keeps the granted session time to itself; it is 3/2 of the read timeout that its connect returns. And it
-        waits a whole session time for a server that does not answer, be it switched off or just starting; by then the
-        session is over, although the next server, or the next attempt, would have answered at once.
-        """
-        connection: Any = self._client._connection  # Any: kazoo is not typed
-        handler = self._client.handler
-        connect, invoke, create_connection = connection._connect, connection._invoke, handler.create_connection
-
-        def limit_s() -> float:
-            return max(ATTEMPT_S_MIN, self.session_s * ATTEMPT)
-
-        def noting(*args: Any) -> Any:  # Any: passed through
-            read_timeout_ms, connect_timeout_ms = connect(*args)
-            self.session_s = read_timeout_ms * 1.5 / 1000
-            return read_timeout_ms, connect_timeout_ms
-
-        def impatient(timeout_s: float, *args: Any, **options: Any) -> Any:  # Any: passed through
-            return invoke(min(timeout_s, limit_s()), *args, **options)
-
-        def create(*args: Any, timeout: float, **options: Any) -> Any:  # Any: passed through
-            return create_connection(*args, timeout=min(timeout, limit_s()), **options)
-
-        connection._connect, connection._invoke, handler.create_connection = noting, impatient, create
+    def _granted(self, session_s: float) -> None:
+        """Runs in kazoo's thread."""
+        self.session_s = session_s
 
     # -- joining and leaving ------------------------------------------------------------------------------------
 
@@ -221,7 +199,7 @@ class ZookeeperSession(ServiceSession):
         """Connected; our identity is ours; the state is that of some moment in the past, from which to follow."""
         context = tls_context(self._options)  # before kazoo, whose thread would die of a bad file without a word
         self._client.add_listener(self._listen)
-        self._adjust_kazoo()
+        adjust_connection(self._client, self._granted, lambda: max(ATTEMPT_S_MIN, self.session_s * ATTEMPT))
         self._client.start_async()
         with anyio.move_on_after(self._options.connect_timeout_s):
             await self._connected.wait()

@@ -9,16 +9,14 @@ from __future__ import annotations
 
 import ctypes
 import importlib
-import importlib.util
 import logging
 from abc import ABC, abstractmethod
 from array import array
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
-from pathlib import Path
-from typing import Any
 
 from sheepdog.api import Buffer, new_strips
+from sheepdog_redundancy_ec import isal
 from sheepdog_redundancy_ec.galois import Code, Matrix, make_code, product_table
 
 logger = logging.getLogger(__name__)
@@ -54,13 +52,11 @@ class IsalCoder(Coder):
     name = "isa-l"
 
     def __init__(self) -> None:
-        library = _load_isal()
-        self._init_tables = library.ec_init_tables
-        self._init_tables.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_char_p, ctypes.c_void_p]
-        self._init_tables.restype = None
-        self._encode_data = library.ec_encode_data
-        self._encode_data.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int] + [ctypes.c_void_p] * 3
-        self._encode_data.restype = None
+        try:
+            library = isal.load()
+        except OSError as error:
+            raise CoderUnavailable(str(error)) from error
+        self._init_tables, self._encode_data = library.ec_init_tables, library.ec_encode_data
         self._tables = lru_cache(maxsize=256)(self._make_tables)
 
     def _make_tables(self, rows: Matrix) -> ctypes.Array[ctypes.c_char]:
@@ -107,26 +103,6 @@ def _writable(strip: Buffer) -> memoryview:
 def _address(memory: memoryview) -> int:
     """Good for as long as the caller keeps it."""
     return ctypes.addressof(ctypes.c_char.from_buffer(memory))
-
-
-def _load_isal() -> Any:  # Any: ctypes.CDLL resolves functions dynamically
-    """The library bundled with the pyeclib wheel, else the system's.
-
-    Only a file inside the wheel is touched; pyeclib itself is not imported.
-    """
-    candidates = []
-    spec = importlib.util.find_spec("pyeclib")
-    if spec is not None and spec.origin is not None:
-        bundle = Path(spec.origin).parent.parent / "pyeclib.libs"
-        candidates += sorted(str(path) for path in bundle.glob("libisal*.so*"))
-    candidates.append("libisal.so.2")
-    reasons = []
-    for candidate in candidates:
-        try:
-            return ctypes.CDLL(candidate)
-        except OSError as error:
-            reasons.append(str(error))
-    raise CoderUnavailable("; ".join(reasons))
 
 
 class ZfecCoder(Coder):
