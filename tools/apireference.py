@@ -67,7 +67,7 @@ CHAPTERS = {
         "sheepdog.model.http_users",
         "sheepdog.toolkit.httpusers",
     ),
-    "Services of core": ("sheepdog.contracts.services", "sheepdog.toolkit.textfiles"),
+    "Services of core": ("sheepdog.contracts.services", "sheepdog.toolkit.textfiles", "sheepdog.toolkit.directories"),
     "Nodes, objects and placement": (
         "sheepdog.model.node",
         "sheepdog.model.ids",

@@ -133,6 +133,7 @@ from sheepdog.model.sizes import format_size, volume_bytes
 
 if TYPE_CHECKING:
     from sheepdog.toolkit.audit import audit
+    from sheepdog.toolkit.directories import exchange_names, sync_directory
     from sheepdog.toolkit.filestore.store import FileStore, Layout
     from sheepdog.toolkit.group.log import GroupMember, GroupState, RecordDamaged
     from sheepdog.toolkit.group.session import (
@@ -189,6 +190,8 @@ _LATE = {
     "ServerCertificate": "sheepdog.toolkit.pki.server_certificate",
     "Handshakes": "sheepdog.toolkit.net.handshakes",
     "audit": "sheepdog.toolkit.audit",
+    "exchange_names": "sheepdog.toolkit.directories",
+    "sync_directory": "sheepdog.toolkit.directories",
     "write_text": "sheepdog.toolkit.textfiles",
     "read_secret": "sheepdog.toolkit.textfiles",
 }
@@ -360,6 +363,7 @@ __all__ = [
     "completed",
     "connect_tls",
     "data_oid",
+    "exchange_names",
     "fnv1a",
     "format_oid",
     "format_size",
@@ -386,6 +390,7 @@ __all__ = [
     "read_secret",
     "scatter_strip",
     "sd_hash",
+    "sync_directory",
     "vid_of",
     "vmstate_oid",
     "volume_bytes",

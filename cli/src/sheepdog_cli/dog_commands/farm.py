@@ -24,7 +24,7 @@ from sheepdog.model.farm import (
     unpack_slice_list,
     unpack_trunk,
 )
-from sheepdog.toolkit.filestore.io import sync_directory
+from sheepdog.toolkit.directories import sync_directory
 
 Buffer = bytes | bytearray | memoryview
 
@@ -80,8 +80,8 @@ class Farm:
         try:
             # Also what an interrupted save has stored, and this one relies on.
             for number in range(256):
-                _sync(os.path.join(self._objects, f"{number:02x}"))
-            _sync(self._objects)
+                sync_directory(os.path.join(self._objects, f"{number:02x}"), if_supported=True)
+            sync_directory(self._objects, if_supported=True)
             with _locked(self._path):
                 with open(self._log_path, "rb") as source:
                     self.log = SnapshotLog.unpack(source.read())  # another save may have ended meanwhile
@@ -91,8 +91,8 @@ class Farm:
                 index = max((record.index for record in log.records), default=0) + 1
                 self.log = replace(log, records=(*log.records, SnapshotRecord(index, tag, time, trunk)))
                 self._write(self._log_path, self.log.pack())
-            _sync(self._path)
-            _sync(os.path.dirname(os.path.abspath(self._path)))
+            sync_directory(self._path, if_supported=True)
+            sync_directory(os.path.dirname(os.path.abspath(self._path)), if_supported=True)
         except OSError as error:
             raise FarmError(f"cannot write {self._path}: {os.strerror(error.errno or 0)}") from error
         except ProtocolError as error:
@@ -173,14 +173,6 @@ class Farm:
             with suppress(OSError):
                 os.unlink(temporary)
             raise FarmError(f"cannot write {path}: {os.strerror(error.errno or 0)}") from error
-
-
-def _sync(directory: str) -> None:
-    try:
-        sync_directory(directory)
-    except OSError as error:
-        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # some network file systems cannot sync a directory
-            raise
 
 
 @contextmanager

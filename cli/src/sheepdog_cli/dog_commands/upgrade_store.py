@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 from sheepdog.errors import ConfigError
 from sheepdog.model.plural import plural
+from sheepdog.toolkit.directories import sync_directory
 from sheepdog_cli.session import EXIT_FAILURE, EXIT_SYSTEM, EXIT_USAGE, Session, complain, fail
 
 STORES = ("plain", "tree")
@@ -100,9 +101,5 @@ def convert_disk(disk: str, target: str) -> int:
         if target == "plain" and directory != disk and not os.listdir(directory):
             os.rmdir(directory)
             continue
-        handle = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(handle)
-        finally:
-            os.close(handle)
+        sync_directory(directory)
     return moved

@@ -20,6 +20,7 @@ from typing import Any, Protocol
 
 from sheepdog.client.nbd import NbdError
 from sheepdog.errors import ProtocolError, TransportError
+from sheepdog.toolkit.directories import sync_directory
 from sheepdog_cli.images import qemu
 from sheepdog_cli.images.qemu import Disk
 from sheepdog_cli.images.zeros import runs, write_all, write_used
@@ -174,19 +175,11 @@ def replaced(path: str, *, private: bool = False) -> Iterator[str]:
             elif os.path.exists(path):
                 os.chmod(new, stat.S_IMODE(os.stat(path).st_mode))
             os.replace(new, path)
-            _sync_directory(parent)
+            sync_directory(parent or ".")
         finally:
             shutil.rmtree(directory, ignore_errors=True)
     finally:
         os.close(lock)
-
-
-def _sync_directory(path: str) -> None:
-    descriptor = os.open(path or ".", os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 @contextmanager

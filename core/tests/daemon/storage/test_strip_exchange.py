@@ -321,7 +321,7 @@ def test_in_place_where_it_must_be(sheep, monkeypatch):
         patch.setattr(filestore_spares, "BYTES_MAX", SIZE - 1)
         assert store.stage(KEYS[0], b"b" * SIZE, durable=True) is None
     with monkeypatch.context() as patch:
-        patch.setattr(io, "_renameat2", None)
+        patch.setattr("sheepdog.toolkit.directories._renameat2", None)
         assert store.stage(KEYS[0], b"b" * SIZE, durable=True) is None
         assert not sheep.change(KEYS[0], 1, b"c" * SIZE, 1)
     assert sheep.get(KEYS[0]) == b"c" * SIZE

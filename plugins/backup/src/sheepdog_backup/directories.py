@@ -10,8 +10,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from sheepdog.api import sync_directory
+
 INCOMING = "incoming"  # files that are being written
-_NO_FSYNC = (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS)  # what SMB and some FUSE shares say of a directory
 
 
 class Directory:
@@ -45,7 +46,7 @@ class Directory:
             with suppress(OSError):
                 new.unlink()
         try:
-            _sync(target.parent)
+            sync_directory(target.parent, if_supported=True)
         except OSError:
             if not existed:
                 with suppress(OSError):
@@ -57,7 +58,7 @@ class Directory:
         if directory not in self._linked:
             self._link(directory.parent)
             directory.mkdir(exist_ok=True)
-            _sync(directory.parent)
+            sync_directory(directory.parent, if_supported=True)
             self._linked.add(directory)
 
     def rely_on(self, name: str) -> None:
@@ -70,13 +71,13 @@ class Directory:
             for directory in list(self._found):
                 self._found.discard(directory)
                 self._link(directory)
-                _sync(directory)
+                sync_directory(directory, if_supported=True)
 
     def removed(self, names: Iterable[str]) -> None:
         """These files stay removed after a power cut: a record that came back would name pieces that are freed."""
         for directory in {(self._root / name).parent for name in names}:
             with suppress(FileNotFoundError):
-                _sync(directory)
+                sync_directory(directory, if_supported=True)
 
     def clean(self) -> None:
         """What interrupted writers left is gone."""
@@ -90,18 +91,7 @@ def make_directory(path: Path, mode: int = 0o777) -> None:
     if not path.is_dir():
         make_directory(path.parent)
         path.mkdir(mode, exist_ok=True)
-        _sync(path.parent)
-
-
-def _sync(directory: Path) -> None:
-    handle = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(handle)
-    except OSError as error:
-        if error.errno not in _NO_FSYNC:
-            raise
-    finally:
-        os.close(handle)
+        sync_directory(path.parent, if_supported=True)
 
 
 def _name_new(new: Path, target: Path) -> bool:

@@ -41,8 +41,8 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.storage.block_sums import with_last_zeros, without_last_zeros
 from sheepdog.daemon.storage.checksum_names import ASIDE, FORMER_ASIDE, FormerNames, name_of
 from sheepdog.daemon.storage.reserve import Reserve
-from sheepdog.daemon.storage.storedir import sync_directory
 from sheepdog.errors import ConfigError, StoreBusy, StoreDeviceError, StoreError, StoreFull
+from sheepdog.toolkit.directories import sync_directory
 
 logger = logging.getLogger(__name__)
 

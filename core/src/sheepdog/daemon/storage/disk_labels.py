@@ -12,8 +12,9 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from sheepdog.daemon.identity import ACCEPT_FILE
-from sheepdog.daemon.storage.storedir import FILE_MODE, sync_directory
+from sheepdog.daemon.storage.storedir import FILE_MODE
 from sheepdog.toolkit import linux
+from sheepdog.toolkit.directories import sync_directory
 from sheepdog.toolkit.filestore.disk import LABEL_FILE
 
 # Every label has the same length, far below a sector: an update in place is atomic and needs no free space.

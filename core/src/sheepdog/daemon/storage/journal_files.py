@@ -20,7 +20,6 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 
 from sheepdog.contracts.store import ObjectStore, ShardKey, Staged
-from sheepdog.daemon.storage.storedir import sync_directory
 from sheepdog.daemon.storage.strip_memory import StripChange, StripMemory
 from sheepdog.errors import (
     ConfigError,
@@ -35,6 +34,7 @@ from sheepdog.model.ids import inode_oid, is_sparse, object_bytes, vid_of
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.journal_entry import REPLICA, UNIT_BYTES, JournalEntry, JournalKind, PlacedEntry, scan
 from sheepdog.model.plural import plural
+from sheepdog.toolkit.directories import sync_directory
 
 logger = logging.getLogger(__name__)
 

@@ -24,6 +24,7 @@ from sheepdog.errors import ConfigError, ProtocolError
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig, mode_of_flags, pack_store_name, unpack_store_name
 from sheepdog.model.epochs import EpochRecord, epoch_file_name, parse_epoch_file_name
 from sheepdog.model.node import NodeId, VnodeMode
+from sheepdog.toolkit.directories import sync_directory
 
 logger = logging.getLogger(__name__)
 
@@ -345,18 +346,6 @@ class StoreDirectory:
             with suppress(OSError):
                 os.unlink(temporary)
             raise ConfigError(f"cannot write {path}: {error.strerror}") from error
-
-
-def sync_directory(path: str) -> None:
-    """Names in the directory survive a loss of power.
-
-    :raises OSError: that cannot be promised.
-    """
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
 
 
 # ---- is what the store says compatible with how the sheep was started?

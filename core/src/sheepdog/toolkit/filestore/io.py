@@ -15,7 +15,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from sheepdog.toolkit import linux
+from sheepdog.toolkit import directories, linux
 from sheepdog.toolkit.filestore.open_files import IN_C, native
 
 BLOCK_BYTES = 4096
@@ -32,14 +32,13 @@ _UNSUPPORTED = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.EN
 _NO_CLONE = _UNSUPPORTED | {errno.EXDEV, errno.ENOTTY, errno.EPERM, errno.ETXTBSY}
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 
+# The store calls these through this module, like its other primitives, so that a test can watch them all.
+sync_directory = directories.sync_directory
+exchange = directories.exchange_names
+
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
 _libc.fallocate.restype = ctypes.c_int
-_AT_FDCWD, _RENAME_EXCHANGE = -100, 2  # linux/fcntl.h, linux/fs.h
-_renameat2 = getattr(_libc, "renameat2", None)  # glibc has it since 2.28
-if _renameat2 is not None:
-    _renameat2.argtypes = (ctypes.c_int, ctypes.c_char_p, ctypes.c_int, ctypes.c_char_p, ctypes.c_uint)
-    _renameat2.restype = ctypes.c_int
 
 
 def _fallocate(fd: int, mode: int, offset: int, length: int) -> bool:
@@ -343,27 +342,6 @@ def unlink_if_there(path: str) -> None:
     """The file is gone, whether this call or an earlier one has removed it."""
     with suppress(FileNotFoundError):
         os.unlink(path)
-
-
-def sync_directory(path: str) -> None:
-    """Names that were made, changed or removed in the directory so far survive power loss."""
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
-
-
-def exchange(one: str, other: str) -> bool:
-    """Each of the two names has the other's file, in one step; False where the system or the file system cannot."""
-    if _renameat2 is None:
-        return False
-    if _renameat2(_AT_FDCWD, os.fsencode(one), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE) == 0:
-        return True
-    code = ctypes.get_errno()
-    if code in _UNSUPPORTED:
-        return False
-    raise OSError(code, os.strerror(code), one)
 
 
 def file_id(status: os.stat_result) -> int:

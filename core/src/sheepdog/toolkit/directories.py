@@ -1,0 +1,46 @@
+"""Changes to the names in a directory: making them durable, and exchanging two of them atomically."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+
+_UNSUPPORTED = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.ENODEV})
+_AT_FDCWD, _RENAME_EXCHANGE = -100, 2  # linux/fcntl.h, linux/fs.h
+
+_renameat2 = getattr(ctypes.CDLL(None, use_errno=True), "renameat2", None)  # glibc has it since 2.28
+if _renameat2 is not None:
+    _renameat2.argtypes = (ctypes.c_int, ctypes.c_char_p, ctypes.c_int, ctypes.c_char_p, ctypes.c_uint)
+    _renameat2.restype = ctypes.c_int
+
+
+def sync_directory(path: str | os.PathLike[str], *, if_supported: bool = False) -> None:
+    """Names that were created, changed or removed in the directory so far survive power loss.
+
+    :param if_supported: it is no error that the file system cannot flush directories, as SMB and some FUSE shares.
+    :raises OSError: the names may not be durable.
+    """
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(fd)
+    except OSError as error:
+        if not (if_supported and error.errno in _UNSUPPORTED - {errno.ENODEV}):
+            raise
+    finally:
+        os.close(fd)
+
+
+def exchange_names(one: str | os.PathLike[str], other: str | os.PathLike[str]) -> bool:
+    """Each of the two names has the other's file, in one step. Returns False where the system cannot do that.
+
+    :raises OSError: both names are as before.
+    """
+    if _renameat2 is None:
+        return False
+    if _renameat2(_AT_FDCWD, os.fsencode(one), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE) == 0:
+        return True
+    code = ctypes.get_errno()
+    if code in _UNSUPPORTED:
+        return False
+    raise OSError(code, os.strerror(code), os.fspath(one))
