@@ -179,7 +179,7 @@ async def test_power_loss(voters, make_voters, tmp_path):
         journal = DurableJournal(tmp_path / "after" / str(index), address)
         # the library's way to write down a call: a zero, and the pickled number of the method and its arguments
         logs.append([pickle.loads(command[1:])[1][0] for command, _, _ in journal[:] if command[:1] == b"\0"])
-        journal._destroy()
+        journal.close()
 
     for i in range(10):
         entry = record_entry(GroupState.send_record(member.session.id, i + 1, b"%d" % i))
@@ -199,7 +199,7 @@ async def test_full_disk(tmp_path, make_voters, count):
         append, rewrite = journal._append, journal._rewrite
 
         def full() -> None:
-            os.write(journal._file, b"torn")
+            os.pwrite(journal._file, b"torn", journal._end)
             raise OSError(errno.ENOSPC, "No space left on device")
 
         journal._append = journal._rewrite = full

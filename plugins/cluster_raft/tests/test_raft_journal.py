@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import os
 import resource
 from contextlib import contextmanager
 
 import pytest
 
-from sheepdog_cluster_raft.journal import FRAME, DurableJournal, JournalDamaged, write_snapshot
+from sheepdog_cluster_raft.journal import FRAME, DurableJournal, JournalDamaged, pack_snapshot, without_padding
 from sheepdog_cluster_raft.voters import Voters
 
 ME = "10.0.0.1:4"
@@ -26,6 +27,11 @@ def filled(directory, count: int = 6) -> DurableJournal:
     journal.setCurrentTerm(7, "10.0.0.2:4")
     journal.sync()
     return journal
+
+
+def content(path) -> bytes:
+    """The file as 1.1.0 wrote it: without the space that is allocated ahead."""
+    return without_padding(path.read_bytes())
 
 
 def entries(journal) -> list[int]:
@@ -59,12 +65,11 @@ def test_torn_append(tmp_path):
     """A crash at any byte of an append leaves what was there before it."""
     filled(tmp_path)
     path = tmp_path / "journal"
-    before = path.read_bytes()
     journal = opened(tmp_path)
-    before = path.read_bytes()
+    before = content(path)
     journal.add(b"torn", 7, 1)
     journal.sync()
-    after = path.read_bytes()
+    after = content(path)
     assert after.startswith(before)
     for end in range(len(before), len(after)):
         path.write_bytes(after[:end])
@@ -78,12 +83,31 @@ def test_appended_after_a_torn_end(tmp_path):
     """The torn end is gone, so what is appended next is found."""
     filled(tmp_path)
     path = tmp_path / "journal"
-    path.write_bytes(path.read_bytes() + FRAME.pack(100, 0) + b"part")
+    path.write_bytes(content(path) + FRAME.pack(100, 0) + b"part" * 20)
     journal = opened(tmp_path)
     journal.add(b"next", 7, 1)
     journal.sync()
 
     assert entries(opened(tmp_path)) == [1, 2, 3, 4, 5, 6, 7]
+    assert b"part" not in path.read_bytes()
+
+
+def test_power_loss_in_a_long_append(tmp_path, monkeypatch):
+    """Whichever sector of an append is lost while the others are kept, the journal is not taken for damaged."""
+    journal = filled(tmp_path)
+    path = tmp_path / "journal"
+    flushed = [path.read_bytes()[:8192]]
+    journal.add(b"long" * 1000, 7, 1)
+    journal.add(b"short", 8, 1)
+    with monkeypatch.context() as patches:
+        patches.setattr(os, "fdatasync", lambda _: flushed.append(path.read_bytes()[:8192]))
+        assert journal.sync()
+
+    assert len(flushed) > 1
+    for old, new in itertools.pairwise(flushed):
+        for at in range(0, 8192, 512):
+            path.write_bytes(new[:at] + old[at : at + 512] + new[at + 512 :])
+            assert entries(opened(tmp_path))[:6] == [1, 2, 3, 4, 5, 6], f"sector at {at}"
 
 
 def test_damage_is_refused(tmp_path):
@@ -99,21 +123,21 @@ def test_damage_is_refused(tmp_path):
     assert path.read_bytes() == data
 
 
-@pytest.mark.parametrize("content", [b"something else", b"\0" * 100])
-def test_foreign_file(tmp_path, content):
+@pytest.mark.parametrize("data", [b"something else", b"\0" * 100])
+def test_foreign_file(tmp_path, data):
     """A file that is no journal is refused, and stays as it is."""
-    (tmp_path / "journal").write_bytes(content)
+    (tmp_path / "journal").write_bytes(data)
     with pytest.raises(JournalDamaged, match="not written by this driver"):
         opened(tmp_path)
 
-    assert (tmp_path / "journal").read_bytes() == content
+    assert (tmp_path / "journal").read_bytes() == data
 
 
 @contextmanager
 def full_after(path, more_bytes: int):
-    """The disk takes only so many more bytes of the file: the write that reaches the end is a short one."""
+    """The disk takes only so many more bytes of the file, allocated or not. The last write is a short one."""
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (path.stat().st_size + more_bytes, limits[1]))
+    resource.setrlimit(resource.RLIMIT_FSIZE, (len(content(path)) + more_bytes, limits[1]))
     try:
         yield
     finally:
@@ -143,7 +167,7 @@ def test_full_disk(tmp_path, restart):
     assert opened(tmp_path)[-2:] == [(b"torn", 7, 1), (b"next", 8, 1)]
 
 
-@pytest.mark.parametrize("broken", ["write", "fdatasync"])
+@pytest.mark.parametrize("broken", ["pwrite", "fdatasync"])
 def test_disk_error(tmp_path, monkeypatch, caplog, broken):
     """After an error nobody knows what the disk has, so everything is written again, and only then counts as stored."""
 
@@ -165,17 +189,6 @@ def test_disk_error(tmp_path, monkeypatch, caplog, broken):
     assert (tmp_path / "journal").stat().st_ino != inode
 
 
-def test_full_disk_at_start(tmp_path):
-    """A voter starts on a disk without any space, as long as it has nothing new to store."""
-    filled(tmp_path)
-    path = tmp_path / "journal"
-    path.write_bytes(path.read_bytes() + FRAME.pack(100, 0) + b"part")
-    with full_after(path, -path.stat().st_size):
-        journal = opened(tmp_path)
-
-    assert entries(journal) == [1, 2, 3, 4, 5, 6]
-
-
 def test_another_voter(tmp_path):
     """The vote of one voter is not that of another one."""
     filled(tmp_path)
@@ -185,7 +198,7 @@ def test_another_voter(tmp_path):
 
 def snapshot(directory, last: int) -> None:
     fields = [[b"entry %d" % index, index, 1] for index in (last - 1, last)]
-    write_snapshot(directory / "snapshot", [*fields, "state"], Voters(0, (ME,)))
+    (directory / "snapshot").write_bytes(pack_snapshot([*fields, "state"], Voters(0, (ME,))))
 
 
 def test_compacted(tmp_path):

@@ -15,7 +15,7 @@ from sheepdog_cluster_raft.options import RaftOptions
 def log(tmp_path):
     """One of three voters, which hears of the others what the test says; its first entry has index 1."""
     addresses = tuple(f"127.0.0.1:{port}" for port in free_ports(3))
-    log = ReplicatedLog(RaftOptions(addresses, "for tests", addresses[0], str(tmp_path)), tmp_path, lambda _: None)
+    log = ReplicatedLog(RaftOptions(addresses, "for tests", addresses[0], str(tmp_path)), lambda _: None)
     log.sent = []
     log._SyncObj__transport.send = lambda _, message: log.sent.append(message)
     yield log

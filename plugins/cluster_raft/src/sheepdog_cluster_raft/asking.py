@@ -10,17 +10,16 @@ shown that they know the secret.
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 import anyio
 import anyio.to_thread
-import pysyncobj.utility
 
 from sheepdog.api import ClusterUnavailable, ConfigError
 from sheepdog_cluster_raft.keyring import Keyring
+from sheepdog_cluster_raft.library import execute
 from sheepdog_cluster_raft.options import NONE, RaftOptions, is_at
 from sheepdog_cluster_raft.transport import WHO_VOTES, bound
 from sheepdog_cluster_raft.voters import Voters
@@ -36,7 +35,7 @@ class Answer:
     :param voters: as its log says.
     :param leader: the voter that it follows; None if it knows none.
     :param votes: it has a vote itself.
-    :param can_vote: it has a place for its vote and its log.
+    :param can_vote: it has a directory, with space reserved for its vote and its log.
     :param current: it knows that voters can be replaced; sheep of 0.1.0 do not, and go by their command lines.
     """
 
@@ -49,13 +48,12 @@ class Answer:
 
 def _command(address: str, keys: Keyring, words: list[str]) -> Any:  # Any: whatever a member answers
     """What the member at this address answers; None if none does. Blocks for about ``ASK_S`` at most."""
-    utility = pysyncobj.utility.TcpUtility(timeout=ASK_S)
-    connection = utility._TcpUtility__connection
-    connection.encryptor = keys
-    bound(connection, lambda: connection.sendRandKey is not None)
-    with contextlib.suppress(pysyncobj.utility.UtilityException, OSError):
-        return utility.executeCommand(address, words)
-    return None
+
+    def prepare(connection: Any) -> None:  # Any: of the library
+        connection.encryptor = keys
+        bound(connection, lambda: connection.sendRandKey is not None)
+
+    return execute(address, words, ASK_S, prepare)
 
 
 def ask(address: str, keys: Keyring) -> Answer | None:

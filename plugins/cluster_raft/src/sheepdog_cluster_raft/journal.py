@@ -5,9 +5,12 @@ array. Appends are gathered in memory until ``sync``, which is called before any
 (see ``transport``); so nobody counts on what a crash can cut off, and a torn last frame is dropped. The library's own
 journal is a memory map that it never flushes, which would lose what others count on.
 
-When the disk is full or fails, ``sync`` says so, and the server neither promises nor does anything until it succeeds.
-The file is cut back to its last good end at once, so nothing ever stands behind a torn frame. What was being flushed
-when a flush failed may be lost though the next flush succeeds, so the file is written anew, from memory.
+The frames are followed by zeros: space that is allocated ahead, so that a full disk does not stop a voter (see
+``files``). If the file cannot grow when half of that space is used, a snapshot replaces the entries early.
+
+When the disk fails, ``sync`` says so, and the server neither promises nor does anything until it succeeds. The bytes
+behind the last good end are erased at once, so nothing ever stands behind a torn frame. What was being flushed when a
+flush failed may be lost though the next flush succeeds, so the file is written anew, from memory.
 
 ================================  =============================================================================
 ``[HEADER, version, address]``    the first frame; the directory belongs to that voter
@@ -32,12 +35,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from enum import IntEnum
 from pathlib import Path
-from typing import Any, TypeAlias, overload
+from typing import Any, overload
 
 import cbor2
-import pysyncobj.serializer
-from pysyncobj.journal import Journal, MemoryJournal
 
+from sheepdog_cluster_raft.files import VoterFiles, write_at
+from sheepdog_cluster_raft.library import Entry, Journal, MemoryJournal
 from sheepdog_cluster_raft.voters import VoterLists, Voters
 
 logger = logging.getLogger(__name__)
@@ -46,8 +49,10 @@ FILE_VERSION = 1
 FRAME = struct.Struct(">II")
 FRAME_BYTES_MAX = 64 << 20
 RETRY_S = 0.5  # between attempts to store what the disk did not take
-
-Entry: TypeAlias = tuple[bytes, int, int]  # command, index, term; in the library's order
+LENGTH_BYTES = 4  # the first field of a frame
+SECTOR_BYTES = 512  # the most that a disk is known to write atomically
+ENTRY_OVERHEAD_BYTES = 40  # of a frame, beside the command; at most
+VOTES_BYTES = 64 << 10  # of a cramped journal stay free for votes
 
 
 class JournalDamaged(Exception):
@@ -80,56 +85,36 @@ def unpack(data: bytes, at: int) -> tuple[list[Any], int] | None:  # Any: as pac
     return cbor2.loads(payload), at + FRAME.size + length
 
 
-def sync_directory(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+def frames(data: bytes) -> Iterator[tuple[list[Any], int]]:  # Any: as pack
+    """The sound frames at the beginning of ``data``, each with its end."""
+    at = 0
+    while (found := unpack(data, at)) is not None:
+        at = found[1]
+        yield found
 
 
-def replace_durably(temporary: str, final: str) -> None:
-    """The file has its final name and survives power loss, or an exception says why not and the old one is there."""
-    descriptor = os.open(temporary, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-    os.replace(temporary, final)
-    sync_directory(Path(final).parent)
-
-
-pysyncobj.serializer.atomicReplace = replace_durably
-"""So a snapshot is on disk before the library removes what it replaces; also one that a leader sent."""
-
-
-def write_snapshot(path: Path, fields: list[Any], voters: Voters) -> None:  # Any: as pack
-    """The file holds these fields; durably, once it has its final name."""
+def pack_snapshot(fields: list[Any], voters: Voters) -> bytes:  # Any: as pack
     # a frame of its own: sheep that do not know of it read only the first one
-    path.write_bytes(pack([Frame.SNAPSHOT, FILE_VERSION, *fields]) + pack_voters(voters))
+    return pack([Frame.SNAPSHOT, FILE_VERSION, *fields]) + pack_voters(voters)
 
 
-def read_snapshot(path: Path) -> tuple[list[Any], Voters | None]:  # Any: as pack
-    """What ``write_snapshot`` was given; no voters if it was one of an earlier version.
+def unpack_snapshot(data: bytes, name: str) -> tuple[list[Any], Voters | None]:  # Any: as pack
+    """What ``pack_snapshot`` was given; no voters if it was one of an earlier version.
 
-    :raises JournalDamaged: the file is none.
+    :raises JournalDamaged: ``data`` is no snapshot.
     """
-    data = path.read_bytes()
     found = unpack(data, 0)
     if found is None or found[0][:2] != [Frame.SNAPSHOT, FILE_VERSION]:
-        raise JournalDamaged(f"{path} is damaged")
+        raise JournalDamaged(f"{name} is damaged")
     return found[0][2:], unpack_voters(data, found[1])
+
+
+def without_padding(data: bytes) -> bytes:
+    return data[: max((end for _, end in frames(data)), default=0)]
 
 
 def pack_voters(voters: Voters) -> bytes:
     return pack([Frame.VOTERS, voters.index, list(voters.addresses)])
-
-
-def write_voters(directory: Path, voters: Voters) -> None:
-    """The directory says that the log begins with these."""
-    temporary = directory / "voters.new"
-    temporary.write_bytes(pack_voters(voters))
-    replace_durably(str(temporary), str(directory / "voters"))
 
 
 def unpack_voters(data: bytes, at: int) -> Voters | None:
@@ -142,11 +127,15 @@ def unpack_voters(data: bytes, at: int) -> Voters | None:
 class FollowersJournal(MemoryJournal):  # type: ignore[misc]  # the library is not typed
     """The log of a server without a vote. It has nothing to remember, except who votes."""
 
-    def __init__(self, voters: Sequence[str], entries: Sequence[Entry] = ()) -> None:
+    def __init__(self, voters: Sequence[str], entries: Sequence[Entry] = (), snapshot: bytes | None = None) -> None:
         super().__init__()
+        self.snapshot = snapshot
         self.lists = VoterLists(Voters(0, tuple(voters)))
         for entry in entries:
             self.add(*entry)
+
+    def store_snapshot(self, snapshot: bytes) -> None:
+        self.snapshot = without_padding(snapshot)
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         super().add(command, idx, term)
@@ -162,7 +151,7 @@ class FollowersJournal(MemoryJournal):  # type: ignore[misc]  # the library is n
         self.lists.restart(self.lists.first)
 
 
-class DurableJournal(Journal):  # type: ignore[misc]  # the library is not typed
+class DurableJournal(Journal):
     """The log of one voter, in ``directory/journal``.
 
     :param voters: with whom the cluster begins, if the directory does not know.
@@ -173,12 +162,14 @@ class DurableJournal(Journal):  # type: ignore[misc]  # the library is not typed
 
     trouble: str | None = None
     """Why the last ``sync`` failed; None if it did not."""
+    snapshot: bytes | None = None
+    """The content of the snapshot file, if there is one."""
 
     def __init__(self, directory: Path, address: str, voters: Sequence[str] = (), *, reading: bool = False) -> None:
-        self._directory = directory
+        self._files = VoterFiles(directory)
         self._address = address
-        self._path = directory / "journal"
-        self._snapshot = directory / "snapshot"
+        self._path = self._files.journal.path
+        self._snapshot = self._files.snapshot.path
         self._entries: list[Entry] = []
         self._term = 0
         self._vote: str | None = None
@@ -186,7 +177,9 @@ class DurableJournal(Journal):  # type: ignore[misc]  # the library is not typed
         self._file: int | None = None
         self._end = 0  # of what is certainly in the file
         self._anew = False  # what is in the file is not certain
+        self._torn_end = 0  # behind it the file has only zeros
         self._retry_s = 0.0
+        self._reserve_s = 0.0  # when to ask again for space that the disk refused
         self.lists = VoterLists(self._first_voters(voters, reading))
         if self._path.exists():
             self._load()
@@ -195,25 +188,26 @@ class DurableJournal(Journal):  # type: ignore[misc]  # the library is not typed
             return
         if self._end:
             self._open()
-            self._cut_back()
+            self._erase_tail()
         else:
             self._rewrite()
+        self._reserve()
 
     # -- files --------------------------------------------------------------------------------------------------
 
     def _first_voters(self, voters: Sequence[str], reading: bool) -> Voters:
-        path = self._directory / "voters"
+        path = self._files.voters.path
         found = unpack_voters(path.read_bytes(), 0) if path.exists() else None
         if found is None:
             found = Voters(0, tuple(voters))
             if voters and not reading:
-                write_voters(self._directory, found)
+                self._files.voters.replace(pack_voters(found))
         return found
 
     def _load(self) -> None:
         data = self._path.read_bytes()
         at = 0
-        for fields, at in self._frames(data):
+        for fields, at in frames(data):
             try:
                 self._replay(fields)
             except (TypeError, ValueError, IndexError) as error:
@@ -225,14 +219,7 @@ class DurableJournal(Journal):  # type: ignore[misc]  # the library is not typed
             (length, _) = FRAME.unpack_from(data, at)
             if unpack(data, at + FRAME.size + length) is not None:
                 raise JournalDamaged(f"{self._path} is damaged at byte {at}")
-        self._end = at
-
-    @staticmethod
-    def _frames(data: bytes) -> Iterator[tuple[list[Any], int]]:  # Any: as pack
-        at = 0
-        while (found := unpack(data, at)) is not None:
-            at = found[1]
-            yield found
+        self._end, self._torn_end = at, len(data.rstrip(b"\0"))
 
     def _replay(self, fields: list[Any]) -> None:  # Any: as pack
         kind, *rest = fields
@@ -269,7 +256,8 @@ class DurableJournal(Journal):  # type: ignore[misc]  # the library is not typed
             if self._entries and self._entries[0][1] != 1:
                 raise JournalDamaged(f"{self._path} begins at entry {self._entries[0][1]}, but its snapshot is missing")
             return
-        (before, last, *_), voters = read_snapshot(self._snapshot)
+        self.snapshot = without_padding(self._snapshot.read_bytes())
+        (before, last, *_), voters = unpack_snapshot(self.snapshot, str(self._snapshot))
         if voters is not None:
             self.lists.first = voters
         at = before[1] - self._entries[0][1] if self._entries else 0
@@ -281,38 +269,33 @@ class DurableJournal(Journal):  # type: ignore[misc]  # the library is not typed
     def _rewrite(self) -> None:
         """The file holds what is in memory, and nothing else.
 
-        :raises OSError: it is as before.
+        :raises OSError: it may be as before.
         """
         self._anew = True
-        temporary = self._path.with_suffix(".new")
-        frames = [pack([Frame.HEADER, FILE_VERSION, self._address]), pack([Frame.VOTE, self._term, self._vote])]
-        frames += [pack([Frame.ENTRY, index, term, command]) for command, index, term in self._entries]
-        data = b"".join(frames)
-        try:
-            temporary.write_bytes(data)
-            replace_durably(str(temporary), str(self._path))
-        except OSError:
-            with suppress(OSError):
-                temporary.unlink(missing_ok=True)
-            raise
+        packed = [pack([Frame.HEADER, FILE_VERSION, self._address]), pack([Frame.VOTE, self._term, self._vote])]
+        packed += [pack([Frame.ENTRY, index, term, command]) for command, index, term in self._entries]
+        data = b"".join(packed)
+        self._files.journal.replace(data)
         self._open()
         self._pending.clear()
-        self._end = len(data)
+        self._end = self._torn_end = len(data)
         self._anew = False
 
     def _open(self) -> None:
+        file = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC)  # first: ``sync`` takes a closed journal for stored
         self._close()
-        self._file = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
+        self._file = file
 
     def _close(self) -> None:
         if self._file is not None:
             os.close(self._file)
             self._file = None
 
-    def _cut_back(self) -> None:
-        """Nothing stands behind the last good end."""
+    def _erase_tail(self) -> None:
+        """Only zeros stand behind the last good end. Truncating would give the allocated space away."""
         assert self._file is not None, "the journal is not open"
-        os.ftruncate(self._file, self._end)
+        torn_end = min(self._torn_end, os.fstat(self._file).st_size)
+        write_at(self._file, bytes(max(0, torn_end - self._end)), self._end)
         os.fdatasync(self._file)
 
     def _append(self) -> None:
@@ -322,16 +305,52 @@ class DurableJournal(Journal):  # type: ignore[misc]  # the library is not typed
         """
         assert self._file is not None, "the journal is not open"
         data = b"".join(self._pending)
-        rest = memoryview(data)
-        while rest:
-            rest = rest[os.write(self._file, rest) :]
+        self._torn_end = self._end + len(data)
+        if any(len(frame) > SECTOR_BYTES for frame in self._pending[:-1]):
+            # Power loss could leave a hole in a long frame and keep the next one, which would look like damage to
+            # promised entries. While the first length is still zero, the file ends there for a reader.
+            write_at(self._file, data[LENGTH_BYTES:], self._end + LENGTH_BYTES)
+            os.fdatasync(self._file)
+            write_at(self._file, data[:LENGTH_BYTES], self._end)
+        else:
+            write_at(self._file, data, self._end)
         os.fdatasync(self._file)
         self._end += len(data)
         self._pending.clear()
 
+    def _reserve(self) -> None:
+        """Keeps space allocated ahead. While the disk refuses, it is asked again from time to time."""
+        if time.monotonic() >= self._reserve_s and not (
+            self._files.journal.reserve(self._end) and self._files.reserve()
+        ):
+            self._reserve_s = time.monotonic() + RETRY_S
+
+    @property
+    def is_cramped(self) -> bool:
+        """The file is half used and cannot grow, so a snapshot should replace its entries now."""
+        file = self._files.journal
+        return self._end >= file.ahead_bytes and not file.is_reserved(self._end)
+
+    def takes(self, entries: Sequence[Entry]) -> bool:
+        """Whether these entries can be appended before the next snapshot."""
+        if not self.is_cramped or self._file is None:
+            return True
+        needed = sum(len(command) + ENTRY_OVERHEAD_BYTES for command, _, _ in entries)
+        return self._end + needed + VOTES_BYTES <= os.fstat(self._file).st_size
+
+    def store_snapshot(self, snapshot: bytes) -> None:
+        """The snapshot survives power loss, or ``OSError`` is raised."""
+        snapshot = without_padding(snapshot)
+        self._files.snapshot.replace(snapshot)
+        self.snapshot = snapshot
+
     def sync(self) -> bool:
         """Whether everything up to now survives power loss. If not, the next call tries again, though not at once."""
-        if self._file is None or not (self._pending or self._anew):
+        if self._file is None:
+            return True
+        if not (self._pending or self._anew):
+            if self.is_cramped:
+                self._reserve()
             return True
         now_s = time.monotonic()
         if now_s < self._retry_s:
@@ -345,7 +364,7 @@ class DurableJournal(Journal):  # type: ignore[misc]  # the library is not typed
             self._retry_s = now_s + RETRY_S
             self._anew = True
             with suppress(OSError):
-                self._cut_back()
+                self._erase_tail()
             if self.trouble is None:
                 logger.error(
                     "cannot write %s: %s; this voter stops responding until it can, and the others continue if they "
@@ -358,17 +377,23 @@ class DurableJournal(Journal):  # type: ignore[misc]  # the library is not typed
         if self.trouble is not None:
             logger.info("%s is writable again; nothing that this voter acknowledged was lost", self._path)
             self.trouble, self._retry_s = None, 0.0
+        self._reserve()
         return True
 
     @classmethod
-    def hand_over(cls, directory: Path, address: str, entries: Sequence[Entry], term: int, voters: Voters) -> None:
+    def hand_over(
+        cls, directory: Path, address: str, entries: Sequence[Entry], snapshot: bytes | None, term: int, voters: Voters
+    ) -> None:
         """The voter of that address begins with these entries. What it promised before stands.
 
         :param term: in which the entries were received, without a vote.
         :param voters: before the first entry.
         :raises JournalDamaged: what is in the directory cannot be used.
         """
-        write_voters(directory, voters)
+        files = VoterFiles(directory)
+        if snapshot is not None:
+            files.snapshot.replace(snapshot)
+        files.voters.replace(pack_voters(voters))
         journal = cls(directory, address)
         if term > journal._term:
             journal._term, journal._vote = term, None
@@ -425,7 +450,7 @@ class DurableJournal(Journal):  # type: ignore[misc]  # the library is not typed
     def getRaftCommitIndex(self) -> int:
         return 1
 
-    def _destroy(self) -> None:
+    def close(self) -> None:
         self.sync()
         self._close()
 

@@ -22,7 +22,7 @@ OTHER = ".other"
 @lru_cache(maxsize=16)
 def _fernet(secret: str) -> Any:  # Any: the library is not typed
     """Derived once: it takes 100,000 rounds of PBKDF2."""
-    from pysyncobj.encryptor import getEncryptor  # late: wrong options are reported without the library
+    from sheepdog_cluster_raft.library import getEncryptor  # late: wrong options are reported without the library
 
     return getEncryptor(secret)
 

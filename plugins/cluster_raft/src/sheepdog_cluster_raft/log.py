@@ -14,14 +14,14 @@ above our largest entry, because larger ones are cut into pieces whose last one 
 an entry without an answer may still be appended later, so everything that we append may come twice. A leader whose
 connections break sends entries again, and the library cuts off whatever a server has behind the place where they begin,
 though it may have promised to keep that; and answers do not say which leader they were meant for. Both are mended on
-the way in (``_SyncObj__onMessageReceived``). Should copies of the log differ all the same, the digests tell.
+the way in (``receive``). Should copies of the log differ all the same, the digests tell.
 """
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import logging
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -30,23 +30,19 @@ from pathlib import Path
 from typing import Any
 
 import cbor2
-import pysyncobj.encryptor
-import pysyncobj.journal
-import pysyncobj.syncobj
-import pysyncobj.utility
-from pysyncobj import SyncObjConf, replicated
 
 from sheepdog.api import PAYLOAD_BYTES_MAX, GroupState, RecordDamaged
+from sheepdog_cluster_raft.files import VoterFiles
 from sheepdog_cluster_raft.journal import (
+    RETRY_S,
     DurableJournal,
-    Entry,
     FollowersJournal,
     JournalDamaged,
-    read_snapshot,
-    replace_durably,
-    write_snapshot,
+    pack_snapshot,
+    unpack_snapshot,
 )
 from sheepdog_cluster_raft.keyring import Keyring
+from sheepdog_cluster_raft.library import Entry, replicated
 from sheepdog_cluster_raft.options import RaftOptions
 from sheepdog_cluster_raft.transport import WHO_VOTES, GuardedTransport, bind_address
 from sheepdog_cluster_raft.voters import Voters, voters_fields
@@ -60,12 +56,6 @@ ENDED_MAX = 1024
 BATCH_BYTES = 8 * PAYLOAD_BYTES_MAX
 DIGEST_BYTES = 16
 DIGESTS_MAX = 4096  # entries that can be compared; a beat is applied long before so many others
-
-pysyncobj.syncobj.createJournal = lambda journal: pysyncobj.journal.MemoryJournal() if journal is None else journal
-"""We hand over a journal where the library expects the name of a file."""
-_encryptor = functools.lru_cache(maxsize=8)(pysyncobj.encryptor.getEncryptor)
-pysyncobj.syncobj.getEncryptor = pysyncobj.utility.getEncryptor = _encryptor
-"""The key is derived slowly on purpose; once for each secret is enough."""
 
 
 class Kind(IntEnum):
@@ -117,17 +107,17 @@ def voters_entry(addresses: Sequence[str], instead_of: Voters) -> bytes:
 class ReplicatedLog(VotingLog):
     """What every server computes from the log.
 
-    :param directory: of a follower a scratch directory, of a voter its own.
     :param entries: that a follower begins with; a voter finds them in its directory.
+    :param snapshot: that a follower begins with, likewise.
     :raises JournalDamaged: what is in the directory cannot be used.
     """
 
     def __init__(
         self,
         options: RaftOptions,
-        directory: Path,
         applied: Callable[[Applied], None],
         entries: Sequence[Entry] = (),
+        snapshot: bytes | None = None,
     ) -> None:
         self._applied = applied
         self.position = 0
@@ -138,15 +128,24 @@ class ReplicatedLog(VotingLog):
         self.beats: dict[bytes, int] = {}
         self.ended: dict[bytes, None] = {}  # sessions whose late entries mean nothing, oldest first
         self.failure: str | None = None  # why this copy of the log is none any more
-        self._keep_tail = False
+        self._snapshot_failed_s: float | None = None
         self._journal: DurableJournal | None = None
-        journal: DurableJournal | FollowersJournal = FollowersJournal(options.voters, entries)
+        self._store: DurableJournal | FollowersJournal
         if options.votes:
-            journal = self._journal = DurableJournal(directory, options.self_address, options.voters)
-        self.lists, self.address, self.votes = journal.lists, options.answers_at, options.votes
-        self._can_vote = options.directory is not None
+            assert options.directory is not None, "a voter without a directory"
+            self._store = self._journal = DurableJournal(Path(options.directory), options.self_address, options.voters)
+        else:
+            self._store = FollowersJournal(options.voters, entries, snapshot)
+        self.lists, self.address, self.votes = self._store.lists, options.answers_at, options.votes
+        self._directory = options.directory
+        self._can_vote()  # a follower reserves its space now, because the disk may be full when it is needed
         self._keys = options.keys
-        conf = SyncObjConf(
+        super().__init__(
+            options.self_address if options.votes else None,
+            [voter for voter in options.voters if voter != options.self_address],
+            self._store,
+            self,
+            GuardedTransport,
             autoTick=False,
             raftMinTimeout=options.election_s,
             raftMaxTimeout=3.5 * options.election_s,
@@ -156,18 +155,11 @@ class ReplicatedLog(VotingLog):
             commandsWaitLeader=False,
             connectionRetryTime=0.3,
             leaderFallbackTimeout=1.5,
-            journalFile=journal,
-            fullDumpFile=str(directory / "snapshot"),
-            serializer=self._save,
-            deserializer=self._restore,
-            useFork=False,
             bindAddress=bind_address(options.self_address) if options.votes else None,
             maxBindRetries=3,
             bindRetryTime=0.3,
         )
-        others = [voter for voter in options.voters if voter != options.self_address]
-        super().__init__(options.self_address if options.votes else None, others, conf, transportClass=GuardedTransport)
-        transport: Any = self._SyncObj__transport  # Any: the library is not typed
+        transport: GuardedTransport = self.transport
         transport.setOnUtilityMessageCallback(WHO_VOTES, self._tell_who_votes)
         if self._journal is not None:
             transport.sync = self._journal.sync
@@ -179,15 +171,19 @@ class ReplicatedLog(VotingLog):
         """The library encrypts and verifies every message with this, in place of a fixed password."""
         return self._keys
 
+    def _can_vote(self) -> bool:
+        """Whether this server votes, or has reserved the space to do so. It tries to if it has not."""
+        return self.votes or (self._directory is not None and VoterFiles(Path(self._directory)).reserve())
+
     def _tell_who_votes(self, words: list[str], answer: Callable[[Any, None], None]) -> None:
         """The voters; who says so much that it understands more gets more."""
         voters = list(self.voters.addresses)
         if not words:
             answer(voters, None)
             return
-        leader = self._getLeader()
+        leader = self.leader
         told = {"voters": voters, "index": self.voters.index, "leader": leader.id if leader is not None else None}
-        answer({**told, "votes": self.votes, "can_vote": self._can_vote}, None)
+        answer({**told, "votes": self.votes, "can_vote": self._can_vote()}, None)
 
     def stored(self) -> bool:
         """Whether all that this server did is on its disk. While it is not it must do nothing: a leader that has no
@@ -201,15 +197,39 @@ class ReplicatedLog(VotingLog):
 
     # -- snapshots ----------------------------------------------------------------------------------------------
 
-    def _save(self, path: str, entries: tuple[Any, ...]) -> None:  # Any: entries of the library, and its cluster
-        last, before, _ = entries
+    def tick(self, wait_s: float) -> None:
+        if self._journal is not None and self._journal.is_cramped:
+            self.forceLogCompaction()
+        super().tick(wait_s)
+
+    def _snapshot_at(self, before: Entry, last: Entry) -> bytes:
         record = self.state.snapshot_record(b"", self.position)
         fields = [before, last, self.position, self.digest, record, self.beats, list(self.ended)]
-        write_snapshot(Path(path), fields, self.lists.at(last[1]))
+        return pack_snapshot(fields, self.lists.at(last[1]))
 
-    def _restore(self, path: str) -> tuple[Any, ...]:  # Any: as _save
+    def stored_snapshot(self) -> bytes | None:
+        return self._store.snapshot
+
+    def make_snapshot(self, before: Entry, last: Entry) -> bool:
+        if self._snapshot_failed_s is not None and time.monotonic() - self._snapshot_failed_s < RETRY_S:
+            return False  # the library asks on every tick
+        return self.accept_snapshot(self._snapshot_at(before, last))
+
+    def accept_snapshot(self, snapshot: bytes) -> bool:
         try:
-            (before, last, position, digest, record, beats, ended), voters = read_snapshot(Path(path))
+            self._store.store_snapshot(snapshot)
+        except OSError as error:
+            if self._snapshot_failed_s is None:
+                logger.error("cannot write a raft snapshot to %s: %s", self._directory, error.strerror)
+            self._snapshot_failed_s = time.monotonic()
+            return False
+        self._snapshot_failed_s = None
+        return True
+
+    def restore_snapshot(self) -> tuple[Entry, Entry]:
+        try:
+            fields, voters = unpack_snapshot(self._store.snapshot or b"", "the raft snapshot")
+            before, last, position, digest, record, beats, ended = fields
             state, _ = GroupState.from_snapshot(record)
         except (JournalDamaged, RecordDamaged, TypeError, ValueError) as error:
             # The library logs it and goes on, with a state that is not that of the log. We do not.
@@ -221,7 +241,7 @@ class ReplicatedLog(VotingLog):
         self.digests.clear()
         self._note_digest()
         self.lists.first = voters or self.voters  # of an older sheep, which does not know
-        return tuple(last), tuple(before), ()
+        return tuple(before), tuple(last)
 
     def _note_digest(self) -> None:
         self.digests.append((self.position, self.digest))
@@ -233,16 +253,15 @@ class ReplicatedLog(VotingLog):
 
     # -- messages -----------------------------------------------------------------------------------------------
 
-    def _SyncObj__onMessageReceived(self, node: Any, message: dict[str, Any]) -> None:  # Any: the library is not typed
-        """The name is what the library calls its own method."""
+    def receive(self, node: Any, message: dict[str, Any]) -> None:  # Any: the library is not typed
         if message["type"] == "append_entries" and "entries" in message:
             message = self._only_news(message)
         elif message["type"] == "next_node_idx" and message.get("term", self.raftCurrentTerm) != self.raftCurrentTerm:
             return  # what it had in an earlier term it may not have any more
         try:
-            super()._SyncObj__onMessageReceived(node, message)
+            super().receive(node, message)
         finally:
-            self._keep_tail = False
+            self.keeps_tail = False
             self.go_by_log()
 
     def _only_news(self, message: dict[str, Any]) -> dict[str, Any]:
@@ -250,7 +269,7 @@ class ReplicatedLog(VotingLog):
 
         That is what Raft says (section 5.3 of the paper by Ongaro and Ousterhout).
         """
-        log = self._SyncObj__raftLog
+        log = self.entries
         at = message["prevLogIdx"] - log[0][1]
         entries = list(message["entries"])
         if not 0 <= at < len(log) or log[at][2] != message["prevLogTerm"] or message["term"] < self.raftCurrentTerm:
@@ -258,18 +277,14 @@ class ReplicatedLog(VotingLog):
         known = 0
         while known < len(entries) and at + 1 < len(log) and tuple(log[at + 1][1:]) == tuple(entries[known][1:]):
             known, at = known + 1, at + 1
+        if self._journal is not None and not self._journal.takes(entries[known:]):
+            del entries[known:]  # the leader sends them again, and a snapshot has made room by then
         message = {**message, "entries": entries[known:], "prevLogIdx": log[at][1], "prevLogTerm": log[at][2]}
         if known == len(entries) and at + 1 < len(log):
             # All of it is here, and more, of which nothing is said: neither that it is wrong nor that it is right.
             message["commit_index"] = min(message["commit_index"], log[at][1])
-            self._keep_tail = True
+            self.keeps_tail = True
         return message
-
-    def _SyncObj__getEntries(self, first: int, count: int | None = None, size_max: int | None = None) -> Any:
-        """The library cuts off what it finds behind the first entry of a message."""
-        if self._keep_tail and count is None and size_max is None:
-            count = 1
-        return super()._SyncObj__getEntries(first, count, size_max)
 
     # -- entries ------------------------------------------------------------------------------------------------
 
@@ -320,21 +335,19 @@ class ReplicatedLog(VotingLog):
 
     # -- handing over -------------------------------------------------------------------------------------------
 
-    def hand_over(self, directory: Path, voter: str | None) -> Sequence[Entry]:
-        """The next server finds in the directory all that this one knows, so whoever listens misses nothing.
+    def hand_over(self, voter: str | None) -> tuple[Sequence[Entry], bytes | None]:
+        """The entries and the snapshot with which the next server goes on, so that the session misses nothing.
 
-        Returns the entries, which are in the directory only if that server is a voter.
-
-        :param voter: its address, if it is to vote.
+        :param voter: the address of that server if it is to vote. Both are then written to the directory too.
         :raises JournalDamaged: a voter was here before, and what it left cannot be used.
         """
-        entries = list(self._SyncObj__raftLog[:])
+        entries, snapshot = list(self.entries[:]), None
         at = self.raftLastApplied - 1 - entries[0][1]
         if at >= 0:
             entries = entries[at:]
-            temporary = directory / "snapshot.new"
-            self._save(str(temporary), (entries[1], entries[0], None))
-            replace_durably(str(temporary), str(directory / "snapshot"))
+            snapshot = self._snapshot_at(entries[0], entries[1])
         if voter is not None:
-            DurableJournal.hand_over(directory, voter, entries, self.raftCurrentTerm, self.lists.at(entries[0][1]))
-        return entries
+            assert self._directory is not None, "a voter without a directory"
+            voters = self.lists.at(entries[0][1])
+            DurableJournal.hand_over(Path(self._directory), voter, entries, snapshot, self.raftCurrentTerm, voters)
+        return entries, snapshot

@@ -82,7 +82,10 @@ async def _check(
     if newcomer is None:
         raise ConfigError(f"no sheep answers at {new}; start it there first, with the command line of the others")
     if not newcomer.can_vote:
-        raise ConfigError(f"the sheep at {new} cannot vote: it runs an older release, or has no directory (dir=PATH)")
+        raise ConfigError(
+            f"the sheep at {new} cannot vote: it runs an older release, or has no directory (dir=PATH), "
+            "or its disk is full"
+        )
     for voter in voters:
         answer = await asked(voter)
         if answer is not None and not answer.current:

@@ -10,7 +10,6 @@ import contextlib
 import fcntl
 import logging
 import os
-import tempfile
 import threading
 import time
 from collections.abc import Callable
@@ -19,10 +18,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from pysyncobj import FAIL_REASON
-
 from sheepdog.api import ClusterUnavailable, ConfigError
+from sheepdog_cluster_raft.files import LOCK
 from sheepdog_cluster_raft.journal import JournalDamaged
+from sheepdog_cluster_raft.library import FAIL_REASON
 from sheepdog_cluster_raft.log import TICK_S, Applied, ReplicatedLog, voters_entry
 from sheepdog_cluster_raft.options import NONE, RaftOptions
 from sheepdog_cluster_raft.voters import Voters
@@ -37,7 +36,7 @@ def lock(directory: Path) -> int:
 
     :raises OSError: one does, or the directory cannot be written.
     """
-    descriptor = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    descriptor = os.open(directory / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
@@ -46,13 +45,13 @@ def lock(directory: Path) -> int:
     return descriptor
 
 
-def claim(options: RaftOptions, until: ExitStack) -> Path:
-    """A directory that is ours: a voter's own, or one that is gone afterwards.
+def claim(options: RaftOptions, until: ExitStack) -> None:
+    """A voter's directory exists and is locked. A follower keeps its log in memory.
 
     :raises ConfigError: it cannot be used.
     """
     if not options.votes:
-        return Path(until.enter_context(tempfile.TemporaryDirectory(prefix="sheepdog-raft-")))
+        return
     assert options.directory is not None, "a voter without a directory"
     directory = Path(options.directory)
     try:
@@ -60,7 +59,6 @@ def claim(options: RaftOptions, until: ExitStack) -> Path:
         until.callback(os.close, lock(directory))
     except OSError as error:
         raise ConfigError(f"cannot use raft directory {directory}: {error.strerror}") from error
-    return directory
 
 
 class Server:
@@ -84,7 +82,8 @@ class Server:
         """
         if applied is not None:
             self._applied = applied
-        directory = self._directory = claim(self._options, self._claimed)
+        claim(self._options, self._claimed)
+        directory = self._options.directory
         self._thread.start()
         self._started.wait()
         if isinstance(self._failure, JournalDamaged):
@@ -102,7 +101,7 @@ class Server:
     def _run(self) -> None:
         with contextlib.closing(self._claimed):
             try:
-                self._log = ReplicatedLog(self._options, self._directory, self._applied)
+                self._log = ReplicatedLog(self._options, self._applied)
             except Exception as error:
                 # Whatever the library raises: who waits for the start must be told.
                 self._failure = error
@@ -153,9 +152,8 @@ class Server:
         )
         log.destroy()  # gives its port back
         with ExitStack() as claimed:
-            directory = claim(options, claimed)
-            entries = log.hand_over(directory, address if votes else None)
-            successor = ReplicatedLog(options, directory, self._applied, entries)
+            claim(options, claimed)
+            successor = ReplicatedLog(options, self._applied, *log.hand_over(address if votes else None))
             self._claimed.close()
             self._claimed.push(claimed.pop_all())
         self._options = options
@@ -196,7 +194,7 @@ class Server:
         log = self._log
         if log is None:
             return {}
-        leader = log._getLeader()
+        leader = log.leader
         return {
             "voters": ",".join(log.voters.addresses),
             "role": "voter" if log.votes else "follower",
@@ -204,7 +202,7 @@ class Server:
             "leader": leader.id if leader is not None else None,
             "quorum": bool(log.hasQuorum),
             "applied": int(log.raftLastApplied),
-            "log": int(log._getRaftLogSize()),
+            "log": len(log.entries),
         }
 
     def request_stop(self) -> None:

@@ -8,8 +8,6 @@
   bytes as a stranger announces, and for as many strangers as come.
 
 A follower listens as well, for those who want to join by it. It answers them and does nothing else for them.
-
-Private parts of the library are touched here and in ``server``; the version is pinned for that.
 """
 
 from __future__ import annotations
@@ -22,9 +20,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from pysyncobj.tcp_connection import CONNECTION_STATE
-from pysyncobj.tcp_server import SERVER_STATE, TcpServer
-from pysyncobj.transport import TCPTransport
+from sheepdog_cluster_raft.library import LibraryTransport, check_reads
 
 logger = logging.getLogger(__name__)
 
@@ -47,23 +43,15 @@ LENGTH = struct.Struct("=i")
 
 def bound(conn: Any, known: Callable[[], bool]) -> None:  # Any: a connection of the library
     """It ends when its other side sends more than there is reason to; whoever it is, or before it is ``known``."""
-    read = conn._TcpConnection__processRead
 
-    def bounded() -> bool:
-        going_on: bool = read()
-        familiar = known()
-        buffer = conn._TcpConnection__readBuffer
-        length = LENGTH.unpack_from(buffer)[0] if len(buffer) >= LENGTH.size else 0
-        if not 0 <= length <= (BYTES_MAX if familiar else FIRST_BYTES_MAX):
-            conn.disconnect()
-            return False
+    def acceptable(unparsed: bytes) -> bool:
+        length = LENGTH.unpack_from(unparsed)[0] if len(unparsed) >= LENGTH.size else 0
+        if known():
+            return 0 <= length <= BYTES_MAX
         # An honest stranger says one thing at a time, so it never fills more than two messages.
-        if not familiar and len(buffer) > 2 * FIRST_BYTES_MAX:
-            conn.disconnect()
-            return False
-        return going_on
+        return 0 <= length <= FIRST_BYTES_MAX and len(unparsed) <= 2 * FIRST_BYTES_MAX
 
-    conn._TcpConnection__processRead = bounded
+    check_reads(conn, acceptable)
 
 
 def bind_address(address: str) -> str:
@@ -81,7 +69,7 @@ def bind_address(address: str) -> str:
     return address
 
 
-class GuardedTransport(TCPTransport):  # type: ignore[misc]  # the library is not typed
+class GuardedTransport(LibraryTransport):
     """As the library's; ``sync`` is called before any promise is sent, and says whether it can be."""
 
     def __init__(self, syncObj: Any, selfNode: Any, otherNodes: Any) -> None:
@@ -97,33 +85,22 @@ class GuardedTransport(TCPTransport):  # type: ignore[misc]  # the library is no
     def listen(self, address: str) -> None:
         """A follower answers there as soon as it can. A voter does anyway."""
         self._answers_at = address
-        conf = self._syncObj.conf
         host, _, port = bind_address(address).rpartition(":")
-        self._server = TcpServer(
-            self._syncObj._poller,
-            host,
-            port,
-            onNewConnection=self._onNewIncomingConnection,
-            sendBufferSize=conf.sendBufferSize,
-            recvBufferSize=conf.recvBufferSize,
-            connectionTimeout=conf.connectionTimeout,
-        )
+        self.create_listener(host, port)
 
     def _keep_listening(self) -> None:
         """Whoever listens does so again: the library gives up its port when a connection cannot be accepted.
 
         A follower whose port is taken serves all the same; it listens when the port is free.
         """
-        server = self._server
-        if not self._ready or server is None or server._TcpServer__state == SERVER_STATE.BINDED:
+        if not self.listener_is_closed:
             return
         now_s = time.monotonic()
         if now_s - self._tried_s < LISTEN_AGAIN_S:
             return
         try:
-            server.bind()
+            self.bind_listener()
         except OSError as error:
-            server.unbind()
             if self._tried_s == float("-inf"):
                 logger.warning("cannot listen at %s: %s; retrying", self._answers_at, error.strerror)
             self._tried_s = now_s
@@ -131,44 +108,44 @@ class GuardedTransport(TCPTransport):  # type: ignore[misc]  # the library is no
             self._tried_s = float("-inf")
 
     def addNode(self, node: Any) -> None:
-        if node in self._nodes:
+        if node in self.nodes:
             return  # a guest, whose connection stays
         super().addNode(node)
-        connection = self._connections.get(node)
+        connection = self.connection_to(node)
         if connection is not None:
             bound(connection, lambda: connection.sendRandKey is not None)
 
-    def _onIncomingMessageReceived(self, conn: Any, message: Any) -> None:
+    def receive_from_stranger(self, conn: Any, message: Any) -> None:
         introduced = bool(conn.sendRandKey)
-        if self._selfIsReadonlyNode and introduced and message[:1] != [WHO_VOTES]:
+        if self.is_follower and introduced and message[:1] != [WHO_VOTES]:
             conn.disconnect()
             return
-        super()._onIncomingMessageReceived(conn, message)
+        super().receive_from_stranger(conn, message)
 
     def send(self, node: Any, message: Any) -> bool:  # Any: not typed
         if message["type"] not in NO_PROMISES and not self.sync():
             return False
         if message["type"] == "next_node_idx":
-            message["term"] = self._syncObj.raftCurrentTerm  # whose leader it is meant for
+            message["term"] = self.term  # whose leader it is meant for
         sent: bool = super().send(node, message)
         return sent
 
-    def _onNewIncomingConnection(self, conn: Any) -> None:
-        super()._onNewIncomingConnection(conn)
-        bound(conn, lambda: conn not in self._unknownConnections)
+    def accepted(self, conn: Any) -> None:
+        super().accepted(conn)
+        bound(conn, lambda: not self.is_stranger(conn))
         self._since_s[conn] = time.monotonic()
         self._dismiss()
 
     def _dismiss(self) -> None:
         """Strangers that are too many, or take too long, are gone."""
-        self._since_s = {conn: since for conn, since in self._since_s.items() if conn in self._unknownConnections}
+        self._since_s = {conn: since for conn, since in self._since_s.items() if self.is_stranger(conn)}
         now_s = time.monotonic()
         for number, (conn, since_s) in enumerate(list(self._since_s.items())):
             if now_s - since_s > STRANGER_S or len(self._since_s) - number > STRANGERS_MAX:
                 conn.disconnect()
 
-    def _onTick(self) -> None:
-        super()._onTick()
+    def tick(self) -> None:
+        super().tick()
         self._keep_listening()
         if self._since_s:
             self._dismiss()
@@ -182,9 +159,9 @@ class GuardedTransport(TCPTransport):  # type: ignore[misc]  # the library is no
         request for a vote. And it leaves an attempt to connect to the kernel, whose pauses grow to half a minute.
         """
         now_s = self._tended_s = time.monotonic()
-        for node in list(self._nodes):
-            connection = self._connections.get(node)
-            if connection is None or connection.state != CONNECTION_STATE.CONNECTING:
+        for node in self.nodes:
+            since_s = self.connecting_since_s(node)
+            if since_s is None:
                 self.send(node, {"type": KEEPALIVE})
-            elif now_s - self._lastConnectAttempt.get(node, now_s) > CONNECTING_S:
-                connection.disconnect()
+            elif now_s - since_s > CONNECTING_S:
+                self.connection_to(node).disconnect()

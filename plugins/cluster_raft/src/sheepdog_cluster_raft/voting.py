@@ -20,9 +20,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any
 
-from pysyncobj import SyncObj
-from pysyncobj.node import TCPNode
-
+from sheepdog_cluster_raft.library import LibraryServer, TCPNode
 from sheepdog_cluster_raft.transport import THESE_VOTERS, WHICH_VOTERS
 from sheepdog_cluster_raft.voters import VoterLists, Voters, voters_in
 
@@ -31,7 +29,7 @@ HEARTBEATS = 5  # of an idle leader within ``raftMinTimeout``
 PRE_VOTE_S = 0.05  # between rounds of questions; an answer counts for ``raftMinTimeout``
 
 
-class VotingLog(SyncObj):  # type: ignore[misc]  # the library is not typed
+class VotingLog(LibraryServer):
     """``lists`` and ``address`` are set before the library's constructor is called."""
 
     lists: VoterLists
@@ -60,37 +58,37 @@ class VotingLog(SyncObj):  # type: ignore[misc]  # the library is not typed
         While we have not, the lists that we come by are history. Ours may then be another one than that of our last
         entry, which does no harm because nobody who is behind can become the leader.
         """
-        agreed = self._SyncObj__leaderCommitIndex
-        return None if agreed is None else bool(self._SyncObj__raftLog[-1][1] >= agreed)
+        agreed = self.leader_commit_index
+        return None if agreed is None else bool(self.entries[-1][1] >= agreed)
 
-    def _onTick(self, timeToWait: float = 0.0) -> None:
+    def tick(self, wait_s: float) -> None:
         if self._is_current is False:
-            self._SyncObj__raftElectionDeadline = math.inf  # until somebody leads us again
-        if self._isLeader():
+            self.election_deadline_s = math.inf  # until somebody leads us again
+        if self.is_leader:
             self._admit(frozenset())
         elif not self._is_led:
             self._look_for_leader()
-        super()._onTick(timeToWait)
+        super().tick(wait_s)
 
     # -- elections ----------------------------------------------------------------------------------------------
 
     @property
     def _is_led(self) -> bool:
-        return bool(self._isLeader() or time.monotonic() - self._led_s < self.conf.raftMinTimeout)
+        return bool(self.is_leader or time.monotonic() - self._led_s < self.conf.raftMinTimeout)
 
     def _look_for_leader(self) -> None:
         """Asks the other voters, and puts off our candidacy until a majority has no leader."""
         now_s = time.monotonic()
-        due = self.votes and self._SyncObj__raftElectionDeadline < now_s + PRE_VOTE_S
+        due = self.votes and self.election_deadline_s < now_s + PRE_VOTE_S
         if now_s - self._asked_s > (PRE_VOTE_S if due else self.conf.raftMinTimeout):
             self._asked_s = now_s
             for node in self.otherNodes:
-                self._SyncObj__transport.send(node, {"type": WHICH_VOTERS})
-        if due and not self._SyncObj__transferInProgress:
+                self.transport.send(node, {"type": WHICH_VOTERS})
+        if due and not self.is_taking_over:
             since_s = now_s - self.conf.raftMinTimeout
             agreed = 1 + sum(self._leaderless.get(node.id, -math.inf) > since_s for node in self.otherNodes)
             if 2 * agreed <= len(self.otherNodes) + 1:
-                self._SyncObj__raftElectionDeadline = now_s + self._stagger_s
+                self.election_deadline_s = now_s + self._stagger_s
 
     @property
     def _stagger_s(self) -> float:
@@ -98,36 +96,33 @@ class VotingLog(SyncObj):  # type: ignore[misc]  # the library is not typed
         rank: int = sum(node.id < (self.address or "") for node in self.otherNodes if self.isNodeConnected(node))
         return PRE_VOTE_S + STAGGER_S * rank
 
-    def _SyncObj__onNodeDisconnected(self, node: Any) -> None:  # Any: the library is not typed
-        """The name is what the library calls its own method."""
-        super()._SyncObj__onNodeDisconnected(node)
-        if node == self._getLeader():
+    def disconnected(self, node: Any) -> None:  # Any: the library is not typed
+        super().disconnected(node)
+        if node == self.leader:
             self._led_s = -math.inf
             soon_s = time.monotonic() + self._stagger_s
-            self._SyncObj__raftElectionDeadline = min(self._SyncObj__raftElectionDeadline, soon_s)
+            self.election_deadline_s = min(self.election_deadline_s, soon_s)
 
-    def _SyncObj__sendAppendEntries(self) -> None:
+    def send_entries(self) -> None:
         """The library calls this with every tick. Without news it is a heartbeat, and most of those can be left out."""
         now_s, (sent_s, committed) = time.monotonic(), self._sent
-        last = self._SyncObj__raftLog[-1][1]
-        behind = any(self._SyncObj__raftNextIndex.get(node, 0) <= last for node in self._SyncObj__connectedNodes)
+        behind = self.has_unsent_entries()
         if behind or committed != self.raftCommitIndex or now_s - sent_s > self.conf.raftMinTimeout / HEARTBEATS:
             self._sent = (now_s, self.raftCommitIndex)
-            super()._SyncObj__sendAppendEntries()
+            super().send_entries()
 
     def tell_followers(self) -> None:
         """A leader that stops tells what is committed. Else the others would learn of its leave from the next one."""
-        if self._isLeader():
-            self._SyncObj__sendAppendEntries()
+        if self.is_leader:
+            self.send_entries()
 
     # -- a leader that we do not know ---------------------------------------------------------------------------
 
-    def _SyncObj__onMessageReceived(self, node: Any, message: dict[str, Any]) -> None:  # Any: the library is not typed
-        """The name is what the library calls its own method."""
+    def receive(self, node: Any, message: dict[str, Any]) -> None:  # Any: the library is not typed
         if message["type"] == WHICH_VOTERS:
             led_in = self.raftCurrentTerm if self._is_led else -1
             answer = {"type": THESE_VOTERS, "voters": list(self.voters.addresses), "led_in": led_in}
-            self._SyncObj__transport.send(node, answer)
+            self.transport.send(node, answer)
         elif message["type"] == THESE_VOTERS:
             # We could never follow the leader of an older term. Release 1.1 does not say whether it has one.
             leaderless = message.get("led_in", -1) < self.raftCurrentTerm
@@ -137,7 +132,7 @@ class VotingLog(SyncObj):  # type: ignore[misc]  # the library is not typed
             if message["type"] == "append_entries" and message["term"] >= self.raftCurrentTerm:
                 self._led_s, self._leaderless = time.monotonic(), {}
                 self._admit(self._guests & {node.id})
-            super()._SyncObj__onMessageReceived(node, message)
+            super().receive(node, message)
 
     def _admit(self, addresses: frozenset[str]) -> None:
         """Those of them are guests that the library does not know, and no others."""
@@ -145,31 +140,31 @@ class VotingLog(SyncObj):  # type: ignore[misc]  # the library is not typed
             return
         guests = addresses - {self.address, *(node.id for node in self.otherNodes)}
         for address in self._guests - guests:
-            self._SyncObj__transport.dropNode(TCPNode(address))
+            self.transport.dropNode(TCPNode(address))
         for address in guests - self._guests:
-            self._SyncObj__transport.addNode(TCPNode(address))
+            self.transport.addNode(TCPNode(address))
         self._guests = guests
 
     # -- a leader asks itself before it appends -----------------------------------------------------------------
 
-    def _checkCommandsToApply(self) -> None:
+    def append_commands(self) -> None:
         """The library appends what members want. It asks about changes only while it is configured to know them."""
         self.conf.dynamicMembershipChange = True
         try:
-            super()._checkCommandsToApply()
+            super().append_commands()
         finally:
             self.conf.dynamicMembershipChange = False
         self.go_by_log()
 
-    def _SyncObj__parseChangeClusterRequest(self, command: bytes) -> tuple[tuple[str, ...], int] | None:
+    def change_in(self, command: bytes) -> tuple[tuple[str, ...], int] | None:
         return voters_in(command) if self.conf.dynamicMembershipChange else None
 
-    def _SyncObj__changeCluster(self, wanted: tuple[tuple[str, ...], int]) -> bool:
+    def allows_change(self, change: tuple[tuple[str, ...], int]) -> bool:
         """Whether the list may be appended: one server more or less than the one before, which is agreed upon, as is
         something of this leader's own term. A leader does not remove itself; it hands over first."""
-        addresses, before = wanted
+        addresses, before = change
         voters = self.voters
-        agreed = self.raftLastApplied >= max(voters.index, self._SyncObj__noopIDx)
+        agreed = self.raftLastApplied >= max(voters.index, self.term_start_index or 0)
         changed = set(addresses) ^ set(voters.addresses)
         return agreed and before == voters.index and len(changed) == 1 and self.address in addresses
 
@@ -182,19 +177,10 @@ class VotingLog(SyncObj):  # type: ignore[misc]  # the library is not typed
         wanted = set(self.voters.addresses) - {self.address if self.votes else None}
         nodes = {node.id: node for node in self.otherNodes}
         for address in wanted - nodes.keys():
-            self._SyncObj__doChangeCluster(["add", address])
+            self.add_voter(address)
             self._guests -= {address}
         for address in nodes.keys() - wanted:
-            if self._isLeader() and self.isNodeConnected(nodes[address]):
-                self._serve_without_vote(nodes[address])
+            if self.is_leader and self.isNodeConnected(nodes[address]):
+                self.serve_without_vote(nodes[address])  # so it learns that it is removed
             else:
-                self._SyncObj__doChangeCluster(["rem", address])
-
-    def _serve_without_vote(self, node: Any) -> None:  # Any: the library is not typed
-        """The removed server gets the log as followers do, until it goes; so it learns that it is removed."""
-        transport = self._SyncObj__transport
-        transport._nodes.discard(node)
-        transport._nodeAddrToNode.pop(node.address, None)
-        transport._readonlyNodes.add(node)
-        self._SyncObj__otherNodes.discard(node)
-        self._SyncObj__readonlyNodes.add(node)
+                self.remove_voter(address)
