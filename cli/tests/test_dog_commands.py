@@ -232,7 +232,7 @@ def test_format_with_other_vnodes(cluster: Cluster) -> None:
 
 
 def test_node_list(cluster: Cluster) -> None:
-    """The table of the specification, with an IPv6 node; raw form and JSON."""
+    """The table of the original, with an IPv6 node; raw form and JSON."""
     assert cluster.dog("node", "list").stdout.decode() == (
         "  Id   Host:Port         V-Nodes       Zone\n"
         "   0   10.0.0.4:7000       \t128   67108874\n"

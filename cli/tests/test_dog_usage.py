@@ -120,7 +120,7 @@ def test_usage_of_each(row) -> None:
 
 
 def test_usage_block() -> None:
-    """The block in the specification, to the byte."""
+    """The block that the original prints, to the byte."""
     outcome = dog("node", "vnodes")
 
     assert outcome.code == 64

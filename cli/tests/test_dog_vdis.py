@@ -84,7 +84,7 @@ def test_list_of_a_hypervolume(cluster: Cluster) -> None:
 
 
 def test_tree_drawing() -> None:
-    """The drawing of the specification, branch by branch."""
+    """The drawing of the original, branch by branch."""
 
     def header(vid: int, parent: int, name: bytes = b"db01", snapshot: bool = True) -> InodeHeader:
         return InodeHeader(name=name, vdi_id=vid, parent_vdi_id=parent, snap_ctime=1 << 32 if snapshot else 0)

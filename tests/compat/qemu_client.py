@@ -1,4 +1,5 @@
-"""A client that does what QEMU's old sheepdog driver did, step by step (wire protocol, section 11).
+"""A client that does what QEMU's old sheepdog driver did, step by step
+(docs/reference/wire-protocol.md#how-a-classic-client-uses-a-volume).
 
 It shares no code with the client library, so a mistake there cannot hide one in the sheep. What is like QEMU: one
 connection for data, on which requests are pipelined, and a new one for each control request; a broken data connection

@@ -1,4 +1,4 @@
-"""Old QEMU's sheepdog driver against a cluster: the scenarios QEMU-1 to QEMU-5, by a client that follows its steps.
+"""Old QEMU's sheepdog driver against a cluster: its everyday operations, by a client that follows its steps.
 
 The driver itself is gone from today's QEMU; what it sent when it existed is replayed by ``test_replay_sessions``.
 """
@@ -69,7 +69,7 @@ class Copy:
 
 
 def test_life_of_an_image(cluster: SheepCluster) -> None:
-    """QEMU-1, QEMU-4: an image is created, preallocated, written, flushed, grown, discarded from, converted over the
+    """An image is created, preallocated, written, flushed, grown, discarded from, converted over the
     Unix socket of another node into a second image, and closed; dog reads the same."""
     server = tcp(cluster, 0)
     server.create("image", 16 * MiB)
@@ -105,7 +105,7 @@ def test_life_of_an_image(cluster: SheepCluster) -> None:
 
 
 def test_snapshots_and_branches(cluster: SheepCluster) -> None:
-    """QEMU-1, QEMU-2: snapshots by the client and by dog beside it, listed by walking the numbers; read by tag and by
+    """Snapshots by the client and by dog beside it, listed by walking the numbers; read by tag and by
     id; writing to an opened snapshot starts a branch, and every snapshot stays what it was."""
     server = tcp(cluster, 0)
     server.create("branchy", 12 * MiB)
@@ -140,7 +140,7 @@ def test_snapshots_and_branches(cluster: SheepCluster) -> None:
 
 
 def test_vm_state(cluster: SheepCluster) -> None:
-    """QEMU-4: the state of a machine is saved with a snapshot and loaded after going back to it; the disk is as it was
+    """The state of a machine is saved with a snapshot and loaded after going back to it; the disk is as it was
     then, and later work does not touch it."""
     server = tcp(cluster, 1)
     server.create("machine", 8 * MiB)
@@ -162,7 +162,7 @@ def test_vm_state(cluster: SheepCluster) -> None:
 
 
 def test_large_image_read_elsewhere(cluster: SheepCluster) -> None:
-    """QEMU-3: 300 MB written in order through one node are read through another, by both kinds of socket."""
+    """300 MB written in order through one node are read through another, by both kinds of socket."""
     server = tcp(cluster, 0)
     server.create("large", 300 * MiB)
     disk = QemuDisk(server, "large")
@@ -179,7 +179,7 @@ def test_large_image_read_elsewhere(cluster: SheepCluster) -> None:
 
 
 def test_large_objects(cluster: SheepCluster) -> None:
-    """QEMU-1, VDI-17: an image with objects of 128 MiB: more than 64 MiB are written and read in one request, and the
+    """An image with objects of 128 MiB: more than 64 MiB are written and read in one request, and the
     copy that a write after a snapshot makes of a whole object comes from and goes to other nodes."""
     for node in range(3):  # whichever of them holds the object: at least one of the three does not
         name = f"objects{node}"
@@ -199,7 +199,7 @@ def test_large_objects(cluster: SheepCluster) -> None:
 
 
 def test_nodes_come_and_go(cluster: SheepCluster) -> None:
-    """QEMU-5: while an image is written its node's peers are killed and come back, then its own node: the client only
+    """While an image is written its node's peers are killed and come back, then its own node: the client only
     waits, reconnects and sends again, and everything it was told is there."""
     server = tcp(cluster, 0)
     server.create("lively", 12 * MiB)

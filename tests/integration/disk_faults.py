@@ -39,7 +39,7 @@ def _disk(scene: Scene) -> tuple[LoopDisk, LoopDisk, int]:
 def disk_full(scene: Scene) -> None:
     """A full disk refuses new objects with a clear message; objects that exist are written on. When another node dies
     meanwhile, writes to what finds no room are refused and not left waiting, and it is copied as soon as there is
-    space (MD-13). Nothing stays of the volume that filled it, once that is deleted: neither objects whose creation was
+    space. Nothing stays of the volume that filled it, once that is deleted: neither objects whose creation was
     refused by some holder, nor those that could not be released at that moment."""
     cluster = scene.cluster
     cluster.dog("vdi", "create", "filler", "128M")
@@ -70,7 +70,7 @@ def disk_full(scene: Scene) -> None:
 
 
 def only_disk_fails(scene: Scene) -> None:
-    """The only disk of a node answers with I/O errors: the node leaves in order, nobody's write fails (MD-4, MD-15)."""
+    """The only disk of a node answers with I/O errors: the node leaves in order, nobody's write fails."""
     disk, _, victim = _disk(scene)
     epoch = scene.cluster.epoch(0)
     disk.fail()
@@ -83,7 +83,7 @@ def only_disk_fails(scene: Scene) -> None:
 
 
 def only_disk_turns_read_only(scene: Scene) -> None:
-    """The same when the file system gives up writing (MD-15)."""
+    """The same when the file system gives up writing."""
     disk, _, victim = _disk(scene)
     disk.turn_read_only()
     assert exited(scene.cluster, victim) == 0
@@ -116,7 +116,7 @@ def _in_demand(scene: Scene, second: LoopDisk, victim: int) -> str:
 
 def one_of_two_disks_fails(scene: Scene) -> None:
     """One of two disks answers with I/O errors: the node stays, the epoch too, and while the lost copies are made
-    again on the disk that is left another node dies and returns (MD-3, MD-7, MD-15)."""
+    again on the disk that is left another node dies and returns."""
     _, second, victim = _disk(scene)
     cluster = scene.cluster
     path = _in_demand(scene, second, victim)

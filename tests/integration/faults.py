@@ -205,7 +205,7 @@ def nodes_change_during_recovery(scene: Scene) -> None:
 def bytes_flipped(scene: Scene) -> None:
     """A byte changes on the disk in one copy of each object, in other copies for other objects, while guests read and
     write them. Where there are copies enough a node dies besides, so that others are made anew. Nobody reads a wrong
-    byte, none gets into another copy, and what nobody touched the scrub mends (MD-16).
+    byte, none gets into another copy, and what nobody touched the scrub mends.
 
     A scrub comes first: of what changed just before a node was killed nobody may have checksums until then."""
     cluster = scene.cluster
@@ -262,7 +262,7 @@ def _scrub(scene: Scene) -> None:
 
 def cut_off(scene: Scene) -> None:
     """Two of five machines vanish: no packet passes, their processes live on. The guests' machines among them come
-    back to the others; nothing that the two had not acknowledged by then happens later (MEM-22, REC-19)."""
+    back to the others; nothing that the two had not acknowledged by then happens later."""
     cluster = scene.cluster
     assert cluster.network is not None and not cluster.driver.startswith("local")
     lost = [3, 4]
@@ -283,7 +283,7 @@ def cut_off(scene: Scene) -> None:
 
 
 def everybody_alone(scene: Scene) -> None:
-    """The switch dies: nobody reaches anybody, and nobody may serve. When it is back all go on (MEM-22)."""
+    """The switch dies: nobody reaches anybody, and nobody may serve. When it is back all go on."""
     cluster = scene.cluster
     assert cluster.network is not None and not cluster.driver.startswith("local")
     cluster.network.split()

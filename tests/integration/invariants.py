@@ -1,4 +1,4 @@
-"""What holds at the end of every scenario (INV-1 to INV-6): looked up on disk and in the logs, not asked for."""
+"""What holds at the end of every scenario: looked up on disk and in the logs, not asked for."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def identical(cluster: SheepCluster) -> None:
 
 
 def clean_checks(cluster: SheepCluster) -> None:
-    """`dog vdi check` has nothing to say about any volume or snapshot (INV-4)."""
+    """`dog vdi check` has nothing to say about any volume or snapshot."""
     for inode in live_inodes(cluster):
         name = inode.header.name.decode()
         which = ["-s", str(inode.header.snap_id)] if inode.header.is_snapshot else []
@@ -50,7 +50,7 @@ class Watch:
         self._epochs = _epochs(cluster)
 
     def check(self, *, explained: Iterable[str] = (), changes: int | None = None) -> None:
-        """INV-5, INV-6: epochs have grown as membership changed, all sheep run, and no log has an error that is not
+        """Epochs have grown as membership changed, all sheep run, and no log has an error that is not
         explained.
 
         :param explained: regular expressions for errors that the scenario causes.
@@ -92,7 +92,8 @@ def strips_complete(cluster: SheepCluster) -> None:
 
 
 def everything(cluster: SheepCluster, *, timeout_s: float = 60.0) -> None:
-    """INV-2, INV-3, INV-4, and all copies identical before anybody looks at them."""
+    """Placement is right, nothing is stale, the check is clean, and all copies are identical before anybody looks at
+    them."""
     cluster.wait_recovered(timeout_s=timeout_s)
     identical(cluster)
     in_place(cluster, default_copies(cluster))

@@ -257,7 +257,7 @@ class Load:
         return sorted({Result(code) for guest in self.guests for code in guest.refused})
 
     def verify(self) -> None:
-        """Everything acknowledged is read back through every live sheep, and all of them say the same (INV-1)."""
+        """Everything acknowledged is read back through every live sheep, and all of them say the same."""
         for guest in self.guests:
             found: dict[int, bytes] = {}
             for sheep in self.cluster.live:

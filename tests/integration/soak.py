@@ -1,4 +1,4 @@
-"""Random actions on a cluster under load, against a model that knows every byte (RUN-1).
+"""Random actions on a cluster under load, against a model that knows every byte.
 
 What is done next depends on the seed and on what was done before, never on how long anything took, so a seed repeats
 its actions: volumes are created, written, snapshotted, cloned and deleted; nodes are killed, stopped, frozen and

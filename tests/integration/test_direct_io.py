@@ -1,4 +1,4 @@
-"""``sheep -D``: aligned I/O to data objects passes the page cache, everything else works as ever (cli-sheep, 2.3)."""
+"""``sheep -D``: aligned I/O to data objects passes the page cache, everything else works as ever."""
 
 from __future__ import annotations
 

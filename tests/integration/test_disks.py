@@ -1,4 +1,4 @@
-"""Disks of one node come, go and fail (behaviours MD-1 to MD-15)."""
+"""Disks of one node come, go and fail."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def rewrite(cluster: SheepCluster, contents: dict[str, bytes], seed: int, node: 
 
 def test_plug_and_unplug(cluster: SheepCluster) -> None:
     """Plugged directories are emptied and take their share, unplugged ones give it back; neither makes an epoch; wrong
-    paths change nothing; slashes at the end do not matter (MD-1, MD-2, MD-9, MD-10, MD-11)."""
+    paths change nothing; slashes at the end do not matter."""
     contents = {"md9": fill(cluster, "md9", 9, size=40 * MiB)}
     epoch = cluster.epoch(0)
     one, two = disk(cluster, "disk0a"), disk(cluster, "disk0b")
@@ -152,8 +152,7 @@ def test_plugged_disk_gets_its_share_at_once(cluster: SheepCluster) -> None:
 
 
 def test_failing_disks(cluster: SheepCluster) -> None:
-    """Disks that vanish, also two at once, are taken out at the next I/O; the node stays and its copies are rebuilt
-    (MD-3, MD-5, MD-7)."""
+    """Disks that vanish, also two at once, are taken out at the next I/O; the node stays and its copies are rebuilt."""
     extra = [disk(cluster, f"disk1{letter}") for letter in "abc"]
     cluster.dog("node", "md", "plug", ",".join(extra), input=b"yes\n", node=1)
     contents = spread(cluster, "md3", 1, extra)
@@ -174,7 +173,7 @@ def test_failing_disks(cluster: SheepCluster) -> None:
 
 def test_disk_that_fails_unnoticed(cluster: SheepCluster) -> None:
     """A disk that vanishes while nobody touches it holds no recovery of others up: it is taken out when they ask what
-    is there (MD-7)."""
+    is there."""
     idle = disk(cluster, "disk1idle")
     cluster.dog("node", "md", "plug", idle, input=b"yes\n", node=1)
     cluster.wait_recovered()
@@ -188,7 +187,7 @@ def test_disk_that_fails_unnoticed(cluster: SheepCluster) -> None:
 
 
 def test_fewer_disks_after_a_restart(cluster: SheepCluster) -> None:
-    """A sheep that starts without a disk that it had gets the missing copies from the others (MD-12)."""
+    """A sheep that starts without a disk that it had gets the missing copies from the others."""
     contents = {"md12": fill(cluster, "md12", 12, size=24 * MiB)}
     cluster.dog("node", "md", "plug", disk(cluster, "disk2a"), input=b"yes\n", node=2)
     complete(cluster, contents)
@@ -201,7 +200,7 @@ def test_fewer_disks_after_a_restart(cluster: SheepCluster) -> None:
 
 
 def test_last_disk(cluster: SheepCluster) -> None:
-    """When its last disk fails the node leaves in order, and no client of another node notices (MD-4, MD-6, MD-15)."""
+    """When its last disk fails the node leaves in order, and no client of another node notices."""
     obj = cluster.sheep[2].directory / "obj"
     contents = spread(cluster, "md4", 2, [str(obj)])
     epoch = cluster.epoch(0)
@@ -240,7 +239,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 def test_full_disk(fresh_cluster: Start, small_disk: Path) -> None:
     """A full disk refuses new objects with a clear message; the node stays, data stays readable, and after space is
-    freed writes succeed (MD-13)."""
+    freed writes succeed."""
     cluster = fresh_cluster(2, base=small_disk / "base", disks=())
     cluster.format()
     contents = {"a": fill(cluster, "a", 13, size=12 * MiB)}
@@ -270,7 +269,7 @@ def weigh(directory: Path, size: int) -> None:
 
 def test_no_recovery_that_would_overfill(fresh_cluster: Start) -> None:
     """Formatted with -F, the cluster does not rebuild what the nodes that are left have no space for; everything can be
-    read and written, and when a node joins again all copies are made (MD-14)."""
+    read and written, and when a node joins again all copies are made."""
 
     def prepare(cluster: SheepCluster) -> None:
         for sheep in cluster.sheep:
@@ -307,7 +306,7 @@ def copies_by_object(cluster: SheepCluster, members: tuple[int, ...]) -> dict[in
 
 def test_bigger_disk_lost_with_strips(fresh_cluster: Start) -> None:
     """A node of an erasure-coded cluster that loses the bigger of its two disks costs nobody a read, before and after
-    its strips are rebuilt on the smaller one (MD-8)."""
+    its strips are rebuilt on the smaller one."""
     cluster = fresh_cluster(4, redundancy="2:1", disks=())
     cluster.format()
     big = cluster.base / "disk1big"

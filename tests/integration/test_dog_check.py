@@ -1,4 +1,4 @@
-"""``dog vdi check`` and ``dog cluster check`` on copies that were damaged behind their back (CHK-1 to CHK-12, EC-7)."""
+"""``dog vdi check`` and ``dog cluster check`` on copies that were damaged behind their back."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def damaged(cluster: SheepCluster) -> SheepCluster:
 
 @pytest.mark.parametrize("name", CASES)
 def test_damage(damaged: SheepCluster, name: str) -> None:
-    """CHK-1 to CHK-9: -e names every missing copy and repairs nothing; check repairs what a majority of the copies that
+    """-e names every missing copy and repairs nothing; check repairs what a majority of the copies that
     were found decides, says so, and leaves everything else as it is; a second check finds nothing that it can mend."""
     cluster, case = damaged, CASES[name]
     oid = data_oid(vid_of_name(cluster, name), 0)
@@ -149,7 +149,7 @@ def test_damage(damaged: SheepCluster, name: str) -> None:
 
 
 def test_reading_what_nobody_has(damaged: SheepCluster) -> None:
-    """CHK-8: the read fails with the object's name; it does not hang and does not give zeros."""
+    """The read fails with the object's name; it does not hang and does not give zeros."""
     oid = data_oid(vid_of_name(damaged, "chk8"), 0)
     for node in (0, 4):
         refused = damaged.dog("vdi", "read", "chk8", check=False, node=node)
@@ -158,7 +158,7 @@ def test_reading_what_nobody_has(damaged: SheepCluster) -> None:
 
 
 def test_inode_and_snapshot(cluster: SheepCluster) -> None:
-    """CHK-10: an inode's copies are compared, too; and a snapshot's object whose digest was kept from an earlier check
+    """An inode's copies are compared, too; and a snapshot's object whose digest was kept from an earlier check
     is read again when the file has changed since, if only by a bit."""
     cluster.dog("vdi", "create", "kept", "2M")
     write(cluster, "kept", 0, pattern(7, 2 * MiB))
@@ -202,7 +202,7 @@ def test_missing_and_unknown(cluster: SheepCluster) -> None:
 
 
 def test_strips(cluster: SheepCluster) -> None:
-    """EC-7: a deleted strip is rebuilt, two as well; more than the parity are a failure; a changed byte is reported."""
+    """A deleted strip is rebuilt, two as well; more than the parity are a failure; a changed byte is reported."""
     cluster.dog("vdi", "create", "-c", "4:2", "strips", "4M")
     content = pattern(8, 4 * MiB)
     write(cluster, "strips", 0, content)
@@ -238,7 +238,7 @@ def test_strips(cluster: SheepCluster) -> None:
 
 
 def test_strips_while_clients_write(cluster: SheepCluster) -> None:
-    """CHK-12, EC-7: strips that go missing while clients write are made anew without mixing old and new: whatever
+    """Strips that go missing while clients write are made anew without mixing old and new: whatever
     was answered is read back at once and afterwards."""
     cluster.dog("vdi", "create", "-c", "2:1", "busy strips", "1M")
     write(cluster, "busy strips", 0, bytes(MiB))
@@ -301,7 +301,7 @@ def test_dry_run(cluster: SheepCluster) -> None:
 
 
 def test_whole_cluster(cluster: SheepCluster) -> None:
-    """CHK-11: ``cluster check`` announces every vdi and snapshot in the order of their ids, and repairs all of them."""
+    """``cluster check`` announces every vdi and snapshot in the order of their ids, and repairs all of them."""
     cluster.format("-f", "-z", "20")
     for name in ("first", "second"):
         cluster.dog("vdi", "create", name, "1M")
@@ -338,7 +338,7 @@ def test_whole_cluster(cluster: SheepCluster) -> None:
 
 
 def test_while_clients_write(cluster: SheepCluster) -> None:
-    """CHK-12: copies that differ because a write is on its way are not mended with old data: whatever was written and
+    """Copies that differ because a write is on its way are not mended with old data: whatever was written and
     answered is read back at once and afterwards, and all copies are equal in the end."""
     cluster.dog("vdi", "create", "busy", "2M")
     write(cluster, "busy", 0, bytes(2 * MiB))

@@ -1,4 +1,4 @@
-"""``dog cluster snapshot``: everything saved in a directory, and loaded into other clusters (CS-1 to CS-6, EC-8)."""
+"""``dog cluster snapshot``: everything saved in a directory, and loaded into other clusters."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def delete_all(cluster: SheepCluster) -> None:
 
 
 def test_save_and_load(source: SheepCluster, target: SheepCluster, tmp_path: Path) -> None:
-    """CS-1, CS-2, EC-8: two vdis with different copies and one with strips; two states, each loaded by tag or by index
+    """Two vdis with different copies and one with strips; two states, each loaded by tag or by index
     into a cluster of another size: the same listing, the same bytes, a working vdi for each name, and the default
     redundancy that was saved. A target that is not formatted is formatted, an empty one as well, without a question;
     one with vdis asks. What was loaded can be written, and deleted without a rest."""
@@ -130,7 +130,7 @@ def test_save_and_load(source: SheepCluster, target: SheepCluster, tmp_path: Pat
 
 
 def test_a_declined_load_changes_nothing(source: SheepCluster, target: SheepCluster, tmp_path: Path) -> None:
-    """CS-2, CLI-6: declined, or with no answer, the cluster stays as it is; an empty one is not asked about."""
+    """Declined, or with no answer, the cluster stays as it is; an empty one is not asked about."""
     clean(source)
     clean(target)
     source.dog("vdi", "create", "v", "1M")
@@ -149,7 +149,7 @@ def test_a_declined_load_changes_nothing(source: SheepCluster, target: SheepClus
 
 
 def test_some_of_eight(source: SheepCluster, target: SheepCluster, tmp_path: Path) -> None:
-    """CS-3: a state of some vdis holds exactly these, show and list say so, and a part of them can be loaded."""
+    """A state of some vdis holds exactly these, show and list say so, and a part of them can be loaded."""
     clean(source)
     names = [f"v{number}" for number in range(8)]
     for number, name in enumerate(names):
@@ -187,7 +187,7 @@ def test_some_of_eight(source: SheepCluster, target: SheepCluster, tmp_path: Pat
 
 
 def test_some_beside_others(source: SheepCluster, target: SheepCluster, tmp_path: Path) -> None:
-    """CS-3: in a cluster that has other vdis, loading some touches those alone: the question names them, what has their
+    """In a cluster that has other vdis, loading some touches those alone: the question names them, what has their
     names is replaced, and everything else stays, also if the VDI ids that were saved are in use."""
     clean(source)
     source.dog("vdi", "create", "tree", "4M")
@@ -227,7 +227,7 @@ def test_some_beside_others(source: SheepCluster, target: SheepCluster, tmp_path
 
 
 def test_deleted_between_two_saves(source: SheepCluster, target: SheepCluster, tmp_path: Path) -> None:
-    """CS-4: a snapshot that is deleted between two saves is not in the later one, but what others need of its objects
+    """A snapshot that is deleted between two saves is not in the later one, but what others need of its objects
     is; both states load, also twice in a row, and nothing is left when all is deleted."""
     clean(source)
     source.dog("vdi", "create", "chain", "4M")
@@ -265,7 +265,7 @@ def test_deleted_between_two_saves(source: SheepCluster, target: SheepCluster, t
 
 
 def test_loaded_references(source: SheepCluster, target: SheepCluster, tmp_path: Path) -> None:
-    """CS-1, GC-8: after a load each deletion frees exactly what nobody else sees, in either order, also where the saved
+    """After a load each deletion frees exactly what nobody else sees, in either order, also where the saved
     cluster had dropped references before, had clones, and where only some of the relatives were loaded."""
     clean(source)
     source.dog("vdi", "create", "-P", "base", "4M")
@@ -297,7 +297,7 @@ def test_loaded_references(source: SheepCluster, target: SheepCluster, tmp_path:
 
 
 def test_errors(source: SheepCluster, target: SheepCluster, tmp_path: Path) -> None:
-    """CS-5: every refusal has its words and exit code, adds no entry and changes no cluster."""
+    """Every refusal has its words and exit code, adds no entry and changes no cluster."""
     clean(source)
     path = str(tmp_path / "cs")
     empty = (
@@ -345,7 +345,7 @@ def test_errors(source: SheepCluster, target: SheepCluster, tmp_path: Path) -> N
 
 
 def test_a_damaged_directory(source: SheepCluster, target: SheepCluster, tmp_path: Path) -> None:
-    """CS-5: a content file that is not what its name says is found out; the load fails and says so."""
+    """A content file that is not what its name says is found out; the load fails and says so."""
     clean(source)
     source.dog("vdi", "create", "v", "2M")
     write(source, "v", 0, pattern(1, 2 * MiB))
@@ -408,7 +408,7 @@ def test_interrupted(source: SheepCluster, target: SheepCluster, tmp_path: Path)
 
 
 def test_fixed_vnodes(source: SheepCluster, fresh_cluster: Callable[..., SheepCluster], tmp_path: Path) -> None:
-    """CS-1: a state loads into a cluster of sheep with fixed numbers of virtual nodes as well; with fewer zones than
+    """A state loads into a cluster of sheep with fixed numbers of virtual nodes as well; with fewer zones than
     copies that is asked about, as when such a cluster is formatted."""
     clean(source)
     source.dog("vdi", "create", "v", "2M")
@@ -427,7 +427,7 @@ def test_fixed_vnodes(source: SheepCluster, fresh_cluster: Callable[..., SheepCl
 
 
 def test_content_is_stored_once(source: SheepCluster, tmp_path: Path) -> None:
-    """CS-6: a second save of the same data, or of another vdi with the same bytes, hardly needs space."""
+    """A second save of the same data, or of another vdi with the same bytes, hardly needs space."""
     clean(source)
     source.dog("vdi", "create", "one", "8M")
     write(source, "one", 0, pattern(1, 8 * MiB))

@@ -1,5 +1,5 @@
 """What dog says of nodes and the cluster: every listing, whole, in its three forms; questions, and clusters that do not
-serve (CLI-5 to CLI-7, MD-9, MD-10, REC-17, VN-8)."""
+serve."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_node_info(cluster: SheepCluster) -> None:
 
 
 def test_node_recovery(cluster: SheepCluster) -> None:
-    """REC-17: a quiet cluster prints two lines, raw none; a throttle is the contacted node's, a bad one is refused."""
+    """A quiet cluster prints two lines, raw none; a throttle is the contacted node's, a bad one is refused."""
     cluster.wait_recovered()
     assert out(cluster, "node", "recovery") == (
         "Nodes In Recovery:\n  Id   Host:Port         V-Nodes       Zone       Progress\n"
@@ -144,7 +144,7 @@ def test_node_log(cluster: SheepCluster) -> None:
 
 
 def test_node_md(cluster: SheepCluster, tmp_path: Path) -> None:
-    """MD-9, MD-10: the disks in path order; plugging asks, empties the directory and needs a path that works; declined
+    """The disks in path order; plugging asks, empties the directory and needs a path that works; declined
     and refused commands change nothing; what is unplugged is empty and its objects are elsewhere."""
     home = cluster.sheep[0].directory / "obj"
 
@@ -183,7 +183,7 @@ def test_node_md(cluster: SheepCluster, tmp_path: Path) -> None:
 
 
 def test_node_vnodes(cluster: SheepCluster, start_cluster: Callable[..., SheepCluster]) -> None:
-    """VN-8: refused in an automatic cluster; in a fixed one the number changes with a new epoch."""
+    """Refused in an automatic cluster; in a fixed one the number changes with a new epoch."""
     refused = cluster.dog("node", "vnodes", "set", "10", check=False)
     assert (refused.returncode, refused.stderr.splitlines()[-1]) == (255, b"Failed to execute request")
     fixed = start_cluster(2, setup="classic", store="plain", redundancy="1", options=("-V", "60"))
@@ -281,7 +281,7 @@ def test_plugins(cluster: SheepCluster) -> None:
 
 
 def test_questions(cluster: SheepCluster) -> None:
-    """CLI-6: only a line that begins with yes goes ahead; everything else ends with 0 and changes nothing."""
+    """Only a line that begins with yes goes ahead; everything else ends with 0 and changes nothing."""
     before = (out(cluster, "vdi", "list", "-r"), out(cluster, "cluster", "info", "-r"))
     commands = (
         ("cluster", "format", "-c", "2"),
@@ -302,7 +302,7 @@ def test_questions(cluster: SheepCluster) -> None:
 
 
 def test_unknown_store(cluster: SheepCluster) -> None:
-    """ST-3: a store that nobody has: the list of those that there are, exit 2, the cluster as before."""
+    """A store that nobody has: the list of those that there are, exit 2, the cluster as before."""
     before = out(cluster, "vdi", "list", "-r")
     done = cluster.dog("cluster", "format", "-f", "-b", "nosuch", "-c", "1", check=False)
     assert (done.returncode, done.stderr) == (2, b"Format failed: Targeted backend store is not found\n")
@@ -313,7 +313,7 @@ def test_unknown_store(cluster: SheepCluster) -> None:
 
 
 def test_a_waiting_cluster(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """CLI-5: while nodes are missing after a shutdown every command says so, with its own words and code, and force
+    """While nodes are missing after a shutdown every command says so, with its own words and code, and force
     recovery makes the cluster run."""
     cluster = fresh_cluster(2, setup="classic", store="plain", redundancy="2")
     cluster.format("-z", "20")
@@ -360,7 +360,7 @@ def test_a_waiting_cluster(fresh_cluster: Callable[..., SheepCluster]) -> None:
 
 
 def test_a_halted_cluster(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """CLI-5: in strict mode with a zone too few, what writes is refused, each command in its own words, and changes
+    """In strict mode with a zone too few, what writes is refused, each command in its own words, and changes
     nothing; what reads works. When the node is back all of it works again."""
     cluster = fresh_cluster(2, setup="classic", store="plain", redundancy="2")
     cluster.format("-t", "-z", "20")
@@ -450,7 +450,7 @@ def test_progress_on_a_terminal(cluster: SheepCluster) -> None:
 
 
 def test_node_kill_and_death(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """CLI-7, MEM-25: kill by id and -l end the right node; dog says that its sheep is dead."""
+    """Kill by id and -l end the right node; dog says that its sheep is dead."""
     cluster = fresh_cluster(3, setup="classic", store="plain", redundancy="1")
     cluster.format("-z", "20")
     order = in_order(cluster)

@@ -1,4 +1,4 @@
-"""Locks of vdis in a cluster formatted with ``-l`` (LCK-1 to LCK-8): by the wire protocol, listed and broken by dog."""
+"""Locks of vdis in a cluster formatted with ``-l``: by the wire protocol, listed and broken by dog."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def target(cluster: SheepCluster, node: int) -> Iterator[Callable[..., int]]:
 
 
 def test_exclusive(cluster: SheepCluster) -> None:
-    """LCK-1: the owner is listed through every node; nobody else gets the vdi, of either kind, through any node, until
+    """The owner is listed through every node; nobody else gets the vdi, of either kind, through any node, until
     it is released; a second release is harmless."""
     cluster.dog("vdi", "create", "v", "2M")
     vid = vid_of_name(cluster, "v")
@@ -105,7 +105,7 @@ def test_exclusive(cluster: SheepCluster) -> None:
 
 
 def test_owner_dies(cluster: SheepCluster) -> None:
-    """LCK-2, LCK-4: the locks of a dead node are free, exclusive ones and its part in shared ones; ``unlock`` breaks
+    """The locks of a dead node are free, exclusive ones and its part in shared ones; ``unlock`` breaks
     the lock of one that lives."""
     for name in ("alone", "both", "lonely"):
         cluster.dog("vdi", "create", name, "2M")
@@ -166,7 +166,7 @@ def test_guest_that_ends(cluster: SheepCluster) -> None:
 
 
 def test_shared(cluster: SheepCluster) -> None:
-    """LCK-3: the first is "modified", the next "invalidated" until it has read the inode again; until then all it asks
+    """The first is "modified", the next "invalidated" until it has read the inode again; until then all it asks
     for with the flag of a target fails with 0x1d; then both are "shared", and whoever comes then is "shared", too. A
     map write by one makes it "modified" and the others "invalidated". Twice the same, or exclusively, gets 7."""
     cluster.dog("vdi", "create", "mp", "2M")
@@ -212,7 +212,7 @@ def test_shared(cluster: SheepCluster) -> None:
 
 
 def test_unlock_messages(cluster: SheepCluster) -> None:
-    """LCK-4: what is not locked or does not exist; exit 1, nothing on stdout."""
+    """What is not locked or does not exist; exit 1, nothing on stdout."""
     cluster.dog("vdi", "create", "v", "2M")
     cluster.dog("vdi", "snapshot", "-s", "tag", "v")
     now, old = vid_of_name(cluster, "v"), vid_of_name(cluster, "v", tag="tag")
@@ -232,7 +232,7 @@ def test_unlock_messages(cluster: SheepCluster) -> None:
 
 
 def test_snapshot_of_a_locked_vdi(cluster: SheepCluster) -> None:
-    """LCK-5: whether the lock stays with the snapshot or goes on with the working vdi, exactly one of them has it; if
+    """Whether the lock stays with the snapshot or goes on with the working vdi, exactly one of them has it; if
     it went along, nobody else gets the vdi, and the client's release of the old id ends it."""
     cluster.dog("vdi", "create", "v", "2M")
     old = vid_of_name(cluster, "v")
@@ -252,7 +252,7 @@ def test_snapshot_of_a_locked_vdi(cluster: SheepCluster) -> None:
 
 
 def test_joiner_and_restart(cluster: SheepCluster) -> None:
-    """LCK-6: a node that comes back knows all locks; after a restart of everything there are none."""
+    """A node that comes back knows all locks; after a restart of everything there are none."""
     for name in ("one", "two"):
         cluster.dog("vdi", "create", name, "2M")
     cluster.stop(2)
@@ -288,7 +288,7 @@ def test_joiner_and_restart(cluster: SheepCluster) -> None:
 
 
 def test_without_locking(cluster: SheepCluster) -> None:
-    """LCK-7: in a cluster without -l several clients open one vdi, and the list stays empty."""
+    """In a cluster without -l several clients open one vdi, and the list stays empty."""
     cluster.format("-f", "-z", "20")
     cluster.dog("vdi", "create", "v", "2M")
     vid = vid_of_name(cluster, "v")
@@ -300,7 +300,7 @@ def test_without_locking(cluster: SheepCluster) -> None:
 
 
 def test_deletion(cluster: SheepCluster) -> None:
-    """LCK-8: a locked vdi is deleted together with its lock, or its deletion is refused; never the one without the
+    """A locked vdi is deleted together with its lock, or its deletion is refused; never the one without the
     other."""
     cluster.dog("vdi", "create", "v", "2M")
     lock(cluster, 0, "v")
@@ -310,7 +310,7 @@ def test_deletion(cluster: SheepCluster) -> None:
 
 
 def test_many_locks(cluster: SheepCluster) -> None:
-    """VDI-20: a list of more vdis and locks than one answer's first room has (512 states) is complete."""
+    """A list of more vdis and locks than one answer's first room has (512 states) is complete."""
     count = 610
     with cluster.connect(0) as connection:
         for number in range(count):

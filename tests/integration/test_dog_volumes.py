@@ -1,5 +1,4 @@
-"""Volumes through dog: numbers used again, other copies, object sizes, hyper volumes, tracking (VDI-14 to VDI-21, HV,
-SNAP-9 to SNAP-11)."""
+"""Volumes through dog: numbers used again, other copies, object sizes, hyper volumes, tracking."""
 
 from __future__ import annotations
 
@@ -55,7 +54,7 @@ def refused(cluster: SheepCluster, code: int, stderr: str, *words: str, stdout: 
 
 
 def test_recycling_after_a_restart(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """VDI-15: what was deleted before a restart of everybody still counts as deleted: the rest of the family takes its
+    """What was deleted before a restart of everybody still counts as deleted: the rest of the family takes its
     inodes along, the numbers come back, and all sheep agree on what is used and deleted."""
     cluster = fresh_cluster(2, store="plain", redundancy="1")
     cluster.format("-R", "-z", "20")
@@ -92,7 +91,7 @@ def restart_all(cluster: SheepCluster) -> None:
 
 
 def test_recycling(start_cluster: Callable[..., SheepCluster]) -> None:
-    """VDI-14, VDI-15: without -R deleted vids stay used and their inodes stay; with it ids start from the lowest free
+    """Without -R deleted vids stay used and their inodes stay; with it ids start from the lowest free
     one, a name with snapshots cannot be made again, and a family that is deleted as a whole leaves no inode."""
     cluster = start_cluster(1, store="plain", redundancy="1")
     cluster.format("-z", "20")
@@ -121,7 +120,7 @@ def test_recycling(start_cluster: Callable[..., SheepCluster]) -> None:
 
 
 def test_alter_copies_of_a_vdi(cluster: SheepCluster) -> None:
-    """VDI-16: 2, 3, 5 and back to 1: the copies follow and the content stays."""
+    """2, 3, 5 and back to 1: the copies follow and the content stays."""
     cluster.dog("vdi", "create", "more", "3M")
     content = pattern(1, 3 * MiB)
     write(cluster, "more", 0, content)
@@ -140,7 +139,7 @@ def test_alter_copies_of_a_vdi(cluster: SheepCluster) -> None:
 
 
 def test_alter_copies_refused(cluster: SheepCluster) -> None:
-    """VDI-16, CLI-6: what cannot be altered has its words; declining and refusing change nothing."""
+    """What cannot be altered has its words; declining and refusing change nothing."""
     cluster.dog("vdi", "create", "same", "1M")
     cluster.dog("vdi", "create", "-c", "2:1", "coded", "1M")
     cluster.dog("vdi", "create", "parent", "1M")
@@ -173,7 +172,7 @@ def test_alter_copies_refused(cluster: SheepCluster) -> None:
 
 
 def test_alter_copies_of_the_cluster(start_cluster: Callable[..., SheepCluster]) -> None:
-    """VDI-16: the default changes for later vdis only; the same value, an erasure code and a declined question change
+    """The default changes for later vdis only; the same value, an erasure code and a declined question change
     nothing."""
     cluster = start_cluster(2, store="plain", redundancy="1")
     cluster.format("-z", "20")
@@ -201,7 +200,7 @@ def test_alter_copies_of_the_cluster(start_cluster: Callable[..., SheepCluster])
 
 
 def test_object_sizes(cluster: SheepCluster) -> None:
-    """VDI-17: vdis with objects of 16, 4 and 1 MB side by side: listing, index arithmetic and map follow."""
+    """Vdis with objects of 16, 4 and 1 MB side by side: listing, index arithmetic and map follow."""
     for shift in (24, 22, 20):
         name, size = f"shift{shift}", 1 << shift
         words = () if shift == 20 else ("-z", str(shift))
@@ -219,7 +218,7 @@ def test_object_sizes(cluster: SheepCluster) -> None:
 
 
 def test_tracking(start_cluster: Callable[..., SheepCluster]) -> None:
-    """VDI-21, CLI-4: location, track, listings and the disks agree after the oldest node left and three others came."""
+    """Location, track, listings and the disks agree after the oldest node left and three others came."""
     cluster = start_cluster(5, setup="classic", store="plain", redundancy="2")
     for index in (3, 4):
         cluster.stop(index)
@@ -276,7 +275,7 @@ def test_tracking(start_cluster: Callable[..., SheepCluster]) -> None:
 
 
 def test_hyper_volume(start_cluster: Callable[..., SheepCluster]) -> None:
-    """HV-1, HV-2, HV-5, SNAP-12: 16 PB are listed, ten places up to the end read what was written, holes are zeros; the
+    """16 PB are listed, ten places up to the end read what was written, holes are zeros; the
     same with a node gone, after its return and after a restart of everybody, and so for snapshots, a clone and strips;
     deleting frees the objects and the nodes of the tree."""
     cluster = start_cluster(3, store="plain", redundancy="2")
@@ -333,7 +332,7 @@ def test_hyper_volume(start_cluster: Callable[..., SheepCluster]) -> None:
 
 
 def test_hyper_volume_index(cluster: SheepCluster) -> None:
-    """HV-3: many objects in a row, backwards and at random places keep the index in order; all of it can be deleted."""
+    """Many objects in a row, backwards and at random places keep the index in order; all of it can be deleted."""
     from sheepdog.client.volume import Volume, open_vdi
 
     cluster.dog("vdi", "create", "-y", "index", "1P")
@@ -355,7 +354,7 @@ def test_hyper_volume_index(cluster: SheepCluster) -> None:
 
 
 def test_hyper_volume_limits(cluster: SheepCluster) -> None:
-    """HV-4, SNAP-11: what is refused, with its words; growing up to the limit works."""
+    """What is refused, with its words; growing up to the limit works."""
     refused(cluster, 1, "Don't specify both -y and -z options, please\n",
             "vdi", "create", "-y", "-z", "22", "limit", "1G")  # fmt: skip
     refused(cluster, 64, "VDI size is too large\n", "vdi", "create", "-y", "limit", str(16 * PiB + 1))
@@ -378,7 +377,7 @@ def test_hyper_volume_limits(cluster: SheepCluster) -> None:
 
 
 def test_vm_state(cluster: SheepCluster) -> None:
-    """SNAP-10: what a client saves as vm state with a snapshot is there under that snapshot's id, also after the vdi
+    """What a client saves as vm state with a snapshot is there under that snapshot's id, also after the vdi
     went on; it is checked with the snapshot, and goes with it."""
     from sheepdog.client.volume import read_object, write_object
     from sheepdog.model.ids import vmstate_oid
@@ -409,7 +408,7 @@ def test_vm_state(cluster: SheepCluster) -> None:
 
 
 def test_snapshot_output(cluster: SheepCluster) -> None:
-    """SNAP-9: -v prints both ids, in words or raw; so do create, clone and rollback. -R without changes makes none."""
+    """-v prints both ids, in words or raw; so do create, clone and rollback. -R without changes makes none."""
     made = cluster.dog("vdi", "create", "-v", "ids", "2M").stdout.decode()
     vid = vid_of_name(cluster, "ids")
     assert made == f"VDI ID of newly created VDI: {vid:x}\n"

@@ -63,7 +63,7 @@ DRIVERS = {"zk": "zookeeper", "etcd": "etcd", "raft": "raft", "corosync": "coros
 def test_from_driver_to_driver(sheep_cluster, tmp_path, servers):
     """A cluster that was shut down starts on another driver with the same epoch and data, and tells which it is.
 
-    A sheep of another cluster that is sent to the same place ends with a message, and changes nothing (MEM-9).
+    A sheep of another cluster that is sent to the same place ends with a message, and changes nothing.
     """
     cluster, foreign = (
         sheep_cluster(3, setup="classic", driver="local"),
@@ -154,7 +154,7 @@ class Cable:
 
 @WITH_SERVICE
 def test_partition(sheep_cluster, tmp_path, servers, driver):
-    """MEM-22: a sheep without contact stops serving while the others go on; with contact it is one of them again."""
+    """A sheep without contact stops serving while the others go on; with contact it is one of them again."""
     start, spec = STARTERS[driver]
     service = start(tmp_path, servers)
     cable = Cable(service.address, servers)
@@ -201,7 +201,7 @@ def end_session(driver, service, status):
 
 @WITH_SERVICE
 def test_session_expires(sheep_cluster, tmp_path, servers, driver):
-    """MEM-20: a sheep whose session the service ended is left behind, and comes back by itself as the same process.
+    """A sheep whose session the service ended is left behind, and comes back by itself as the same process.
 
     This holds for the oldest one too. Clients of the others see no error.
     """
@@ -226,7 +226,7 @@ def test_session_expires(sheep_cluster, tmp_path, servers, driver):
 
 @ALL
 def test_early_return(sheep_cluster, tmp_path, servers, driver):
-    """MEM-21: a sheep killed and started again at once, before anybody missed it, is a member in the end.
+    """A sheep killed and started again at once, before anybody missed it, is a member in the end.
 
     ZooKeeper's ends with the original's words first. It can start as soon as the others have noticed the crash.
     """
@@ -254,7 +254,7 @@ def test_early_return(sheep_cluster, tmp_path, servers, driver):
 
 @WITH_SERVICE
 def test_two_clusters(sheep_cluster, tmp_path, servers, driver):
-    """MEM-23: clusters with different paths in one service never see each other, even while both change."""
+    """Clusters with different paths in one service never see each other, even while both change."""
     start, spec = STARTERS[driver]
     service = start(tmp_path, servers)
     one, other = (

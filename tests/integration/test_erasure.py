@@ -1,4 +1,4 @@
-"""Erasure-coded volumes with real processes (EC-1 to EC-10)."""
+"""Erasure-coded volumes with real processes."""
 
 from __future__ import annotations
 
@@ -54,12 +54,12 @@ def kill(cluster: SheepCluster, *indexes: int) -> None:
         cluster.sheep[index].end(signal.SIGKILL)
 
 
-# ---- EC-1, EC-9: what is stored
+# ---- what is stored
 
 
 @pytest.mark.parametrize("policy", ["2:1", "4:2", "2:4", "4:1"])
 def test_strips_on_disk(cluster, policy):
-    """EC-1: every accepted D:P stores D+P strips of each object; the inode is replicated."""
+    """Every accepted D:P stores D+P strips of each object; the inode is replicated."""
     name = f"strips{policy.replace(':', 'x')}"
     total = sum(map(int, policy.split(":")))
     cluster.dog("vdi", "create", "-c", policy, name, "16M")
@@ -77,7 +77,7 @@ def test_strips_on_disk(cluster, policy):
 
 @pytest.mark.parametrize("policy", ["3:1", "4:0", "16:16", "0:2", "4:", "5:3"])
 def test_invalid_forms(cluster, policy):
-    """EC-1: other forms are refused, with the explanation, and nothing is created."""
+    """Other forms are refused, with the explanation, and nothing is created."""
     refused = cluster.dog("vdi", "create", "-c", policy, "never", "16M", check=False)
 
     assert refused.returncode != 0
@@ -87,7 +87,7 @@ def test_invalid_forms(cluster, policy):
 
 
 def test_default_and_mixed(cluster):
-    """EC-9: the cluster's default applies to new vdis, beside vdis with a redundancy of their own."""
+    """The cluster's default applies to new vdis, beside vdis with a redundancy of their own."""
     cluster.dog("vdi", "create", "default", "8M")
     cluster.dog("vdi", "create", "-c", "3", "copies", "8M")
     for name in ("default", "copies"):
@@ -100,11 +100,11 @@ def test_default_and_mixed(cluster):
     assert b"4:2" in cluster.dog("cluster", "info", "-v").stdout or b"4:2" in cluster.dog("vdi", "list", "-r").stdout
 
 
-# ---- EC-6: partial writes
+# ---- partial writes
 
 
 def test_partial_writes(cluster):
-    """EC-6: writes inside a strip, across strips, stripes and objects, through all gateways, read back right."""
+    """Writes inside a strip, across strips, stripes and objects, through all gateways, read back right."""
     cluster.dog("vdi", "create", "partial", "12M")
     dice = random.Random(6)
     content = bytearray(12 * MiB)
@@ -118,11 +118,11 @@ def test_partial_writes(cluster):
     assert read_all(cluster, "partial", node=3) == content
 
 
-# ---- EC-7: check
+# ---- check
 
 
 def test_check_rebuilds(cluster):
-    """EC-7: a strip that was deleted is rebuilt by ``vdi check``, which says which."""
+    """A strip that was deleted is rebuilt by ``vdi check``, which says which."""
     cluster.dog("vdi", "create", "lost", "4M")
     write(cluster, "lost", 0, pattern(3, 4 * MiB))
     oid = data_oid(vid_of_name(cluster, "lost"), 0)
@@ -138,7 +138,7 @@ def test_check_rebuilds(cluster):
 
 
 def test_check_reports(cluster):
-    """EC-7: a byte that flips behind a sheep is put right by its checksum; more than P missing strips are a failure.
+    """A byte that flips behind a sheep is put right by its checksum; more than P missing strips are a failure.
 
     One that was changed while no sheep ran is reported as inconsistent: ``test_dog_check.py``.
     """
@@ -165,11 +165,11 @@ def test_check_reports(cluster):
     cluster.dog("vdi", "delete", "rotten")
 
 
-# ---- EC-8: everything else that volumes do
+# ---- everything else that volumes do
 
 
 def test_snapshots_and_clones(cluster):
-    """EC-8: snapshots, clones, rollback, backup and restore of an erasure-coded vdi keep every byte."""
+    """Snapshots, clones, rollback, backup and restore of an erasure-coded vdi keep every byte."""
     cluster.dog("vdi", "create", "family", "12M")
     for number in range(3):
         write(cluster, "family", 1000, pattern(10 + number, 5 * MiB), node=number)
@@ -194,7 +194,7 @@ def test_snapshots_and_clones(cluster):
 
 
 def test_cluster_snapshot(fresh_cluster, tmp_path):
-    """EC-8, EC-9: a cluster snapshot brings back erasure-coded snapshots, with the default of the cluster."""
+    """A cluster snapshot brings back erasure-coded snapshots, with the default of the cluster."""
     cluster = fresh_cluster(3, store="plain", redundancy="2:1")
     cluster.format()
     cluster.dog("vdi", "create", "alpha", "8M")
@@ -247,11 +247,11 @@ def test_nbd(cluster):
         assert b"failed" not in done.stdout + done.stderr
 
 
-# ---- EC-2 to EC-5: nodes that go and come
+# ---- nodes that go and come
 
 
 def test_losing_nodes(fresh_cluster):
-    """EC-2, EC-3, EC-6: 2:1 on four nodes. Reads and partial writes are right while nodes die one by one and return."""
+    """2:1 on four nodes. Reads and partial writes are right while nodes die one by one and return."""
     cluster = fresh_cluster(4, store="plain", redundancy="2:1")
     cluster.format()
     cluster.dog("vdi", "create", "alpha", "32M")
@@ -295,7 +295,7 @@ def live_strips(cluster: SheepCluster, vid: int) -> set[int]:
 
 
 def test_below_data_nodes(fresh_cluster):
-    """EC-4: 2:1 on three nodes, two die: the cluster runs, reads fail cleanly; both return: the data is equal."""
+    """2:1 on three nodes, two die: the cluster runs, reads fail cleanly; both return: the data is equal."""
     cluster = most_may_die(fresh_cluster)(3, store="plain", redundancy="2:1")
     cluster.format()
     cluster.dog("vdi", "create", "alpha", "32M")
@@ -318,7 +318,7 @@ def test_below_data_nodes(fresh_cluster):
 
 
 def test_shutdown_and_restart(fresh_cluster):
-    """EC-5: three of 14 die with recovery between, the cluster is shut down, all start again: the data is equal."""
+    """Three of 14 die with recovery between, the cluster is shut down, all start again: the data is equal."""
     cluster = fresh_cluster(14, store="plain", redundancy="8:4", start_s=90)
     cluster.format()
     cluster.dog("vdi", "create", "alpha", "16M")
@@ -340,13 +340,13 @@ def test_shutdown_and_restart(fresh_cluster):
     cluster.dog("vdi", "create", "beta", "4M")
     write(cluster, "beta", 0, pattern(51, 1000))
     beta = vid_of_name(cluster, "beta")
-    assert strips(cluster, beta) == {data_oid(beta, 0): list(range(12))}, "EC-9: the default survives a restart"
+    assert strips(cluster, beta) == {data_oid(beta, 0): list(range(12))}, "the default survives a restart"
 
 
 def test_strict(fresh_cluster):
-    """EC-10: strict mode with erasure coding: too few zones halt writes, reads go on, a returning node lifts it.
+    """Strict mode with erasure coding: too few zones halt writes, reads go on, a returning node lifts it.
 
-    EC-7: too few zones abort a check. Without strict mode writes go on with fewer strips (STR-2).
+    Too few zones abort a check. Without strict mode writes go on with fewer strips.
     """
     cluster = fresh_cluster(4, store="plain", redundancy="2:2")
     cluster.format("-t")

@@ -1,5 +1,5 @@
 """Sheep die by ``kill -9`` and come back while clients write: no client error, nothing acknowledged is lost, every copy
-is where it belongs (behaviours MEM-1, MEM-13, MEM-15, MEM-24, REC-1, REC-8, GW-1, INV-1 to INV-6)."""
+is where it belongs."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class Writer:
 
 
 def check_everything(cluster: SheepCluster, contents: dict[str, bytes]) -> None:
-    """INV-1, INV-2, INV-4: every node reads the same, every copy or strip is where the ring says and nowhere else, and
+    """Every node reads the same, every copy or strip is where the ring says and nowhere else, and
     dog finds nothing to repair."""
     for name, content in contents.items():
         for sheep in cluster.live:
@@ -122,7 +122,7 @@ def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
 
 
 def test_written_here_read_everywhere(cluster: SheepCluster) -> None:
-    """INV-1: what one gateway acknowledged every other one returns at once, new objects and overwritten ones."""
+    """What one gateway acknowledged every other one returns at once, new objects and overwritten ones."""
     cluster.dog("vdi", "create", "every", "6M")
     content = bytearray(6 * MiB)
     for number in range(12):
@@ -138,7 +138,7 @@ def test_written_here_read_everywhere(cluster: SheepCluster) -> None:
 @pytest.mark.covering
 @pytest.mark.parametrize("victim", [0, 1, 2])
 def test_kill_while_writing(cluster: SheepCluster, victim: int) -> None:
-    """MEM-1, MEM-24, REC-1: each sheep in turn, the first one too, is killed while one client writes through it and one
+    """Each sheep in turn, the first one too, is killed while one client writes through it and one
     through another; both go on, the epoch rises by one for the death and one for the return, nothing is lost."""
     epoch = cluster.epoch((victim + 1) % 3)
     names = {f"through{victim}": victim, f"beside{victim}": (victim + 1) % 3}
@@ -167,7 +167,7 @@ def test_kill_while_writing(cluster: SheepCluster, victim: int) -> None:
 
 
 def test_orderly_stop_while_writing(cluster: SheepCluster) -> None:
-    """MEM-24: the same with SIGTERM, down to as few sheep as serve; each ends with 0."""
+    """The same with SIGTERM, down to as few sheep as serve; each ends with 0."""
     leaving = (2, 1)[: 3 - cluster.fewest]
     cluster.dog("vdi", "create", "stop", "4M")
     writer = Writer(cluster, "stop", 4 * MiB, node=1)
@@ -186,7 +186,7 @@ def test_orderly_stop_while_writing(cluster: SheepCluster) -> None:
 
 
 def test_old_copies_do_not_win(cluster: SheepCluster) -> None:
-    """REC-8, REC-9: a node that was away while everything was overwritten brings nothing old back."""
+    """A node that was away while everything was overwritten brings nothing old back."""
     cluster.dog("vdi", "create", "old", "6M")
     write(cluster, "old", 0, pattern(1, 6 * MiB))
     for victim in (0, 1, 2):
@@ -203,7 +203,7 @@ def test_old_copies_do_not_win(cluster: SheepCluster) -> None:
 
 @pytest.mark.covering
 def test_everybody_crashes(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """MEM-15, MEM-13: all sheep are killed at once and come back one after the other: until the last is back the
+    """All sheep are killed at once and come back one after the other: until the last is back the
     cluster waits, then it runs in the epoch it had, with all that was acknowledged."""
     cluster = fresh_cluster(3, copies=2)
     cluster.format("-z", "20")
@@ -236,7 +236,7 @@ def _status(cluster: SheepCluster, node: int) -> bytes:
 
 
 def test_strips_survive_a_death(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """REC-21: an erasure-coded volume (2:1 on four nodes) is written through the death and the return of a node and
+    """An erasure-coded volume (2:1 on four nodes) is written through the death and the return of a node and
     has all its strips afterwards."""
     cluster = fresh_cluster(4, redundancy="2:1")
     cluster.format("-z", "20")
@@ -269,7 +269,7 @@ def _strips(cluster: SheepCluster, oid: int) -> list[int]:
 
 
 def test_gateways_hold_nothing(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """GW-1: a gateway shows no virtual nodes, serves clients like any other, and never has an object."""
+    """A gateway shows no virtual nodes, serves clients like any other, and never has an object."""
     cluster = fresh_cluster(3, gateways=1, copies=2)
     cluster.format("-z", "20")
     cluster.dog("vdi", "create", "gate", "4M", node=2)

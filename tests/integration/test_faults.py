@@ -1,5 +1,5 @@
 """Every fault of the table, on real sheep under load: what was acknowledged is there, all copies are identical without
-anybody having looked at them, and the invariants hold (INV-1 to INV-6).
+anybody having looked at them, and the invariants hold.
 
 Driver, store and redundancy are those of the environment (SHEEPDOG_TEST_CLUSTER, _STORE, _REDUNDANCY); without it
 Raft, the plain store and three copies. ``SHEEPDOG_FAULTS_SEED`` chooses other writes.
@@ -99,7 +99,7 @@ def cluster(start_cluster: Start, tmp_path_factory: pytest.TempPathFactory) -> S
 @pytest.mark.matrix
 @pytest.mark.parametrize("fault", PROCESSES, ids=lambda fault: fault.name)
 def test_processes(cluster: SheepCluster, fault: Fault) -> None:
-    """Processes and disks come, go and hang (MEM-15, MEM-24, REC-1, REC-19, REC-22, MD-9, MD-10)."""
+    """Processes and disks come, go and hang."""
     tell(cluster, fault)
 
 
@@ -134,14 +134,14 @@ def wired_wholly(
 @pytest.mark.parametrize("fault", WIRES, ids=lambda fault: fault.name)
 def test_wires(wired_locally: SheepCluster, fault: Fault) -> None:
     """The data network is cut while everybody is a member: whatever needs the lost ones waits, and nothing is
-    acknowledged without them (REC-19)."""
+    acknowledged without them."""
     tell(wired_locally, fault)
 
 
 @pytest.mark.parametrize("fault", QUORUM, ids=lambda fault: fault.name)
 def test_quorum(wired_wholly: SheepCluster, fault: Fault) -> None:
     """Machines vanish from the network while their processes live on: the majority makes the missing copies and goes
-    on, the minority serves nothing and comes back (MEM-22, REC-19)."""
+    on, the minority serves nothing and comes back."""
     tell(wired_wholly, fault, answer_s=8.0)
 
 
@@ -171,6 +171,6 @@ def on_small_disk(
 @pytest.mark.matrix
 @pytest.mark.parametrize("fault", DISKS, ids=lambda fault: fault.name)
 def test_disks(on_small_disk: tuple[SheepCluster, loop_disk.LoopDisk, loop_disk.LoopDisk], fault: Fault) -> None:
-    """Disks are full, fail or turn read-only (MD-3, MD-4, MD-7, MD-13, MD-15)."""
+    """Disks are full, fail or turn read-only."""
     cluster, disk, second = on_small_disk
     tell(cluster, fault, guests=2, scene=partial(DiskScene, disk=disk, second=second))

@@ -1,4 +1,4 @@
-"""Data objects live exactly as long as somebody can read them (behaviours GC-1 to GC-5 and GC-9)."""
+"""Data objects live exactly as long as somebody can read them."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ ORDERS = {
 
 @pytest.mark.parametrize("order", ORDERS)
 def test_a_chain_of_snapshots_leaves_nothing(cluster: SheepCluster, order: str) -> None:
-    """GC-1, GC-2, VDI-10: whatever the order of deletion, after each step exactly the objects that nobody can see any
+    """Whatever the order of deletion, after each step exactly the objects that nobody can see any
     more are gone, and after the last one no data and no ledger is left."""
     states = chain(cluster, "chain", 5, 4)
     assert kinds(cluster)["data"] == 5 + 4, "one object more in each round"
@@ -94,7 +94,7 @@ def test_a_chain_of_snapshots_leaves_nothing(cluster: SheepCluster, order: str) 
 
 
 def test_ledgers_appear_for_shared_objects_only(cluster: SheepCluster) -> None:
-    """GC-1: a ledger is stored once one of several references was dropped, and goes with its object."""
+    """A ledger is stored once one of several references was dropped, and goes with its object."""
     chain(cluster, "chain", 3, 1)
     vid = vid_of_name(cluster, "chain", tag="s0")
     wait_until(lambda: len(stored(cluster, is_ledger)) == 1, "the ledger of the overwritten object")
@@ -107,7 +107,7 @@ def test_ledgers_appear_for_shared_objects_only(cluster: SheepCluster) -> None:
 
 
 def test_a_partial_vdi(cluster: SheepCluster) -> None:
-    """GC-3: only object k is written in round k; what later snapshots share survives the deletion of earlier ones."""
+    """Only object k is written in round k; what later snapshots share survives the deletion of earlier ones."""
     cluster.dog("vdi", "create", "partial", "4M")
     content = bytearray(4 * MiB)
     states = {}
@@ -128,7 +128,7 @@ def test_a_partial_vdi(cluster: SheepCluster) -> None:
 
 @pytest.mark.covering
 def test_clones(cluster: SheepCluster) -> None:
-    """GC-4: a snapshot with two clones, each overwriting the same two of four objects; source, snapshot and clones are
+    """A snapshot with two clones, each overwriting the same two of four objects; source, snapshot and clones are
     deleted one after the other, the others stay readable, nothing is left."""
     cluster.dog("vdi", "create", "-P", "source", "4M")
     base = pattern(1, 4 * MiB)
@@ -208,7 +208,7 @@ def test_deletion_by_one_request(cluster: SheepCluster) -> None:
 
 
 def test_rollback_and_unshared_clones(cluster: SheepCluster) -> None:
-    """GC-5: what only the discarded state of a rollback had goes; a clone without sharing has objects of its own, which
+    """What only the discarded state of a rollback had goes; a clone without sharing has objects of its own, which
     go with it, and holds none of its source's."""
     cluster.dog("vdi", "create", "-c", "2", "v", "3M")
     write(cluster, "v", 0, pattern(1, 2 * MiB))
@@ -235,7 +235,7 @@ def test_rollback_and_unshared_clones(cluster: SheepCluster) -> None:
 
 
 def test_discard_of_a_shared_object(cluster: SheepCluster) -> None:
-    """GC-9: a client that discards an object which a snapshot has too gives up only its own reference."""
+    """A client that discards an object which a snapshot has too gives up only its own reference."""
     cluster.dog("vdi", "create", "shared", "2M")
     data = pattern(3, 2 * MiB)
     write(cluster, "shared", 0, data)
@@ -253,7 +253,7 @@ def test_discard_of_a_shared_object(cluster: SheepCluster) -> None:
 
 
 def test_restart_in_the_middle_of_a_deletion(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """GC-6: when every sheep is killed while a volume is deleted in batches, dog fails, and the deletion is completed
+    """When every sheep is killed while a volume is deleted in batches, dog fails, and the deletion is completed
     after the restart; there is nothing to delete again."""
     cluster = fresh_cluster(3, store="plain", redundancy=str(COPIES))
     cluster.format("-z", "20")

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.processes]
 
 
 def test_a_dead_second_network_is_done_without(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """REC-20: the traffic among sheep takes the second network; when every packet of one sheep's is lost in the middle
+    """The traffic among sheep takes the second network; when every packet of one sheep's is lost in the middle
     of writes, they go on over the main address, the log says so, nobody leaves, and all copies are equal."""
     if (lacking := network.why_not()) is not None:
         missing_service(lacking)

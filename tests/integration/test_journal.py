@@ -1,4 +1,4 @@
-"""The write journal with real processes (JRN-1 to JRN-5), and journals that the original left."""
+"""The write journal with real processes, and journals that the original left."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def vid(cluster: SheepCluster, name: str) -> int:
 
 
 def test_lost_files(one):
-    """JRN-1: two objects and an inode whose files are gone after a kill come back from the journal, content right."""
+    """Two objects and an inode whose files are gone after a kill come back from the journal, content right."""
     one.dog("vdi", "create", "alpha", "16M")
     write(one, "alpha", 0, pattern(1, 4 * MiB))
     write(one, "alpha", 5 * MiB, pattern(2, 100_000))
@@ -78,7 +78,7 @@ def test_lost_files(one):
 
 
 def test_clean_stop_and_skip(one):
-    """JRN-2: a clean stop leaves no journal; with ``skip`` what a kill left is not replayed."""
+    """A clean stop leaves no journal; with ``skip`` what a kill left is not replayed."""
     one.dog("vdi", "create", "alpha", "16M")
     write(one, "alpha", 0, pattern(1, 100_000))
     assert len(journal_files(one.sheep[0].directory)) == 2
@@ -146,7 +146,7 @@ def test_another_program_after_a_crash(one):
 
 
 def test_switches(one):
-    """JRN-3: more than the journal holds, both halves in turn; a kill right after loses nothing acknowledged."""
+    """More than the journal holds, both halves in turn; a kill right after loses nothing acknowledged."""
     one.dog("vdi", "create", "alpha", "64M")
     with one.connect(timeout_s=60.0) as connection:
         opened = Volume.open(connection.request, b"alpha")
@@ -170,7 +170,7 @@ def test_switches(one):
 
 
 def test_directory(fresh_cluster, tmp_path):
-    """JRN-4: the journal lies in ``dir=``; a missing directory, and a size below the minimum, fail the start."""
+    """The journal lies in ``dir=``; a missing directory, and a size below the minimum, fail the start."""
     elsewhere = tmp_path / "elsewhere"
     elsewhere.mkdir()
     cluster = fresh_cluster(1, options=("-j", f"size=64M,dir={elsewhere}"))
@@ -197,7 +197,7 @@ def test_directory(fresh_cluster, tmp_path):
 
 
 def test_full_device(tmp_path, small_device):
-    """JRN-4: a device without room for the journal fails the start in one line, before the store has anything, and what
+    """A device without room for the journal fails the start in one line, before the store has anything, and what
     was reserved on it is given back; a second sheep on the directory of a running one is refused as well."""
 
     def start(name: str, options: str) -> subprocess.Popen[bytes]:
@@ -234,7 +234,7 @@ def test_full_device(tmp_path, small_device):
 
 
 def test_torn_record(one):
-    """JRN-5: the last record, torn by the crash, is ignored; those before it are replayed."""
+    """The last record, torn by the crash, is ignored; those before it are replayed."""
     one.dog("vdi", "create", "alpha", "16M")
     write(one, "alpha", 0, pattern(1, 65536))
     write(one, "alpha", 0, pattern(2, 4096))

@@ -1,4 +1,4 @@
-"""Members and epochs (behaviours MEM-1 to MEM-19): what the cluster is after nodes died, came back, and came new."""
+"""Members and epochs: what the cluster is after nodes died, came back, and came new."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ def shutdown(cluster: SheepCluster) -> None:
 
 
 def test_deaths_in_every_order(fresh_cluster: Start) -> None:
-    """The oldest dies first, then the others; until the last survivor is back nothing is served; then all is as it was
-    (MEM-1, MEM-2, MEM-3, MEM-19)."""
+    """The oldest dies first, then the others; until the last survivor is back nothing is served; then all is as it
+    was."""
     cluster = most_may_die(fresh_cluster)(3, copies=2)
     cluster.format()
     contents = {"a": fill(cluster, "a", 1, size=8 * MiB)}
@@ -80,7 +80,7 @@ def test_deaths_in_every_order(fresh_cluster: Start) -> None:
 
 
 def test_rolling_replacement(fresh_cluster: Start) -> None:
-    """Five times the oldest goes and a fresh one comes; then all seven start and know every epoch (MEM-4, MEM-5)."""
+    """Five times the oldest goes and a fresh one comes; then all seven start and know every epoch."""
     cluster = most_may_die(fresh_cluster)(7, setup="classic", redundancy="2")  # two at a time: too few for strips
     for index in range(2, 7):
         cluster.stop(index)
@@ -107,7 +107,7 @@ def test_rolling_replacement(fresh_cluster: Start) -> None:
 
 
 def test_simultaneous_joins(fresh_cluster: Start) -> None:
-    """Several that join at once are all members soon, with at most one epoch each, and agree (MEM-6, MEM-7, MEM-8)."""
+    """Several that join at once are all members soon, with at most one epoch each, and agree."""
     cluster = most_may_die(fresh_cluster)(6, setup="classic", gateways=2, redundancy="1")
     for index in range(1, 6):
         cluster.kill(index)
@@ -124,8 +124,7 @@ def test_simultaneous_joins(fresh_cluster: Start) -> None:
 
 
 def test_foreign_stores(start_cluster: Start, tmp_path) -> None:
-    """A store of another cluster is refused by a running and by a waiting cluster, however new its epochs are
-    (MEM-9, MEM-10, MEM-11)."""
+    """A store of another cluster is refused by a running and by a waiting cluster, however new its epochs are."""
     start_cluster = partial(most_may_die(start_cluster), setup="classic")
     foreign = start_cluster(2, redundancy="1")
     foreign.format()
@@ -163,7 +162,7 @@ def test_foreign_stores(start_cluster: Start, tmp_path) -> None:
 
 
 def test_unformatted_nodes_first(fresh_cluster: Start) -> None:
-    """Nodes that were never formatted and start first take the configuration of those that were (MEM-12)."""
+    """Nodes that were never formatted and start first take the configuration of those that were."""
     cluster = most_may_die(fresh_cluster)(4, setup="classic", redundancy="2")
     for index in (2, 3):
         cluster.stop(index)
@@ -188,7 +187,7 @@ def test_unformatted_nodes_first(fresh_cluster: Start) -> None:
 
 def test_restart_needs_everybody_or_force(fresh_cluster: Start) -> None:
     """After a shutdown all members are waited for; forced, the cluster runs with those present, and who returns later
-    joins as any other (MEM-13, MEM-14)."""
+    joins as any other."""
     cluster = fresh_cluster(3, copies=2)
     cluster.format()
     epoch = cluster.epoch(0)
@@ -222,7 +221,7 @@ def test_restart_needs_everybody_or_force(fresh_cluster: Start) -> None:
 
 
 def test_crashes_of_all(fresh_cluster: Start) -> None:
-    """Three times everybody is killed at once and started at once: same epochs everywhere, same bytes (MEM-15)."""
+    """Three times everybody is killed at once and started at once: same epochs everywhere, same bytes."""
     cluster = fresh_cluster(4, copies=3)
     cluster.format()
     contents = {name: fill(cluster, name, seed, size=8 * MiB) for seed, name in enumerate("ab")}
@@ -240,7 +239,7 @@ def test_crashes_of_all(fresh_cluster: Start) -> None:
 
 
 def test_two_die_one_returns_another_dies(fresh_cluster: Start) -> None:
-    """Deaths and returns that overlap end in one membership that the survivors agree on (MEM-16, MEM-17)."""
+    """Deaths and returns that overlap end in one membership that the survivors agree on."""
     cluster = most_may_die(fresh_cluster)(3, redundancy="4")
     cluster.dog("cluster", "format", "-b", cluster.store, "-c", "4", input=b"yes\n")
     cluster.grow()
@@ -262,7 +261,7 @@ def test_two_die_one_returns_another_dies(fresh_cluster: Start) -> None:
 
 
 def test_random_history(fresh_cluster: Start) -> None:
-    """Whatever order nodes go and come in, the last survivor's data is what all have in the end (MEM-2, MEM-16)."""
+    """Whatever order nodes go and come in, the last survivor's data is what all have in the end."""
     chance = random.Random(20)
     cluster = fresh_cluster(5, copies=2)  # Raft keeps its quorum with two of five down
     cluster.format()
@@ -285,7 +284,7 @@ def test_random_history(fresh_cluster: Start) -> None:
 
 
 def test_format_race(fresh_cluster: Start) -> None:
-    """A format that is tried again and again while six sheep start takes all of them in (MEM-8)."""
+    """A format that is tried again and again while six sheep start takes all of them in."""
     cluster = most_may_die(fresh_cluster)(6, setup="classic")
     for index in range(6):
         cluster.kill(index)
@@ -309,8 +308,7 @@ def test_format_race(fresh_cluster: Start) -> None:
 
 
 def test_identity_is_the_address(fresh_cluster: Start) -> None:
-    """Stores that are started under another address wait for the nodes of the log; under their own they serve again
-    (MEM-18)."""
+    """Stores that are started under another address wait for the nodes of the log; under their own they serve again."""
     own = ("-b", "0.0.0.0", "-y", "127.0.0.2")
     cluster = most_may_die(fresh_cluster)(3, setup="classic", options=own)
     cluster.dog("cluster", "format", "-c", "2")

@@ -126,7 +126,7 @@ def target(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
 
 
 def test_recorded_cluster_snapshots(target: SheepCluster, tmp_path: Path) -> None:
-    """CS-1: every state that the original saved loads, by tag and by index, and gives what the original made of it. The
+    """Every state that the original saved loads, by tag and by index, and gives what the original made of it. The
     directory is continued by us, and the original's entries in it stay byte for byte."""
     unpack_archive(vectors_path() / "snapshots" / "cluster-snapshot.tar.gz", tmp_path)
     path = tmp_path / "cs"
@@ -146,7 +146,7 @@ def test_recorded_cluster_snapshots(target: SheepCluster, tmp_path: Path) -> Non
 
 
 def test_recorded_backups(target: SheepCluster) -> None:
-    """SNAP-8: every stream of the original, restored onto a volume of the base content, gives the recorded content as a
+    """Every stream of the original, restored onto a volume of the base content, gives the recorded content as a
     new snapshot without tag; and our backup of these two snapshots is the same stream, byte for byte."""
     target.format("-f")
     for one in load_json("backup/backup.json"):
@@ -296,7 +296,7 @@ def btree_entries(raw: bytes) -> tuple[int, list[tuple[int, int]]]:
 
 
 def test_full_index_nodes_split(fresh_cluster: Callable[..., SheepCluster], tmp_path: Path) -> None:
-    """HV-3: an object written into a hypervolume whose root is full, or whose leaf is full, splits it into halves. All
+    """An object written into a hypervolume whose root is full, or whose leaf is full, splits it into halves. All
     objects are found through the new nodes, and an inner entry names the last index of its leaf, not one beyond."""
     full = 524_287
     cluster = SheepCluster(1, setup="classic", driver="local", base=tmp_path, store="plain", redundancy="1")

@@ -1,4 +1,4 @@
-"""Recovery with real processes (behaviours REC-1 to REC-23). What needs timing or damage is tested in process."""
+"""Recovery with real processes. What needs timing or damage is tested in process."""
 
 from __future__ import annotations
 
@@ -63,8 +63,7 @@ def all_back(request: pytest.FixtureRequest) -> None:
 
 @pytest.mark.covering
 def test_leave_write_return(cluster: SheepCluster) -> None:
-    """A node that missed writes has them after its return; a snapshot's objects and ledgers move as well (REC-1, REC-7,
-    REC-14, REC-21)."""
+    """A node that missed writes has them after its return; a snapshot's objects and ledgers move as well."""
     before = fill(cluster, "rec1", 1, size=16 * MiB)
     cluster.dog("vdi", "snapshot", "-s", "s1", "rec1")
     cluster.stop(2)
@@ -81,8 +80,7 @@ def test_leave_write_return(cluster: SheepCluster) -> None:
 
 
 def test_reads_and_writes_while_nodes_come_and_go(cluster: SheepCluster) -> None:
-    """A client never sees an error while nodes die and return, and every byte it wrote is there (REC-2, REC-3, REC-5,
-    REC-22)."""
+    """A client never sees an error while nodes die and return, and every byte it wrote is there."""
     size = 8 * MiB
     content = bytearray(fill(cluster, "rec3", 3, size=size))
     created = []
@@ -120,7 +118,7 @@ def test_reads_and_writes_while_nodes_come_and_go(cluster: SheepCluster) -> None
 
 def test_on_demand_only(cluster: SheepCluster) -> None:
     """With recovery switched off exactly what clients touch is brought up to its copies, also over a restart of all;
-    switched on, the rest follows (REC-6)."""
+    switched on, the rest follows."""
     fill(cluster, "rec6", 6, size=32 * MiB)
     cluster.dog("cluster", "recover", "disable")
     assert "disabled" in status(cluster, 1)
@@ -143,7 +141,7 @@ def test_on_demand_only(cluster: SheepCluster) -> None:
 
 def test_total_turnover(expendable: SheepCluster) -> None:
     """Data moves to nodes that take over one by one; when the first ones come back with their old copies, the new
-    content stays (REC-8, REC-9)."""
+    content stays."""
     cluster = expendable
     fill(cluster, "rec8", 8, size=12 * MiB, node=2)
     for gone in (0, 1):
@@ -169,7 +167,7 @@ def test_total_turnover(expendable: SheepCluster) -> None:
 
 def test_collapse(expendable: SheepCluster) -> None:
     """Half of the nodes die at once and the others one after the other, faster than recovery; with all back nothing is
-    lost, though it may have been in a stale directory of an older epoch (REC-10, REC-11, REC-13, REC-15)."""
+    lost, though it may have been in a stale directory of an older epoch."""
     cluster = expendable
     contents = {"col": fill(cluster, "col", 10, size=12 * MiB)}
     cluster.dog("vdi", "create", "-c", "1", "single", "16M")
@@ -193,7 +191,7 @@ def test_collapse(expendable: SheepCluster) -> None:
 
 
 def test_deleted_while_a_node_was_away(cluster: SheepCluster) -> None:
-    """A vdi that was deleted stays deleted when a node returns with its objects, and nobody gets them back (REC-16)."""
+    """A vdi that was deleted stays deleted when a node returns with its objects, and nobody gets them back."""
     fill(cluster, "rec16", 16, size=12 * MiB)
     with cluster.connect(0) as connection:
         vid = max(admin.used_vids(connection.request), key=lambda vid: vid == _vid(cluster, "rec16"))
@@ -218,8 +216,7 @@ def _vid(cluster: SheepCluster, name: str) -> int:
 
 
 def test_throttle(cluster: SheepCluster) -> None:
-    """The throttle is taken in its range and refused outside of it; it slows recovery down until it is lifted (REC-17,
-    REC-18)."""
+    """The throttle is taken in its range and refused outside of it; it slows recovery down until it is lifted."""
     for good in (("0", "0"), ("1", "1"), ("4294967295", "9223372036854775807")):
         cluster.dog("node", "recovery", "set-throttle", *good)
     for bad in (("0", "1"), ("1", "0"), ("4294967296", "1"), ("1", "9223372036854775808")):
@@ -288,8 +285,8 @@ def test_short_absence(fresh_cluster: Start) -> None:
 
 
 def test_strips_through_a_restart_of_a_node(fresh_cluster: Start) -> None:
-    """Erasure-coded data is right at once when a node dies, whole again when it returns, and its old strips do not win
-    (EC-2, EC-3, EC-6, REC-21)."""
+    """Erasure-coded data is right at once when a node dies, whole again when it returns, and its old strips do not
+    win."""
     cluster = fresh_cluster(4, redundancy="2:1")
     cluster.format()
     content = bytearray(fill(cluster, "ec", 30, size=12 * MiB))
@@ -307,7 +304,7 @@ def test_strips_through_a_restart_of_a_node(fresh_cluster: Start) -> None:
 
 def test_object_only_set_aside(fresh_cluster: Start) -> None:
     """An object that exists only in a stale directory, under whatever epoch and at whatever node, is found by recovery
-    after a crash (REC-12, REC-23)."""
+    after a crash."""
     cluster = fresh_cluster(2, redundancy="1")
     cluster.format()
     contents = {"a": fill(cluster, "a", 12, size=48 * MiB)}

@@ -1,4 +1,4 @@
-"""Bytes that change on disk behind a sheep: never served, found, repaired from good ones, or reported (MD-16)."""
+"""Bytes that change on disk behind a sheep: never served, found, repaired from good ones, or reported."""
 
 from __future__ import annotations
 
@@ -163,7 +163,7 @@ def test_all_copies_corrupt(cluster: SheepCluster) -> None:
 
 
 def test_check_repairs(cluster: SheepCluster) -> None:
-    """MD-16: ``vdi check`` repairs two corrupt copies from one good one, though they are the majority."""
+    """``vdi check`` repairs two corrupt copies from one good one, though they are the majority."""
     content, oids = disk(cluster, "checked", 5)
     files = list(files_of(cluster, oids[0]).values())
     before = [flip(path, 999) for path in files[:2]]
@@ -278,7 +278,7 @@ def cluster_start(cluster: SheepCluster) -> None:
 
 
 def test_strips(start_cluster: Callable[..., SheepCluster]) -> None:
-    """EC-7 with checksums: a flipped byte of a strip is read around, and the strip rebuilt; two of 2:1 are reported."""
+    """With checksums a flipped byte of a strip is read around, and the strip rebuilt; two of 2:1 are reported."""
     cluster = start_cluster(3, store="tree", redundancy="2:1")
     cluster.format("-z", "20")
     content, oids = disk(cluster, "strips", 9)

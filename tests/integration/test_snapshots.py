@@ -1,4 +1,4 @@
-"""Snapshots, clones, rollback, backup (behaviours SNAP-1 to SNAP-8)."""
+"""Snapshots, clones, rollback, backup."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
 
 
 def test_each_snapshot_keeps_its_pattern(cluster: SheepCluster) -> None:
-    """SNAP-1: seven times a pattern and a snapshot; the working vdi reads the last pattern, snapshot k reads pattern k,
+    """Seven times a pattern and a snapshot; the working vdi reads the last pattern, snapshot k reads pattern k,
     by tag and by id, through every node."""
     cluster.dog("vdi", "create", "seven", "2M")
     for k in range(1, 8):
@@ -62,7 +62,7 @@ def test_each_snapshot_keeps_its_pattern(cluster: SheepCluster) -> None:
 
 @pytest.mark.covering
 def test_copy_on_write_is_per_object(cluster: SheepCluster) -> None:
-    """SNAP-2: after a snapshot the first write to an object copies that one; Used and Shared change accordingly."""
+    """After a snapshot the first write to an object copies that one; Used and Shared change accordingly."""
     cluster.dog("vdi", "create", "-P", "cow", "4M")
     write(cluster, "cow", 0, pattern(1, 4 * MiB))
 
@@ -84,7 +84,7 @@ def test_copy_on_write_is_per_object(cluster: SheepCluster) -> None:
 
 
 def test_tags(cluster: SheepCluster) -> None:
-    """SNAP-3: a used tag is refused, the empty one is not, a number is refused, a tag may begin with a digit."""
+    """A used tag is refused, the empty one is not, a number is refused, a tag may begin with a digit."""
     cluster.dog("vdi", "create", "tags", "2M")
     cluster.dog("vdi", "snapshot", "-s", "once", "tags")
     refused = cluster.dog("vdi", "snapshot", "-s", "once", "tags", check=False)
@@ -120,7 +120,7 @@ def test_two_clients_of_one_sheep_keep_their_tags(cluster: SheepCluster, own: bo
 
 
 def test_live_snapshots_under_scattered_writes(cluster: SheepCluster) -> None:
-    """SNAP-4: a client with its vdi open writes four pieces per round; a snapshot taken after each round by another
+    """A client with its vdi open writes four pieces per round; a snapshot taken after each round by another
     process holds exactly the rounds before it, and the client goes on without reopening."""
     cluster.dog("vdi", "create", "live", "4M")
     content = bytearray(4 * MiB)
@@ -144,7 +144,7 @@ def test_live_snapshots_under_scattered_writes(cluster: SheepCluster) -> None:
 
 
 def test_live_snapshots_under_a_full_queue(cluster: SheepCluster) -> None:
-    """SNAP-4: the same while eight writers keep whole-object writes in flight: no error, no hang, and each snapshot
+    """The same while eight writers keep whole-object writes in flight: no error, no hang, and each snapshot
     holds for every object some version that was written before the snapshot was taken, not one from after it."""
     objects = 8
     cluster.dog("vdi", "create", "-P", "queue", f"{objects}M")
@@ -194,7 +194,7 @@ def test_live_snapshots_under_a_full_queue(cluster: SheepCluster) -> None:
 
 
 def test_clones(cluster: SheepCluster) -> None:
-    """SNAP-5: a clone has its own name, the flag c and shares data; writes to either side do not show on the other; one
+    """A clone has its own name, the flag c and shares data; writes to either side do not show on the other; one
     with -n has no parent; one with -P owns everything; clones of a clone's snapshot work; the end of the source harms
     none of them."""
     base = pattern(1, 3 * MiB)
@@ -233,7 +233,7 @@ def test_clones(cluster: SheepCluster) -> None:
 
 
 def test_rollback(cluster: SheepCluster) -> None:
-    """SNAP-6: write A, snapshot s1, write B, rollback s1 reads A; the tree branches; further snapshots and rollbacks
+    """Write A, snapshot s1, write B, rollback s1 reads A; the tree branches; further snapshots and rollbacks
     between them in any order give the right content, ids continue; what is refused or declined changes nothing."""
     cluster.dog("vdi", "create", "back", "2M")
     write(cluster, "back", 0, pattern(1, MiB + 5))
@@ -270,7 +270,7 @@ def test_rollback(cluster: SheepCluster) -> None:
 
 
 def test_tree(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """SNAP-7: two names, one with a branch, are drawn as described; a snapshot whose parent is gone becomes a root."""
+    """Two names, one with a branch, are drawn as described; a snapshot whose parent is gone becomes a root."""
     cluster = fresh_cluster(1)
     cluster.format()
     cluster.dog("vdi", "create", "plain", "4M")
@@ -292,7 +292,7 @@ def test_tree(fresh_cluster: Callable[..., SheepCluster]) -> None:
 
 
 def test_differential_backup(cluster: SheepCluster) -> None:
-    """SNAP-8: streams 1-2, 1-3 and 2-3; restoring 1-2 onto 1 gives snapshot 2, 2-3 onto that or onto 2 gives 3, 1-3
+    """Streams 1-2, 1-3 and 2-3; restoring 1-2 onto 1 gives snapshot 2, 2-3 onto that or onto 2 gives 3, 1-3
     onto 1 gives 3; each restore adds an untagged snapshot; streams are as large as the changes."""
     cluster.dog("vdi", "create", "saved", "8M")
     contents = {}
@@ -339,7 +339,7 @@ def test_differential_backup(cluster: SheepCluster) -> None:
 
 
 def test_snapshot_of_nothing_new(cluster: SheepCluster) -> None:
-    """SNAP-9: ``snapshot -R`` does nothing while the working vdi owns nothing, and works after one write."""
+    """``snapshot -R`` does nothing while the working vdi owns nothing, and works after one write."""
     cluster.dog("vdi", "create", "reduce", "2M")
     skipped = cluster.dog("vdi", "snapshot", "-R", "-v", "-s", "one", "reduce")
     assert skipped.stderr == b"VDI reduce doesn't have its own objects, skipping creation of snapshot\n"
@@ -350,14 +350,14 @@ def test_snapshot_of_nothing_new(cluster: SheepCluster) -> None:
 
 
 def test_snapshot_of_a_hyper_volume(cluster: SheepCluster) -> None:
-    """SNAP-11: refused with its message."""
+    """Refused with its message."""
     cluster.dog("vdi", "create", "-y", "hyper", "5T")
     refused = cluster.dog("vdi", "snapshot", "-s", "s", "hyper", check=False)
     assert (refused.returncode, refused.stderr) == (1, b"creating a snapshot of hypervolume is not supported\n")
 
 
 def test_snapshots_survive_a_restart(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """SNAP-12, VDI-7: after shutdown and restart all snapshots, copies and contents are there."""
+    """After shutdown and restart all snapshots, copies and contents are there."""
     cluster = fresh_cluster(3, copies=2)
     cluster.format()
     cluster.dog("vdi", "create", "-c", "3", "kept", "8M")

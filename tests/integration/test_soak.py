@@ -1,10 +1,10 @@
-"""Long runs (RUN-1, RUN-2, RUN-3), and a short slice of the first that every run of the suite has.
+"""Long runs, and a short slice of the first that every run of the suite has.
 
 ``./check --soak [MINUTES]`` runs all of them; the seed is printed and repeats the choice of actions::
 
     SHEEPDOG_SOAK_SEED=7 ./check --soak 5 -k random_actions
 
-RUN-4: driver, store and redundancy are those of SHEEPDOG_TEST_CLUSTER, _STORE and _REDUNDANCY; SHEEPDOG_SOAK_OPTIONS
+Driver, store and redundancy are those of SHEEPDOG_TEST_CLUSTER, _STORE and _REDUNDANCY; SHEEPDOG_SOAK_OPTIONS
 are further words of each sheep's command line, for example ``-j size=64M``.
 """
 
@@ -48,14 +48,14 @@ def started(start: Start, base: Path) -> SheepCluster:
 
 
 def test_slice(fresh_cluster: Start, tmp_path: Path) -> None:
-    """One round of random actions, always the same ones: nothing is lost, and the invariants hold (RUN-1)."""
+    """One round of random actions, always the same ones: nothing is lost, and the invariants hold."""
     Soak(started(fresh_cluster, tmp_path), SLICE_SEED, wounds_max=1 if STRIPS else 2).run(rounds=1)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(MINUTES * 60 + 600)
 def test_random_actions(fresh_cluster: Start, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """RUN-1, for as many minutes as asked."""
+    """Random actions, for as many minutes as asked."""
     soak = Soak(started(fresh_cluster, tmp_path), SEED, wounds_max=1 if STRIPS else 2)
     with capsys.disabled():
         print(f"\nSHEEPDOG_SOAK_SEED={SEED}, {MINUTES:g} minutes", flush=True)
@@ -74,7 +74,7 @@ def memory_bytes(sheep: Sheep) -> int:
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
 def test_fifty_nodes(fresh_cluster: Start, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Fifty nodes, of which ten at a time leave and join (RUN-2): one membership, one history, all data in place."""
+    """Fifty nodes, of which ten at a time leave and join: one membership, one history, all data in place."""
     import invariants
     from load import Load
     from recovery_scenes import all_agree
@@ -115,7 +115,7 @@ def test_fifty_nodes(fresh_cluster: Start, tmp_path: Path, capsys: pytest.Captur
     assert largest < SHEEP_BYTES_MAX
     with capsys.disabled():
         print(
-            f"RUN-2: {MANY_NODES} nodes together after {together:.0f} s, slowest burst {slowest:.0f} s, "
+            f"{MANY_NODES} nodes together after {together:.0f} s, slowest burst {slowest:.0f} s, "
             f"{largest >> 20} MiB at most, {load.writes} writes of guests",
             flush=True,
         )
@@ -124,7 +124,7 @@ def test_fifty_nodes(fresh_cluster: Start, tmp_path: Path, capsys: pytest.Captur
 @pytest.mark.soak
 @pytest.mark.timeout(1800)
 def test_ten_thousand_vdis(fresh_cluster: Start, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Ten thousand volumes are listed within 30 s, and no sheep or dog grows beyond bounds (RUN-3)."""
+    """Ten thousand volumes are listed within 30 s, and no sheep or dog grows beyond bounds."""
     cluster = fresh_cluster(3, base=tmp_path, driver=spec_of(DRIVER, tmp_path))
     cluster.format()
 

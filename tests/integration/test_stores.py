@@ -1,4 +1,4 @@
-"""The tree store, formats that change the store, and wrong store names (ST-1 to ST-4), with real processes."""
+"""The tree store, formats that change the store, and wrong store names, with real processes."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def files(sheep_directory: Path) -> list[Path]:
 
 
 def test_tree_does_what_plain_does(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """ST-1: the same scene on both stores leaves the same census; files of tree lie in its sub-directories, also after
+    """The same scene on both stores leaves the same census; files of tree lie in its sub-directories, also after
     a node died and returned and after a restart of all.
     """
     census = {}
@@ -100,7 +100,7 @@ def two(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
 
 
 def test_format_again(two: SheepCluster) -> None:
-    """ST-2: a format with the other store removes the old files, and back."""
+    """A format with the other store removes the old files, and back."""
     for store, other in (("plain", "tree"), ("tree", "plain"), ("plain", "tree")):
         two.dog("cluster", "format", "-f", "-b", store, "-c", "2")
         assert all(files(sheep.directory) == [] for sheep in two.sheep)
@@ -115,7 +115,7 @@ def test_format_again(two: SheepCluster) -> None:
 
 
 def test_options(two: SheepCluster) -> None:
-    """ST-3: long options equal the short ones; an unknown store is refused with the list, and changes nothing."""
+    """Long options equal the short ones; an unknown store is refused with the list, and changes nothing."""
     two.dog("cluster", "format", "-f", "--store", "tree", "--copies", "2")
     long = two.dog("cluster", "info", "-v").stdout.split(b"Cluster created")[0]
     two.dog("cluster", "format", "-f", "-b", "tree", "-c", "2")
@@ -132,7 +132,7 @@ def test_options(two: SheepCluster) -> None:
 
 
 def test_failing_operation_leaves_nothing(two: SheepCluster) -> None:
-    """ST-4: after a restart, a clone onto a name that exists fails and leaves the census as it was."""
+    """After a restart, a clone onto a name that exists fails and leaves the census as it was."""
     two.dog("cluster", "format", "-f", "-b", "tree", "-c", "2")
     two.dog("vdi", "create", "alpha", "8M")
     write(two, "alpha", 0, pattern(1, MiB))

@@ -1,4 +1,4 @@
-"""Which ways to number vnodes go together: when formatting, joining and starting again (behaviours VN-4 to VN-7)."""
+"""Which ways to number vnodes go together: when formatting, joining and starting again."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Weights of nodes (behaviours VN-1 to VN-9): automatic and fixed numbers of vnodes, and changes of both."""
+"""Weights of nodes: automatic and fixed numbers of vnodes, and changes of both."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ def by_size(cluster: SheepCluster) -> list[int]:
 
 def test_sizes(fresh_cluster: Start, tmp_path: Path) -> None:
     """File systems of 1:2:4 give vnodes in that ratio, also before the format, and another member of another size
-    changes everybody's in its epoch (VN-1, VN-2). A disk is plugged, and a node dies during the reweight and returns
-    later: all agree, the copies follow the new weights and nothing is lost (VN-3)."""
+    changes everybody's in its epoch. A disk is plugged, and a node dies during the reweight and returns
+    later: all agree, the copies follow the new weights and nothing is lost."""
     if (lacking := loop_disk.why_not()) is not None:
         missing_service(lacking)
     with ExitStack() as disks:
@@ -82,7 +82,7 @@ def test_sizes(fresh_cluster: Start, tmp_path: Path) -> None:
 
 def test_fixed(fresh_cluster: Start) -> None:
     """Fixed numbers stay as given, change on line with an epoch each, and objects follow gently; an automatic node and
-    an automatic format are refused (VN-4 to VN-9)."""
+    an automatic format are refused."""
     cluster = fresh_cluster(3, copies=2, options=("-V", "60"))
     cluster.grow()
     refused = cluster.dog("cluster", "format", "-c", "2", check=False)
@@ -119,7 +119,7 @@ def test_fixed(fresh_cluster: Start) -> None:
 
 def test_auto(fresh_cluster: Start) -> None:
     """Automatic numbers are there before format and equal in every listing; a reweight with nothing new is harmless;
-    fixed numbers are refused (VN-1, VN-2, VN-3, VN-6, VN-8)."""
+    fixed numbers are refused."""
     cluster = fresh_cluster(3, copies=2)
     cluster.grow()
     assert vnodes(cluster, 0) == vnodes(cluster, 2)

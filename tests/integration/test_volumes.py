@@ -1,4 +1,4 @@
-"""Volumes: life cycle, thinness, I/O of every shape, attributes, numbering (behaviours VDI-1 to VDI-18)."""
+"""Volumes: life cycle, thinness, I/O of every shape, attributes, numbering."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
 
 @pytest.mark.covering
 def test_life_of_a_volume(cluster: SheepCluster) -> None:
-    """VDI-1: create, list, grow, delete; the same name twice and shrinking are refused."""
+    """Create, list, grow, delete; the same name twice and shrinking are refused."""
     cluster.dog("vdi", "create", "life", "3M")
     [row] = rows(cluster, "life")
     assert row[:4] == ["=", "life", "0", str(3 * MiB)]
@@ -68,7 +68,7 @@ def test_life_of_a_volume(cluster: SheepCluster) -> None:
 
 @pytest.mark.parametrize("size", [0, 1, 4095, 4 * MiB, 1 << 40])
 def test_sizes(cluster: SheepCluster, size: int) -> None:
-    """VDI-1: nothing, a byte, no whole sector, whole objects, the limit of the shift: listed as asked for, and the
+    """Nothing, a byte, no whole sector, whole objects, the limit of the shift: listed as asked for, and the
     first and the last byte can be written."""
     name = f"size{size}"
     cluster.dog("vdi", "create", name, f"{size}B")
@@ -82,7 +82,7 @@ def test_sizes(cluster: SheepCluster, size: int) -> None:
 
 
 def test_sizes_above_the_limit(cluster: SheepCluster) -> None:
-    """VDI-1: one byte more than 2^20 objects needs another shift or a hyper volume; exit 64."""
+    """One byte more than 2^20 objects needs another shift or a hyper volume; exit 64."""
     refused = cluster.dog("vdi", "create", "-z", "22", "toobig", str((4 << 40) + 1), check=False)
     assert refused.returncode == 64
     assert refused.stderr.startswith(b"VDI size is larger than 4.0 TB bytes, please use '-y'")
@@ -94,7 +94,7 @@ def test_sizes_above_the_limit(cluster: SheepCluster) -> None:
 
 
 def test_names(cluster: SheepCluster) -> None:
-    """VDI-1: blanks, backslashes and letters beyond ASCII are kept, and escaped in raw listings."""
+    """Blanks, backslashes and letters beyond ASCII are kept, and escaped in raw listings."""
     for name, shown in (("a b", "a\\ b"), ("back\\slash", "back\\\\slash"), ("größe 漢", "größe\\ 漢")):
         cluster.dog("vdi", "create", name, "1M")
         write(cluster, name, 0, name.encode())
@@ -104,7 +104,7 @@ def test_names(cluster: SheepCluster) -> None:
 
 @pytest.mark.covering
 def test_thin_and_preallocated(cluster: SheepCluster) -> None:
-    """VDI-2: creation stores the inode alone; each first write to an object adds one object with all copies; -P creates
+    """Creation stores the inode alone; each first write to an object adds one object with all copies; -P creates
     all of them."""
     cluster.dog("vdi", "create", "thin", "8M")
     vid = vid_of_name(cluster, "thin")
@@ -123,7 +123,7 @@ def test_thin_and_preallocated(cluster: SheepCluster) -> None:
 
 @pytest.mark.covering
 def test_unaligned_writes(cluster: SheepCluster) -> None:
-    """VDI-3: 1 to 1024 bytes at odd offsets, over sector and object borders and over each other, up to the last byte of
+    """1 to 1024 bytes at odd offsets, over sector and object borders and over each other, up to the last byte of
     a size that no sector divides, read back exactly through every node."""
     size = 3 * MiB + 333
     cluster.dog("vdi", "create", "odd", f"{size}B")
@@ -144,7 +144,7 @@ def test_unaligned_writes(cluster: SheepCluster) -> None:
 
 
 def test_scattered_sectors(cluster: SheepCluster) -> None:
-    """VDI-4: sectors written at steps of 1.5 KB show in a read of the whole, with zeros between them."""
+    """Sectors written at steps of 1.5 KB show in a read of the whole, with zeros between them."""
     cluster.dog("vdi", "create", "holes", "2M")
     content = bytearray(2 * MiB)
     with volume(cluster, "holes") as opened:
@@ -157,7 +157,7 @@ def test_scattered_sectors(cluster: SheepCluster) -> None:
 
 
 def test_runs_of_zeros(cluster: SheepCluster) -> None:
-    """VDI-5: blocks that begin or end with zeros, or are nothing else, replace what was there."""
+    """Blocks that begin or end with zeros, or are nothing else, replace what was there."""
     cluster.dog("vdi", "create", "zeros", "2M")
     write(cluster, "zeros", 0, b"\xff" * 2 * MiB)
     content = bytearray(b"\xff" * 2 * MiB)
@@ -185,7 +185,7 @@ def test_runs_of_zeros(cluster: SheepCluster) -> None:
 
 @pytest.mark.covering
 def test_discard(cluster: SheepCluster) -> None:
-    """VDI-6: a discard of everything frees all objects, reads give zeros, check is clean and writing works again."""
+    """A discard of everything frees all objects, reads give zeros, check is clean and writing works again."""
     cluster.dog("vdi", "create", "-P", "gone", "4M")
     vid = vid_of_name(cluster, "gone")
     write(cluster, "gone", 0, pattern(1, 4 * MiB))
@@ -211,7 +211,7 @@ def test_discard_by_the_server(cluster: SheepCluster) -> None:
 
 
 def test_copies_per_volume(cluster: SheepCluster) -> None:
-    """VDI-7: the cluster's default unless the volume names its own; both kinds live side by side."""
+    """The cluster's default unless the volume names its own; both kinds live side by side."""
     for words, shown, copies in (
         ((), cluster.redundancy, cluster.shards),
         (("-c", "3"), "3", 3),
@@ -229,7 +229,7 @@ def test_copies_per_volume(cluster: SheepCluster) -> None:
 
 @pytest.mark.covering
 def test_attributes(cluster: SheepCluster) -> None:
-    """VDI-8: set, get, overwrite, delete, get after that; empty, 64 KB and from stdin; the same before and after
+    """Set, get, overwrite, delete, get after that; empty, 64 KB and from stdin; the same before and after
     snapshot and rollback."""
     cluster.dog("vdi", "create", "attr", "1M")
 
@@ -258,7 +258,7 @@ def test_attributes(cluster: SheepCluster) -> None:
 
 
 def test_exclusive_attribute(cluster: SheepCluster) -> None:
-    """VDI-9: of several that set one key exclusively at the same moment, through all nodes, exactly one succeeds; the
+    """Of several that set one key exclusively at the same moment, through all nodes, exactly one succeeds; the
     others get exit 3; after its deletion it is the same again."""
     cluster.dog("vdi", "create", "mutex", "1M")
     for _ in range(2):
@@ -275,7 +275,7 @@ def test_exclusive_attribute(cluster: SheepCluster) -> None:
 
 
 def test_deleting_twice(cluster: SheepCluster) -> None:
-    """VDI-10: the second deletion says that there is no such vdi."""
+    """The second deletion says that there is no such vdi."""
     cluster.dog("vdi", "create", "once", "1M")
     cluster.dog("vdi", "delete", "once")
     again = cluster.dog("vdi", "delete", "once", check=False)
@@ -284,7 +284,7 @@ def test_deleting_twice(cluster: SheepCluster) -> None:
 
 
 def test_deletion_in_batches(cluster: SheepCluster) -> None:
-    """VDI-11: -B and -I lead to the same end; -m frees only so many entries and keeps the vdi."""
+    """-B and -I lead to the same end; -m frees only so many entries and keeps the vdi."""
     cluster.dog("vdi", "create", "-P", "batch", "8M")
     vid = vid_of_name(cluster, "batch")
     cluster.dog("vdi", "delete", "-m", "3", "batch")
@@ -296,7 +296,7 @@ def test_deletion_in_batches(cluster: SheepCluster) -> None:
 
 
 def test_deletion_while_a_node_is_down(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """VDI-12: a volume that is deleted while a node is away does not come back with that node."""
+    """A volume that is deleted while a node is away does not come back with that node."""
     cluster = fresh_cluster(3, copies=2)
     cluster.format("-z", "20")
     for name in ("stays", "goes"):
@@ -318,7 +318,7 @@ TOP, NEIGHBOUR = "n29542d8", "nbf9715"
 
 
 def test_numbers(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """VDI-13, VDI-14: vids are the hash of the name or the next free one, and wrap from the top to 1; snapshot ids go
+    """Vids are the hash of the name or the next free one, and wrap from the top to 1; snapshot ids go
     on counting; rows are sorted by vid; deleting across the wrap works, and a deleted vid is not taken again."""
     cluster = fresh_cluster(1)
     cluster.format("-z", "20")
@@ -351,7 +351,7 @@ def test_numbers(fresh_cluster: Callable[..., SheepCluster]) -> None:
 
 
 def test_missing_volume(cluster: SheepCluster) -> None:
-    """VDI-18: commands that open a volume say that there is none, and end with 1."""
+    """Commands that open a volume say that there is none, and end with 1."""
     message = b"Failed to open VDI missing (snapshot id: 0 snapshot tag: ): No VDI found\n"
     for words in (("read", "missing"), ("resize", "missing", "1G"), ("object", "map", "missing"), ("check", "missing")):
         refused = cluster.dog("vdi", *words, check=False)
@@ -360,7 +360,7 @@ def test_missing_volume(cluster: SheepCluster) -> None:
 
 
 def test_concurrent_creations(cluster: SheepCluster) -> None:
-    """VDI-19: of several that create one name at the same moment, through all nodes, exactly one succeeds."""
+    """Of several that create one name at the same moment, through all nodes, exactly one succeeds."""
     environment = {**os.environ, "SHEEPDOG_DOG_ADDR": "127.0.0.1"}
     running = [
         subprocess.Popen(
@@ -376,7 +376,7 @@ def test_concurrent_creations(cluster: SheepCluster) -> None:
 
 
 def test_object_map_location_and_disks_agree(cluster: SheepCluster) -> None:
-    """VDI-21: what ``vdi object map`` and ``location`` print is what is on the disks."""
+    """What ``vdi object map`` and ``location`` print is what is on the disks."""
     cluster.dog("vdi", "create", "where", "3M")
     write(cluster, "where", 0, b"a")
     write(cluster, "where", 2 * MiB, b"b")

@@ -1,5 +1,5 @@
 """Wrong use of the programs and of the port: a clear message and an exit code, a result, or a closed connection; never
-a traceback, a dead sheep or lost data (behaviours CLI-1 to CLI-7, wire protocol section 13)."""
+a traceback, a dead sheep or lost data."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def port() -> Iterator[str]:
     ],
 )
 def test_wrong_options(tmp_path: Path, port: str, words: list[str], message: str) -> None:
-    """CLI-1: wrong options end with 1 and name what is wrong; the directory is not touched."""
+    """Wrong options end with 1 and name what is wrong; the directory is not touched."""
     base = tmp_path / "store"
     code, text = run_sheep("-p", port, *words, str(base))
     assert code == 1
@@ -77,7 +77,7 @@ def test_wrong_options(tmp_path: Path, port: str, words: list[str], message: str
 
 @pytest.mark.parametrize("wrong", ["0", "65536", "65537", "4294967297", "-1", "q", "80x", "+", "-"])
 def test_wrong_ports(tmp_path: Path, wrong: str) -> None:
-    """CLI-2: sheep ends with 1 and dog with 64 at a port that is none."""
+    """sheep ends with 1 and dog with 64 at a port that is none."""
     code, text = run_sheep("-p", wrong, str(tmp_path / "store"))
     assert (code, text) == (1, f"Invalid port number '{wrong}'\n")
     done = subprocess.run(
@@ -165,7 +165,7 @@ def test_second_sheep_on_a_directory(cluster: SheepCluster, port: str) -> None:
 
 
 def test_store_of_another_cluster(cluster: SheepCluster, fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """MEM-9: a store of one cluster is refused by another: it ends with 1, members and epoch stay."""
+    """A store of one cluster is refused by another: it ends with 1, members and epoch stay."""
     other = fresh_cluster(1, setup="classic", store="plain", redundancy="1")
     other.format()
     other.dog("vdi", "create", "foreign", "4M")
@@ -448,7 +448,7 @@ def test_many_idle_and_broken_connections(cluster: SheepCluster) -> None:
 
 
 def test_dog_without_a_sheep(port: str) -> None:
-    """CLI-5: nobody listens: the address is named, and the exit code is that of the command."""
+    """Nobody listens: the address is named, and the exit code is that of the command."""
     for words, code in ((("node", "list"), 2), (("vdi", "read", "x"), 1), (("cluster", "shutdown"), 1)):
         done = subprocess.run(
             run_python("sheepdog_cli.dog", *words, "-p", port), capture_output=True, timeout=60, check=False
@@ -458,7 +458,7 @@ def test_dog_without_a_sheep(port: str) -> None:
 
 
 def test_dog_while_its_sheep_dies(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """CLI-7: dog ends, and not with 0, when its sheep dies in the middle of a command."""
+    """dog ends, and not with 0, when its sheep dies in the middle of a command."""
     cluster = fresh_cluster(2, store="plain", redundancy="1")
     cluster.format()
     cluster.dog("vdi", "create", "endless", "1T")
@@ -484,7 +484,7 @@ def test_dog_while_its_sheep_dies(fresh_cluster: Callable[..., SheepCluster]) ->
 
 
 def test_unformatted_and_gateway_only(fresh_cluster: Callable[..., SheepCluster]) -> None:
-    """CLI-5, GW-2: what a cluster that is not formatted, or has no storage, says."""
+    """What a cluster that is not formatted, or has no storage, says."""
     cluster = fresh_cluster(1, gateways=1, store="plain", redundancy="1")
     refused = cluster.dog("vdi", "create", "x", "4M", check=False)
     assert (refused.returncode, refused.stderr) == (

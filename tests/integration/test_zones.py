@@ -1,4 +1,4 @@
-"""Gateways and zones (behaviours GW-1 to GW-4, ZONE-1 to ZONE-4)."""
+"""Gateways and zones."""
 
 from __future__ import annotations
 
@@ -18,8 +18,7 @@ Start = Callable[..., SheepCluster]
 
 
 def test_gateways(fresh_cluster: Start) -> None:
-    """A gateway holds nothing and serves everything; it comes and goes as any node; without storage nodes it ends
-    (GW-1, GW-3, GW-4)."""
+    """A gateway holds nothing and serves everything; it comes and goes as any node; without storage nodes it ends."""
     cluster = most_may_die(fresh_cluster)(3, gateways=1)
     cluster.format()
     epoch = cluster.epoch(0)
@@ -48,7 +47,7 @@ def test_gateways(fresh_cluster: Start) -> None:
 
 
 def test_only_gateways(fresh_cluster: Start) -> None:
-    """A cluster of gateways is formatted without a question, but stores nothing (GW-2)."""
+    """A cluster of gateways is formatted without a question, but stores nothing."""
     cluster = fresh_cluster(1, gateways=1)
     formatted = cluster.dog("cluster", "format", "-c", "3")
     assert formatted.stdout == b"using backend plain store\n"
@@ -60,7 +59,7 @@ def test_only_gateways(fresh_cluster: Start) -> None:
 
 
 def test_one_copy_per_zone(fresh_cluster: Start) -> None:
-    """No two copies are in one zone, whatever the number of copies; a new zone takes its share (ZONE-1 to ZONE-3)."""
+    """No two copies are in one zone, whatever the number of copies; a new zone takes its share."""
     cluster = fresh_cluster(4, zones=(7, 7, 8, 9), redundancy="2")
     cluster.format()
     cluster.stop(3)
@@ -88,7 +87,7 @@ def test_one_copy_per_zone(fresh_cluster: Start) -> None:
 
 
 def test_nodes_of_one_zone(fresh_cluster: Start) -> None:
-    """Nodes of one zone hold a single copy together, and format asks before it promises more (ZONE-4)."""
+    """Nodes of one zone hold a single copy together, and format asks before it promises more."""
     cluster = fresh_cluster(2, zones=(5, 5))
     cluster.grow()
     declined = cluster.dog("cluster", "format", "-c", "2", input=b"no\n", check=False)

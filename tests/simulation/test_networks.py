@@ -12,7 +12,7 @@ COPIES = 3
 
 
 def test_a_dead_second_network_is_done_without(caplog):
-    """REC-20: when one node's I/O interface loses every packet in the middle of writes, these go on over the main
+    """When one node's I/O interface loses every packet in the middle of writes, these go on over the main
     addresses, the log says so, nobody leaves, and all copies are equal."""
     caplog.set_level(logging.WARNING, "sheepdog.daemon.requests.peers")
 

@@ -28,8 +28,8 @@ same thing again can help. Callers decide by class, never by message::
     └── TransportError              a connection cannot be made or broke
         └── NotTrusted              somebody answers, and cannot prove to be who he should be
 
-Result codes are those of the wire protocol (docs/compatibility.md); they are repeated here as plain numbers because
-this module stands below ``sheepdog.wire``. A test keeps the two in step.
+Result codes are those of the wire protocol (docs/reference/wire-protocol.md#result-codes); they are repeated here as
+plain numbers because this module stands below ``sheepdog.wire``. A test keeps the two in step.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Vnodes that belong to disks: positions as the specification has them, and records of the other length."""
+"""Vnodes that belong to disks: positions as in the original, and records of the other length."""
 
 from dataclasses import replace
 
@@ -35,7 +35,7 @@ def following(value):
 
 
 def positions_of(host, port, path, space):
-    """Placement and recovery, section 2: for each disk from fnv(le64(disk_id), basis = h_node), a step for 4 GiB."""
+    """For each disk from fnv(le64(disk_id), basis = h_node), a step for 4 GiB."""
     address = bytes(12) + bytes(map(int, host.split(".")))
     h_node = following(fnv(address + port.to_bytes(2, "little")))
     disk_id = following(fnv(path.encode()))

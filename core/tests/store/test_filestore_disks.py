@@ -414,7 +414,7 @@ def test_many_keys_stay_within_the_path_cache(make, tmp_path, monkeypatch):
 
 
 def test_objects_of_another_layout(tmp_path):
-    """ST-2: a disk with objects where this layout does not look is refused, with what to do, and not touched; a format
+    """A disk with objects where this layout does not look is refused, with what to do, and not touched; a format
     takes it and wipes it. Stale versions and files of others do not matter."""
     layouts = Flat(), ByVid()
     for mine, other in (layouts, layouts[::-1]):

@@ -1,4 +1,4 @@
-"""A mounted cluster: real sheep, the kernel, and the programs that people use on files (FS-1)."""
+"""A mounted cluster: real sheep, the kernel, and the programs that people use on files."""
 
 import errno
 import os

@@ -161,7 +161,7 @@ def test_swiftclient(service, files):
 
 
 def test_rclone(service, home, files, tmp_path):
-    """A tree is synchronized there and back, compared, changed, synchronized again and purged (HTTP-1)."""
+    """A tree is synchronized there and back, compared, changed, synchronized again and purged."""
     directory, environment = home
     config = directory / "rclone.conf"
     config.write_text(
@@ -305,7 +305,7 @@ def test_the_manual(service, home):
 
 
 def test_space_comes_back(service):
-    """What was deleted takes no space soon afterwards, whichever sheep has served it (HTTP-4)."""
+    """What was deleted takes no space soon afterwards, whichever sheep has served it."""
     service.s3(0).create_bucket(Bucket="space")
     before = len(service.cluster.census())
     for index in (0, 1):

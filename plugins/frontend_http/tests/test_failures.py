@@ -21,8 +21,7 @@ DEADLINE_S = 90
 
 def test_clients_that_try_again_go_on():
     """One of three sheep is killed under load and started again: what was acknowledged is there through each of them,
-    each object is one of its versions, and nothing of what broke off is left. So it is after a stop of all of them
-    (HTTP-2, HTTP-10)."""
+    each object is one of its versions, and nothing of what broke off is left. So it is after a stop of all of them."""
     with SheepCluster(3, copies=2, options=("-r", "host=127.0.0.1,port=0,s3")) as cluster:
         cluster.format()
         service = Service(cluster)

@@ -384,7 +384,7 @@ def test_what_is_refused(service, caplog, method, path, body, status, code):
 
 
 def test_uploads_that_are_cut(service, s3, whole):
-    """A client that vanishes in the middle leaves the old version, and nothing else (HTTP-5)."""
+    """A client that vanishes in the middle leaves the old version, and nothing else."""
     s3.put_object(Bucket="box", Key="cut", Body=b"old")
     request = AWSRequest("PUT", f"{service.url}/box/cut", headers={"X-Amz-Content-SHA256": "UNSIGNED-PAYLOAD"})
     auth = S3SigV4Auth(Credentials(ALICE.access_key, ALICE.secret), "s3", "us-east-1")

@@ -1,6 +1,6 @@
 """Bytes of the original's HTTP service: what it wrote is served, and it can read what we write.
 
-Both are written down here from the specification (http-and-fs, 1.8), without our own module for the form.
+Both are written down here from docs/reference/on-disk.md#objects-over-http, without our own module for the form.
 """
 
 from __future__ import annotations

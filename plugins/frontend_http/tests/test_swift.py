@@ -1,4 +1,4 @@
-"""Swift as the specification of the original service has it, row by row, and what authentication adds."""
+"""Swift as the original service has it, row by row, and what authentication adds."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def call(service):
 
 
 def test_every_row(call):
-    """Each method on account, container and object, in each state, has the status of the original (HTTP-4)."""
+    """Each method on account, container and object, in each state, has the status of the original."""
     steps = [
         ("HEAD", "/v1/acc", {}, 401), ("GET", "/v1/acc", {}, 404), ("DELETE", "/v1/acc", {}, 404),
         ("PUT", "/v1/acc/box", {}, 404), ("PUT", "/v1/acc", {}, 201), ("PUT", "/v1/acc", {}, 202),
@@ -60,7 +60,7 @@ def test_every_row(call):
 
 
 def test_counts_ranges_and_listings(call):
-    """Numbers follow every change; ranges are exact; listings are names one per line, or JSON (HTTP-3, HTTP-9)."""
+    """Numbers follow every change; ranges are exact; listings are names one per line, or JSON."""
     call("PUT", "/v1/media")
     call("PUT", "/v1/media/clips")
     data = bytes(range(256)) * 4
@@ -98,7 +98,7 @@ def test_counts_ranges_and_listings(call):
 
 
 def test_append(call):
-    """Pieces of all sizes, one after the other, are one object once it is ended (HTTP-8)."""
+    """Pieces of all sizes, one after the other, are one object once it is ended."""
     call("PUT", "/v1/app")
     call("PUT", "/v1/app/end")
     pieces = [
@@ -113,8 +113,7 @@ def test_append(call):
 
 
 def test_one_upload_at_a_time(service, call):
-    """While somebody uploads an object the second who tries, and who deletes, hears so; with force it is deleted
-    (HTTP-7)."""
+    """While somebody uploads an object the second who tries, and who deletes, hears so; with force it is deleted."""
     call("PUT", "/v1/one")
     call("PUT", "/v1/one/box")
     for force in (False, True):
@@ -135,7 +134,7 @@ def test_one_upload_at_a_time(service, call):
 
 
 def test_many_uploads_of_one_name(call):
-    """Of n at once some are refused, and what is there is one of the others as a whole (HTTP-6)."""
+    """Of n at once some are refused, and what is there is one of the others as a whole."""
     call("PUT", "/v1/many")
     call("PUT", "/v1/many/box")
     results = {}

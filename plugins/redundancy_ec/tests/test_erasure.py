@@ -38,7 +38,7 @@ def policy_of(data, parity):
 
 
 def test_matrix_rows():
-    """The generator matrices are those of the placement specification, section 4."""
+    """The generator matrices are those of docs/reference/data-model.md#erasure-coding."""
     rows = {
         (2, 1): ["0302"],
         (2, 2): ["0302", "0504"],

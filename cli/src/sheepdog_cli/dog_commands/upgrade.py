@@ -1,8 +1,9 @@
 """``dog upgrade``: single files of old releases in today's form. Needs no daemon.
 
-Layouts of releases 0.7 and 0.8 (docs, on-disk layout, section 5, and data model, section 4): inodes had no reference
-array, a table of child ids where ``btree_counter`` and unused bytes are now, and in 0.8 the counter at the end; node
-records of epoch files are as today, except that some builds left out the 24 reserved bytes in front.
+Layouts of releases 0.7 and 0.8 (the current ones are in docs/reference/on-disk.md and
+docs/reference/data-model.md#inode): inodes had no reference array, a table of child ids where ``btree_counter`` and
+unused bytes are now, and in 0.8 the counter at the end; node records of epoch files are as today, except that some
+builds left out the 24 reserved bytes in front.
 """
 
 from __future__ import annotations

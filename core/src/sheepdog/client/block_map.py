@@ -1,7 +1,7 @@
 """The map of a volume: which vid owns which data object, in either of its two forms.
 
 A flat map is an array inside the inode. A hypervolume's is a B-tree whose root lies where the array would; its leaves
-are objects of their own (docs: data model, section 5).
+are objects of their own (docs/reference/data-model.md#hypervolumes).
 """
 
 from __future__ import annotations

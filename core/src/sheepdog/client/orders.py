@@ -1,4 +1,5 @@
-"""Orders: what is wanted of a volume, said to a sheep that does it by itself (docs/compatibility.md, opcode 0xd8).
+"""Orders: what is wanted of a volume, said to a sheep that does it by itself
+(docs/reference/wire-protocol.md#extensions).
 
 A sheep of the original, or of release 0.1.0, knows no orders. Then the protocol's own requests have to do.
 """

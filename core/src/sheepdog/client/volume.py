@@ -1,8 +1,8 @@
 """Volumes over a blocking connection: look up, open, read, write with copy-on-write, create, snapshot, delete.
 
-This is the client side of the protocol's sections 11.2 to 11.6, request for request as the original's tools send it:
-the client splits by object, copies on write, and writes the map entry after each object that it created. It assumes to
-be the only writer of a volume, as every block client does.
+This is the client side of the protocol (docs/reference/wire-protocol.md#how-a-classic-client-uses-a-volume), request
+for request as the original's tools send it: the client splits by object, copies on write, and writes the map entry
+after each object that it created. It assumes to be the only writer of a volume, as every block client does.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Attributes of a VDI: one small object per key, found by hash and linear probing.
 
-Layout and probing: docs, data model, section 6. The object's vid part is the hash of the VDI's *name*, its index the
-attribute id; ids go up from ``hashing.attribute_id`` until the slot with the same header, or an empty one, is met.
+Layout and probing: docs/reference/data-model.md#attributes. The object's vid part is the hash of the VDI's *name*, its
+index the attribute id; ids go up from ``hashing.attribute_id`` until the slot with the same header, or an empty one, is
+met.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The stream of ``dog vdi backup``: what differs between two snapshots of a VDI.
 
 A header, then one record per data object that differs (the differing part, trimmed at both ends to 512-byte sectors),
-then an end record. Layout: docs, on-disk layout, section 10.
+then an end record. Layout: docs/reference/on-disk.md#backup-streams.
 """
 
 from __future__ import annotations

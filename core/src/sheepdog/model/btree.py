@@ -2,7 +2,7 @@
 
 Every node is a 4 MiB area: an 8-byte head, then entries in ascending order of index. A leaf entry says which vid owns a
 data object; an inner entry, only in a root of depth 2, names a leaf object and the highest index in it. Leaves are
-objects of their own, numbered by the inode's ``btree_counter``. Docs: data model, section 5.
+objects of their own, numbered by the inode's ``btree_counter``. See docs/reference/data-model.md#hypervolumes.
 
 Nothing here does I/O. ``lookup`` and ``insert`` are generators that yield the oid of a leaf that they must see and are
 sent its content; ``run`` drives one with a plain function. ``insert`` returns what is to be written, in this order:

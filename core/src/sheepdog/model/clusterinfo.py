@@ -1,6 +1,7 @@
 """What a node knows of its cluster: the cluster_info structure, and the config file that outlives the process.
 
-Layouts: docs, wire protocol, section 9.6 (48 bytes and a fixed array of node records), and on-disk layout, section 5.
+Layouts: docs/reference/wire-protocol.md#payload-structures (48 bytes and a fixed array of node records), and
+docs/reference/on-disk.md#config.
 """
 
 from __future__ import annotations

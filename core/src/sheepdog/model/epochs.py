@@ -1,8 +1,8 @@
 """Epochs: the counter of membership configurations and the log of who was a member in each.
 
 One file per epoch holds the node records and the time it was written; STAT_CLUSTER shows the same as a list of entries
-with a 48-byte head. How long a record is depends on what vnodes belong to (``VnodeMode``). Layouts: docs, on-disk
-layout, section 4, and wire protocol, section 9.6.
+with a 48-byte head. How long a record is depends on what vnodes belong to (``VnodeMode``). Layouts:
+docs/reference/on-disk.md#epoch-files, and docs/reference/wire-protocol.md#payload-structures.
 """
 
 from __future__ import annotations

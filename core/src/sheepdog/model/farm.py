@@ -2,7 +2,8 @@
 
 A *content file* is named by the SHA-1 of what is in it. Objects are cut into slices of 128 KiB, each a content file;
 the digests of an object's slices make a slice list, a content file too; a *trunk* names the slice list of every object
-of one snapshot, and a record of the log ``user_snap`` names the trunk. Layouts: docs, on-disk layout, section 9.
+of one snapshot, and a record of the log ``user_snap`` names the trunk. Layouts:
+docs/reference/on-disk.md#cluster-snapshots.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """64-bit FNV-1a and what Sheepdog builds on it.
 
 FNV-1a: for each byte, xor it into the hash, then multiply by the prime modulo 2^64. A second pass over the hash's own
-eight bytes (``next_hash``) spreads what one pass over a short key does not. Vectors: docs, data model, section 2.
+eight bytes (``next_hash``) spreads what one pass over a short key does not. Vectors:
+docs/reference/data-model.md#hash-functions.
 
 Placement hashes one oid per uncached object and ring building some hundred positions per node, so the eight-byte form
 is unrolled. The low 64 bits of a product depend on the low 64 bits of its factors alone, so the number is cut back to

@@ -2,7 +2,7 @@
 
 12587576 bytes, mostly zeros. The *header* (4664 bytes) says what the VDI is. The *map* names for each data object the
 vid that owns it, 0 for none. The *references* are one (generation, count) pair per map entry, from which the ledger of
-a shared object is settled when the entry goes. Layout: docs, data model, section 4.
+a shared object is settled when the entry goes. Layout: docs/reference/data-model.md#inode.
 
 Whole inodes are big, so nothing here copies or scans more than it must: maps are memoryviews of u32, and scans skip
 zeros in blocks.

@@ -1,7 +1,7 @@
 """Entries of the journal: one per object write, create or remove, on 512-byte boundaries.
 
 An entry is a 508-byte head, the data, zeros, and an end marker that tells a whole entry from one that was cut by a
-crash. Layout: docs, on-disk layout, section 6. The original leaves bytes 33 to 507 of the head zero and does not look
+crash. Layout: docs/reference/on-disk.md#journal. The original leaves bytes 33 to 507 of the head zero and does not look
 at them when it replays; entries of ours use 27 of them, so that strips find their file, new files get their size, the
 halves of a journal know their order, and torn data and what is left of a former use of the file are noticed:
 

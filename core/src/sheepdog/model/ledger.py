@@ -6,7 +6,8 @@ generation, references known minus references dropped. Dropping (g, c) takes one
 all entries are zero nobody refers to the object, whatever the order of the drops. Entries may be negative in between.
 
 A stored ledger is a 4 MiB object of 32-bit counters, nearly all zero, and a missing one means [1, 0, 0, ...]. Here a
-ledger is its used prefix: a tuple of signed integers without trailing zeros. Docs: data model, section 8.
+ledger is its used prefix: a tuple of signed integers without trailing zeros. See
+docs/reference/data-model.md#reference-counting.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Every number that bounds something (docs: data model, section 12)."""
+"""Every number that bounds something (docs/reference/data-model.md#limits)."""
 
 from __future__ import annotations
 

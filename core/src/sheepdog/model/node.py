@@ -1,7 +1,7 @@
 """A sheep as its peers know it: identity and record.
 
 A node is identified by its 16-byte address and port alone; the second NIC is carried along but never compared. An IPv4
-address fills the last four bytes of the address field. Layouts: docs, wire protocol, section 9.6.
+address fills the last four bytes of the address field. Layouts: docs/reference/wire-protocol.md#payload-structures.
 
 Whether vnodes belong to nodes or to their disks is decided for a whole cluster (``VnodeMode``), and with it the length
 of a record wherever several stand in a row: on the wire to clients, and in epoch files.

@@ -3,7 +3,7 @@
 Every node owns ``vnodes`` positions on a circle of 64-bit numbers. The first holder of an object is the owner of the
 first position at or after the hash of its oid; the further holders are found by walking on clockwise, skipping every
 position whose zone is taken already. So a node that comes or goes moves only the objects of the arcs it takes or
-leaves. Algorithm and vectors: docs, placement and recovery, sections 2, 3 and 5.
+leaves. See docs/reference/data-model.md#placement.
 
 Where vnodes belong to disks, each disk of a node has positions of its own, in proportion to its size. The ring inside
 the node has the same positions, so an object lies on the disk that its node was chosen by, and a disk that comes or

@@ -6,7 +6,7 @@ therefore meets the newest member of a name first. The free number behind the ru
 gets.
 
 With recycling of vids runs have gaps: every used number is looked at, and the lowest free one is given next.
-Docs: data model, section 3.
+See docs/reference/data-model.md#names-and-lookup.
 
 ``lookup`` is a generator so that it can be driven by async and by plain code: it yields the number of each inode it
 must see and is sent the header.

@@ -5,7 +5,7 @@ that is said beside the 1428 bytes of the state (``daemon/cluster/messages.py``)
 Locks belong to the sheep that a client talked to (a node id), and exist only in clusters formatted with ``-l``. A
 shared lock lets several gateways serve one VDI: at most one participant is *modified* (its cached inode is newer than
 the others'), the *invalidated* ones must read the inode again before they may do I/O. The transitions are those of the
-table in docs, data model, section 10; they return a new state, or raise when the request is refused.
+table in docs/reference/data-model.md#locks; they return a new state, or raise when the request is refused.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The 48-byte request and response headers.
 
 Only the common part and the object variant are unpacked at once, because object I/O is what must be quick; the other
-variants (``sheepdog.wire.payloads``) are read from ``Request.variant`` by whoever handles the opcode. Layout: wire
-protocol, sections 3 and 4.
+variants (``sheepdog.wire.payloads``) are read from ``Request.variant`` by whoever handles the opcode. Layout:
+docs/reference/wire-protocol.md#request-header.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Operations of the wire protocol: numbers, flags, classes, and which of them are served in every cluster status.
 
-The table is that of docs, wire protocol, section 8.1. A number without a row in ``OP_TABLE`` is answered with
+The table is that of docs/reference/wire-protocol.md#operations. A number without a row in ``OP_TABLE`` is answered with
 INVALID_PARMS, whether or not it has a name.
 """
 

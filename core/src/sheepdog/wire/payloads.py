@@ -1,7 +1,7 @@
 """Everything on the wire besides the common headers: header variants and bodies.
 
-A request variant is the 32 bytes at offset 16 of the header, a response variant the 28 bytes at offset 20 (docs: wire
-protocol, sections 3, 4 and 9.6). Each structure is a frozen dataclass with ``pack()`` and ``unpack(buffer)``; padding
+A request variant is the 32 bytes at offset 16 of the header, a response variant the 28 bytes at offset 20
+(docs/reference/wire-protocol.md). Each structure is a frozen dataclass with ``pack()`` and ``unpack(buffer)``; padding
 is sent as zero and ignored on receipt. ``unpack`` raises ``ProtocolError`` on what is too short and
 ``InvalidParameters`` on a body that is well-framed but makes no sense, so that the server can answer it.
 

@@ -1,6 +1,6 @@
 """Result codes of responses, the strings that dog prints for them, and the errors they become.
 
-Docs: wire protocol, section 10.
+See docs/reference/wire-protocol.md#result-codes.
 """
 
 from __future__ import annotations

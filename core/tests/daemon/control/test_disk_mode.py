@@ -124,8 +124,7 @@ async def test_change_without_a_session():
 
 @pytest.mark.parametrize("lost", [False, True])
 async def test_restart(lost):
-    """When all are back the cluster goes on in its epoch, or begins one if a sheep came with other disks (placement and
-    recovery, section 6)."""
+    """When all are back the cluster goes on in its epoch, or begins one if a sheep came with other disks."""
     async with machines() as world:
         await world.kill(*await three(world))
         back = []

@@ -38,7 +38,7 @@ def freshness(sheep):
 
 
 async def test_normal_lock():
-    """LCK-1: one lock excludes all others, also through the same sheep, until it is released."""
+    """One lock excludes all others, also through the same sheep, until it is released."""
     async with machines() as world:
         one, two = await sheep_with_locks(world)
         assert await one.lock(b"test") == 0
@@ -52,7 +52,7 @@ async def test_normal_lock():
 
 
 async def test_without_locks():
-    """LCK-7: where locks are not enforced everybody opens, and nothing is recorded."""
+    """Where locks are not enforced everybody opens, and nothing is recorded."""
     async with machines() as world:
         one, two = await sheep_with_locks(world, flags=AUTO)
         assert [await sheep.lock(b"test") for sheep in (one, one, two)] == [0, 0, 0]
@@ -93,7 +93,7 @@ async def test_owner_leaves(end):
 
 
 async def test_shared_lock():
-    """LCK-3: participants keep each other's cached inodes coherent; at most one is modified."""
+    """Participants keep each other's cached inodes coherent; at most one is modified."""
     async with machines() as world:
         one, two, three = await sheep_with_locks(world, 3)
         assert await one.lock(b"test", SHARED) == 0
@@ -112,7 +112,7 @@ async def test_shared_lock():
 
 
 async def test_lock_follows_snapshot():
-    """LCK-5: a normal lock goes on with the working volume, under whichever number its holder releases it."""
+    """A normal lock goes on with the working volume, under whichever number its holder releases it."""
     async with machines() as world:
         one, two = await sheep_with_locks(world)
         for number, release_by in ((TEST, TEST), (TEST + 1, TEST + 2)):
@@ -125,7 +125,7 @@ async def test_lock_follows_snapshot():
 
 
 async def test_joiner_knows_locks():
-    """LCK-6: a joiner learns all locks, and one taken while it joins is not lost."""
+    """A joiner learns all locks, and one taken while it joins is not lost."""
     async with machines(seed=9, delay_s_max=0.02) as world:
         one, two = await sheep_with_locks(world)
         await one.new_vdi(b"other")
@@ -226,7 +226,7 @@ async def test_shared_after_a_lost_session():
 
 
 async def test_restart_drops_locks():
-    """LCK-6: after a restart of everybody no lock is left."""
+    """After a restart of everybody no lock is left."""
     async with machines() as world:
         sheep = await sheep_with_locks(world)
         await sheep[0].lock(b"test")
@@ -236,7 +236,7 @@ async def test_restart_drops_locks():
 
 
 async def test_deleted_volume_has_no_lock():
-    """LCK-8: the lock goes with the volume."""
+    """The lock goes with the volume."""
     async with machines() as world:
         one, two = await sheep_with_locks(world)
         await one.lock(b"test")
@@ -272,7 +272,7 @@ async def value_of(world, sheep, key):
 
 
 async def test_attribute_life():
-    """VDI-8: set, get, overwrite by something shorter, delete, set again."""
+    """Set, get, overwrite by something shorter, delete, set again."""
     async with machines() as world:
         sheep, _ = await sheep_with_locks(world, flags=AUTO)
         assert (await attribute(sheep, b"k"))[0] == Result.NO_OBJ
@@ -311,7 +311,7 @@ async def test_colliding_attributes():
 
 
 async def test_exclusive_attribute_as_lock():
-    """VDI-9: of many exclusive creations through different sheep exactly one succeeds."""
+    """Of many exclusive creations through different sheep exactly one succeeds."""
     async with machines(seed=2, delay_s_max=0.01) as world:
         sheep = await sheep_with_locks(world, 3, flags=AUTO)
         results = []

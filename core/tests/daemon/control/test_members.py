@@ -43,7 +43,7 @@ async def test_gather_and_format():
 
 
 async def test_oldest_dies():
-    """MEM-1: the others go on without the sheep that started first, in the next epoch."""
+    """The others go on without the sheep that started first, in the next epoch."""
     async with machines() as world:
         first, *others = await formatted(world, 3)
         await world.kill(first)
@@ -56,7 +56,7 @@ async def test_oldest_dies():
 
 @pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
 async def test_every_order_of_death(order):
-    """MEM-2, MEM-3: whoever dies when, the cluster runs again exactly when the last survivor's members are back."""
+    """Whoever dies when, the cluster runs again exactly when the last survivor's members are back."""
     async with machines() as world:
         sheep = await formatted(world, 3)
         for step, number in enumerate(order[:-1]):
@@ -80,7 +80,7 @@ async def test_every_order_of_death(order):
 
 
 async def test_rolling_replacement():
-    """MEM-4: history that no starting sheep knows alone is put together from all of them."""
+    """History that no starting sheep knows alone is put together from all of them."""
     async with machines() as world:
         sheep = await formatted(world, 2)
         for number in range(2, 5):
@@ -101,7 +101,7 @@ async def test_rolling_replacement():
 
 @pytest.mark.parametrize("seed", range(4))
 async def test_simultaneous_joins(seed):
-    """MEM-6: all get in, all agree, one epoch each at most."""
+    """All get in, all agree, one epoch each at most."""
     async with machines(seed=seed, delay_s_max=0.02) as world:
         (first,) = await formatted(world, 1)
         others = [world.start(number) for number in range(1, 9)]
@@ -113,7 +113,7 @@ async def test_simultaneous_joins(seed):
 
 
 async def test_gateways():
-    """GW-1..4: gateways are members without vnodes, and end when the last storage sheep is gone."""
+    """Gateways are members without vnodes, and end when the last storage sheep is gone."""
     async with machines() as world:
         (store,) = await formatted(world, 1)
         gateways = [world.start(number, gateway=True) for number in (1, 2)]
@@ -129,7 +129,7 @@ async def test_gateways():
 
 
 async def test_foreign_store():
-    """MEM-9, MEM-10: a sheep of another cluster is refused before anything changes, whatever its epoch is."""
+    """A sheep of another cluster is refused before anything changes, whatever its epoch is."""
     async with machines() as world:
         (foreign,) = await world.start_all(5)
         await foreign.format(ctime=500)
@@ -147,7 +147,7 @@ async def test_foreign_store():
 
 
 async def test_foreign_meets_waiting():
-    """MEM-11: a waiting cluster refuses strangers too, and runs when its own are back."""
+    """A waiting cluster refuses strangers too, and runs when its own are back."""
     async with machines() as world:
         (foreign,) = await world.start_all(5)
         await foreign.format(ctime=500)
@@ -163,7 +163,7 @@ async def test_foreign_meets_waiting():
 
 
 async def test_strategies():
-    """VN-6: a formatted cluster refuses storage sheep that number vnodes in the other way, and takes any gateway."""
+    """A formatted cluster refuses storage sheep that number vnodes in the other way, and takes any gateway."""
     async with machines() as world:
         sheep = await formatted(world, 1)
         refused = world.start(1, auto=False)
@@ -175,7 +175,7 @@ async def test_strategies():
 
 
 async def test_mixed_strategies():
-    """VN-5: sheep of both strategies can gather, but no format fits them."""
+    """Sheep of both strategies can gather, but no format fits them."""
     async with machines() as world:
         one, _ = await world.start_all(0) + await world.start_all(1, auto=False)
 
@@ -185,7 +185,7 @@ async def test_mixed_strategies():
 
 
 async def test_clean_nodes_first():
-    """MEM-12: the old configuration wins over sheep that were never formatted, whoever starts first."""
+    """The old configuration wins over sheep that were never formatted, whoever starts first."""
     async with machines() as world:
         old = await formatted(world, 3)
         ctime = old[0].state.ctime
@@ -203,7 +203,7 @@ async def test_clean_nodes_first():
 
 
 async def test_shutdown_and_return():
-    """MEM-13: after shutdown the cluster waits for everybody, then goes on in the same epoch without recovery."""
+    """After shutdown the cluster waits for everybody, then goes on in the same epoch without recovery."""
     async with machines() as world:
         sheep = await formatted(world, 4)
         await sheep[2].ask(Op.SHUTDOWN)
@@ -219,7 +219,7 @@ async def test_shutdown_and_return():
 
 
 async def test_force_recover():
-    """MEM-14: a waiting cluster can be made to run with whom it has; a running one cannot."""
+    """A waiting cluster can be made to run with whom it has; a running one cannot."""
     async with machines() as world:
         sheep = await formatted(world, 3)
         refused = await sheep[0].ask(Op.FORCE_RECOVER, data_length=4096)
@@ -237,7 +237,7 @@ async def test_force_recover():
 
 
 async def test_crash_together():
-    """MEM-15: all die at once, all come back at once, in the same epoch and with every volume."""
+    """All die at once, all come back at once, in the same epoch and with every volume."""
     async with machines(seed=3, delay_s_max=0.01) as world:
         sheep = await formatted(world, 5)
         await sheep[1].new_vdi(b"test")
@@ -251,7 +251,7 @@ async def test_crash_together():
 
 
 async def test_identity_is_the_address():
-    """MEM-18: the same disks under another address are no member of the last epoch."""
+    """The same disks under another address are no member of the last epoch."""
     async with machines() as world:
         await world.kill(*await formatted(world, 2))
         for number in range(2):
@@ -266,7 +266,7 @@ async def test_identity_is_the_address():
 
 @pytest.mark.parametrize("victim", [0, 2])
 async def test_session_loss(victim):
-    """MEM-20: a sheep whose session expired stops serving at once and comes back as the same process."""
+    """A sheep whose session expired stops serving at once and comes back as the same process."""
     async with machines() as world:
         sheep = await formatted(world, 3)
         lost = sheep[victim]
@@ -297,7 +297,7 @@ async def test_volumes_that_were_made_before():
 
 
 async def test_operation_during_session_loss():
-    """MEM-20: what waits for the cluster when the session ends fails instead of hanging."""
+    """What waits for the cluster when the session ends fails instead of hanging."""
     async with machines() as world:
         sheep = await formatted(world, 2)
         world.space.fail = lambda operation, oid: world.hub.expire(sheep[1].node.id) if operation == "create" else None
@@ -342,7 +342,7 @@ async def test_all_old_members_die_while_joining():
 
 
 async def test_vnodes():
-    """VN-8: fixed numbers can be changed at run time, each time in a new epoch; automatic ones and gateways' cannot."""
+    """Fixed numbers can be changed at run time, each time in a new epoch; automatic ones and gateways' cannot."""
     async with machines() as world:
         one, two = await formatted(world, 2, auto=False, vnodes=60)
         assert (await one.ask(Op.SET_VNODES, body=pack_i32(90))).result == 0
@@ -359,7 +359,7 @@ async def test_vnodes():
 
 
 async def test_reweight():
-    """VN-3: a new size is announced in a new epoch and kept; without a change nothing happens."""
+    """A new size is announced in a new epoch and kept; without a change nothing happens."""
     async with machines() as world:
         one, two = await formatted(world, 2)
         one.disks.usage_bytes *= 3
@@ -374,7 +374,7 @@ async def test_reweight():
 
 
 async def test_kill_node():
-    """MEM-25: a killed sheep leaves in order."""
+    """A killed sheep leaves in order."""
     async with machines() as world:
         one, two = await formatted(world, 2)
         await one.ask(Op.KILL_NODE)

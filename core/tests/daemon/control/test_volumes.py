@@ -48,7 +48,7 @@ async def fill(world, vid, *indexes):
 
 @pytest.mark.parametrize("number", range(5))
 async def test_numbering(number):
-    """VDI-13, VDI-15: the numbers that the original gave, in each recorded sequence."""
+    """The numbers that the original gave, in each recorded sequence."""
     sequence = vectors()["vdi_numbering"][number]
     async with machines() as world:
         sheep = await one_sheep(world, RECYCLE if "-R" in sequence["format_options"] else AUTO)
@@ -392,7 +392,7 @@ async def test_failed_snapshot_is_taken_back():
 
 
 async def test_same_name_at_once():
-    """VDI-19: of many creations of one name through several sheep exactly one succeeds."""
+    """Of many creations of one name through several sheep exactly one succeeds."""
     async with machines(seed=5, delay_s_max=0.01) as world:
         sheep = await world.start_all(0, 1, 2)
         await sheep[0].format()
@@ -440,7 +440,7 @@ async def test_joiner_knows_volumes():
 
 
 async def test_recycling():
-    """VDI-15: when a whole family is deleted its inodes vanish and its numbers return; a part of it keeps them."""
+    """When a whole family is deleted its inodes vanish and its numbers return; a part of it keeps them."""
     async with machines() as world:
         sheep = await one_sheep(world, RECYCLE)
         assert (await sheep.new_vdi(b"test"))[1] == 1

@@ -77,7 +77,7 @@ async def _write_meanwhile(w, interrupted, oid, gateway):
 @pytest.mark.anyio
 @pytest.mark.timeout(60)
 async def test_a_holder_lacks_the_object(make_store):
-    """What is written while a new holder's copy is on its way is in that copy, and needs no settling (REC-3)."""
+    """What is written while a new holder's copy is on its way is in that copy, and needs no settling."""
     async with world(3, make_store) as w:
         oid = w.object_on(0, 1)
         await w.sheep[0].objects.create(oid, 0, random_bytes(3, OBJECT))
@@ -92,7 +92,7 @@ async def test_a_holder_lacks_the_object(make_store):
 @pytest.mark.anyio
 @pytest.mark.timeout(60)
 async def test_the_primary_lacks_the_object(make_store):
-    """Changes wait at a primary for its copy, and go on from there: nobody has to try again (REC-3)."""
+    """Changes wait at a primary for its copy, and go on from there: nobody has to try again."""
     async with world(3, make_store) as w:
         oid = w.object_on(0, 1)
         await w.change(1, 2)

@@ -93,7 +93,7 @@ async def readable(plane, oid, offset, length):
 
 @pytest.mark.parametrize("policy", [TWO_ONE, FOUR_TWO])
 async def test_partial_writes(policy):
-    """EC-6: writes inside a strip, across strips and across stripes read back right, also with strips missing."""
+    """Writes inside a strip, across strips and across stripes read back right, also with strips missing."""
     copies = (policy >> 4) * 2 + (policy & 15)
     async with striped_world(copies, policy) as made:
         oid = made.object_on(0, copies=copies)
@@ -582,7 +582,7 @@ def test_hostile_pieces(body):
 
 @pytest.mark.parametrize("policy", [0x87, 0x8F, 0x43], ids=["16:7", "16:15", "8:3"])
 async def test_wide(policy):
-    """EC-1, EC-2: wide codes, one node for each strip and one more. P holders die one by one; all stays readable."""
+    """Wide codes, one node for each strip and one more. P holders die one by one; all stays readable."""
     data, parity = (policy >> 4) * 2, policy & 15
     nodes = data + parity + 1
     async with striped_world(nodes, policy) as made:
@@ -611,7 +611,7 @@ async def test_wide(policy):
 
 
 async def test_losing_and_returning():
-    """EC-2, EC-3, EC-5: 8:4 on 14 nodes. Nodes die with recovery between, return, and their old strips do not win."""
+    """8:4 on 14 nodes. Nodes die with recovery between, return, and their old strips do not win."""
     async with striped_world(14, 0x44) as made:
         contents = {}
         for index in range(6):

@@ -439,7 +439,7 @@ async def test_large_objects_come_in_pieces(make_store, monkeypatch, busy):
 
 async def test_no_space_is_not_the_end(make_store, monkeypatch):
     """An object that finds no space is neither forgotten nor announced as recovered: writes to it are refused, not left
-    waiting, and it comes when there is space (MD-13)."""
+    waiting, and it comes when there is space."""
     monkeypatch.setattr(recovery, "ROOM_RETRY_S", 0.1)
     async with world(3, make_store) as w:
         oid = w.object_on(0, 1)

@@ -11,7 +11,7 @@ from sheepdog.plugins import Announcer
 
 
 def test_a_line_for_each_percent(caplog):
-    """REC-18: while objects are recovered each new percent is told once, with the line that scripts know; the last one
+    """While objects are recovered each new percent is told once, with the line that scripts know; the last one
     when everything is there; nothing is told of the list being made, nor when recovery stops with something missing."""
     caplog.set_level(logging.INFO)
     heard = []

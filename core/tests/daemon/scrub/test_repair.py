@@ -68,7 +68,7 @@ def test_best_of(looks, best):
     ],
 )
 def test_best_of_by_majority(looks, best):
-    """CHK-7: asked by ``vdi check``, what most holders have wins over checksums, unless it is known to be corrupt."""
+    """Asked by ``vdi check``, what most holders have wins over checksums, unless it is known to be corrupt."""
     found = {number: Look(verdict, digest) for number, (verdict, digest) in enumerate(looks)}
 
     assert best_of(found, by_majority=True) == best

@@ -78,7 +78,7 @@ async def backend(medium):
 @pytest.mark.parametrize("broken", [DISKS[:1], DISKS[:2]])
 async def test_listing_takes_a_failed_disk_out(backend, medium, broken):
     """Others recover with the list of what is here; a disk that failed meanwhile is taken out, not reported to them
-    again and again (MD-3, MD-5, MD-7)."""
+    again and again."""
     left = {key.oid for path in DISKS if path not in broken for key, _ in medium.disk(path).now}
     for path in broken:
         medium.break_disk(path)
@@ -138,7 +138,7 @@ async def test_another_store(backend, tmp_path):
 
 
 async def test_last_disk(backend, medium):
-    """With the last disk the sheep ends in order, and who asked gets the error (MD-4)."""
+    """With the last disk the sheep ends in order, and who asked gets the error."""
     for path in DISKS:
         medium.break_disk(path)
     with pytest.raises(StoreDeviceError):

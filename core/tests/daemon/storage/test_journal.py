@@ -274,7 +274,7 @@ def test_replay_twice(machine):
 
 @pytest.mark.parametrize("cut", [1, 4, 508, 600, 4000])
 def test_torn_end(machine, cut):
-    """JRN-5: the last record, cut short, is ignored; those before it are replayed."""
+    """The last record, cut short, is ignored; those before it are replayed."""
     put(machine.store, KEY, b"a" * 4000, durable=True)
     machine.store.write(KEY, b"b" * 4000, offset_bytes=0, durable=True)
     end = machine.journal._files[0].end
@@ -426,7 +426,7 @@ def config(tmp_path, **options):
 
 
 def test_clean_end(tmp_path):
-    """JRN-2: after a clean end there is no journal file and nothing is missing."""
+    """After a clean end there is no journal file and nothing is missing."""
     machine = Machine(tmp_path)
     put(machine.store, KEY, b"a" * 1000, durable=True)
     machine.journal.finish()
@@ -454,7 +454,7 @@ def test_skip_and_without(tmp_path, caplog):
 
 
 def test_start_errors(tmp_path, monkeypatch):
-    """JRN-4: a missing directory and a full file system are told in one line."""
+    """A missing directory and a full file system are told in one line."""
     store = MemoryStore(OPTIONS, MemoryMedium())
     with pytest.raises(ConfigError, match="does not exist"):
         start_journal(config(tmp_path, directory=str(tmp_path / "none")), store, block_size_shift=22)
@@ -482,7 +482,7 @@ def test_start_errors(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("skip", [False, True])
 def test_journal_of_a_running_sheep(tmp_path, skip):
-    """JRN-4: a second sheep that names the same directory is refused before it replays or empties anything."""
+    """A second sheep that names the same directory is refused before it replays or empties anything."""
     machine = Machine(tmp_path)
     put(machine.store, KEY, b"a" * 1000, durable=True)
     before = [Path(path).read_bytes() for path in file_paths(machine.directory)]

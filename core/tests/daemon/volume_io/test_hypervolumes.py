@@ -39,7 +39,7 @@ def root_of(cluster, vid, length):
 
 
 async def test_first_object_gives_the_recorded_bytes(make_cluster):
-    """After object 2 is written the root is the one that the data model shows (section 5)."""
+    """After object 2 is written the root is as in docs/reference/data-model.md#hypervolumes."""
     cluster, volumes = make_cluster(shift=16)
     vid = cluster.create_vdi("disk", SIZE, store_policy=1)
     volume = await volumes.open("disk")

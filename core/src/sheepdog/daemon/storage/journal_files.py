@@ -1,7 +1,7 @@
 """The two files of a write journal: made, appended to, emptied, replayed and removed.
 
 Both have half of the journal's size. One is appended to while the other is empty or being emptied; names, sizes and
-the layout of entries are those of the original (docs: on-disk layout, section 6), which replays what we leave and the
+the layout of entries are those of the original (docs/reference/on-disk.md#journal), which replays what we leave and the
 other way round. A file is emptied by overwriting what was used with zeros instead of making it anew: its blocks stay
 allocated, so that an append needs no more than its own bytes to become durable. Where only we replay it, the first
 entry alone is overwritten; what else is left is of an earlier *use*, and entries say of which use they are.

@@ -1,7 +1,7 @@
 """The base directory of a sheep: PATH on the command line, the lock, config and epoch files, the preferred store.
 
 Everything here is synchronous and durable when it returns: a file is written under another name, flushed, renamed, and
-the directory is flushed too. Layouts: docs/on-disk.md, sections 1, 4 and 5.
+the directory is flushed too. Layouts: docs/reference/on-disk.md.
 
 What stops a start is a ``ConfigError``. Its message may have several lines, each of which is a line of the log.
 """

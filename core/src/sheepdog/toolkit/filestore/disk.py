@@ -2,7 +2,7 @@
 
 A disk is known by device, inode number and the attribute ``user.md.size``. All three are looked at again whenever a
 file is missing, so that an unmounted, moved or deleted directory shows as a failed disk and not as lost objects
-(docs/on-disk.md, "Object directories").
+(docs/reference/on-disk.md#object-directories).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """File primitives of the file-per-object store: sparse and reserved files, whole writes, durable names, direct I/O.
 
 Nothing here knows objects. Linux calls that Python's ``os`` lacks (``fallocate`` with a mode) go through ``ctypes``.
-A block is 4 KiB: the unit in which zeros are found, skipped and punched (docs/on-disk.md, "Object I/O").
+A block is 4 KiB: the unit in which zeros are found, skipped and punched (docs/reference/on-disk.md#object-directories).
 """
 
 from __future__ import annotations

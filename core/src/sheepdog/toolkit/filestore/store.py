@@ -1,4 +1,4 @@
-"""An object store with one file per object, in the directories of the original (docs/on-disk.md).
+"""An object store with one file per object, in the directories of the original (docs/reference/on-disk.md).
 
 A layout says in which directory of a disk an object's file lies; everything else is here: atomic creates, writes in
 place, the stale area, several disks with a ring of their own, digests remembered beside objects that are read-only.

@@ -1,0 +1,126 @@
+"""Rules about the manual: what cites it finds its target, and the pages agree with the code and with each other."""
+
+import re
+import runpy
+import tomllib
+from functools import cache
+from pathlib import Path
+
+from sheepdog.daemon.requests.access import LEAST
+from sheepdog.wire.opcodes import OP_TABLE, op_name
+from sheepdog.wire.results import Result
+from sheepdog_cli.sheep_options import ALL_OPTIONS
+from sheepdog_cli.table import COMMANDS, SINGLE, options_of
+
+CHECKOUT = Path(__file__).resolve().parents[2]
+DOCS = CHECKOUT / "docs"
+PAGES = [*sorted(CHECKOUT.glob("*.md")), *sorted(DOCS.rglob("*.md"))]
+SOURCE_FOLDERS = ("benchmarks", "cli", "core", "examples", "plugins", "tests", "tools")
+SOURCE_SUFFIXES = {".py", ".pyi", ".c", ".md", ".toml", ".yml", ".json", ".html", ".service", ".conf", ".8"}
+FENCED = re.compile(r"^ *```.*?^ *```", re.DOTALL | re.MULTILINE)
+
+anchor = runpy.run_path(str(CHECKOUT / "tools" / "docsite.py"))["anchor"]
+commands = runpy.run_path(str(CHECKOUT / "tools" / "commandreference.py"))
+
+
+@cache
+def sources():
+    """The text of every source file by its path, without this file and the plugins of old releases."""
+    paths = [path for folder in SOURCE_FOLDERS for path in sorted((CHECKOUT / folder).rglob("*"))]
+    return {
+        path.relative_to(CHECKOUT): path.read_text(encoding="utf-8")
+        for path in paths
+        if path.suffix in SOURCE_SUFFIXES and path.is_file() and path != Path(__file__).resolve()
+        if "plugins_0_1_0" not in path.parts
+    }
+
+
+def pages():
+    return {path.relative_to(CHECKOUT): path.read_text(encoding="utf-8") for path in PAGES}
+
+
+def matches(pattern, texts):
+    """Each match as "file: text"."""
+    return [f"{path}: {found[0]}" for path, text in texts.items() for found in re.finditer(pattern, text)]
+
+
+def anchors(page):
+    text = FENCED.sub("", page.read_text(encoding="utf-8"))
+    return {anchor(heading) for heading in re.findall(r"^#+ (.*)", text, re.MULTILINE)}
+
+
+def test_citations_have_a_target():
+    """Every page and anchor of docs/ that a source file, a test or a message cites exists."""
+    cited = [
+        (path, *found.groups())
+        for path, text in sources().items()
+        for found in re.finditer(r"\b(docs/[\w/-]+\.md)(?:#([\w-]+))?", text)
+    ]
+    broken = [
+        f"{path}: {page}#{name or ''}"
+        for path, page, name in cited
+        if not (CHECKOUT / page).is_file() or (name and name not in anchors(CHECKOUT / page))
+    ]
+
+    assert cited and broken == []
+
+
+def test_protocol_reference_has_every_opcode():
+    """The tables list exactly the opcodes that a node serves, with their names and classes."""
+    text = (DOCS / "reference" / "wire-protocol.md").read_text(encoding="utf-8")
+    tables = text[text.index("\n## Operations") : text.index("\n## Payload structures")]
+    rows = {
+        int(code, 16): cells for code, *cells in re.findall(r"^\| 0x(\w\w) \| (\w+) \| (.*?) \|", tables, re.MULTILINE)
+    }
+
+    assert set(rows) == set(LEAST)
+    for opcode, (name, kind) in rows.items():
+        assert op_name(opcode) in (name, f"0x{opcode:02x}")
+        if opcode in OP_TABLE:
+            assert kind == OP_TABLE[opcode].op_class.value + (" *" if OP_TABLE[opcode].force else ""), name
+
+
+def test_protocol_reference_has_every_result():
+    """The table lists exactly the result codes that exist."""
+    text = (DOCS / "reference" / "wire-protocol.md").read_text(encoding="utf-8")
+    rows = re.findall(r"^\| 0x(\w\w) \| (\w+) \|", text.partition("\n## Result codes")[2], re.MULTILINE)
+
+    assert {name: int(code, 16) for code, name in rows} == {result.name: result.value for result in Result}
+
+
+def test_command_reference_is_complete():
+    """Each command of dog has a section that names its options, and each option of sheep has a row."""
+    sections = {part.partition("\n")[0]: part for part in re.split(r"\n##+ ", commands["dog_reference"]())}
+    sheep = commands["sheep_reference"]()
+
+    for command in (*COMMANDS, *SINGLE):
+        for option in options_of(command):
+            assert f"--{option.name}" in sections[f"dog {command.title}"].replace("\\", ""), command.title
+    assert [option.name for option in ALL_OPTIONS if f"--{option.name} " not in sheep.replace("<", " ")] == []
+
+
+def test_readme_links_every_page():
+    """A reader on a forge has no navigation but the README."""
+    readme = (CHECKOUT / "README.md").read_text(encoding="utf-8")
+
+    assert [str(path) for path in pages() if f"]({path})" not in readme and path.name != "README.md"] == []
+
+
+def test_install_commands_agree_with_the_readme():
+    """No page installs a part by itself, which would conflict with the single package. Extras must exist."""
+    readme = (CHECKOUT / "README.md").read_text(encoding="utf-8")
+    projects = [CHECKOUT / "core" / "pyproject.toml", *CHECKOUT.glob("plugins/*/pyproject.toml")]
+    extras = {
+        extra
+        for path in projects
+        for extra in tomllib.loads(path.read_text(encoding="utf-8"))["project"].get("optional-dependencies", {})
+    }
+    command = r"pip install [^`\n#]*sheepdog-[\w-]+(\[\w+\]')?"
+
+    assert [found for found in matches(command, pages()) if found.partition(": ")[2] not in readme] == []
+    assert set(re.findall(r"sheepdog-core\[(\w+)\]", readme)) <= extras
+
+
+def test_diagrams_need_no_script():
+    """The site loads nothing from other hosts, so it would show the source of a Mermaid diagram."""
+    assert matches(r"```mermaid|!\[[^\]]*\]\(https?:", pages()) == []
