@@ -49,8 +49,9 @@ class Plane:
         shards = Shards(store, executor, self.outbox, clock, spawn, durable=durable, device_failed=lambda error: False)
         self.shards = shards
         self.recovery = Recovery(
-            self.state, shards, self.placer, self.peers, executor, clock, self.outbox, spawn, lambda: self.gateway
-        )
+            self.state, shards, self.placer, self.peers, executor, clock, self.outbox, spawn, lambda: self.gateway,
+            ring_of=lambda epoch: self.ring_of(epoch), announce=lambda epoch: self.announce(epoch),
+        )  # fmt: skip
         self.unsettled = self.recovery.standing.unsettled
         self.server = Server(self.dispatcher, self.outbox, self.unsettled.abandon, None)
         self.path = path = DataPath(
@@ -65,6 +66,12 @@ class Plane:
         ClientRequests(self.dispatcher, self.gateway, self.stats, self.outbox)
         self.listener = None
         self.node = None
+
+    async def ring_of(self, epoch):
+        """No earlier ring is known, unless a test replaces this."""
+
+    async def announce(self, epoch):
+        """No member is told, unless a test replaces this."""
 
     async def listen(self, zone, port=0):
         self.listener = await self.transport.listen(f"127.0.0.1:{port}", self.server.accept)

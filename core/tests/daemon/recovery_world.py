@@ -64,8 +64,8 @@ class World:
 
         plane.dispatcher.task(Op.GET_OBJ_LIST, object_list)
         plane.dispatcher.task(Op.GET_HASH, get_hash)
-        plane.recovery.ring_of = ring_of
-        plane.recovery.announce = announce
+        plane.ring_of = ring_of
+        plane.announce = announce
 
     def node(self, number, vnodes=128):
         return replace(self.sheep[number].node, vnodes=vnodes)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from functools import partial
 
 from sheepdog.contracts.cluster import ClusterDriver
@@ -10,7 +11,7 @@ from sheepdog.contracts.services import Services
 from sheepdog.daemon.admin.admin import Admin
 from sheepdog.daemon.admin.disks import DiskOperations
 from sheepdog.daemon.admin.headers import VolumeHeaders
-from sheepdog.daemon.admin.health import Health
+from sheepdog.daemon.admin.health import Health, HealthSources
 from sheepdog.daemon.admin.info import Info
 from sheepdog.daemon.admin.jobs import Jobs
 from sheepdog.daemon.admin.overview import ClusterOverview
@@ -40,6 +41,7 @@ from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.tracing import Tracers
 from sheepdog.daemon.requests.trust import distrusted
 from sheepdog.daemon.schemes import Schemes
+from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ClusterUnavailable, SheepdogError
 from sheepdog.model.clusterinfo import ClusterStatus
@@ -82,6 +84,9 @@ class Control:
         schemes: Schemes,
         keys: VolumeKeys,
         version: str = "",
+        repairs: Repairs | None = None,
+        health: HealthSources | None = None,
+        before_shutdown: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """:param auto_vnodes: the sheep was started without ``-V``."""
         clock = services.clock
@@ -115,13 +120,12 @@ class Control:
         self.disk_list = DiskList(state, self.membership, backend, spawn)
         self.admin = Admin(
             state, self.membership, self.sections, self.barrier, self.vdis, backend, lifecycle, clock, spawn,
-            self.disk_list,
+            self.disk_list, before_shutdown,
         )  # fmt: skip
-        self.info = Info(state, self.membership, backend, clock)
+        self.info = Info(state, self.membership, backend, clock, repairs)
         self.headers = VolumeHeaders(state, backend, peers)
-        self.health = Health(state, self.membership, backend, clock, version, services.transport)
-        self.health.freed = self.vdis.deletions.freed
-        self.health.jobs = self.jobs.told
+        sources = replace(health or HealthSources(), freed=self.vdis.deletions.freed, jobs=self.jobs.told)
+        self.health = Health(state, self.membership, backend, clock, version, services.transport, sources)
         self.overview = ClusterOverview(
             state, self.membership, backend, peers, clock, self.health, self.headers, self.vdis, self.absence
         )

@@ -1,7 +1,8 @@
-"""One sheep, put together: its parts are made here and handed to whoever needs them.
+"""One sheep, put together: its parts are made here and handed to the parts that need them.
 
-Everything nondeterministic is an argument, which is how a simulation runs many in one process. The real one is started
-by ``process.py``.
+Parts that need each other form cycles. The part that is made first gets a lambda that reaches the other one later, and
+must not call it in its constructor. Everything nondeterministic is an argument, which is how a simulation runs many in
+one process. The real one is started by ``process.py``.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from sheepdog.contracts.traces import Told
 from sheepdog.contracts.transport import Listener
 from sheepdog.daemon.admin.access import Access
 from sheepdog.daemon.admin.directories import Directories
+from sheepdog.daemon.admin.health import HealthSources
 from sheepdog.daemon.admin.measuring import Measuring
 from sheepdog.daemon.admin.schedules import RunDog, Schedules
 from sheepdog.daemon.catalog.classic_map_writes import ClassicMaps
@@ -165,30 +167,30 @@ class Sheep:
         )
         schemes = Schemes(parts.redundancies, self.state.codings, config.redundancy)
         self.placer = Placer(self.state, schemes, self.peers)
-        self.backend = LocalBackend(
-            self.state, parts.storedir, services.executor, self.stats, self,
-            make_store=parts.make_store, store_names=parts.store_names, store=parts.store,
-            store_name=parts.store_name, fixed_name=parts.fixed_store,
-        )  # fmt: skip
         shards: Shards | None = None
         if parts.store is not None:
             shards = Shards(
                 parts.store, services.executor, self.outbox, clock, self.spawn,
                 durable=not config.nosync or config.journal is not None,
                 direct=config.directio,
-                device_failed=self.backend.device_failed,
+                device_failed=lambda error: self.backend.device_failed(error),
             )  # fmt: skip
-        self.backend.shards = shards
         self.recovery = Recovery(
             self.state, shards, self.placer, self.peers, services.executor, clock, self.outbox, self.spawn,
-            lambda: self.gateway, disks=len(parts.store.weights()) if parts.store is not None else 1,
+            lambda: self.gateway, ring_of=lambda epoch: self.control.epoch_ring(epoch),
+            announce=lambda epoch: self.control.announce_recovered(epoch), requests=self.stats.client_requests,
+            disks=len(parts.store.weights()) if parts.store is not None else 1,
             wildcard=config.wildcard_recovery, notes=parts.notes, delay_s=config.recovery_delay_s,
         )  # fmt: skip
         self.unsettled = self.recovery.standing.unsettled
-        self.recovery.requests = self.stats.client_requests
         throttle = config.recovery_throttle
         self.recovery.set_throttle(throttle.max_exec_count, throttle.interval_ms, throttle.active)
-        self.backend.recovery = self.recovery
+        self.backend: LocalBackend = LocalBackend(
+            self.state, parts.storedir, services.executor, self.stats, self,
+            make_store=parts.make_store, store_names=parts.store_names, store=parts.store,
+            store_name=parts.store_name, fixed_name=parts.fixed_store, shards=shards, recovery=self.recovery,
+            identity=parts.identity, disks_changed=lambda: self.control.disk_list.changed(),
+        )  # fmt: skip
         self.data_path = path = DataPath(
             self.dispatcher, self.placer, self.peers, shards, self.recovery, self.unsettled, self.stats, clock,
             start=int(clock.time()) & 0xFFFFFFFF,
@@ -197,30 +199,35 @@ class Sheep:
         self.gateway: Gateway = path.gateway
         self.primary, self.fences, self.objects = path.primary, path.fences, path.objects
         self.server.gone.append(self.fences.closed)
+        repairs = Repairs(
+            self.state, self.primary, shards, self.placer, self.peers, services.executor, self.outbox, self.dispatcher,
+            self.recovery, path.striped,
+        )  # fmt: skip
+        health = HealthSources(
+            loads=lambda: self.measuring.loads(),
+            waits=lambda: self.throttles.waits(),
+            failing=lambda: self.schedules.failing(),
+            directories=lambda: self.directories.facts(),
+            local_access=lambda: self.access.mode,
+            data_path=self._data_path,
+        )
         keys = VolumeKeys(parts.passphrases)
-        self.control = Control(
+        self.control: Control = Control(
             state=self.state, driver=parts.driver, backend=self.backend, peers=self.peers, objects=self.objects,
             gateway=self.gateway, dispatcher=self.dispatcher, lifecycle=self, services=services, spawn=self.spawn,
-            auto_vnodes=config.vnodes is None, schemes=schemes, keys=keys, version=config.version,
+            auto_vnodes=config.vnodes is None, schemes=schemes, keys=keys, version=config.version, repairs=repairs,
+            health=health, before_shutdown=lambda: self.directories.generations.advance_all(),
         )  # fmt: skip
         membership = self.control.membership
         probes = Probes(self.state, self.peers, self.dispatcher)
         self.connectivity = Connectivity(self.state, membership, self.peers, probes, self.spawn)
         if parts.driver.expels:
             CrashWatch(self.state, membership, services.transport, clock, self.spawn)
-        repairs = Repairs(
-            self.state, self.primary, shards, self.placer, self.peers, services.executor, self.outbox, self.dispatcher,
-            self.recovery, path.striped,
-        )  # fmt: skip
-        self.control.info.repairs = repairs
-        self.backend.disks_changed = self.control.disk_list.changed
         self.scrubber = Scrubber(
             config.scrub, parts.scrub_notes, self.state, shards, self.placer, repairs, self.recovery,
             services.executor, clock, services.random, self.stats, parts.announcer.object_corrupt,
         )  # fmt: skip
         self.dispatcher.task(SCRUB, self.scrubber.serve, force=True)
-        self.recovery.ring_of = self.control.epoch_ring
-        self.recovery.announce = self.control.announce_recovered
         ClientRequests(
             self.dispatcher, self.gateway, self.stats, self.outbox,
             Coherence(self.state, self.control.coherence, self.spawn, self.outbox), self.control.header_writes,
@@ -229,7 +236,7 @@ class Sheep:
             ),
         )  # fmt: skip
         self.spans = Spans(self.state, self.peers, clock, services.random, self.fences.incoming)
-        self.throttles = Throttles(
+        self.throttles: Throttles = Throttles(
             self.state, self.control.settings, clock, self.spawn, self.outbox, self._limits_changed
         )
         self.volumes = GatewayVolumes(self.gateway, self.control, self.spawn, self.stats, self.throttles.of)
@@ -237,33 +244,27 @@ class Sheep:
             self.volumes, self.gateway, keys, services.executor, self.control.refuse_incomplete, self.control.present
         )
         self.control.follow(self.volumes)
-        self.control.health.waits = self.throttles.waits
         remote = RemoteOpens(self.plain_volumes, self.volumes, self.spawn, self.outbox)
         self.dispatcher.path(OPEN_VOLUME, remote.serve)
         self.server.gone.append(remote.closed)
-        self.schedules = Schedules(
+        self.schedules: Schedules = Schedules(
             self.control.settings, self.control.front_end_orders, self.control.list_vdis, self._leads, clock,
             self.spawn, parts.run_dog,
         )  # fmt: skip
-        self.control.health.failing = self.schedules.failing
         self.progress = ProgressReport(self.recovery.status, self.state, parts.announcer)
-        self.measuring = Measuring(
+        self.measuring: Measuring = Measuring(
             self.state, self.control.membership, self.backend, self.stats, clock, self.spawn, config.version,
             self._queues, self.scrubber.status, self.control.settings,
         )  # fmt: skip
-        self.control.health.loads = self.measuring.loads
-        self.backend.identity = parts.identity
-        self.directories = Directories(
+        self.directories: Directories = Directories(
             self.state, self.control.membership, self.backend, self.peers, clock, parts.identity, parts.notes,
             self.stats, config.resume_after_s,
         )  # fmt: skip
         self.dispatcher.task(START_REFUSED, self.directories.refusals.serve, force=True)
-        self.control.health.directories = self.directories.facts
-        self.control.admin.before_shutdown = self.directories.generations.advance_all
-        self.control.health.data_path = self._data_path
-        self.access = Access(self.state, self.control.settings, services, parts.driver, config, self, parts.access)
+        self.access: Access = Access(
+            self.state, self.control.settings, services, parts.driver, config, self, parts.access
+        )
         self.dispatcher.task(ACCESS, self.access.serve, force=True)
-        self.control.health.local_access = lambda: self.access.mode
         self._epoch_told = 0
         self._listens = self._ready_told = False
         self._standing_told = ""

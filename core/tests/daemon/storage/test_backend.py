@@ -8,6 +8,7 @@ import pytest
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.admin.info import Info
+from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.runtime.executor import ThreadExecutor
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.backend import LocalBackend
@@ -69,8 +70,11 @@ async def backend(medium):
             store=store,
             store_name="plain",
             fixed_name=None,
+            shards=None,
+            recovery=told,
+            identity=Identity(),
+            disks_changed=lambda: None,
         )
-        backend.recovery = told
         backend.told = told
         yield backend
 
@@ -82,7 +86,7 @@ async def test_listing_takes_a_failed_disk_out(backend, medium, broken):
     left = {key.oid for path in DISKS if path not in broken for key, _ in medium.disk(path).now}
     for path in broken:
         medium.break_disk(path)
-    info = Info(None, None, backend, None)
+    info = Info(None, None, backend, None, None)
     response = await info.object_list(Request(Op.GET_OBJ_LIST, data_length=1 << 20))
     assert response.result == 0
     assert set(unpack_oids(response.body)) == left

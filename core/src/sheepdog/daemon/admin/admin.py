@@ -79,6 +79,7 @@ class Admin:
         clock: Clock,
         spawn: Spawn,
         disk_list: DiskList,
+        before_shutdown: Work | None,
     ) -> None:
         self._state = state
         self._membership = membership
@@ -90,7 +91,7 @@ class Admin:
         self._clock = clock
         self._spawn = spawn
         self._disk_list = disk_list
-        self.before_shutdown: Work | None = None
+        self._before_shutdown = before_shutdown
         for name, applier in (
             (FORMAT, self._apply_format),
             (SHUTDOWN, self._apply_shutdown),
@@ -186,8 +187,8 @@ class Admin:
 
     async def shutdown(self, request: Request) -> Response:
         """SHUTDOWN: every sheep ends."""
-        if self.before_shutdown is not None:
-            await self.before_shutdown()
+        if self._before_shutdown is not None:
+            await self._before_shutdown()
         await self._sections.submit(SHUTDOWN)
         return Response()
 

@@ -35,10 +35,6 @@ def unpack_load(packed: list[Any]) -> Load:
     return Load(Durations(tuple(counts), seconds), size, failed)
 
 
-def _no_loads() -> Mapping[str, Load]:
-    return {}
-
-
 @dataclass(slots=True)
 class _Look:
     """At the disks."""
@@ -46,6 +42,20 @@ class _Look:
     ended: anyio.Event = field(default_factory=anyio.Event)
     disks: Sequence[DiskInfo] = ()
     error: Exception | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class HealthSources:
+    """What the other parts of a sheep contribute to its health report."""
+
+    loads: Callable[[], Mapping[str, Load]] = dict
+    freed: Callable[[], tuple[int, int]] = lambda: (0, 0)
+    waits: Callable[[], Mapping[bytes, Waits]] = dict
+    failing: Callable[[], Mapping[str, str]] = dict
+    jobs: Callable[[], list[dict[str, Any]]] = list
+    directories: Callable[[], Awaitable[dict[str, Any]]] | None = None  # see ``Directories.facts``
+    local_access: Callable[[], str] = str
+    data_path: Callable[[], dict[str, Any]] = dict
 
 
 class Health:
@@ -59,6 +69,7 @@ class Health:
         clock: Clock,
         version: str,
         transport: Transport,
+        sources: HealthSources,
     ) -> None:
         self._state = state
         self._membership = membership
@@ -66,15 +77,8 @@ class Health:
         self._clock = clock
         self._version = version
         self._transport = transport
-        self.loads: Callable[[], Mapping[str, Load]] = _no_loads
+        self._sources = sources
         self._looking: _Look | None = None
-        self.freed: Callable[[], tuple[int, int]] = lambda: (0, 0)
-        self.waits: Callable[[], Mapping[bytes, Waits]] = dict
-        self.failing: Callable[[], Mapping[str, str]] = dict
-        self.jobs: Callable[[], list[dict[str, Any]]] = list
-        self.directories: Callable[[], Awaitable[dict[str, Any]]] | None = None  # see ``Directories.facts``
-        self.local_access: Callable[[], str] = str
-        self.data_path: Callable[[], dict[str, Any]] = dict
 
     async def _disks(self) -> Sequence[DiskInfo]:
         """One look at them is under way at most, however many ask: a disk that hangs holds one worker thread."""
@@ -134,8 +138,8 @@ class Health:
             "serving": state.serving,
             "admitted": self._membership.admitted,
             "excluded": state.excluded,
-            "local_access": self.local_access(),
-            **self.data_path(),
+            "local_access": self._sources.local_access(),
+            **self._sources.data_path(),
             "awaited": [node.text for node in self._membership.awaited()],
             "recovery": {
                 "active": recovery.in_recovery,
@@ -151,13 +155,13 @@ class Health:
             "failed": dict(backend.failed),
             "driver": await self._membership.driver_words(),
             "codings": {policy: coding.plugin for policy, coding in state.codings.items()},
-            "jobs": self.jobs(),
-            "freed": self.freed(),
-            "failing": dict(islice(self.failing().items(), FAILING_MAX)),
-            "limited": {name: astuple(waits) for name, waits in self.waits().items() if waits.delayed},
+            "jobs": self._sources.jobs(),
+            "freed": self._sources.freed(),
+            "failing": dict(islice(self._sources.failing().items(), FAILING_MAX)),
+            "limited": {name: astuple(waits) for name, waits in self._sources.waits().items() if waits.delayed},
         } | certificate
-        if self.directories is not None:
-            facts |= await self.directories()
+        if self._sources.directories is not None:
+            facts |= await self._sources.directories()
         if more:
-            facts["loads"] = {kind: _packed(load) for kind, load in self.loads().items()}
+            facts["loads"] = {kind: _packed(load) for kind, load in self._sources.loads().items()}
         return facts

@@ -70,12 +70,13 @@ class Info:
         membership: Membership,
         backend: Backend,
         clock: Clock,
+        repairs: Repairs | None,
     ) -> None:
         self._state = state
         self._membership = membership
         self._backend = backend
         self._clock = clock
-        self.repairs: Repairs | None = None  # set where objects are stored
+        self._repairs = repairs
 
     # ---- the cluster
 
@@ -344,9 +345,9 @@ class Info:
         The node that the request names as source is not asked: what the client saw may be out of date (see ``repair``).
         """
         oid = ForwRequest.unpack(request.variant or b"").oid
-        if self.repairs is None or self._backend.store is None:
+        if self._repairs is None or self._backend.store is None:
             return Response(Result.NO_OBJ)
-        return await self.repairs.repair(oid)
+        return await self._repairs.repair(oid)
 
 
 def _all_oids(store: ObjectStore) -> list[int]:

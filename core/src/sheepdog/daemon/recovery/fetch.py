@@ -89,9 +89,10 @@ class Finder(Asker):
         reader: VersionReader | None,
         standing: Standing,
         pace: Pace,
+        ring_of: RingOf,
     ) -> None:
         super().__init__(state, peers, executor, reader, standing, pace)
-        self.ring_of: RingOf = _no_ring
+        self._ring_of = ring_of
         self._rings: dict[int, Ring | None] = {}
 
     def forget_rings(self) -> None:
@@ -105,7 +106,7 @@ class Finder(Asker):
         if epoch not in self._rings:
             if len(self._rings) >= RINGS_MAX:
                 self._rings = {}
-            found = await self.ring_of(epoch)
+            found = await self._ring_of(epoch)
             if found is None:
                 logger.warning("epoch=%d is unknown here, clients may see old data", epoch)
             self._rings[epoch] = found
@@ -271,10 +272,6 @@ class Finder(Asker):
             return False
         ring = await self.ring(version)
         return ring is not None and all(member.id != node for member in ring.nodes)
-
-
-async def _no_ring(_: int) -> Ring | None:
-    return None
 
 
 def indexes(placement: Placement) -> Sequence[int]:

@@ -80,6 +80,9 @@ class Recovery:
         spawn: Callable[..., None],
         gateway: Callable[[], Gateway],
         *,
+        ring_of: RingOf,
+        announce: Callable[[int], Awaitable[None]],
+        requests: Callable[[], int] = int,
         disks: int = 1,
         wildcard: bool = False,
         notes: Notes | None = None,
@@ -87,6 +90,9 @@ class Recovery:
     ) -> None:
         """
         :param gateway: is made later, because it needs recovery itself.
+        :param ring_of: finds the ring of an earlier epoch.
+        :param announce: tells all members that this sheep has recovered the epoch.
+        :param requests: counts those of clients and other sheep so far.
         :param wildcard: the first recovery takes the newest version that any member has, in doubt too.
         :param delay_s: wait so long before moving data after a member left; it may be back soon.
         """
@@ -105,10 +111,9 @@ class Recovery:
         reader = VersionReader(self._store, self._index) if shards is not None else None
         answers = VersionServer(state, shards, reader, standing, lambda: self.pace.busy_here())
         self.serve, self.point = answers.serve, answers.point
-        self.requests: Callable[[], int] = int  # of clients and other sheep, so far
-        self.pace = Pace(clock, lambda: self.requests() - answers.served, PIECES_SPARE + self._parallel // 2)
+        self.pace = Pace(clock, lambda: requests() - answers.served, PIECES_SPARE + self._parallel // 2)
         self.throttle, self.set_throttle = self.pace.throttle, self.pace.set_throttle
-        self.finder = Finder(state, peers, executor, reader, standing, self.pace)
+        self.finder = Finder(state, peers, executor, reader, standing, self.pace, ring_of)
         self._wanted = wanted = Wanted(state, standing, outbox, gateway)
         self.missing = missing = Missing(
             standing, self._keep, wanted, self.finder, self._index, state, placer, peers, executor, outbox, spawn,
@@ -137,7 +142,7 @@ class Recovery:
             shards.removed = self._shard_removed
             shards.created = self._shard_created
             shards.before_flush = standing.notes.flush
-        self.announce: Callable[[int], Awaitable[None]] = _announce_nothing
+        self._announce = announce
         self._started = False  # membership was given once
         self._fresh = False  # everything here was set aside when we joined
         self._doubts = 1  # causes for which more may be missing than a change of members explains, so far
@@ -150,15 +155,6 @@ class Recovery:
         self._phase = PREPARING
         self._total = 0
         self._complete: dict[int, set[NodeId]] = {}
-
-    @property
-    def ring_of(self) -> RingOf:
-        """How rings of earlier epochs are known."""
-        return self.finder.ring_of
-
-    @ring_of.setter
-    def ring_of(self, ring_of: RingOf) -> None:
-        self.finder.ring_of = ring_of
 
     def _store(self) -> ObjectStore:
         assert self._shards is not None, "only a sheep with a store holds objects"
@@ -539,7 +535,7 @@ class Recovery:
         else:
             self._phase = NOTIFYING
             try:
-                await self.announce(epoch)
+                await self._announce(epoch)
             except SheepdogError as error:
                 logger.warning("completion of recovery could not be announced: %s", error)
         if self._replaced():
@@ -560,7 +556,3 @@ class Recovery:
             if self._replaced():
                 return False
         return True
-
-
-async def _announce_nothing(_: int) -> None:
-    return None

@@ -30,8 +30,6 @@ MakeStore = Callable[[str], ObjectStore]
 class LocalBackend:
     """``interfaces.Backend``. A gateway has one too, without store and shards."""
 
-    recovery: Recovery
-
     def __init__(
         self,
         state: SheepState,
@@ -45,11 +43,17 @@ class LocalBackend:
         store: ObjectStore | None,
         store_name: str,
         fixed_name: str | None,
+        shards: Shards | None,
+        recovery: Recovery,
+        identity: Identity,
+        disks_changed: Callable[[], None],
     ) -> None:
         """
         :param make_store: opens a store plugin by name on this sheep's disks.
         :param store: already open; ``None`` on a gateway.
         :param fixed_name: the store that this sheep always uses, whatever the cluster is formatted with.
+        :param identity: remembers over a restart which disks are in use.
+        :param disks_changed: called on the event loop when a disk came or went.
         """
         self.storedir = storedir
         self.executor = executor
@@ -59,11 +63,10 @@ class LocalBackend:
         self.store_name = store_name
         self._paths: list[str] = [] if store is None else list(store.weights())
         self.failed: dict[str, str] = {}  # disks that were taken out since the start, and why
-        self.shards: Shards | None = None
-        self.identity = Identity()
-        """Remembers over a restart which disks are in use."""
-        self.disks_changed: Callable[[], None] = _nothing
-        """Called on the event loop when a disk came or went."""
+        self.shards = shards
+        self.recovery = recovery
+        self.identity = identity
+        self.disks_changed = disks_changed
         self._state = state
         self._lifecycle = lifecycle
         self._make_store = make_store
