@@ -71,6 +71,7 @@ nav:
       - Changes: changelog.md
   - Internals:
       - Architecture: architecture.md
+      - The data path: internals/data-path.md
       - NBD front end: internals/nbd-front-end.md
       - Object service: internals/object-service.md
       - Write logs and flushing: internals/write-log.md

@@ -278,10 +278,9 @@ def test_api_exports_the_contracts():
 
 
 def test_the_walk_is_true():
-    """Each method that docs/architecture.md names in its walk along a write is defined in the file named before it."""
+    """Each method that docs/internals/data-path.md names is defined in a file that the page names."""
     daemon = CORE / "daemon"
-    text = (CHECKOUT / "docs" / "architecture.md").read_text()
-    walk = text[text.index("## A 4 KiB write") : text.index("## Redundancy")]
+    walk = (CHECKOUT / "docs" / "internals" / "data-path.md").read_text()
     known = {
         f"{node.name}.{method.name}": path.relative_to(daemon).as_posix()
         for path in room("daemon")
