@@ -36,7 +36,8 @@ def option_table(options: Iterable[Option]) -> list[str]:
     for option in options:
         letter = f"-{option.letter}, " if option.letter else ""
         meaning = "print the help" if option.name == "help" else option.help
-        rows.append((f"{letter}--{option.name} {option.argument}", meaning))
+        argument = f"<{option.argument}>" if option.argument.islower() else option.argument  # as in the synopses
+        rows.append((f"{letter}--{option.name} {argument}", meaning))
     return table("Option", rows)
 
 
