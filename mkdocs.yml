@@ -12,8 +12,10 @@ strict: true
 theme:
   name: readthedocs
   highlightjs: false  # it would be loaded from another host
-  navigation_depth: 3
+  navigation_depth: 4
+  collapse_navigation: false
 
+markdown_extensions: [sane_lists]  # a numbered list starts at its first number, as on a forge
 extra_css: [site.css]
 hooks: [tools/docsite.py]  # adds README.md, CHANGELOG.md, CONTRIBUTING.md and the command reference
 watch: [README.md, CHANGELOG.md, CONTRIBUTING.md]
@@ -29,46 +31,55 @@ nav:
   - Tutorial:
       - Getting started: getting-started.md
   - How-to guides:
-      - Size a cluster: sizing.md
-      - Run a node: sheep.md
-      - Manage volumes and nodes: dog.md
-      - Choose a cluster driver: cluster-drivers.md
-      - Attach volumes by NBD: nbd.md
-      - Use libvirt: libvirt.md
-      - Mount volumes as files: mount.md
-      - Serve S3 and Swift: http.md
-      - Manage disks: disks.md
-      - Back up volumes: backup.md
-      - Mirror volumes: mirror.md
-      - Secure a cluster: security.md
-      - Manage TLS: tls.md
-      - Encrypt volumes: encryption.md
-      - Monitor a cluster: monitoring.md
-      - Use the web page: web.md
-      - Troubleshoot: troubleshooting.md
-      - Write a plugin: plugins.md
+      - Cluster:
+          - Size a cluster: sizing.md
+          - Run a node: sheep.md
+          - Choose a cluster driver: cluster-drivers.md
+          - Manage disks: disks.md
+          - Monitor a cluster: monitoring.md
+          - Use the web page: web.md
+          - Troubleshoot: troubleshooting.md
+      - Volumes:
+          - Manage volumes and nodes: dog.md
+          - Attach volumes by NBD: nbd.md
+          - Use libvirt: libvirt.md
+          - Mount volumes as files: mount.md
+          - Back up volumes: backup.md
+          - Mirror volumes: mirror.md
+      - Security:
+          - Secure a cluster: security.md
+          - Manage TLS: tls.md
+          - Encrypt volumes: encryption.md
+      - Objects and plugins:
+          - Serve S3 and Swift: http.md
+          - Write a plugin: plugins.md
   - Reference:
-      - sheep: reference/sheep.md
-      - dog: reference/dog.md
-      - Node configuration: reference/configuration.md
-      - Conventions of dog: reference/dog-conventions.md
-      - NBD server: reference/nbd-server.md
-      - S3 and Swift API: reference/object-api.md
-      - Cluster driver options: reference/cluster-drivers.md
-      - Durability: durability.md
-      - Behaviour under faults: faults.md
-      - Recovery: recovery.md
-      - Checksums and scrub: scrub.md
-      - Performance: performance.md
-      - Compatibility: compatibility.md
-      - Wire protocol: reference/wire-protocol.md
-      - Data model and placement: reference/data-model.md
-      - On-disk formats: reference/on-disk.md
-      - Backup repository format: reference/backup-format.md
-      - Plugin hooks, helpers and kits: reference/plugins.md
-      - Plugin API: api.md
-      - Glossary: glossary.md
-      - Changes: changelog.md
+      - Commands and options:
+          - Options of sheep: reference/sheep.md
+          - Node configuration: reference/configuration.md
+          - Cluster driver options: reference/cluster-drivers.md
+          - Commands of dog: reference/dog.md
+          - Conventions of dog: reference/dog-conventions.md
+      - Behaviour:
+          - Durability: durability.md
+          - Behaviour under faults: faults.md
+          - Recovery: recovery.md
+          - Checksums and scrub: scrub.md
+          - Performance: performance.md
+      - Protocols and formats:
+          - NBD server: reference/nbd-server.md
+          - S3 and Swift API: reference/object-api.md
+          - Wire protocol: reference/wire-protocol.md
+          - Data model and placement: reference/data-model.md
+          - On-disk formats: reference/on-disk.md
+          - Backup repository format: reference/backup-format.md
+      - Plugins:
+          - Plugin hooks, helpers and kits: reference/plugins.md
+          - Plugin API: api.md
+      - Releases and terms:
+          - Compatibility: compatibility.md
+          - Changes: changelog.md
+          - Glossary: glossary.md
   - Internals:
       - Architecture: architecture.md
       - The data path: internals/data-path.md
