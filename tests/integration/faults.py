@@ -22,10 +22,10 @@ from recovery_scenes import shards
 from scenes import LiveClient, pattern, read_object, vid_of_name, wait_serving, write
 
 from sheepdog.client.connection import Connection
-from sheepdog.client.volume import OP_WRITE_OBJ
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, is_data
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
+from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 
 SESSION_S = 2.0  # of the clusters that these stories are told of, except with Raft
@@ -133,7 +133,7 @@ def stopped_beyond_its_session(scene: Scene) -> None:
     cluster.pause(victim)
     for number, connection in enumerate(writers):
         with contextlib.suppress(SheepdogError):  # silence, of course
-            connection.request(OP_WRITE_OBJ, oid=oid, copies=scene.copies, body=pattern(10 + number, len(old)))
+            connection.request(Op.WRITE_OBJ, oid=oid, copies=scene.copies, body=pattern(10 + number, len(old)))
         connection.close()
     cluster.wait_members()
     with LiveClient(cluster, "sleeper", node=0) as client:

@@ -151,6 +151,14 @@ def test_core_is_tested_alone():
     assert needing - left_out == set()
 
 
+def test_protocol_numbers_are_declared_in_wire():
+    """The client and the command line take opcodes and result codes from ``sheepdog.wire``, and restate none."""
+    sources = [*room("client"), *(CHECKOUT / "cli" / "src").rglob("*.py")]
+    restated = re.compile(r"^_?(?:OP|RESULT)_\w+ = \d", re.MULTILINE)
+
+    assert [path.name for path in sources if restated.search(path.read_text(encoding="utf-8"))] == []
+
+
 def test_pluggy_and_stevedore_have_one_home():
     """Both are used in ``sheepdog/plugins.py`` alone, so nothing else depends on how plugins are found."""
     sources = [path for path in files(".py") if path != CORE / "plugins.py" and "src" in path.parts]

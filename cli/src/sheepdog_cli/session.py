@@ -20,6 +20,7 @@ from sheepdog.client.connection import (
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.inert import inert
 from sheepdog.model.limits import NAME_BYTES_MAX
+from sheepdog.wire.results import Result
 from sheepdog_cli.table import Command, Nested
 
 if TYPE_CHECKING:
@@ -37,9 +38,6 @@ EXIT_MISSING = 5
 EXIT_USAGE = 64
 EXIT_DAEMON_REFUSED = 255
 
-RESULT_SUCCESS = 0
-RESULT_EIO = 0x03
-RESULT_VER_MISMATCH = 0x14
 
 CONNECT_ATTEMPTS = 2
 SIDE_BY_SIDE = 32  # connections that are made at once
@@ -201,7 +199,7 @@ class Session:
         :raises TransportError: no sheep there, or it died; said on stderr already.
         """
         response = self._speak(node, lambda connection: connection.request(opcode, **fields))
-        if response.result == RESULT_VER_MISMATCH and not self._hinted:
+        if response.result == Result.VER_MISMATCH and not self._hinted:
             self._hinted = True
             complain("It may require a certificate: use --certificate FILE or set SHEEPDOG_CERTIFICATE")
         return response
@@ -246,7 +244,7 @@ class Session:
         :raises RequestError: the sheep refused.
         """
         response = self.call(opcode, node=node, **fields)
-        if response.result != RESULT_SUCCESS:
+        if response.result != Result.SUCCESS:
             words = describe(response.result)
             complain(f"Response's result: {words}")
             raise RequestError(words, result=response.result)

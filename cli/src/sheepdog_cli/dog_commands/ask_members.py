@@ -12,8 +12,9 @@ from sheepdog.client.connection import CertificateRefused, Connection
 from sheepdog.errors import ProtocolError, TransportError
 from sheepdog.model.health import Member, serving, worth_asking
 from sheepdog.wire.extensions import HEALTH
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.sheep_health import ANSWER_BYTES_MAX
-from sheepdog_cli.session import RESULT_SUCCESS, RESULT_VER_MISMATCH, Session, decode_map
+from sheepdog_cli.session import Session, decode_map
 
 ANSWER_S = 5.0  # a sheep that is silent for longer cannot serve either
 SIDE_BY_SIDE = 32  # members that are asked at once
@@ -51,7 +52,7 @@ def _ask(session: Session, name: str) -> Member:
         return Member(name, {} if error.ours else None, why=str(error).partition(f"{name}: ")[2])
     except (TransportError, ProtocolError):
         return Member(name, None)
-    health = decode_map(response.body) if response.result == RESULT_SUCCESS else None
+    health = decode_map(response.body) if response.result == Result.SUCCESS else None
     if health is None:
-        return Member(name, {}, why="it requires a certificate" if response.result == RESULT_VER_MISMATCH else "")
+        return Member(name, {}, why="it requires a certificate" if response.result == Result.VER_MISMATCH else "")
     return Member(name, health, float(health["time"]) - middle)

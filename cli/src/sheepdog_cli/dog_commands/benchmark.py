@@ -9,10 +9,11 @@ from sheepdog.client import volume
 from sheepdog.client.connection import Connection
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.ids import data_oid, format_oid
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.common import complain_object, name_text_cut, open_failure
 from sheepdog_cli.dog_commands.passphrases import header_of
 from sheepdog_cli.output import confirm
-from sheepdog_cli.session import EXIT_SYSTEM, RESULT_EIO, Quit, Session, complain, describe, fail, name_bytes
+from sheepdog_cli.session import EXIT_SYSTEM, Quit, Session, complain, describe, fail, name_bytes
 from sheepdog_cli.values import NO_SELECTOR
 
 WRITES_DEFAULT = 1000
@@ -55,7 +56,7 @@ def _open(session: Session, shown: str) -> volume.Inode:
         complain_object(error)
         result = error.result
     except TransportError:
-        result = RESULT_EIO
+        result = Result.EIO
     complain(open_failure(name_text_cut(shown), NO_SELECTOR, describe(result)))
     complain(f"failed to lookup VDI {shown}: {describe(result)}")
     raise Quit(EXIT_SYSTEM)
@@ -86,7 +87,7 @@ class _Writer:
         except RequestError as error:
             return f"failed to write object {format_oid(oid)}, {describe(error.result)}"
         except TransportError:
-            return f"failed to write object {format_oid(oid)}, {describe(RESULT_EIO)}"
+            return f"failed to write object {format_oid(oid)}, {describe(Result.EIO)}"
         return None
 
     def close(self) -> None:

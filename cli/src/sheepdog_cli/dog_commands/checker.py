@@ -23,23 +23,15 @@ from sheepdog.model.ids import always_replicated, format_oid, object_bytes
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.ring import Ring
 from sheepdog.wire.extensions import COMPARE, REPAIR_NEEDLESS, SETTLE
+from sheepdog.wire.opcodes import Op
+from sheepdog.wire.results import Result
 from sheepdog_cli.output import Progress
-from sheepdog_cli.session import EXIT_FAILURE, RESULT_EIO, Quit, Session, complain, describe, fail
+from sheepdog_cli.session import EXIT_FAILURE, Quit, Session, complain, describe, fail
 
 if TYPE_CHECKING:
     from sheepdog.contracts.redundancy import RedundancyScheme
     from sheepdog.model.node import Node
 
-OP_CREATE_AND_WRITE_PEER = 0xA3
-OP_READ_PEER = 0xA4
-OP_GET_HASH = 0xB4
-OP_REPAIR_REPLICA = 0xC5
-
-RESULT_SUCCESS = 0x00
-RESULT_NO_OBJ = 0x02
-RESULT_INVALID_PARMS = 0x05
-RESULT_OLD_NODE_VER = 0x81
-RESULT_NEW_NODE_VER = 0x82
 
 THREADS = 8
 LOOKS = 3  # a difference that is still there after so many is no write on its way
@@ -128,12 +120,12 @@ class Checker:
         digests: dict[int, bytes] = {}
         corrupt: set[int] = set()
         for at, node in enumerate(holders):
-            response = self._call(node, oid, OP_GET_HASH, oid=oid, tgt_epoch=self._session.epoch)
-            if response.result == RESULT_SUCCESS:
+            response = self._call(node, oid, Op.GET_HASH, oid=oid, tgt_epoch=self._session.epoch)
+            if response.result == Result.SUCCESS:
                 digests[at] = response.header[24:44]
-            elif response.result == RESULT_EIO:
+            elif response.result == Result.EIO:
                 corrupt.add(at)
-            elif response.result != RESULT_NO_OBJ:
+            elif response.result != Result.NO_OBJ:
                 raise Stopped(f"failed to read {format_oid(oid)} from {node.id.text}, {describe(response.result)}")
         return digests, corrupt
 
@@ -166,8 +158,8 @@ class Checker:
             if digests.get(at) == digest:
                 continue
             variant = _FORW.pack(oid, source.id.address, source.id.port)
-            response = self._call(node, oid, OP_REPAIR_REPLICA, variant=variant)
-            if response.result == RESULT_SUCCESS:
+            response = self._call(node, oid, Op.REPAIR_REPLICA, variant=variant)
+            if response.result == Result.SUCCESS:
                 if response.variant[0] == REPAIR_NEEDLESS and at not in corrupt:
                     continue  # a write was on its way when we compared
                 known = at in digests or at in corrupt
@@ -184,13 +176,13 @@ class Checker:
         """
         epoch = self._session.epoch
         response = self._call(
-            node, oid, OP_READ_PEER, epoch=epoch, tgt_epoch=epoch, oid=oid, ec_index=at, data_length=length
+            node, oid, Op.READ_PEER, epoch=epoch, tgt_epoch=epoch, oid=oid, ec_index=at, data_length=length
         )
-        if response.result == RESULT_SUCCESS:
+        if response.result == Result.SUCCESS:
             return response.body
-        if response.result == RESULT_NO_OBJ:
+        if response.result == Result.NO_OBJ:
             return None
-        if response.result == RESULT_EIO:
+        if response.result == Result.EIO:
             raise _Corrupt
         raise Stopped(f"failed to read {format_oid(oid)} from {node.id.text}, {describe(response.result)}")
 
@@ -239,11 +231,11 @@ class Checker:
 
     def _mend_strips(self, oid: int, holders: tuple[Node, ...], wanted: dict[int, bytes], corrupt: set[int]) -> None:
         asked = self._call(holders[0], oid, COMPARE if corrupt else SETTLE, epoch=self._session.epoch, oid=oid)
-        if asked.result in (RESULT_OLD_NODE_VER, RESULT_NEW_NODE_VER):
+        if asked.result in (Result.OLD_NODE_VER, Result.NEW_NODE_VER):
             raise Stopped(f"failed to read {format_oid(oid)} from {holders[0].id.text}, {describe(asked.result)}")
         for at, strip in wanted.items():
             node = holders[at]
-            if asked.result == RESULT_INVALID_PARMS:
+            if asked.result == Result.INVALID_PARMS:
                 mended = self._write_strip(oid, node, at, strip)
             else:
                 mended = self._is_there(oid, node, at, len(strip))
@@ -260,10 +252,10 @@ class Checker:
 
     def _write_strip(self, oid: int, node: Node, at: int, strip: bytes) -> bool:
         response = self._call(
-            node, oid, OP_CREATE_AND_WRITE_PEER, epoch=self._session.epoch, oid=oid, ec_index=at,
+            node, oid, Op.CREATE_AND_WRITE_PEER, epoch=self._session.epoch, oid=oid, ec_index=at,
             copies=self._header.nr_copies, copy_policy=self._header.copy_policy, body=strip,
         )  # fmt: skip
-        return bool(response.result == RESULT_SUCCESS)
+        return bool(response.result == Result.SUCCESS)
 
     # --- talking ---
 
@@ -279,7 +271,7 @@ class Checker:
                 self._connections.append(connection)
             return connection.request(opcode, **fields)
         except (TransportError, ProtocolError) as error:
-            raise Stopped(f"failed to read {format_oid(about)} from {address}, {describe(RESULT_EIO)}") from error
+            raise Stopped(f"failed to read {format_oid(about)} from {address}, {describe(Result.EIO)}") from error
 
     def _say(self, *lines: str) -> None:
         with self._lock:

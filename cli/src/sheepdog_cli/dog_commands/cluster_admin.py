@@ -5,14 +5,11 @@ from __future__ import annotations
 import sys
 
 from sheepdog.errors import RequestError, TransportError
+from sheepdog.wire.opcodes import Op
+from sheepdog.wire.results import Result
 from sheepdog_cli.output import QUESTION, confirm
-from sheepdog_cli.session import RESULT_SUCCESS, Quit, Session, Usage, describe, fail
+from sheepdog_cli.session import Quit, Session, Usage, describe, fail
 
-OP_SHUTDOWN = 0x85
-OP_FORCE_RECOVER = 0x8A
-OP_ENABLE_RECOVER = 0xA8
-OP_DISABLE_RECOVER = 0xA9
-OP_REWEIGHT = 0xB5
 NODE_LIST_BYTES = 6144 * 80
 
 CAUTION = """\
@@ -27,11 +24,11 @@ def run(session: Session) -> None:
     if session.command.name == "recover":
         _recover(session)
         return
-    opcode = OP_SHUTDOWN if session.command.name == "shutdown" else OP_REWEIGHT
+    opcode = Op.SHUTDOWN if session.command.name == "shutdown" else Op.REWEIGHT
     try:
         session.simple(opcode)
     except (RequestError, TransportError):
-        if opcode == OP_SHUTDOWN:
+        if opcode == Op.SHUTDOWN:
             fail("failed to execute request")
         raise Quit(1) from None
 
@@ -44,7 +41,7 @@ def _recover(session: Session) -> None:
         _force(session)
         return
     try:
-        session.simple(OP_ENABLE_RECOVER if word == "enable" else OP_DISABLE_RECOVER)
+        session.simple(Op.ENABLE_RECOVER if word == "enable" else Op.DISABLE_RECOVER)
     except (RequestError, TransportError):
         raise Quit(1) from None
     sys.stdout.write(f"Cluster recovery: {word}\n")
@@ -54,8 +51,8 @@ def _force(session: Session) -> None:
     if not session.options.force:
         confirm(CAUTION + QUESTION)
     try:
-        response = session.call(OP_FORCE_RECOVER, data_length=NODE_LIST_BYTES)
+        response = session.call(Op.FORCE_RECOVER, data_length=NODE_LIST_BYTES)
     except TransportError:
         fail("failed to execute request")
-    if response.result != RESULT_SUCCESS:
+    if response.result != Result.SUCCESS:
         fail(f"failed to execute request, {describe(response.result)}")

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from sheepdog.client import admin
 from sheepdog.errors import ProtocolError, TransportError
+from sheepdog.wire.opcodes import Op
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.vdi_alter_copy import wanted_copies
 from sheepdog_cli.output import confirm_banner
-from sheepdog_cli.session import RESULT_SUCCESS, Session, complain, describe, fail
-
-OP_ALTER_CLUSTER_COPY = 0xBF
+from sheepdog_cli.session import Session, complain, describe, fail
 
 
 def run(session: Session) -> None:
@@ -18,7 +18,7 @@ def run(session: Session) -> None:
         result, newest = admin.newest_epoch(session.call)
     except (TransportError, ProtocolError):
         fail(failure)
-    if result != RESULT_SUCCESS or newest is None:
+    if result != Result.SUCCESS or newest is None:
         fail(f"Response's result: {describe(result)}")
     if newest.copy_policy:
         fail("The cluster's copy policy is erasure code, changing it is not supported yet.")
@@ -27,10 +27,10 @@ def run(session: Session) -> None:
     if not session.options.force:
         confirm_banner("Caution! Changing cluster's redundancy level will affect", "all the VDIs to be created later.")
     try:
-        response = session.call(OP_ALTER_CLUSTER_COPY, copies=copies)
+        response = session.call(Op.ALTER_CLUSTER_COPY, copies=copies)
     except TransportError:
         fail(failure)
-    if response.result != RESULT_SUCCESS:
+    if response.result != Result.SUCCESS:
         complain(describe(response.result))
         fail(failure)
     complain(f"The cluster's redundancy level is set to {copies}, the old one was {newest.copies}.")

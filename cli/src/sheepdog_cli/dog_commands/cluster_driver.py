@@ -6,11 +6,11 @@ import sys
 from typing import Any
 
 from sheepdog.errors import TransportError
+from sheepdog.wire import extensions
+from sheepdog.wire.results import Result
 from sheepdog_cli.output import print_json
-from sheepdog_cli.session import EXIT_SYSTEM, RESULT_SUCCESS, Quit, Session, decode_map, describe, fail
+from sheepdog_cli.session import EXIT_SYSTEM, Quit, Session, decode_map, describe, fail
 
-OP_DRIVER_STATUS = 0xD2  # of sheepdog.wire.extensions
-RESULT_INVALID_PARMS = 0x05
 ANSWER_BYTES_MAX = 1 << 20
 
 
@@ -28,12 +28,12 @@ def run(session: Session) -> None:
 
 def _ask(session: Session) -> dict[str, Any]:  # Any: whatever the driver reports
     try:
-        response = session.call(OP_DRIVER_STATUS, data_length=ANSWER_BYTES_MAX)
+        response = session.call(extensions.DRIVER_STATUS, data_length=ANSWER_BYTES_MAX)
     except TransportError:
         raise Quit(EXIT_SYSTEM) from None
-    if response.result == RESULT_INVALID_PARMS:
+    if response.result == Result.INVALID_PARMS:
         fail("This sheep cannot report on its cluster driver (it runs the original Sheepdog or an older release)")
-    if response.result != RESULT_SUCCESS:
+    if response.result != Result.SUCCESS:
         fail(f"Failed to get the state of the cluster driver: {describe(response.result)}")
     status = decode_map(response.body)
     if status is None or not isinstance(status.get("status", {}), dict):

@@ -7,14 +7,13 @@ import sys
 from sheepdog.client import admin
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.node import VnodeMode
+from sheepdog.wire.opcodes import Op
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.common import choose_redundancy, strips_of
 from sheepdog_cli.output import QUESTION, confirm, confirm_banner
-from sheepdog_cli.session import EXIT_SYSTEM, RESULT_SUCCESS, Quit, Session, complain, describe, fail
+from sheepdog_cli.session import EXIT_SYSTEM, Quit, Session, complain, describe, fail
 
-OP_MAKE_FS = 0x84
-OP_GET_STORE_LIST = 0x90
 STORE_LIST_BYTES = 512
-RESULT_NO_STORE = 0x8A
 COPIES_DEFAULT = 3
 DEFAULT_STORE = "plain"
 STATUS_OF_ANY_FIXED = "there are vnode strategy of sheep is"
@@ -94,13 +93,13 @@ def make(session: Session, *, store: str, copies: int, policy: int, shift: int, 
         ctime=pack_time(time.time()), copies=copies, policy=policy, flags=flags, shift=shift
     )
     try:
-        response = session.call(OP_MAKE_FS, variant=variant, body=store.encode() + b"\0")
+        response = session.call(Op.MAKE_FS, variant=variant, body=store.encode() + b"\0")
     except TransportError:
         fail("Format failed: I/O error", EXIT_SYSTEM)
-    if response.result == RESULT_SUCCESS:
+    if response.result == Result.SUCCESS:
         return
     complain(f"Format failed: {describe(response.result)}")
-    if response.result == RESULT_NO_STORE:
+    if response.result == Result.NO_STORE:
         _print_stores(session)
     raise Quit(EXIT_SYSTEM)
 
@@ -132,7 +131,7 @@ def check_vnode_strategy(session: Session, fixed: bool | None) -> bool:
 
 def _print_stores(session: Session) -> None:
     try:
-        response = session.call(OP_GET_STORE_LIST, data_length=STORE_LIST_BYTES)
+        response = session.call(Op.GET_STORE_LIST, data_length=STORE_LIST_BYTES)
     except TransportError:
         return
     names = bytes(response.body).split(b"\0", 1)[0].decode("ascii", "replace")

@@ -11,12 +11,11 @@ from sheepdog.client import admin
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.epochs import EpochLogEntry
 from sheepdog.model.node import Node, VnodeMode
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.sheep_health import health
 from sheepdog_cli.output import print_json
-from sheepdog_cli.session import EXIT_SYSTEM, RESULT_SUCCESS, Quit, Session, describe
+from sheepdog_cli.session import EXIT_SYSTEM, Quit, Session, describe
 from sheepdog_cli.values import format_redundancy
-
-RESULT_WAIT_FOR_JOIN = 0x17
 
 
 def run(session: Session) -> None:
@@ -26,7 +25,7 @@ def run(session: Session) -> None:
     except (TransportError, RequestError):
         raise Quit(EXIT_SYSTEM) from None
     newest = stat.entries[0] if stat.entries else None
-    if stat.result == RESULT_SUCCESS:
+    if stat.result == Result.SUCCESS:
         disabled = newest is not None and newest.disable_recovery
         status = "running, auto-recovery " + ("disabled" if disabled else "enabled")
     else:
@@ -42,7 +41,7 @@ def run(session: Session) -> None:
         _verbose(stat.result, newest, status, raw)
     else:
         out("\n")
-    if stat.result == RESULT_WAIT_FOR_JOIN and not raw and sys.stdout.isatty():
+    if stat.result == Result.WAIT_FOR_JOIN and not raw and sys.stdout.isatty():
         # only for people: scripts know the lines of the original
         out(f"Waiting for {', '.join(health(session).get('awaited', ())) or 'others'}\n\n")
     if newest is None:
@@ -67,7 +66,7 @@ def run(session: Session) -> None:
 def _verbose(result: int, newest: EpochLogEntry | None, status: str, raw: bool) -> None:
     out = sys.stdout.write
     label = (lambda text: "") if raw else (lambda text: text)
-    if result != RESULT_SUCCESS or newest is None:
+    if result != Result.SUCCESS or newest is None:
         out(label("Cluster store: ") + status + "\n")
     else:
         copies = format_redundancy(newest.copies, newest.copy_policy)

@@ -17,6 +17,8 @@ from sheepdog.model.farm import SnapshotLog, SnapshotRecord, TrunkEntry
 from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.ids import data_oid, inode_oid, is_inode, object_bytes, vid_of, vmstate_oid
 from sheepdog.model.inode import InodeHeader
+from sheepdog.wire.opcodes import Flag, Op
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.cluster_snapshot_some import has_vdis, load_some
 from sheepdog_cli.dog_commands.common import complain_object, create_like
 from sheepdog_cli.dog_commands.farm import Farm, FarmError
@@ -26,7 +28,6 @@ from sheepdog_cli.dog_commands.vdi_walk import walk
 from sheepdog_cli.output import Progress, print_json
 from sheepdog_cli.session import (
     EXIT_SYSTEM,
-    RESULT_SUCCESS,
     Quit,
     Session,
     Usage,
@@ -39,8 +40,6 @@ from sheepdog_cli.session import (
 )
 from sheepdog_cli.sizes import parse_decimal
 
-OP_NOTIFY_VDI_DEL = 0x99
-OP_NOTIFY_VDI_ADD = 0xAF
 VDIS_MAX = (1 << 24) - 1  # numbers are 1 to this
 THREADS = 8
 
@@ -309,8 +308,8 @@ def _load_objects(session: Session, farm: Farm, entries: Sequence[TrunkEntry]) -
     for vid, entry in sorted(announced.items()):
         # Before its first object: it tells every sheep how many copies the objects of this vdi have.
         variant = VDI_STATE_VARIANT.pack(0, vid, entry.copies, 1, entry.copy_policy, entry.block_size_shift)
-        response = session.call(OP_NOTIFY_VDI_ADD, variant=variant)
-        if response.result != RESULT_SUCCESS:
+        response = session.call(Op.NOTIFY_VDI_ADD, variant=variant)
+        if response.result != Result.SUCCESS:
             raise RequestError(describe(response.result), result=response.result)
     calls = _Calls(session, threads)
 
@@ -326,7 +325,7 @@ def _load_objects(session: Session, farm: Farm, entries: Sequence[TrunkEntry]) -
                 copies=entry.copies,
                 policy=entry.copy_policy,
                 create=True,
-                flags=volume.FLAG_DIRECT,
+                flags=Flag.DIRECT,
             )
 
     # Inodes last: whoever sees one can read its objects.
@@ -355,10 +354,10 @@ def _bury(session: Session, headers: list[InodeHeader]) -> None:
 def _bury_one(session: Session, vid: int, like: InodeHeader) -> None:
     copies, policy, shift = like.nr_copies, like.copy_policy, like.block_size_shift
     variant = VDI_STATE_VARIANT.pack(0, vid, copies, 1, policy, shift)
-    session.simple(OP_NOTIFY_VDI_ADD, variant=variant)
+    session.simple(Op.NOTIFY_VDI_ADD, variant=variant)
     nobody = InodeHeader(nr_copies=copies, copy_policy=policy, block_size_shift=shift, vdi_id=vid)
     volume.write_object(session.call, inode_oid(vid), nobody.pack(), copies=copies, policy=policy, create=True)
-    session.simple(OP_NOTIFY_VDI_DEL, body=vid.to_bytes(4, "little"))
+    session.simple(Op.NOTIFY_VDI_DEL, body=vid.to_bytes(4, "little"))
 
 
 def _resume(session: Session, headers: list[InodeHeader]) -> None:

@@ -26,6 +26,7 @@ from sheepdog.model.inode import (
     object_count,
 )
 from sheepdog.model.plural import plural
+from sheepdog.wire.opcodes import Flag
 from sheepdog_cli.dog_commands.closed_names import ClosedName
 from sheepdog_cli.dog_commands.common import create_like
 from sheepdog_cli.dog_commands.farm import Farm, FarmError
@@ -185,7 +186,7 @@ def _fill(session: Session, vdi: SavedVdi, position: int, inode: volume.Inode, p
     def store(oid: int, data: bytes) -> None:
         volume.write_object(
             session.call, oid, data, copies=header.nr_copies, policy=header.copy_policy, create=True,
-            flags=volume.FLAG_DIRECT,
+            flags=Flag.DIRECT,
         )  # fmt: skip
 
     saved = memoryview(vdi.load(inode_oid(header.vdi_id)))
@@ -201,7 +202,7 @@ def _fill(session: Session, vdi: SavedVdi, position: int, inode: volume.Inode, p
     if changed:
         # What is between them stays what it is.
         first, last = changed[0], changed[-1] + 1
-        inode.write(bytes(entries[first:last]), offset=map_offset(first), flags=volume.FLAG_DIRECT)
+        inode.write(bytes(entries[first:last]), offset=map_offset(first), flags=Flag.DIRECT)
     for number in vdi.vm_state(header):
         store(vmstate_oid(inode.vid, number), vdi.load(vmstate_oid(header.vdi_id, number)))
     if header.vm_state_size:

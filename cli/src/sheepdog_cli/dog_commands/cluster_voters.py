@@ -5,10 +5,10 @@ from __future__ import annotations
 import sys
 
 from sheepdog.errors import TransportError
-from sheepdog_cli.session import EXIT_SYSTEM, RESULT_SUCCESS, Quit, Session, Usage, decode_map, describe, fail
+from sheepdog.wire import extensions
+from sheepdog.wire.results import Result
+from sheepdog_cli.session import EXIT_SYSTEM, Quit, Session, Usage, decode_map, describe, fail
 
-OP_DRIVER_REPLACE = 0xDF  # of sheepdog.wire.extensions
-RESULT_INVALID_PARMS = 0x05
 ANSWER_BYTES_MAX = 4096
 
 
@@ -33,12 +33,12 @@ def change(session: Session, old: str | None, new: str) -> str:
     verb = "add" if old is None else "replace"
     body = cbor2.dumps([old, new, bytes(ANSWER_BYTES_MAX)])  # an answer is never longer than the request
     try:
-        response = session.call(OP_DRIVER_REPLACE, body=body)
+        response = session.call(extensions.DRIVER_REPLACE, body=body)
     except TransportError:
         raise Quit(EXIT_SYSTEM) from None
-    if response.result == RESULT_INVALID_PARMS:
+    if response.result == Result.INVALID_PARMS:
         fail(f"This sheep cannot {verb} voters (it runs the original Sheepdog or an older release)")
-    if response.result != RESULT_SUCCESS:
+    if response.result != Result.SUCCESS:
         fail(f"Failed to {verb} the voter: {describe(response.result)}")
     answer = decode_map(response.body) or {}
     if "servers" not in answer:

@@ -8,28 +8,14 @@ from typing import TYPE_CHECKING
 
 from sheepdog.client import volume
 from sheepdog.errors import RequestError, TransportError
-from sheepdog_cli.session import (
-    EXIT_FAILURE,
-    EXIT_MISSING,
-    RESULT_EIO,
-    Quit,
-    Session,
-    complain,
-    describe,
-    fail,
-    misuse,
-    name_bytes,
-)
+from sheepdog.wire.results import Result
+from sheepdog_cli.session import EXIT_FAILURE, EXIT_MISSING, Quit, Session, complain, describe, fail, misuse, name_bytes
 from sheepdog_cli.sizes import COMMA_HINT, SUFFIX_HINT, doubt, parse_size
 from sheepdog_cli.values import NO_SELECTOR, Selector
 
 if TYPE_CHECKING:
     from sheepdog.model.inode import InodeHeader
     from sheepdog.model.policy import CopyPolicy
-
-RESULT_VDI_LOCKED = 0x07
-RESULT_NO_VDI = 0x08
-RESULT_NO_TAG = 0x0E
 
 
 def volume_size(text: str) -> int:
@@ -99,10 +85,10 @@ def open_inode(
     except volume.OpenError as error:
         complain_object(error)
         complain(open_failure(name_text_cut(name), selector, describe(error.result)))
-        if error.result == RESULT_VDI_LOCKED and not selector:
+        if error.result == Result.VDI_LOCKED and not selector:
             _complain_incomplete(session, name)
     except TransportError:
-        complain(open_failure(name_text_cut(name), selector, describe(RESULT_EIO)))
+        complain(open_failure(name_text_cut(name), selector, describe(Result.EIO)))
     if then is not None:
         complain(then)
     raise Quit(code)
@@ -130,7 +116,7 @@ def check_there(session: Session, names: Iterable[str]) -> None:
             volume.find_vdi(session.call, name_bytes(shown))
         except RequestError as error:
             complain(open_failure(shown, NO_SELECTOR, describe(error.result)))
-            raise Quit(EXIT_MISSING if error.result == RESULT_NO_VDI else EXIT_FAILURE) from None
+            raise Quit(EXIT_MISSING if error.result == Result.NO_VDI else EXIT_FAILURE) from None
 
 
 def as_tag(session: Session, name: str, selector: Selector, error: RequestError) -> Selector | None:
@@ -138,7 +124,7 @@ def as_tag(session: Session, name: str, selector: Selector, error: RequestError)
 
     dog makes no such tags, but ``qemu-img snapshot -c 20261218`` does.
     """
-    if error.result != RESULT_NO_TAG or not selector.digits:
+    if error.result != Result.NO_TAG or not selector.digits:
         return None
     try:
         volume.find_vdi(session.call, name_bytes(name), tag=selector.digits)
@@ -201,7 +187,7 @@ def choose_redundancy(session: Session, policy: int, failure: str) -> None:
     except RequestError as error:
         fail(f"{failure}: {error}")
     except TransportError:
-        fail(f"{failure}: {describe(RESULT_EIO)}")
+        fail(f"{failure}: {describe(Result.EIO)}")
     if answer is None and name:
         fail(f"{failure}: this sheep runs a release that cannot select a redundancy plugin")
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
-from sheepdog.client import volume
 from sheepdog.encryption.mark import HEADER_BYTES_MIN, MARK_BYTES, is_marked
 from sheepdog.errors import InvalidParameters, TransportError
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import ENCRYPTION_BYTES, ENCRYPTION_OFFSET, PLAIN
+from sheepdog.wire.opcodes import Flag
 from sheepdog_cli.dog_commands.vdi_walk import AT_ONCE, WalkedVdi
 from sheepdog_cli.session import EXIT_SYSTEM, Quit, Session
 
@@ -37,7 +37,7 @@ def _read(session: Session, reads: Sequence[tuple[int, int, int]]) -> list[bytea
     if not reads:
         return []
     try:
-        answers = session.read_all(reads, flags=volume.FLAG_DIRECT)
+        answers = session.read_all(reads, flags=Flag.DIRECT)
     except TransportError:
         raise Quit(EXIT_SYSTEM) from None
     return [bytearray() if answer.result else answer.body for answer in answers]

@@ -22,27 +22,10 @@ from sheepdog.model.http_users import (
     packed_bytes,
     unpack_users,
 )
+from sheepdog.wire.opcodes import Flag, Op
+from sheepdog.wire.results import Result
 from sheepdog_cli.output import print_json
-from sheepdog_cli.session import (
-    EXIT_EXISTS,
-    EXIT_MISSING,
-    EXIT_SYSTEM,
-    RESULT_EIO,
-    Session,
-    Usage,
-    describe,
-    fail,
-    misuse,
-    pad,
-)
-
-OP_GET_VDI_ATTR = 0x89
-FLAG_CREAT = 0x0100
-FLAG_EXCL = 0x0200
-FLAG_DEL = 0x0400
-RESULT_SUCCESS = 0x00
-RESULT_VDI_EXIST = 0x04
-RESULT_NO_VDI = 0x08
+from sheepdog_cli.session import EXIT_EXISTS, EXIT_MISSING, EXIT_SYSTEM, Session, Usage, describe, fail, misuse, pad
 
 VOLUME = VOLUME_NAME.encode()
 EDITING = b"editing"  # the attribute that exists while somebody changes the list
@@ -58,7 +41,7 @@ def run(session: Session) -> None:
     try:
         {"add": _add, "remove": _remove, "list": _list}[session.nested[0]](session)
     except TransportError:
-        fail(f"Failed to access the list of users: {describe(RESULT_EIO)}", EXIT_SYSTEM)
+        fail(f"Failed to access the list of users: {describe(Result.EIO)}", EXIT_SYSTEM)
     except (RequestError, ProtocolError) as error:
         fail(f"Failed to access the list of users: {error}", EXIT_SYSTEM)
 
@@ -158,7 +141,7 @@ def _read(session: Session) -> list[HttpUser]:
     try:
         opened = volume.Volume.open(session.call, VOLUME)
     except RequestError as error:
-        if error.result == RESULT_NO_VDI:
+        if error.result == Result.NO_VDI:
             return []
         raise
     damaged: ProtocolError | None = None
@@ -178,12 +161,12 @@ def _editing(session: Session) -> Iterator[list[HttpUser]]:
     try:
         volume.create_vdi(session.call, VOLUME, size=VOLUME_BYTES)
     except RequestError as error:
-        if error.result != RESULT_VDI_EXIST:
+        if error.result != Result.VDI_EXIST:
             raise
     deadline = time.monotonic() + EDITING_S_MAX
-    while _attribute(session, FLAG_CREAT | FLAG_EXCL) == RESULT_VDI_EXIST:
+    while _attribute(session, Flag.CREAT | Flag.EXCL) == Result.VDI_EXIST:
         if time.monotonic() > deadline:
-            _attribute(session, FLAG_DEL)
+            _attribute(session, Flag.DEL)
         time.sleep(0.1)
     try:
         users = _read(session)
@@ -196,7 +179,7 @@ def _editing(session: Session) -> Iterator[list[HttpUser]]:
         for at in (COPY_BYTES, 0):  # readers take the first that is whole
             opened.write(at, packed)
     finally:
-        _attribute(session, FLAG_DEL)
+        _attribute(session, Flag.DEL)
 
 
 def _full(text: str) -> NoReturn:
@@ -205,4 +188,4 @@ def _full(text: str) -> NoReturn:
 
 def _attribute(session: Session, flags: int) -> int:
     attribute = Attribute(name=VOLUME, key=EDITING, value=b"dog http user")
-    return session.call(OP_GET_VDI_ATTR, flags=flags, variant=bytes(32), body=attribute.pack()).result
+    return session.call(Op.GET_VDI_ATTR, flags=flags, variant=bytes(32), body=attribute.pack()).result

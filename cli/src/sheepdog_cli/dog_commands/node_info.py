@@ -6,6 +6,7 @@ import sys
 
 from sheepdog.client import admin
 from sheepdog.errors import RequestError, TransportError
+from sheepdog.wire.opcodes import Op
 from sheepdog_cli.dog_commands.vdi_walk import walk
 from sheepdog_cli.output import print_json
 from sheepdog_cli.session import EXIT_SYSTEM, Session, fail
@@ -27,7 +28,7 @@ def run(session: Session) -> None:
     total_size = total_free = shown = 0
     for node in session.nodes:
         try:
-            space = admin.node_space(session.simple(admin.OP_STAT_SHEEP, node=node))
+            space = admin.node_space(session.simple(Op.STAT_SHEEP, node=node))
         except (RequestError, TransportError):
             continue
         if as_json:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from sheepdog.errors import RequestError, TransportError
+from sheepdog.wire.opcodes import Op
 from sheepdog_cli.session import EXIT_USAGE, Session, fail
 from sheepdog_cli.sizes import parse_decimal
-
-OP_KILL_NODE = 0x9A
 
 
 def run(session: Session) -> None:
@@ -26,6 +25,6 @@ def run(session: Session) -> None:
             fail(f"Invalid node id '{number}'", EXIT_USAGE)
         node = session.nodes[number]
     try:
-        session.simple(OP_KILL_NODE, node=node)
+        session.simple(Op.KILL_NODE, node=node)
     except (RequestError, TransportError):
         fail("Failed to execute request")

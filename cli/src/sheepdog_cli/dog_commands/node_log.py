@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from sheepdog.errors import TransportError
+from sheepdog.wire.opcodes import Op
+from sheepdog.wire.results import Result
 from sheepdog_cli.output import print_json
-from sheepdog_cli.session import EXIT_DAEMON_REFUSED, RESULT_SUCCESS, Quit, Session, Usage, complain, describe, fail
+from sheepdog_cli.session import EXIT_DAEMON_REFUSED, Quit, Session, Usage, complain, describe, fail
 
-OP_GET_LOGLEVEL = 0xB9
-OP_SET_LOGLEVEL = 0xBA
 LEVELS = ("emerg", "alert", "crit", "err", "warning", "notice", "info", "debug")
 
 
@@ -32,11 +32,11 @@ def _list() -> None:
 
 def _get(session: Session) -> None:
     try:
-        response = session.call(OP_GET_LOGLEVEL, data_length=4)
+        response = session.call(Op.GET_LOGLEVEL, data_length=4)
     except TransportError:
         fail("Failed to execute request", EXIT_DAEMON_REFUSED)
     number = int.from_bytes(response.body[:4], "little")
-    if response.result != RESULT_SUCCESS or number >= len(LEVELS):
+    if response.result != Result.SUCCESS or number >= len(LEVELS):
         complain(describe(response.result))
         fail("Failed to execute request", EXIT_DAEMON_REFUSED)
     if session.options.json:
@@ -52,9 +52,9 @@ def _set(session: Session, name: str) -> None:
         _list()
         raise Quit(EXIT_DAEMON_REFUSED)
     try:
-        response = session.call(OP_SET_LOGLEVEL, body=LEVELS.index(name.lower()).to_bytes(4, "little"))
+        response = session.call(Op.SET_LOGLEVEL, body=LEVELS.index(name.lower()).to_bytes(4, "little"))
     except TransportError:
         fail("Failed to execute request", EXIT_DAEMON_REFUSED)
-    if response.result != RESULT_SUCCESS:
+    if response.result != Result.SUCCESS:
         complain(describe(response.result))
         fail("Failed to execute request", EXIT_DAEMON_REFUSED)

@@ -7,24 +7,13 @@ import sys
 
 from sheepdog.client import admin
 from sheepdog.errors import ProtocolError, TransportError
+from sheepdog.wire.opcodes import Op
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.node_info import percent
 from sheepdog_cli.dog_commands.sheep_health import health
 from sheepdog_cli.output import confirm_banner, print_json
-from sheepdog_cli.session import (
-    RESULT_EIO,
-    RESULT_SUCCESS,
-    Session,
-    Usage,
-    complain,
-    describe,
-    fail,
-    name_text,
-)
+from sheepdog_cli.session import Session, Usage, complain, describe, fail, name_text
 from sheepdog_cli.sizes import format_size
-
-RESULT_INVALID_PARMS = 0x05
-OP_MD_PLUG = 0xB2
-OP_MD_UNPLUG = 0xB3
 
 
 def run(session: Session) -> None:
@@ -43,10 +32,10 @@ def run(session: Session) -> None:
     body = os.fsencode(session.arguments[0]) + b"\0"
     failure = "Failed to execute request, look for sheep.log for more information"
     try:
-        response = session.call(OP_MD_PLUG if word == "plug" else OP_MD_UNPLUG, body=body)
+        response = session.call(Op.MD_PLUG if word == "plug" else Op.MD_UNPLUG, body=body)
     except TransportError:
         fail(failure)
-    if response.result != RESULT_SUCCESS:
+    if response.result != Result.SUCCESS:
         fail(failure)
 
 
@@ -88,14 +77,14 @@ def _more_disks(session: Session, node: object) -> list[admin.Disk]:
 def _disks(session: Session, node: object) -> list[admin.Disk]:
     failure = "failed to get multi-disk information: "
     try:
-        response = session.call(admin.OP_MD_INFO, node=node, data_length=admin.MD_INFO_BYTES)  # type: ignore[arg-type]  # a Node
-        if response.result == RESULT_INVALID_PARMS and (disks := _more_disks(session, node)):
+        response = session.call(Op.MD_INFO, node=node, data_length=admin.MD_INFO_BYTES)  # type: ignore[arg-type]  # a Node
+        if response.result == Result.INVALID_PARMS and (disks := _more_disks(session, node)):
             return disks
-        if response.result != RESULT_SUCCESS:
+        if response.result != Result.SUCCESS:
             fail(failure + describe(response.result))
         return admin.unpack_disks(response.body)
     except ProtocolError as error:
         complain(str(error))
     except TransportError:
         pass  # said already
-    fail(failure + describe(RESULT_EIO))
+    fail(failure + describe(Result.EIO))

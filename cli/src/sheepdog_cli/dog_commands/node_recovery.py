@@ -7,17 +7,10 @@ import time
 
 from sheepdog.client import admin
 from sheepdog.errors import ProtocolError, TransportError
+from sheepdog.wire.opcodes import Op
+from sheepdog.wire.results import Result
 from sheepdog_cli.output import Progress, print_json
-from sheepdog_cli.session import (
-    EXIT_DAEMON_REFUSED,
-    EXIT_USAGE,
-    RESULT_SUCCESS,
-    Quit,
-    Session,
-    complain,
-    describe,
-    fail,
-)
+from sheepdog_cli.session import EXIT_DAEMON_REFUSED, EXIT_USAGE, Quit, Session, complain, describe, fail
 from sheepdog_cli.sizes import parse_decimal
 
 STATE_BYTES = 24
@@ -40,8 +33,8 @@ def run(session: Session) -> None:
 
 def _state(session: Session, node: object = None) -> admin.RecoveryState:
     try:
-        response = session.call(admin.OP_STAT_RECOVERY, node=node, data_length=STATE_BYTES)  # type: ignore[arg-type]  # a Node
-        if response.result != RESULT_SUCCESS:
+        response = session.call(Op.STAT_RECOVERY, node=node, data_length=STATE_BYTES)  # type: ignore[arg-type]  # a Node
+        if response.result != Result.SUCCESS:
             complain(describe(response.result))
             raise Quit(1)
         return admin.unpack_recovery_state(response.body)
@@ -125,18 +118,18 @@ def _set_throttle(session: Session) -> None:
         fail(f"Invalid interval max ({count_text}), interval ({interval_text})", EXIT_USAGE)
     throttle = admin.RecoveryThrottle(count, interval, count > 0)
     try:
-        response = session.call(admin.OP_SET_RECOVERY, body=admin.pack_throttle(throttle))
+        response = session.call(Op.SET_RECOVERY, body=admin.pack_throttle(throttle))
     except TransportError:
         fail("Failed to execute request", EXIT_DAEMON_REFUSED)
-    if response.result != RESULT_SUCCESS:
+    if response.result != Result.SUCCESS:
         complain(describe(response.result))
         fail("Failed to execute request", EXIT_DAEMON_REFUSED)
 
 
 def _get_throttle(session: Session) -> None:
     try:
-        response = session.call(admin.OP_GET_RECOVERY, data_length=STATE_BYTES)
-        if response.result != RESULT_SUCCESS:
+        response = session.call(Op.GET_RECOVERY, data_length=STATE_BYTES)
+        if response.result != Result.SUCCESS:
             complain(describe(response.result))
             fail("Failed to execute request", EXIT_DAEMON_REFUSED)
         throttle = admin.unpack_throttle(response.body)

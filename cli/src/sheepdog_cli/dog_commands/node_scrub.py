@@ -8,16 +8,15 @@ from struct import Struct
 from typing import TYPE_CHECKING, Any
 
 from sheepdog.errors import TransportError
+from sheepdog.wire import extensions
+from sheepdog.wire.results import Result
 from sheepdog_cli.output import print_json
-from sheepdog_cli.session import EXIT_SYSTEM, RESULT_SUCCESS, Quit, Session, complain, decode_map, describe, fail
+from sheepdog_cli.session import EXIT_SYSTEM, Quit, Session, complain, decode_map, describe, fail
 from sheepdog_cli.sizes import format_size
 
 if TYPE_CHECKING:
     from sheepdog.model.node import Node
 
-OP_SCRUB = 0xD3  # of sheepdog.wire.extensions
-RESULT_INVALID_PARMS = 0x05
-RESULT_NO_SUPPORT = 0x8B
 ANSWER_BYTES_MAX = 1 << 20
 
 _COMMAND = Struct("<II")
@@ -50,15 +49,17 @@ def run(session: Session) -> None:
 
 def _ask(session: Session, node: Node | None, command: int, rate: int) -> dict[str, Any]:  # Any: a CBOR map
     try:
-        response = session.call(OP_SCRUB, node=node, variant=_COMMAND.pack(command, rate), data_length=ANSWER_BYTES_MAX)
+        response = session.call(
+            extensions.SCRUB, node=node, variant=_COMMAND.pack(command, rate), data_length=ANSWER_BYTES_MAX
+        )
     except TransportError:
         raise Quit(EXIT_SYSTEM) from None
     where = session.address if node is None else node.id.text
-    if response.result == RESULT_INVALID_PARMS:
+    if response.result == Result.INVALID_PARMS:
         fail(f"The sheep at {where} does not support scrubbing (it runs the original Sheepdog or an older release)")
-    if response.result == RESULT_NO_SUPPORT:
+    if response.result == Result.NO_SUPPORT:
         fail(f"The sheep at {where} is a gateway, which stores nothing")
-    if response.result != RESULT_SUCCESS:
+    if response.result != Result.SUCCESS:
         fail(f"Failed to control the scrub on {where}: {describe(response.result)}")
     status = decode_map(response.body)
     if status is None:

@@ -7,8 +7,10 @@ import time
 
 from sheepdog.client import admin
 from sheepdog.errors import ProtocolError, TransportError
+from sheepdog.wire.opcodes import Op
+from sheepdog.wire.results import Result
 from sheepdog_cli.output import print_json
-from sheepdog_cli.session import RESULT_EIO, RESULT_SUCCESS, Session, complain, describe, fail
+from sheepdog_cli.session import Session, complain, describe, fail
 from sheepdog_cli.sizes import format_size
 
 HEADING = "Request\tActive\tTotal\tWrite\tRead\tRemove\tFlush\tAll WR\tAll RD"
@@ -65,15 +67,15 @@ def rows(counters: admin.Counters) -> list[Row]:
 def _counters(session: Session) -> admin.Counters:
     failure = "failed to get stat information: "
     try:
-        response = session.call(admin.OP_STAT, data_length=admin.STATS_BYTES)
-        if response.result != RESULT_SUCCESS:
+        response = session.call(Op.STAT, data_length=admin.STATS_BYTES)
+        if response.result != Result.SUCCESS:
             fail(failure + describe(response.result))
         return admin.unpack_counters(response.body)
     except ProtocolError as error:
         complain(str(error))
     except TransportError:
         pass  # said already
-    fail(failure + describe(RESULT_EIO))
+    fail(failure + describe(Result.EIO))
 
 
 def _print(now: list[Row], before: list[Row] | None, raw: bool) -> None:

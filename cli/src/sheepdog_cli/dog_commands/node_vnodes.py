@@ -3,19 +3,11 @@
 from __future__ import annotations
 
 from sheepdog.errors import TransportError
-from sheepdog_cli.session import (
-    EXIT_DAEMON_REFUSED,
-    EXIT_USAGE,
-    RESULT_SUCCESS,
-    Session,
-    Usage,
-    complain,
-    describe,
-    fail,
-)
+from sheepdog.wire.opcodes import Op
+from sheepdog.wire.results import Result
+from sheepdog_cli.session import EXIT_DAEMON_REFUSED, EXIT_USAGE, Session, Usage, complain, describe, fail
 from sheepdog_cli.sizes import parse_decimal
 
-OP_SET_VNODES = 0xCC
 BODY_BYTES = 8  # the original sends eight; only the first four count
 
 
@@ -27,9 +19,9 @@ def run(session: Session) -> None:
     if count is None:
         fail(f"Invalid number of vnodes '{text}': must be an integer between 1 and 65535", EXIT_USAGE)
     try:
-        response = session.call(OP_SET_VNODES, body=count.to_bytes(BODY_BYTES, "little"))
+        response = session.call(Op.SET_VNODES, body=count.to_bytes(BODY_BYTES, "little"))
     except TransportError:
         fail("Failed to execute request", EXIT_DAEMON_REFUSED)
-    if response.result != RESULT_SUCCESS:
+    if response.result != Result.SUCCESS:
         complain(describe(response.result))
         fail("Failed to execute request", EXIT_DAEMON_REFUSED)

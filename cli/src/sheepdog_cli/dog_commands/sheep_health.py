@@ -6,7 +6,8 @@ from typing import Any
 
 from sheepdog.model.node import Node
 from sheepdog.wire.extensions import HEALTH
-from sheepdog_cli.session import RESULT_SUCCESS, Session, decode_map
+from sheepdog.wire.results import Result
+from sheepdog_cli.session import Session, decode_map
 
 ANSWER_BYTES_MAX = 1 << 20
 
@@ -17,4 +18,4 @@ def health(session: Session, node: Node | None = None) -> dict[str, Any]:  # Any
     :raises TransportError: as ``Session.call``.
     """
     response = session.call(HEALTH, node=node, data_length=ANSWER_BYTES_MAX)
-    return (decode_map(response.body) if response.result == RESULT_SUCCESS else None) or {}
+    return (decode_map(response.body) if response.result == Result.SUCCESS else None) or {}

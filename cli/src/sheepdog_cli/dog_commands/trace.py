@@ -11,16 +11,9 @@ import sys
 from struct import Struct
 
 from sheepdog.errors import TransportError
-from sheepdog_cli.session import RESULT_EIO, RESULT_SUCCESS, Quit, Session, Usage, complain, describe, fail
-
-OP_TRACE_STATUS = 0x95
-OP_TRACE_READ_BUF = 0x96
-OP_TRACE_ENABLE = 0x9B
-OP_TRACE_DISABLE = 0x9C
-
-RESULT_INVALID_PARMS = 0x05
-RESULT_NO_SUPPORT = 0x8B
-RESULT_AGAIN = 0x8F
+from sheepdog.wire.opcodes import Op
+from sheepdog.wire.results import Result
+from sheepdog_cli.session import Quit, Session, Usage, complain, describe, fail
 
 TRACE_FILE = os.path.join(os.environ.get("TMPDIR") or "/tmp", "tracefile")
 BUFFER_BYTES = 1 << 20
@@ -43,16 +36,16 @@ def _result(session: Session, opcode: int, body: bytes | None = None) -> int:
     try:
         return session.call(opcode, variant=bytes(32), body=body).result
     except TransportError:
-        return RESULT_EIO
+        return Result.EIO
 
 
 def _switch(session: Session, tracer: str, *, enable: bool) -> None:
-    result = _result(session, OP_TRACE_ENABLE if enable else OP_TRACE_DISABLE, os.fsencode(tracer) + b"\0")
-    if result == RESULT_NO_SUPPORT:
+    result = _result(session, Op.TRACE_ENABLE if enable else Op.TRACE_DISABLE, os.fsencode(tracer) + b"\0")
+    if result == Result.NO_SUPPORT:
         fail(f"no such tracer {tracer}")
-    if result == RESULT_INVALID_PARMS:
+    if result == Result.INVALID_PARMS:
         fail(f"tracer {tracer} is {'already' if enable else 'not'} enabled")
-    if result != RESULT_SUCCESS:
+    if result != Result.SUCCESS:
         fail(describe(result))
     if not enable:
         _fetch(session)
@@ -62,11 +55,11 @@ def _fetch(session: Session) -> None:
     try:
         with open(TRACE_FILE, "wb") as target:
             while True:
-                response = session.call(OP_TRACE_READ_BUF, data_length=BUFFER_BYTES)
+                response = session.call(Op.TRACE_READ_BUF, data_length=BUFFER_BYTES)
                 target.write(response.body)
-                if response.result == RESULT_AGAIN:
+                if response.result == Result.AGAIN:
                     continue
-                if response.result != RESULT_SUCCESS:
+                if response.result != Result.SUCCESS:
                     fail(describe(response.result))
                 return
     except OSError as error:
@@ -77,10 +70,10 @@ def _fetch(session: Session) -> None:
 
 def _status(session: Session) -> None:
     try:
-        response = session.call(OP_TRACE_STATUS, data_length=STATUS_BYTES)
+        response = session.call(Op.TRACE_STATUS, data_length=STATUS_BYTES)
     except TransportError:
         raise Quit(1) from None
-    if response.result != RESULT_SUCCESS:
+    if response.result != Result.SUCCESS:
         complain(describe(response.result))
         raise Quit(1)
     sys.stdout.write(bytes(response.body).split(b"\0", 1)[0].decode("utf-8", "replace"))

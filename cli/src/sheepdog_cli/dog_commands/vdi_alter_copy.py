@@ -6,12 +6,13 @@ import sys
 from dataclasses import replace
 from struct import Struct
 
+from sheepdog.wire.opcodes import Op
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.common import failing_with, open_inode
 from sheepdog_cli.dog_commands.vdi_walk import walk
 from sheepdog_cli.output import QUESTION, confirm, confirm_banner
-from sheepdog_cli.session import RESULT_SUCCESS, Session, complain, describe, fail, misuse, name_bytes
+from sheepdog_cli.session import Session, complain, describe, fail, misuse, name_bytes
 
-OP_ALTER_VDI_COPY = 0xC0
 COPIES_DEFAULT = 3
 
 # old_vid, new_vid, copies, set_bitmap, copy_policy, block_size_shift
@@ -63,8 +64,8 @@ def run(session: Session) -> None:
     variant = VDI_STATE_VARIANT.pack(0, header.vdi_id, copies, 0, header.copy_policy, header.block_size_shift)
     with failing_with(failure):
         inode.write_header(replace(header, nr_copies=copies))
-        response = session.call(OP_ALTER_VDI_COPY, variant=variant)
-        if response.result != RESULT_SUCCESS:
+        response = session.call(Op.ALTER_VDI_COPY, variant=variant)
+        if response.result != Result.SUCCESS:
             complain(describe(response.result))
             inode.write_header(header)  # what was refused has changed nothing
             fail(failure)

@@ -9,6 +9,8 @@ from sheepdog.errors import ProtocolError, TransportError
 from sheepdog.model.attribute import ATTRIBUTE_BYTES, Attribute
 from sheepdog.model.ids import attribute_oid
 from sheepdog.model.limits import ATTRIBUTE_VALUE_BYTES_MAX
+from sheepdog.wire.opcodes import Flag, Op
+from sheepdog.wire.results import Result
 from sheepdog_cli.output import print_bytes
 from sheepdog_cli.session import (
     EXIT_EXISTS,
@@ -16,7 +18,6 @@ from sheepdog_cli.session import (
     EXIT_MISSING,
     EXIT_SYSTEM,
     EXIT_USAGE,
-    RESULT_EIO,
     Session,
     complain,
     describe,
@@ -24,16 +25,6 @@ from sheepdog_cli.session import (
     misuse,
     name_bytes,
 )
-
-OP_GET_VDI_ATTR = 0x89
-FLAG_CREAT = 0x0100
-FLAG_EXCL = 0x0200
-FLAG_DEL = 0x0400
-
-RESULT_SUCCESS = 0x00
-RESULT_NO_OBJ = 0x02
-RESULT_VDI_EXIST = 0x04
-RESULT_NO_VDI = 0x08
 
 
 def run(session: Session) -> None:
@@ -47,7 +38,7 @@ def run(session: Session) -> None:
 
 def _request(session: Session, value: bytes, flags: int) -> tuple[int, volume.FoundVdi]:
     attribute = Attribute(name=name_bytes(session.arguments[0]), key=name_bytes(session.arguments[1]), value=value)
-    response = session.call(OP_GET_VDI_ATTR, flags=flags, variant=bytes(32), body=attribute.pack())
+    response = session.call(Op.GET_VDI_ATTR, flags=flags, variant=bytes(32), body=attribute.pack())
     return response.result, volume.unpack_vdi_reply(response)
 
 
@@ -65,20 +56,20 @@ def _set(session: Session) -> None:
             value = os.fsencode(text)
         if len(value) > ATTRIBUTE_VALUE_BYTES_MAX:
             fail(f"The value of an attribute has at most {ATTRIBUTE_VALUE_BYTES_MAX} bytes", EXIT_USAGE)
-    flags = FLAG_DEL if delete else FLAG_CREAT
+    flags = Flag.DEL if delete else Flag.CREAT
     if "exclusive" in session.options and not delete:
-        flags |= FLAG_EXCL
+        flags |= Flag.EXCL
     try:
         result, _ = _request(session, value, flags)
     except TransportError:
-        fail(f"Failed to set attribute: {describe(RESULT_EIO)}")
-    if result == RESULT_SUCCESS:
+        fail(f"Failed to set attribute: {describe(Result.EIO)}")
+    if result == Result.SUCCESS:
         return
-    if result == RESULT_VDI_EXIST:
+    if result == Result.VDI_EXIST:
         fail(f"The attribute '{key}' already exists", EXIT_EXISTS)
-    if result == RESULT_NO_OBJ:
+    if result == Result.NO_OBJ:
         fail(f"Attribute '{key}' not found", EXIT_MISSING)
-    if result == RESULT_NO_VDI:
+    if result == Result.NO_VDI:
         fail("VDI not found", EXIT_MISSING)
     fail(f"Failed to set attribute: {describe(result)}", EXIT_FAILURE)
 
@@ -88,12 +79,12 @@ def _get(session: Session) -> None:
     try:
         result, found = _request(session, b"", 0)
     except TransportError:
-        fail(f"Failed to find attribute oid: {describe(RESULT_EIO)}", EXIT_MISSING)
-    if result == RESULT_NO_OBJ:
+        fail(f"Failed to find attribute oid: {describe(Result.EIO)}", EXIT_MISSING)
+    if result == Result.NO_OBJ:
         fail(f"Attribute '{key}' not found", EXIT_MISSING)
-    if result == RESULT_NO_VDI:
+    if result == Result.NO_VDI:
         fail("VDI not found", EXIT_MISSING)
-    if result != RESULT_SUCCESS:
+    if result != Result.SUCCESS:
         fail(f"Failed to find attribute oid: {describe(result)}", EXIT_MISSING)
     oid = attribute_oid(found.vid, found.attr_id)
     try:
@@ -102,5 +93,5 @@ def _get(session: Session) -> None:
         complain(str(error))
         fail(f"Failed to read attribute oid: {describe(error.result)}", EXIT_SYSTEM)
     except (TransportError, ProtocolError):
-        fail(f"Failed to read attribute oid: {describe(RESULT_EIO)}", EXIT_SYSTEM)
+        fail(f"Failed to read attribute oid: {describe(Result.EIO)}", EXIT_SYSTEM)
     print_bytes(attribute.value)

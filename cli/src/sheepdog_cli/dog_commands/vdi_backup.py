@@ -10,11 +10,10 @@ from sheepdog.client import volume
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.backup import BackupRecord, Buffer, difference, write_backup
 from sheepdog.model.ids import data_oid
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.common import complain_object, open_inode
 from sheepdog_cli.output import Progress
-from sheepdog_cli.session import EXIT_FAILURE, EXIT_SYSTEM, RESULT_EIO, Session, fail, misuse
-
-RESULT_MASK = 0xFFFFFFFF
+from sheepdog_cli.session import EXIT_FAILURE, EXIT_SYSTEM, Session, fail, misuse
 
 
 def run(session: Session) -> None:
@@ -67,4 +66,4 @@ def _object(session: Session, owner: int, index: int, size: int) -> Buffer:
         complain_object(error)
         fail(f"Failed to read object {oid:x}, {error.result}", EXIT_FAILURE)
     except TransportError:
-        fail(f"Failed to read object {oid:x}, {RESULT_EIO}", EXIT_FAILURE)
+        fail(f"Failed to read object {oid:x}, {Result.EIO}", EXIT_FAILURE)

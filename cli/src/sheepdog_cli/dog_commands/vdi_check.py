@@ -10,18 +10,17 @@ from sheepdog.errors import TransportError
 from sheepdog.model.ids import data_oid, format_oid, object_bytes, vmstate_oid
 from sheepdog.model.inode import InodeHeader, object_count
 from sheepdog.model.ring import Ring
+from sheepdog.wire.opcodes import Flag, Op
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.checker import Checker
 from sheepdog_cli.dog_commands.common import open_inode
 from sheepdog_cli.output import Progress
-from sheepdog_cli.session import EXIT_FAILURE, RESULT_EIO, RESULT_SUCCESS, Quit, Session, complain, describe, name_text
+from sheepdog_cli.session import EXIT_FAILURE, Quit, Session, complain, describe, name_text
 from sheepdog_cli.values import NO_SELECTOR
 
 if TYPE_CHECKING:
     from sheepdog.client import volume
 
-OP_OIDS_EXIST = 0xC6
-FLAG_PIGGYBACK = 0x0010
-RESULT_NO_OBJ = 0x02
 OIDS_PER_REQUEST = 1 << 18
 
 
@@ -77,13 +76,13 @@ def _check_existence(session: Session, shown: str, header: InodeHeader, oids: li
             part = mine[start : start + OIDS_PER_REQUEST]
             body = b"".join(oid.to_bytes(8, "little") for oid in part)
             try:
-                response = session.call(OP_OIDS_EXIST, node=node, flags=FLAG_PIGGYBACK, body=body)
+                response = session.call(Op.OIDS_EXIST, node=node, flags=Flag.PIGGYBACK, body=body)
             except TransportError:
-                complain(f"failed to check objects on {node.id.text}, {describe(RESULT_EIO)}")
+                complain(f"failed to check objects on {node.id.text}, {describe(Result.EIO)}")
                 raise Quit(EXIT_FAILURE) from None
-            if response.result == RESULT_SUCCESS:
+            if response.result == Result.SUCCESS:
                 continue
-            if response.result != RESULT_NO_OBJ:
+            if response.result != Result.NO_OBJ:
                 complain(f"failed to check objects on {node.id.text}, {describe(response.result)}")
                 raise Quit(EXIT_FAILURE)
             for at in range(0, len(response.body), 8):

@@ -15,11 +15,12 @@ from sheepdog.model.ids import data_oid
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.policy import redundancy_text
 from sheepdog.model.settings import DETAILS
+from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.common import create_like, failing_with, open_inode
 from sheepdog_cli.dog_commands.vdi_delete import NotOpened, delete
 from sheepdog_cli.output import Progress
-from sheepdog_cli.session import RESULT_EIO, Quit, Session, complain, describe, fail, misuse, name_bytes, name_text
+from sheepdog_cli.session import Quit, Session, complain, describe, fail, misuse, name_bytes, name_text
 from sheepdog_cli.termination import cleaning_up_on_signals
 
 
@@ -54,7 +55,7 @@ def _creating(target: str) -> Iterator[None]:
     except RequestError as error:
         fail(f"Failed to create VDI {target}: {describe(error.result)}")
     except TransportError:
-        fail(f"Failed to create VDI {target}: {describe(RESULT_EIO)}")
+        fail(f"Failed to create VDI {target}: {describe(Result.EIO)}")
 
 
 def _create(session: Session, like: InodeHeader, target: str, base_vid: int) -> int:
@@ -125,7 +126,7 @@ def _remove(session: Session, target: str, vid: int) -> None:
 def _fill(session: Session, source: volume.Inode, vid: int, *, holes: bool) -> None:
     target = volume.Inode.read(session.call, vid)
     set_record(target, record_of(source))
-    disk = volume.Volume(target, flags=volume.FLAG_DIRECT)
+    disk = volume.Volume(target, flags=Flag.DIRECT)
     size = source.header.vdi_size
     progress = Progress(size)
     indexes = range(source.header.objects) if holes else (index for index, _ in source.map.items())

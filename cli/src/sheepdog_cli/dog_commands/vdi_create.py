@@ -12,6 +12,8 @@ from sheepdog.encryption.mark import header_bytes, stored_bytes
 from sheepdog.errors import ConfigError, ProtocolError, RequestError, TransportError
 from sheepdog.model.inode import ENCRYPTED, object_count
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, HYPERVOLUME_SHIFT, flat_bytes_max
+from sheepdog.wire.opcodes import Flag
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.common import check_meant, choose_redundancy, complain_object, strips_of, volume_size
 from sheepdog_cli.dog_commands.labels import wanted
 from sheepdog_cli.dog_commands.passphrases import passphrase, warn_of_loss
@@ -26,9 +28,6 @@ if TYPE_CHECKING:
     from sheepdog.encryption.luks import Change
 
 SHIFT_MAX = 31
-RESULT_EIO = 0x03
-RESULT_INVALID_PARMS = 0x05
-RESULT_WAIT_FOR_FORMAT = 0x16
 
 
 class Made(NamedTuple):
@@ -99,9 +98,9 @@ def make(session: Session, disk_size: int, check: Callable[[], None] = lambda: N
             shift=shift if hyper else given_shift,
         )
     except TransportError:
-        fail(f"Failed to create VDI {shown}: {describe(RESULT_EIO)}")
+        fail(f"Failed to create VDI {shown}: {describe(Result.EIO)}")
     except RequestError as error:
-        if error.result == RESULT_INVALID_PARMS and redundancy and redundancy.policy:
+        if error.result == Result.INVALID_PARMS and redundancy and redundancy.policy:
             choose_redundancy(session, redundancy.policy, f"Failed to create VDI {shown}")  # perhaps it can say more
         fail(f"Failed to create VDI {shown}: {error}")
     if changes:
@@ -143,11 +142,11 @@ def _default_shift(session: Session, shown: str) -> int:
     try:
         info = admin.cluster_info(session.call)
     except TransportError:
-        fail(f"Failed to create VDI {shown}: {describe(RESULT_EIO)}")
+        fail(f"Failed to create VDI {shown}: {describe(Result.EIO)}")
     except (RequestError, ProtocolError) as error:
         fail(f"Failed to create VDI {shown}: {error}")
     if info.block_size_shift == 0:
-        fail(f"Failed to create VDI {shown}: {describe(RESULT_WAIT_FOR_FORMAT)}")
+        fail(f"Failed to create VDI {shown}: {describe(Result.WAIT_FOR_FORMAT)}")
     return info.block_size_shift
 
 
@@ -167,7 +166,7 @@ def _preallocate(session: Session, vid: int) -> None:
         inode = volume.Inode.read(session.call, vid)
         size, shift = inode.header.vdi_size, inode.header.block_size_shift
         progress = Progress(size)
-        disk = volume.Volume(inode, flags=volume.FLAG_DIRECT)
+        disk = volume.Volume(inode, flags=Flag.DIRECT)
         for index in range(object_count(size, shift)):
             disk.write_piece(volume.Piece(index, 0, 0), b"")
             progress.advance(min(1 << shift, size - progress.done))

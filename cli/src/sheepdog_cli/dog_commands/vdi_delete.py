@@ -10,14 +10,14 @@ from contextlib import contextmanager
 
 from sheepdog.client import orders, volume
 from sheepdog.errors import ProtocolError, RequestError, TransportError
-from sheepdog_cli.dog_commands.common import RESULT_NO_TAG, as_tag, complain_object, open_failure
+from sheepdog.wire.results import Result
+from sheepdog_cli.dog_commands.common import as_tag, complain_object, open_failure
 from sheepdog_cli.dog_commands.labels import chosen
 from sheepdog_cli.output import QUESTION, confirm
 from sheepdog_cli.session import (
     EXIT_FAILURE,
     EXIT_MISSING,
     EXIT_SUCCESS,
-    RESULT_EIO,
     Options,
     Quit,
     Session,
@@ -30,9 +30,7 @@ from sheepdog_cli.session import (
 )
 from sheepdog_cli.values import NO_SELECTOR, Selector
 
-RESULT_VDI_LOCKED = 0x07
-RESULT_NO_VDI = 0x08
-NOT_FOUND = (RESULT_NO_VDI, RESULT_NO_TAG)
+NOT_FOUND = (Result.NO_VDI, Result.NO_TAG)
 
 
 def run(session: Session) -> None:
@@ -63,7 +61,7 @@ def _delete_one(session: Session, shown: str, selector: Selector) -> int:
         else:
             _clear_some(session, shown, selector, entries_max)
     except NotOpened as error:
-        return EXIT_MISSING if error.result == RESULT_NO_VDI else EXIT_FAILURE
+        return EXIT_MISSING if error.result == Result.NO_VDI else EXIT_FAILURE
     except Quit as quit_:
         return quit_.code
     return EXIT_SUCCESS
@@ -81,9 +79,9 @@ def _check_all_there(session: Session, names: Sequence[str], selector: Selector)
             if as_tag(session, shown, selector, error) is None:
                 complain(open_failure(shown, selector, describe(error.result)))
                 complain("Nothing was deleted. To delete a snapshot, use -s: 'dog vdi delete -s SNAPSHOT NAME'.")
-                raise Quit(EXIT_MISSING if error.result == RESULT_NO_VDI else EXIT_FAILURE) from None
+                raise Quit(EXIT_MISSING if error.result == Result.NO_VDI else EXIT_FAILURE) from None
         except TransportError:
-            fail(open_failure(shown, selector, describe(RESULT_EIO)))
+            fail(open_failure(shown, selector, describe(Result.EIO)))
 
 
 class NotOpened(Exception):
@@ -129,7 +127,7 @@ def delete(
         if tagged is not None:
             return delete(session, shown, tagged, force=force, missing_ok=missing_ok)
         if isinstance(error, orders.OrderRefused):
-            if error.result == RESULT_VDI_LOCKED:
+            if error.result == Result.VDI_LOCKED:
                 fail(f"Failed to delete {shown}: {error}. Use -f to delete it anyway.")
             if error.result not in NOT_FOUND:
                 complain_object(error)
@@ -137,8 +135,8 @@ def delete(
         _not_opened(shown, selector, error, missing_ok)
         return True
     except (TransportError, ProtocolError):
-        complain(open_failure(shown, selector, describe(RESULT_EIO)))
-        raise NotOpened(RESULT_EIO) from None
+        complain(open_failure(shown, selector, describe(Result.EIO)))
+        raise NotOpened(Result.EIO) from None
     if vid is not None:
         return wait_freed(session, shown, vid) and (not temporary or _delete_temporary(session, shown))
     inode = inode or _open(session, shown, selector, missing_ok)
@@ -185,7 +183,7 @@ def wait_freed(session: Session, shown: str, vid: int) -> bool:
 
 
 def _not_opened(shown: str, selector: Selector, error: RequestError, missing_ok: bool) -> None:
-    if missing_ok and error.result == RESULT_NO_VDI:
+    if missing_ok and error.result == Result.NO_VDI:
         return
     complain_object(error)
     complain(open_failure(shown, selector, describe(error.result)))
@@ -244,7 +242,7 @@ def _failing(shown: str) -> Iterator[None]:
         complain_object(error)
         fail(f"Failed to delete {shown}: {describe(error.result)}")
     except (TransportError, ProtocolError):
-        fail(f"Failed to delete {shown}: {describe(RESULT_EIO)}")
+        fail(f"Failed to delete {shown}: {describe(Result.EIO)}")
 
 
 def _of_inode(selector: Selector, inode: volume.Inode) -> Selector:
@@ -264,5 +262,5 @@ def _open(session: Session, shown: str, selector: Selector, missing_ok: bool) ->
         _not_opened(shown, selector, error, missing_ok)
         return None
     except TransportError:
-        complain(open_failure(shown, selector, describe(RESULT_EIO)))
-        raise NotOpened(RESULT_EIO) from None
+        complain(open_failure(shown, selector, describe(Result.EIO)))
+        raise NotOpened(Result.EIO) from None

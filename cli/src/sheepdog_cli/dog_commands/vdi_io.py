@@ -14,6 +14,7 @@ from sheepdog.client.encryption_record import set_record
 from sheepdog.encryption.mark import HEAD_BYTES, MARK_BYTES, SUBSYSTEM, is_marked
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.inode import ENCRYPTED, PLAIN
+from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
 from sheepdog_cli.containers import LOOK_BYTES, advice, recognize
 from sheepdog_cli.dog_commands.common import complain_object, open_inode, volume_size
@@ -130,7 +131,7 @@ def _refuse_container(session: Session, head: bytes) -> None:
 def _write(session: Session) -> None:
     offset, length = _range(session)
     inode = open_inode(session, session.arguments[0])
-    flags = volume.FLAG_CACHE if "writeback" in session.options else 0
+    flags = Flag.CACHE if "writeback" in session.options else 0
     as_stored = "encrypted" in session.options
     disk = volume.Volume(inode, flags=flags) if as_stored else open_disk(session, inode, flags=flags)
     if offset > disk.size:

@@ -8,12 +8,13 @@ from sheepdog.client import admin, volume
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.node import NodeId
 from sheepdog.model.vdi_state import LockState, SharedState, VdiState
+from sheepdog.wire.opcodes import Op
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.common import as_tag, flag_of
 from sheepdog_cli.dog_commands.vdi_walk import walk
 from sheepdog_cli.output import print_json
 from sheepdog_cli.session import (
     EXIT_SYSTEM,
-    RESULT_EIO,
     Quit,
     Session,
     Usage,
@@ -27,7 +28,6 @@ from sheepdog_cli.session import (
 )
 from sheepdog_cli.values import NO_SELECTOR, Selector
 
-OP_RELEASE_VDI = 0x13
 LOCK_NORMAL = 0
 LOCK_SHARED = 1
 HEADING = "  Name         Id  VDI id  Tag            Owner node(s)\n"
@@ -125,12 +125,12 @@ def _unlock(session: Session) -> None:
             return
         fail(f"Failed to find VDI {_description(name, selector, None)}: {error}")
     except TransportError:
-        fail(f"Failed to find VDI {_description(name, selector, None)}: {describe(RESULT_EIO)}")
+        fail(f"Failed to find VDI {_description(name, selector, None)}: {describe(Result.EIO)}")
     state = _states(session).get(vid)
     if state is None or state.lock_state is LockState.UNLOCKED:
         fail(f"VDI {_description(name, selector, vid)} is not locked")
     kind = LOCK_NORMAL if state.lock_state is LockState.LOCKED else LOCK_SHARED
     try:
-        session.simple(OP_RELEASE_VDI, variant=volume.pack_vdi_variant(base_vid=vid, lock_type=kind))
+        session.simple(Op.RELEASE_VDI, variant=volume.pack_vdi_variant(base_vid=vid, lock_type=kind))
     except (RequestError, TransportError):
         raise Quit(1) from None

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING
 
 from sheepdog.errors import ProtocolError, TransportError
 from sheepdog.model.ids import data_oid, format_oid
+from sheepdog.wire.opcodes import Op
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.common import open_inode
 from sheepdog_cli.output import print_json
 from sheepdog_cli.session import EXIT_FAILURE, Quit, Session, Usage, complain, describe, fail
@@ -16,11 +18,6 @@ from sheepdog_cli.values import NO_SELECTOR
 if TYPE_CHECKING:
     from sheepdog.model.node import Node
 
-OP_EXIST = 0xBD
-RESULT_SUCCESS = 0x00
-RESULT_NO_OBJ = 0x02
-RESULT_OLD_NODE_VER = 0x81
-RESULT_NEW_NODE_VER = 0x82
 INDEX_LIMIT = 1 << 32
 
 
@@ -109,12 +106,12 @@ def _location(session: Session, name: str, index: int | None) -> None:
 def _has(session: Session, node: Node, oid: int, epoch: int) -> bool | None:
     """Whether the node has the object; None after saying on stderr why that is unknown."""
     try:
-        result: int = session.call(OP_EXIST, node=node, oid=oid, epoch=epoch).result
+        result: int = session.call(Op.EXIST, node=node, oid=oid, epoch=epoch).result
     except TransportError:
         return None
-    if result in (RESULT_SUCCESS, RESULT_NO_OBJ):
-        return result == RESULT_SUCCESS
-    if result in (RESULT_OLD_NODE_VER, RESULT_NEW_NODE_VER):
+    if result in (Result.SUCCESS, Result.NO_OBJ):
+        return result == Result.SUCCESS
+    if result in (Result.OLD_NODE_VER, Result.NEW_NODE_VER):
         complain("The node list has changed: please try again")
     else:
         complain(f"{node.id.text}: hit an unexpected error ({describe(result)})")

@@ -24,15 +24,16 @@ from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.backup import BackupRecord, read_backup
 from sheepdog.model.inode import PLAIN, InodeHeader
 from sheepdog.model.settings import INCOMPLETE, OF_VOLUMES, Change
+from sheepdog.wire.opcodes import Flag
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.closed_names import STREAM_RESTORE, ClosedName
 from sheepdog_cli.dog_commands.common import complain_object, create_like, open_inode
 from sheepdog_cli.dog_commands.passphrases import header_of
-from sheepdog_cli.dog_commands.vdi_delete import RESULT_NO_VDI, NotOpened, delete, refuse_used
+from sheepdog_cli.dog_commands.vdi_delete import NotOpened, delete, refuse_used
 from sheepdog_cli.output import Progress
 from sheepdog_cli.session import (
     EXIT_FAILURE,
     EXIT_SYSTEM,
-    RESULT_EIO,
     Quit,
     Session,
     complain,
@@ -145,7 +146,7 @@ def _current(session: Session, shown: str) -> volume.Inode | None:
     try:
         return volume.open_vdi(session.call, name_bytes(shown), direct=False)
     except volume.OpenError as error:
-        if error.result == RESULT_NO_VDI:
+        if error.result == Result.NO_VDI:
             return None  # only snapshots are left of the name
         complain_object(error)
         fail(str(error))
@@ -191,14 +192,14 @@ def _create(session: Session, shown: str, like: InodeHeader, *, base_vid: int, s
     except RequestError as error:
         fail(f"Failed to create VDI {shown}: {error}")
     except TransportError:
-        fail(f"Failed to create VDI {shown}: {describe(RESULT_EIO)}")
+        fail(f"Failed to create VDI {shown}: {describe(Result.EIO)}")
 
 
 def _apply(session: Session, base: volume.Inode, vid: int, read: object) -> None:
     """The differences are written to the vdi ``vid``, whose map is still that of ``base``."""
     buffer = bytearray(base.buffer)
     buffer[560:564] = vid.to_bytes(4, "little")
-    disk = volume.Volume(volume.Inode(session.call, buffer), flags=volume.FLAG_DIRECT)
+    disk = volume.Volume(volume.Inode(session.call, buffer), flags=Flag.DIRECT)
     # A stream does not say how long it is; its records go through the volume in order.
     progress = Progress(disk.size)
     try:

@@ -9,11 +9,12 @@ from sheepdog.client import orders, volume
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.settings import DETAILS, INCOMPLETE, Change
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.closed_names import STREAM_RESTORE
 from sheepdog_cli.dog_commands.common import complain_object, create_like, open_inode
-from sheepdog_cli.dog_commands.vdi_delete import RESULT_VDI_LOCKED, NotOpened, delete, refuse_used, wait_freed
+from sheepdog_cli.dog_commands.vdi_delete import NotOpened, delete, refuse_used, wait_freed
 from sheepdog_cli.output import confirm
-from sheepdog_cli.session import RESULT_EIO, Quit, Session, complain, describe, fail, misuse, name_bytes
+from sheepdog_cli.session import Quit, Session, complain, describe, fail, misuse, name_bytes
 from sheepdog_cli.values import NO_SELECTOR
 
 QUESTION = "This operation discards any changes made since the previous\nsnapshot was taken.  Continue? [yes/no]: "
@@ -46,7 +47,7 @@ def run(session: Session) -> None:
             opened = [Change(INCOMPLETE, name_bytes(shown), None)]
             orders.change_each(session.call, {orders.Expected(name_bytes(shown), note=note): opened})
     except RequestError as error:
-        if error.result == RESULT_VDI_LOCKED:
+        if error.result == Result.VDI_LOCKED:
             fail(f"Failed to roll {shown} back: {error}. {ADVICE}")
         if isinstance(error.__cause__, volume.ObjectWriteError):
             complain_object(error)
@@ -55,7 +56,7 @@ def run(session: Session) -> None:
         complain(f"Failed to create VDI {shown}: {describe(error.result)}")
         fail("The current state is unchanged")
     except (TransportError, ProtocolError):
-        fail(f"Failed to create VDI {shown}: {describe(RESULT_EIO)}")
+        fail(f"Failed to create VDI {shown}: {describe(Result.EIO)}")
     if answer is None:
         vid = _in_steps(session, shown, header)
     else:
@@ -92,4 +93,4 @@ def _in_steps(session: Session, shown: str, header: InodeHeader) -> int:
     except RequestError as error:
         fail(f"Failed to create VDI {shown}: {error}")
     except TransportError:
-        fail(f"Failed to create VDI {shown}: {describe(RESULT_EIO)}")
+        fail(f"Failed to create VDI {shown}: {describe(Result.EIO)}")

@@ -9,12 +9,11 @@ from collections.abc import Sequence
 from sheepdog.client import volume
 from sheepdog.client.orders import order
 from sheepdog.errors import RequestError, TransportError
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.common import create_like, failing_with, open_inode
 from sheepdog_cli.dog_commands.labels import chosen
-from sheepdog_cli.session import RESULT_EIO, Session, Usage, complain, describe, fail, misuse, name_bytes
+from sheepdog_cli.session import Session, Usage, complain, describe, fail, misuse, name_bytes
 from sheepdog_cli.values import NO_SELECTOR, Selector
-
-RESULT_NO_TAG = 0x0E
 
 
 def run(session: Session) -> None:
@@ -52,7 +51,7 @@ def _of_several(session: Session, names: Sequence[str], tag: bytes) -> None:
     except RequestError as error:
         fail(f"No snapshot was made of {shown}: {error}")
     except TransportError:
-        fail(f"Failed to create snapshots of {shown}: {describe(RESULT_EIO)}")
+        fail(f"Failed to create snapshots of {shown}: {describe(Result.EIO)}")
     if answer is None:
         fail("This sheep runs a release that can snapshot only one volume at a time")
     if options.verbose:
@@ -84,7 +83,7 @@ def _of_one(session: Session, shown: str, selector: Selector) -> None:
     except RequestError as error:
         fail(f"Failed to create snapshot for {shown}: {error}")
     except TransportError:
-        fail(f"Failed to create snapshot for {shown}: {describe(RESULT_EIO)}")
+        fail(f"Failed to create snapshot for {shown}: {describe(Result.EIO)}")
     if session.options.verbose:
         # If somebody else was quicker, the snapshot is of what was the working vdi by then, and the sheep says its id.
         frozen = made.attr_id or header.vdi_id
@@ -107,12 +106,12 @@ def _check_tag_is_free(session: Session, shown: str, name: bytes, tag: bytes) ->
     try:
         found = volume.find_vdi(session.call, name, tag=tag)
     except TransportError:
-        fail(f"Failed to create snapshot for {shown}: {describe(RESULT_EIO)}")
+        fail(f"Failed to create snapshot for {shown}: {describe(Result.EIO)}")
     except RequestError as error:
-        if error.result == RESULT_NO_TAG:
+        if error.result == Result.NO_TAG:
             return
         fail(f"Failed to create snapshot for {shown}: {error}")
-    with failing_with(f"Failed to create snapshot for {shown}: {describe(RESULT_EIO)}"):
+    with failing_with(f"Failed to create snapshot for {shown}: {describe(Result.EIO)}"):
         inode = volume.Inode.read(session.call, found.vid, header_only=True)
     if inode.header.is_snapshot:
         text = tag.decode(errors="surrogateescape")

@@ -8,10 +8,11 @@ from sheepdog.client import admin
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.ids import data_oid, format_oid
 from sheepdog.model.ring import Ring
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.common import open_inode
 from sheepdog_cli.dog_commands.vdi_object import check_index
 from sheepdog_cli.output import print_json
-from sheepdog_cli.session import EXIT_SYSTEM, RESULT_SUCCESS, Quit, Session, complain, describe
+from sheepdog_cli.session import EXIT_SYSTEM, Quit, Session, complain, describe
 from sheepdog_cli.values import NO_SELECTOR
 
 
@@ -41,7 +42,7 @@ def run(session: Session) -> None:
         raise Quit(EXIT_SYSTEM) from None
     except TransportError:
         raise Quit(EXIT_SYSTEM) from None
-    if stat.result != RESULT_SUCCESS:
+    if stat.result != Result.SUCCESS:
         complain(f"Response's result: {describe(stat.result)}")
         raise Quit(EXIT_SYSTEM)
     places = [(entry.epoch, _places(Ring(entry.nodes), oid, copies)) for entry in stat.entries]

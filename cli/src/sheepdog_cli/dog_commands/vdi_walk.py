@@ -12,13 +12,14 @@ from sheepdog.client.names import vids_named
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import HEADER_BYTES, INODE_BYTES, MAP_ENTRIES, MAP_OFFSET, InodeHeader, allocated, map_view
+from sheepdog.wire.opcodes import Flag
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.common import complain_object
-from sheepdog_cli.session import EXIT_SYSTEM, RESULT_EIO, Quit, Session, complain
+from sheepdog_cli.session import EXIT_SYSTEM, Quit, Session, complain
 
 if TYPE_CHECKING:
     from sheepdog.client.headers import VolumeHeader
 
-RESULT_NO_OBJ = 0x02
 FIRST_READ_BYTES = HEADER_BYTES + 8  # the header and, of a hypervolume, the head of its B-tree
 AT_ONCE = 128  # inodes of many
 TOLD_AT_ONCE = 4096  # volumes that a sheep tells of in one answer: 5 MB at most
@@ -131,7 +132,7 @@ def _first_reads(
     for start in range(0, len(vids), at_once):
         some = vids[start : start + at_once]
         try:
-            answers = session.read_all([(inode_oid(vid), 0, length) for vid in some], flags=volume.FLAG_DIRECT)
+            answers = session.read_all([(inode_oid(vid), 0, length) for vid in some], flags=Flag.DIRECT)
         except TransportError:
             raise Quit(EXIT_SYSTEM) from None
         yield from ((vid, answer, length) for vid, answer in zip(some, answers, strict=True))
@@ -211,7 +212,7 @@ def _read(
         if maps:
             walked.read_map()
     except volume.ObjectReadError as error:
-        if unread is not None and error.result in (RESULT_NO_OBJ, RESULT_EIO):
+        if unread is not None and error.result in (Result.NO_OBJ, Result.EIO):
             unread[vid] = error
         else:
             _complain_unread(error)

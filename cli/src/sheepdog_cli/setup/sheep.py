@@ -9,11 +9,11 @@ from typing import Any, TypeVar
 
 from sheepdog.client.connection import Connection, format_address
 from sheepdog.errors import ProtocolError, TransportError
+from sheepdog.wire import extensions
+from sheepdog.wire.results import Result
 from sheepdog_cli.reach import opener
-from sheepdog_cli.session import RESULT_SUCCESS, Session, decode_map
+from sheepdog_cli.session import Session, decode_map
 
-OP_HEALTH = 0xDE  # of sheepdog.wire.extensions
-OP_DRIVER_STATUS = 0xD2
 ANSWER_BYTES_MAX = 1 << 20
 ANSWER_S = 6.0  # a sheep waits for 5 s for its own broadcast
 LOOK_S = 0.2
@@ -34,17 +34,17 @@ def ask(address: str, opcode: int) -> dict[str, Any] | None:  # Any: whatever a 
             response = connection.request(opcode, data_length=ANSWER_BYTES_MAX)
     except (TransportError, ProtocolError):
         return None
-    return decode_map(response.body) if response.result == RESULT_SUCCESS else None
+    return decode_map(response.body) if response.result == Result.SUCCESS else None
 
 
 def health(address: str) -> dict[str, Any] | None:  # Any: as above
     """What it says of itself and of the state of the cluster."""
-    return ask(address, OP_HEALTH)
+    return ask(address, extensions.HEALTH)
 
 
 def driver(address: str) -> dict[str, Any] | None:  # Any: as above
     """What it knows of the cluster driver and the members; None also if it is no member."""
-    status = ask(address, OP_DRIVER_STATUS)
+    status = ask(address, extensions.DRIVER_STATUS)
     return status if status is not None and status["session"] == "alive" else None
 
 

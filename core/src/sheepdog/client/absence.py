@@ -5,12 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from struct import pack
 
-from sheepdog.client.admin import RESULT_SUCCESS, Call
+from sheepdog.client.admin import Call
 from sheepdog.client.connection import Buffer
 from sheepdog.errors import ProtocolError
 from sheepdog.model.health import AbsentVdi as AbsentVdi
+from sheepdog.wire import extensions
+from sheepdog.wire.results import Result
 
-OP_VOLUMES_AWAY = 0xDA  # of sheepdog.wire.extensions
+# Released names of what ``sheepdog.wire`` declares.
+OP_VOLUMES_AWAY = extensions.VOLUMES_AWAY
+
 VIDS_AT_ONCE = 256
 ANSWER_BYTES_MAX = 4096  # for each of them
 
@@ -24,8 +28,10 @@ def absent_vdis(call: Call, vids: Sequence[int]) -> dict[int, AbsentVdi]:
     for start in range(0, len(vids), VIDS_AT_ONCE):
         some = vids[start : start + VIDS_AT_ONCE]
         # An answer is never longer than what was sent.
-        response = call(OP_VOLUMES_AWAY, body=pack(f"<{len(some)}I", *some).ljust(len(some) * ANSWER_BYTES_MAX, b"\0"))
-        if response.result != RESULT_SUCCESS:
+        response = call(
+            extensions.VOLUMES_AWAY, body=pack(f"<{len(some)}I", *some).ljust(len(some) * ANSWER_BYTES_MAX, b"\0")
+        )
+        if response.result != Result.SUCCESS:
             break
         for vdi in _unpack(response.body):
             found[vdi.vid] = vdi

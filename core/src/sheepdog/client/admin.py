@@ -13,6 +13,8 @@ from sheepdog.client.connection import Buffer, Response
 from sheepdog.errors import ProtocolError, RequestError
 from sheepdog.model.limits import DISKS_MAX, NODES_MAX, VDI_BITMAP_BYTES
 from sheepdog.model.node import NODE_BYTES, Node, VnodeMode, unpack_nodes
+from sheepdog.wire.opcodes import Op
+from sheepdog.wire.results import Result, describe
 
 if TYPE_CHECKING:
     from sheepdog.model.clusterinfo import ClusterInfo
@@ -20,24 +22,26 @@ if TYPE_CHECKING:
     from sheepdog.model.vdi_state import VdiState
     from sheepdog.model.vid_bitmap import VidBitmap
 
-# Opcodes as plain numbers: importing the whole table of names costs more than a listing takes.
-OP_READ_VDIS = 0x15
-OP_GET_NODE_LIST = 0x82
-OP_STAT_SHEEP = 0x86
-OP_STAT_CLUSTER = 0x87
-OP_STAT_RECOVERY = 0x97
-OP_GET_VDI_COPIES = 0xAB
-OP_MD_INFO = 0xB1
-OP_STAT = 0xB8
-OP_CLUSTER_INFO = 0xBE
-OP_READ_DEL_VDIS = 0xC9
-OP_GET_RECOVERY = 0xCA
-OP_SET_RECOVERY = 0xCB
+
+# Released names of what ``sheepdog.wire`` declares.
+OP_READ_VDIS = Op.READ_VDIS
+OP_GET_NODE_LIST = Op.GET_NODE_LIST
+OP_STAT_SHEEP = Op.STAT_SHEEP
+OP_STAT_CLUSTER = Op.STAT_CLUSTER
+OP_STAT_RECOVERY = Op.STAT_RECOVERY
+OP_GET_VDI_COPIES = Op.GET_VDI_COPIES
+OP_MD_INFO = Op.MD_INFO
+OP_STAT = Op.STAT
+OP_CLUSTER_INFO = Op.CLUSTER_INFO
+OP_READ_DEL_VDIS = Op.READ_DEL_VDIS
+OP_GET_RECOVERY = Op.GET_RECOVERY
+OP_SET_RECOVERY = Op.SET_RECOVERY
+RESULT_SUCCESS = Result.SUCCESS
+RESULT_BUFFER_SMALL = Result.BUFFER_SMALL
+
 
 NODES_NR_OFFSET = 20  # in the header of a GET_NODE_LIST answer
 
-RESULT_SUCCESS = 0x00
-RESULT_BUFFER_SMALL = 0x88
 
 EPOCH_LOG_HEAD_BYTES = 48
 CLUSTER_INFO_BYTES = EPOCH_LOG_HEAD_BYTES + NODES_MAX * NODE_BYTES  # where vnodes belong to disks it is shorter
@@ -88,8 +92,6 @@ class Call(Protocol):
 
 def refused(response: Response) -> RequestError:
     """The error for an answer that is no success; its text is the one that dog prints."""
-    from sheepdog.wire.results import describe
-
     return RequestError(describe(response.result), result=response.result)
 
 
@@ -98,7 +100,7 @@ def expect(response: Response) -> Response:
 
     :raises RequestError: its result is no success.
     """
-    if response.result != RESULT_SUCCESS:
+    if response.result != Result.SUCCESS:
         raise refused(response)
     return response
 
@@ -116,7 +118,7 @@ def members(call: Call) -> Members:
     :raises RequestError: refused.
     :raises ProtocolError: the answer is malformed.
     """
-    response = expect(call(OP_GET_NODE_LIST, data_length=NODES_MAX * NODE_BYTES))
+    response = expect(call(Op.GET_NODE_LIST, data_length=NODES_MAX * NODE_BYTES))
     with_disks = response.u32(NODES_NR_OFFSET) * VnodeMode.DISK.record_bytes == len(response.body) > 0
     mode = VnodeMode.DISK if with_disks else VnodeMode.NODE
     return Members(unpack_nodes(response.body, mode), mode)
@@ -129,7 +131,7 @@ def node_list(call: Call) -> tuple[Node, ...]:
 
 def current_epoch(call: Call) -> int:
     """The epoch of the sheep, 0 before the cluster was formatted."""
-    return call(OP_STAT_CLUSTER, data_length=EPOCH_LOG_HEAD_BYTES).epoch
+    return call(Op.STAT_CLUSTER, data_length=EPOCH_LOG_HEAD_BYTES).epoch
 
 
 class ClusterStat(NamedTuple):
@@ -154,8 +156,8 @@ def epoch_log(call: Call, *, epoch: int, node_slots: int, mode: VnodeMode = Vnod
     while True:
         stride = epoch_entry_bytes(slots, mode)
         room = min(epoch, EPOCH_LOG_BYTES_MAX // stride) * stride
-        response = call(OP_STAT_CLUSTER, data_length=room, variant=bytes(24) + slots.to_bytes(4, "little"))
-        if response.result != RESULT_BUFFER_SMALL:
+        response = call(Op.STAT_CLUSTER, data_length=room, variant=bytes(24) + slots.to_bytes(4, "little"))
+        if response.result != Result.BUFFER_SMALL:
             return ClusterStat(response.result, response.epoch, unpack_epoch_log(response.body, slots, mode))
         if slots >= NODES_MAX:
             raise refused(response)
@@ -166,7 +168,7 @@ def newest_epoch(call: Call) -> tuple[int, EpochLogEntry | None]:
     """(result, newest entry without its nodes). The entry carries the cluster's defaults; None before format."""
     from sheepdog.model.epochs import EpochLogEntry
 
-    response = call(OP_STAT_CLUSTER, data_length=EPOCH_LOG_HEAD_BYTES)
+    response = call(Op.STAT_CLUSTER, data_length=EPOCH_LOG_HEAD_BYTES)
     if len(response.body) < EPOCH_LOG_HEAD_BYTES:
         return response.result, None
     # Asked without room for nodes, an original sheep may still give their number.
@@ -182,7 +184,7 @@ def cluster_info(call: Call) -> ClusterInfo:
     """
     from sheepdog.model.clusterinfo import ClusterInfo
 
-    response = expect(call(OP_CLUSTER_INFO, data_length=CLUSTER_INFO_BYTES))
+    response = expect(call(Op.CLUSTER_INFO, data_length=CLUSTER_INFO_BYTES))
     return ClusterInfo.unpack(response.body)
 
 
@@ -209,8 +211,8 @@ def vid_bitmaps(call: Call) -> tuple[VidBitmap, VidBitmap]:
     """
     from sheepdog.model.vid_bitmap import VidBitmap
 
-    used = VidBitmap.unpack(expect(call(OP_READ_VDIS, data_length=VDI_BITMAP_BYTES)).body)
-    return used, VidBitmap.unpack(expect(call(OP_READ_DEL_VDIS, data_length=VDI_BITMAP_BYTES)).body)
+    used = VidBitmap.unpack(expect(call(Op.READ_VDIS, data_length=VDI_BITMAP_BYTES)).body)
+    return used, VidBitmap.unpack(expect(call(Op.READ_DEL_VDIS, data_length=VDI_BITMAP_BYTES)).body)
 
 
 def any_vid(call: Call) -> bool:
@@ -218,7 +220,7 @@ def any_vid(call: Call) -> bool:
 
     :raises RequestError: refused.
     """
-    return any(expect(call(OP_READ_VDIS, data_length=VDI_BITMAP_BYTES)).body)
+    return any(expect(call(Op.READ_VDIS, data_length=VDI_BITMAP_BYTES)).body)
 
 
 def vdi_states(call: Call) -> tuple[VdiState, ...]:
@@ -230,8 +232,8 @@ def vdi_states(call: Call) -> tuple[VdiState, ...]:
 
     count = VDI_STATES_AT_FIRST
     while True:
-        response = call(OP_GET_VDI_COPIES, data_length=count * VDI_STATE_BYTES)
-        if response.result != RESULT_BUFFER_SMALL:
+        response = call(Op.GET_VDI_COPIES, data_length=count * VDI_STATE_BYTES)
+        if response.result != Result.BUFFER_SMALL:
             return unpack_vdi_states(expect(response).body)
         count *= 2
 

@@ -7,10 +7,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from sheepdog.client import admin, orders, volume
 from sheepdog.model.attribute import ATTRIBUTE_BYTES, Attribute
 from sheepdog.model.hashing import vdi_hash
+from sheepdog.wire.opcodes import Flag, Op
 
-OP_GET_VDI_ATTR = 0x89
-FLAG_CREAT = 0x0100
-FLAG_DEL = 0x0400
 ANSWER_BYTES_MAX = 16 * 1024
 
 
@@ -49,5 +47,5 @@ def replace_attributes(call: admin.Call, name: bytes, wanted: Mapping[bytes, byt
     for key in sorted(before.keys() | wanted.keys()):
         if before.get(key) != wanted.get(key):
             body = Attribute(name=name, key=key, value=wanted.get(key, b"")).pack()
-            flags = FLAG_CREAT if key in wanted else FLAG_DEL
-            admin.expect(call(OP_GET_VDI_ATTR, flags=flags, variant=bytes(32), body=body))
+            flags = Flag.CREAT if key in wanted else Flag.DEL
+            admin.expect(call(Op.GET_VDI_ATTR, flags=flags, variant=bytes(32), body=body))

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from sheepdog.client.map_base import FLAG_DIRECT, BlockMap, MappedInode
 from sheepdog.model.inode import allocated, map_offset, map_view
+from sheepdog.wire.opcodes import Flag
 
 
 class FlatMap(BlockMap):
@@ -22,14 +23,14 @@ class FlatMap(BlockMap):
     def get(self, index: int) -> int:
         return self._entries[index] if index < len(self._entries) else 0
 
-    def store(self, index: int, vid: int, *, flags: int = FLAG_DIRECT) -> None:
+    def store(self, index: int, vid: int, *, flags: int = Flag.DIRECT) -> None:
         self._inode.write(vid.to_bytes(4, "little"), offset=map_offset(index), flags=flags)
         self._entries[index] = vid
 
     def items(self) -> Iterator[tuple[int, int]]:
         return allocated(self._entries[: min(self._inode.header.objects, len(self._entries))])
 
-    def clear(self, first: int, last: int, *, flags: int = FLAG_DIRECT) -> None:
+    def clear(self, first: int, last: int, *, flags: int = Flag.DIRECT) -> None:
         zeros = bytes(4 * (last - first + 1))
         self._inode.write(zeros, offset=map_offset(first), flags=flags)
         self._entries[first : last + 1] = memoryview(zeros).cast("I")

@@ -19,15 +19,19 @@ from typing import TypeAlias
 
 from sheepdog.errors import ProtocolError, TransportError
 from sheepdog.wire.header import FLAG_WRITE, HEADER_BYTES, REQUEST, RESPONSE
+from sheepdog.wire.opcodes import INTERNAL_OPCODE_MIN, PROTO_VER, SHEEP_PROTO_VER, Op
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
 DEFAULT_HOST = "127.0.0.1"
 DEFAULT_PORT = 7000
 
-PROTO_CLIENT = 0x02  # opcodes below 0x80
-PROTO_SHEEP = 0x0A  # all others
-OP_READ_OBJ = 0x02
+
+# Released names of what ``sheepdog.wire`` declares.
+PROTO_CLIENT = PROTO_VER
+PROTO_SHEEP = SHEEP_PROTO_VER
+OP_READ_OBJ = Op.READ_OBJ
+
 _COMMON = Struct("<BBHIII")
 
 CONNECT_S = 3.0  # a host that does not answer by then has no network, or no power
@@ -197,7 +201,7 @@ class Connection:
         if body is not None:
             flags |= FLAG_WRITE
             data_length = len(body)
-        proto = PROTO_SHEEP if opcode >= 0x80 else PROTO_CLIENT
+        proto = SHEEP_PROTO_VER if opcode >= INTERNAL_OPCODE_MIN else PROTO_VER
         if variant is None:
             header = REQUEST.pack(
                 proto, opcode, flags, epoch, request_id, data_length,
@@ -227,7 +231,7 @@ class Connection:
         :raises ProtocolError: as ``request``.
         """
         headers = b"".join(
-            REQUEST.pack(PROTO_CLIENT, OP_READ_OBJ, flags, 0, number, length, oid, 0, 0, 0, 0, 0, 0, offset, 0)
+            REQUEST.pack(PROTO_VER, Op.READ_OBJ, flags, 0, number, length, oid, 0, 0, 0, 0, 0, 0, offset, 0)
             for number, (oid, offset, length) in enumerate(reads)
         )
         room = max((length for _, _, length in reads), default=0)

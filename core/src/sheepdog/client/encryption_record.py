@@ -6,9 +6,10 @@ Snapshots and clones inherit it. A program that copies a volume into a new inode
 from __future__ import annotations
 
 from sheepdog.client.admin import Call
-from sheepdog.client.volume import FLAG_DIRECT, Inode, read_object, write_object
+from sheepdog.client.volume import Inode, read_object, write_object
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import ENCRYPTION_BYTES, ENCRYPTION_OFFSET, encryption_record
+from sheepdog.wire.opcodes import Flag
 
 
 def read_record(call: Call, vid: int) -> bytes:
@@ -21,7 +22,7 @@ def read_record(call: Call, vid: int) -> bytes:
 
 def write_record(call: Call, vid: int, record: bytes) -> None:
     """:raises ObjectWriteError: refused."""
-    write_object(call, inode_oid(vid), record, offset=ENCRYPTION_OFFSET, copies=0, flags=FLAG_DIRECT)
+    write_object(call, inode_oid(vid), record, offset=ENCRYPTION_OFFSET, copies=0, flags=Flag.DIRECT)
 
 
 def record_of(inode: Inode) -> bytes:

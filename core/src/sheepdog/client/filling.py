@@ -20,6 +20,7 @@ from sheepdog.model.inode import encryption_record, map_offset
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.settings import INCOMPLETE, LABELS, LIMIT, SCHEDULE, Change
 from sheepdog.toolkit.volume_info import encode_name
+from sheepdog.wire.opcodes import Flag
 
 ENTRIES_AT_ONCE = 16  # of a map, written after so many objects
 SECTOR_BYTES = 512
@@ -82,7 +83,7 @@ class Filling:
                 offset=offset,
                 create=create,
                 cow_oid=data_oid(below, index) if create and below else 0,
-                flags=volume.FLAG_DIRECT,
+                flags=Flag.DIRECT,
                 copies=self._copies,
                 policy=self._policy,
             )
@@ -132,7 +133,7 @@ class Filling:
                 inode_oid(self._state.vid),
                 entries,
                 offset=map_offset(first),
-                flags=volume.FLAG_DIRECT,
+                flags=Flag.DIRECT,
                 copies=self._copies,
                 policy=self._policy,
             )

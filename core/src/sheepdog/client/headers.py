@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from sheepdog.client.admin import RESULT_SUCCESS, Call
+from sheepdog.client.admin import Call
 from sheepdog.errors import ProtocolError
 from sheepdog.model.inode import InodeHeader
 from sheepdog.wire.extensions import COUNTS_UNKNOWN, VID_RANGE, VOLUME_HEADER, VOLUME_HEADERS
+from sheepdog.wire.results import Result
 
 
 class VolumeHeader(NamedTuple):
@@ -32,7 +33,7 @@ def volume_headers(call: Call, first: int, last: int, *, room: int) -> dict[int,
     :raises ProtocolError: the answer is malformed.
     """
     response = call(VOLUME_HEADERS, data_length=room * VOLUME_HEADER.size, variant=VID_RANGE.pack(first, last))
-    if response.result != RESULT_SUCCESS:
+    if response.result != Result.SUCCESS:
         return None
     if len(response.body) % VOLUME_HEADER.size:
         raise ProtocolError(f"{len(response.body)} bytes are not a valid list of volumes")

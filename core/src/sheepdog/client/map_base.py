@@ -8,8 +8,10 @@ from typing import Protocol
 
 from sheepdog.client.connection import Buffer
 from sheepdog.model.inode import InodeHeader
+from sheepdog.wire.opcodes import Flag
 
-FLAG_DIRECT = 0x0008
+# Released names of what ``sheepdog.wire`` declares.
+FLAG_DIRECT = Flag.DIRECT
 
 
 class MappedInode(Protocol):
@@ -36,7 +38,7 @@ class BlockMap(ABC):
         """The vid that owns data object ``index``, 0 for a hole."""
 
     @abstractmethod
-    def store(self, index: int, vid: int, *, flags: int = FLAG_DIRECT) -> None:
+    def store(self, index: int, vid: int, *, flags: int = Flag.DIRECT) -> None:
         """The entry names ``vid``, in memory and in the cluster.
 
         :raises ObjectWriteError: refused.
@@ -51,7 +53,7 @@ class BlockMap(ABC):
         return iter(())
 
     @abstractmethod
-    def clear(self, first: int, last: int, *, flags: int = FLAG_DIRECT) -> None:
+    def clear(self, first: int, last: int, *, flags: int = Flag.DIRECT) -> None:
         """All entries from ``first`` to ``last``, both included, are 0, in memory and in the cluster.
 
         :raises ObjectWriteError: refused.

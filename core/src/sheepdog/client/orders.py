@@ -13,13 +13,17 @@ from sheepdog.client.admin import Call, refused
 from sheepdog.client.volume import unwritten
 from sheepdog.errors import ConfigError, ProtocolError, RequestError, VdiNotFound
 from sheepdog.model.settings import ANY_VOLUME, CHANGE_BYTES_MAX, Change
+from sheepdog.wire import extensions
+from sheepdog.wire.results import Result
 
 T = TypeVar("T")
 
-OP_VOLUME_ORDER = 0xD8
-RESULT_SUCCESS = 0x00
-RESULT_INVALID_PARMS = 0x05
-RESULT_AGAIN = 0x8F
+
+# Released names of what ``sheepdog.wire`` declares.
+OP_VOLUME_ORDER = extensions.VOLUME_ORDER
+RESULT_SUCCESS = Result.SUCCESS
+RESULT_INVALID_PARMS = Result.INVALID_PARMS
+
 OLDER = "the sheep is older than this program; update it first"
 
 ANSWER_BYTES_MAX = 4096
@@ -47,10 +51,10 @@ def order(
     import cbor2
 
     # An answer can be as long as the request, so this brings the room along.
-    response = call(OP_VOLUME_ORDER, body=cbor2.dumps({"do": do, **fields, "room": bytes(room)}))
-    if response.result == RESULT_INVALID_PARMS:
+    response = call(extensions.VOLUME_ORDER, body=cbor2.dumps({"do": do, **fields, "room": bytes(room)}))
+    if response.result == Result.INVALID_PARMS:
         return None
-    if response.result != RESULT_SUCCESS:
+    if response.result != Result.SUCCESS:
         raise refused(response)
     try:
         answer = cbor2.loads(response.body)
@@ -167,7 +171,7 @@ def _length(change: Change) -> int:
 
 def _change(call: Call, changes: Sequence[Change]) -> None:
     if order(call, "set", changes=[list(change) for change in changes]) is None:
-        raise SettingsUnknown("the sheep is older than this program and keeps no settings", result=RESULT_INVALID_PARMS)
+        raise SettingsUnknown("the sheep is older than this program and keeps no settings", result=Result.INVALID_PARMS)
 
 
 # ---- compare-and-swap
@@ -198,7 +202,7 @@ class Superseded(RequestError):
     def __init__(self, names: Sequence[bytes]) -> None:
         shown = ", ".join(name.decode(errors="replace") for name in names)
         text = f"another command has renamed, deleted, promoted or taken over {shown} meanwhile"
-        super().__init__(text, result=RESULT_AGAIN)
+        super().__init__(text, result=Result.AGAIN)
         self.names = list(names)
 
 

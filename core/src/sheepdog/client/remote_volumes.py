@@ -34,6 +34,7 @@ from sheepdog.errors import (
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, flat_bytes_max
 from sheepdog.toolkit.volume_info import encode_name, info_of
+from sheepdog.wire.opcodes import Op
 from sheepdog.wire.remote_volumes import (
     AS_STORED,
     DATA_BYTES_MAX,
@@ -50,7 +51,9 @@ HEADERS_AT_ONCE = 4096
 EXTENTS_AT_ONCE = 1024
 ZERO_BYTES_MAX = 4 << 30  # of one request, so that no answer takes long
 LINKS_MAX = 31  # connections of one open volume that are kept
-OP_STAT_SHEEP = 0x86
+
+# Released names of what ``sheepdog.wire`` declares.
+OP_STAT_SHEEP = Op.STAT_SHEEP
 
 
 @contextmanager
@@ -206,7 +209,7 @@ class ClusterVolumes:
         for node in admin.node_list(self._gateways.call):
             try:
                 with Connection(format_address(node.id.host, node.id.port), connect=self._open_socket) as connection:
-                    response = connection.request(OP_STAT_SHEEP)
+                    response = connection.request(Op.STAT_SHEEP)
             except (TransportError, ProtocolError):
                 continue  # it has no space that could be used now
             if response.result == Result.SUCCESS:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from sheepdog.client.map_base import FLAG_DIRECT, BlockMap, MappedInode
+from sheepdog.client.map_base import BlockMap, MappedInode
 from sheepdog.model.btree import INNER_DEPTH, NODE_BYTES, BtreeNode, insert, lookup, run
 from sheepdog.model.inode import BTREE_COUNTER_OFFSET, HEADER_BYTES, MAP_OFFSET, REFS_OFFSET
+from sheepdog.wire.opcodes import Flag
 
 
 class TreeMap(BlockMap):
@@ -32,7 +33,7 @@ class TreeMap(BlockMap):
     def nodes(self) -> Iterator[int]:
         return iter([oid for _, oid in self._root.items()] if self._root.depth == INNER_DEPTH else ())
 
-    def store(self, index: int, vid: int, *, flags: int = FLAG_DIRECT) -> None:
+    def store(self, index: int, vid: int, *, flags: int = Flag.DIRECT) -> None:
         inode = self._inode
         known = set(self.nodes())
         change = run(insert(self._root, index, vid, vid=inode.header.vdi_id, counter=self._counter), self._read_leaf)
@@ -48,7 +49,7 @@ class TreeMap(BlockMap):
         inode.buffer[BTREE_COUNTER_OFFSET : BTREE_COUNTER_OFFSET + 4] = counter
         self._counter = change.counter
 
-    def clear(self, first: int, last: int, *, flags: int = FLAG_DIRECT) -> None:
+    def clear(self, first: int, last: int, *, flags: int = Flag.DIRECT) -> None:
         for index, _ in [entry for entry in self.items() if first <= entry[0] <= last]:
             self.store(index, 0, flags=flags)
 

@@ -17,22 +17,24 @@ from sheepdog.client.connection import Buffer, Response
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.ids import data_oid, format_oid, inode_oid
 from sheepdog.model.inode import HEADER_BYTES, INODE_BYTES, NAME_BYTES, InodeHeader
+from sheepdog.wire.opcodes import Flag, Op
+from sheepdog.wire.results import Result, describe
 
-OP_CREATE_AND_WRITE_OBJ = 0x01
-OP_READ_OBJ = 0x02
-OP_WRITE_OBJ = 0x03
-OP_DISCARD_OBJ = 0x05
-OP_NEW_VDI = 0x11
-OP_GET_VDI_INFO = 0x14
-OP_DEL_VDI = 0x17
+# Released names of what ``sheepdog.wire`` declares.
+OP_CREATE_AND_WRITE_OBJ = Op.CREATE_AND_WRITE_OBJ
+OP_READ_OBJ = Op.READ_OBJ
+OP_WRITE_OBJ = Op.WRITE_OBJ
+OP_DISCARD_OBJ = Op.DISCARD_OBJ
+OP_NEW_VDI = Op.NEW_VDI
+OP_GET_VDI_INFO = Op.GET_VDI_INFO
+OP_DEL_VDI = Op.DEL_VDI
+FLAG_COW = Flag.COW
+FLAG_CACHE = Flag.CACHE
+FLAG_DIRECT = Flag.DIRECT
+RESULT_SUCCESS = Result.SUCCESS
+RESULT_EIO = Result.EIO
+RESULT_READONLY = Result.READONLY
 
-FLAG_COW = 0x0002
-FLAG_CACHE = 0x0004
-FLAG_DIRECT = 0x0008
-
-RESULT_SUCCESS = 0x00
-RESULT_EIO = 0x03
-RESULT_READONLY = 0x1A
 
 RECLAIM_ENTRIES = 128  # map entries cleared by one request
 
@@ -49,8 +51,6 @@ class ObjectWriteError(RequestError):
 
 def unwritten(oid: int, result: int) -> ObjectWriteError:
     """What is raised for an object that a sheep could not write, for the reason that ``result`` stands for."""
-    from sheepdog.wire.results import describe
-
     return ObjectWriteError(f"Failed to write object {format_oid(oid)}: {describe(result)}", result=result)
 
 
@@ -99,7 +99,7 @@ def find_vdi(call: Call, name: bytes, *, snap_id: int = 0, tag: bytes = b"") -> 
     :raises RequestError: with NO_VDI, NO_TAG or the state of the cluster; the message is the result's text.
     """
     variant = pack_vdi_variant(snap_id=snap_id)
-    return unpack_vdi_reply(expect(call(OP_GET_VDI_INFO, variant=variant, body=name_and_tag(name, tag))))
+    return unpack_vdi_reply(expect(call(Op.GET_VDI_INFO, variant=variant, body=name_and_tag(name, tag))))
 
 
 def open_vdi(
@@ -126,8 +126,6 @@ def open_vdi(
 
 def error_text(error: RequestError) -> str:
     """The text of the error's result code."""
-    from sheepdog.wire.results import describe
-
     return describe(error.result)
 
 
@@ -158,7 +156,7 @@ def create_vdi(
         shift=shift,
         snap_id=snap_id,
     )
-    return unpack_vdi_reply(expect(call(OP_NEW_VDI, variant=variant, body=name.ljust(NAME_BYTES, b"\0"))))
+    return unpack_vdi_reply(expect(call(Op.NEW_VDI, variant=variant, body=name.ljust(NAME_BYTES, b"\0"))))
 
 
 def delete_vdi(call: Call, name: bytes, *, snap_id: int = 0, tag: bytes = b"") -> None:
@@ -167,7 +165,7 @@ def delete_vdi(call: Call, name: bytes, *, snap_id: int = 0, tag: bytes = b"") -
     :raises RequestError: refused; the message is the result's text.
     """
     variant = pack_vdi_variant(snap_id=snap_id)
-    expect(call(OP_DEL_VDI, variant=variant, body=name_and_tag(name, tag)))
+    expect(call(Op.DEL_VDI, variant=variant, body=name_and_tag(name, tag)))
 
 
 def read_object(call: Call, oid: int, length: int, *, offset: int = 0, direct: bool = True) -> bytearray:
@@ -175,13 +173,13 @@ def read_object(call: Call, oid: int, length: int, *, offset: int = 0, direct: b
 
     :raises ObjectReadError: refused.
     """
-    response = call(OP_READ_OBJ, flags=FLAG_DIRECT if direct else 0, oid=oid, offset=offset, data_length=length)
+    response = call(Op.READ_OBJ, flags=Flag.DIRECT if direct else 0, oid=oid, offset=offset, data_length=length)
     return bytes_read(response, oid, length)
 
 
 def bytes_read(response: Response, oid: int, length: int) -> bytearray:
     """As ``read_object``, of the answer to such a request."""
-    if response.result != RESULT_SUCCESS:
+    if response.result != Result.SUCCESS:
         raise ObjectReadError(f"Failed to read object {format_oid(oid)} {refused(response)}", result=response.result)
     if len(response.body) < length:
         response.body.extend(bytes(length - len(response.body)))
@@ -207,8 +205,8 @@ def write_object(
     :raises ObjectWriteError: refused.
     """
     response = call(
-        OP_CREATE_AND_WRITE_OBJ if create else OP_WRITE_OBJ,
-        flags=flags | (FLAG_COW if cow_oid else 0),
+        Op.CREATE_AND_WRITE_OBJ if create else Op.WRITE_OBJ,
+        flags=flags | (Flag.COW if cow_oid else 0),
         oid=oid,
         cow_oid=cow_oid,
         copies=copies,
@@ -216,7 +214,7 @@ def write_object(
         offset=offset,
         body=data,
     )
-    if response.result != RESULT_SUCCESS:
+    if response.result != Result.SUCCESS:
         raise unwritten(oid, response.result)
 
 
@@ -314,7 +312,7 @@ class Inode:
         """
         self._stored.write_node(oid, data, create=create, flags=flags)
 
-    def write_header(self, header: InodeHeader, *, flags: int = FLAG_DIRECT) -> None:
+    def write_header(self, header: InodeHeader, *, flags: int = Flag.DIRECT) -> None:
         """The header is stored; bytes of it that nobody knows stay as they were read.
 
         :raises ObjectWriteError: refused.
