@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from sheepdog.errors import InvalidParameters, ProtocolError
 from sheepdog.model import ledger
-from sheepdog.model.ledger import LEDGER_BYTES, UNSHARED, Drop, drop
+from sheepdog.model.ledger import LEDGER_BYTES, UNSHARED, drop
 from sheepdog.model.limits import GENERATION_MAX
 
 I32 = st.integers(-(1 << 31), (1 << 31) - 1)
@@ -33,13 +33,6 @@ def test_documented_tree():
         states.append(current)
 
     assert states == [(1, 0, -1), (1, -1), (1, -2), ()]
-
-
-def test_never_shared():
-    """Only a pair of zeros means that no ledger is involved."""
-    assert Drop(0, 0).never_shared
-    assert not Drop(0, 1).never_shared
-    assert not Drop(1, 0).never_shared
 
 
 @settings(max_examples=200)

@@ -3,7 +3,7 @@
 import pytest
 
 from sheepdog.wire import opcodes
-from sheepdog.wire.opcodes import OP_TABLE, PEER_OP, Flag, Op, OpClass, op_name
+from sheepdog.wire.opcodes import OP_TABLE, Flag, Op, OpClass, op_name
 
 UNIMPLEMENTED = {
     Op.SNAPSHOT,
@@ -45,13 +45,6 @@ def test_rows(op, op_class, force, admin):
     info = OP_TABLE[op]
 
     assert (info.op_class, info.force, info.admin) == (op_class, force, admin)
-    assert info.clustered is (op_class in (OpClass.BLOCK, OpClass.NOTIFY))
-
-
-def test_peer_ops():
-    """Every gateway operation has a peer operation, and nothing else has."""
-    assert set(PEER_OP) == {op for op, info in OP_TABLE.items() if info.op_class is OpClass.GATEWAY}
-    assert {OP_TABLE[op].op_class for op in PEER_OP.values()} == {OpClass.PEER}
 
 
 def test_flags():

@@ -191,11 +191,6 @@ def test_md_info_bounds():
         MdInfo.unpack(bytes(263680) + (65).to_bytes(8, "little"))
 
 
-def test_fields_of():
-    """Tools can list what a structure holds."""
-    assert payloads.fields_of(Throttle(1, 2, 3)) == {"max_exec_count": 1, "interval_ms": 2, "on": 3}
-
-
 READERS = [
     Attribute.unpack,
     BtreeNode.unpack,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeAlias, TypeVar
 
@@ -185,6 +185,3 @@ async def completed(start: Callable[[Done], None]) -> Any:  # Any: whatever the 
     if error is not None:
         raise error
     return data
-
-
-SpawnableTask: TypeAlias = Callable[..., Awaitable[object]]

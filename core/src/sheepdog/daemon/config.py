@@ -162,8 +162,3 @@ class SheepConfig:
     def __post_init__(self) -> None:
         assert not (self.gateway and self.vnodes is not None), "a gateway has no vnodes"
         assert self.vnodes is None or self.vnode_mode is VnodeMode.NODE, "the sizes of disks say how many vnodes"
-
-    @property
-    def separate_disks(self) -> bool:
-        """Objects live outside the base directory."""
-        return self.disks != (f"{self.base}/obj",)

@@ -37,11 +37,6 @@ class Drop:
     generation: int
     count: int
 
-    @property
-    def never_shared(self) -> bool:
-        """The object had no other reference ever: remove it, no ledger is involved."""
-        return self.generation == 0 and self.count == 0
-
 
 def drop(ledger: Ledger, generation: int, count: int) -> Ledger:
     """The ledger after one reference (generation, count) went. ``()`` means that the object is free.

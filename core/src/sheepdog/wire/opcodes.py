@@ -153,11 +153,6 @@ class OpInfo(NamedTuple):
     force: bool = False
     admin: bool = False
 
-    @property
-    def clustered(self) -> bool:
-        """Every sheep takes part."""
-        return self.op_class is OpClass.BLOCK or self.op_class is OpClass.NOTIFY
-
 
 _G, _P, _L, _B, _N = OpClass.GATEWAY, OpClass.PEER, OpClass.LOCAL, OpClass.BLOCK, OpClass.NOTIFY
 
@@ -229,15 +224,6 @@ OP_TABLE: Final[dict[int, OpInfo]] = {
     Op.GET_VNODES: OpInfo(_L),
 }
 """Every operation that is served."""
-
-PEER_OP: Final[dict[int, Op]] = {
-    Op.CREATE_AND_WRITE_OBJ: Op.CREATE_AND_WRITE_PEER,
-    Op.READ_OBJ: Op.READ_PEER,
-    Op.WRITE_OBJ: Op.WRITE_PEER,
-    Op.REMOVE_OBJ: Op.REMOVE_PEER,
-    Op.DECREF_OBJ: Op.DECREF_PEER,
-}
-"""What a gateway sends to peers for each operation of its own."""
 
 
 _OWN_NAMES: Final[dict[int, str]] = {

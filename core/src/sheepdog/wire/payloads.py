@@ -11,13 +11,12 @@ Structures that belong to the model (nodes, cluster_info, vdi_state, epoch log, 
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum
 from struct import Struct
 from struct import error as StructError
-from typing import Any, ClassVar, TypeVar
+from typing import ClassVar, TypeVar
 
 from sheepdog.errors import InvalidParameters, ProtocolError
 from sheepdog.model.inode import NAME_BYTES, check_name, cut_name
@@ -489,8 +488,3 @@ def unpack_u32(body: Buffer) -> int:
     if len(body) < 4:
         raise InvalidParameters(f"a number has 4 bytes, not {len(body)}")
     return int.from_bytes(body[:4], "little")
-
-
-def fields_of(value: Any) -> dict[str, Any]:  # Any: field values are ints and bytes of every kind
-    """Field names and values of a structure of this module, for logs and tools."""
-    return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}

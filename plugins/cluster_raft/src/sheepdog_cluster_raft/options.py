@@ -33,7 +33,6 @@ class RaftOptions:
     :param timeout_s: after that long without a sign of life a member has left.
     :param voters_max: so many of the peers vote, the first ones; the others follow.
     :param listen: where a sheep that is not in the list answers those who want to join by it.
-    :param unlisted_host: ours, if that is why we hold ourselves for none of the list.
     """
 
     peers: tuple[str, ...]
@@ -43,7 +42,6 @@ class RaftOptions:
     timeout_s: float = DEFAULT_TIMEOUT_MS / 1000
     voters_max: int = DEFAULT_VOTERS
     listen: str | None = None
-    unlisted_host: str | None = None
     connect_timeout_s: float = 10.0
     """How long a join waits for a leader."""
     election_s: float = 0.4
@@ -98,7 +96,7 @@ class RaftOptions:
             else:
                 port = self.peers[0].rpartition(":")[2]
                 listen = self.listen or f"{host}:{port}"
-                options = replace(self, self_address=NONE, listen=listen, unlisted_host=host)
+                options = replace(self, self_address=NONE, listen=listen)
         if options.listen is not None and options.self_address != NONE:
             raise ConfigError(
                 f"raft option listen= is for sheep that are not in the list; this one is {options.self_address} and "

@@ -298,11 +298,6 @@ def simple_reply(cookie: int, errno: int = 0) -> bytes:
     return SIMPLE_REPLY.pack(SIMPLE_REPLY_MAGIC, errno, cookie)
 
 
-def data_head(cookie: int, offset: int, length: int) -> bytes:
-    """What precedes the data of a read in a structured reply of one chunk."""
-    return OFFSET_DATA_HEAD.pack(CHUNK_MAGIC, CHUNK_DONE, ChunkType.OFFSET_DATA, cookie, 8 + length, offset)
-
-
 def hole_chunk(cookie: int, offset: int, length: int) -> bytes:
     """A whole read that is zeros, without sending them."""
     return OFFSET_HOLE.pack(CHUNK_MAGIC, CHUNK_DONE, ChunkType.OFFSET_HOLE, cookie, 12, offset, length)

@@ -15,7 +15,6 @@ from sheepdog_frontend_web.render import Renderer
 from sheepdog_frontend_web.watch import Rates, Watch
 from sheepdog_frontend_web.works import Outcome, Work, Works
 
-EPOCHS: Final = 8
 SNAPSHOTS_SHOWN: Final = 3  # of each volume, on the first page
 SNAPSHOTS_PAGE: Final = 100
 
