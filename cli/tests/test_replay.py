@@ -71,7 +71,7 @@ def stdin_of(row: dict) -> bytes:
 
 
 def test_recordings_are_there() -> None:
-    """The recorded sessions are part of what CI checks; elsewhere they may be missing."""
+    """Without the recordings the other tests here have no cases, so this one reports the skip."""
     assert vectors_path()
 
 

@@ -89,7 +89,7 @@ class Sheep:
 @pytest.fixture(scope="module", params=store_names() if find_vectors() else [None])
 def archive(request, tmp_path_factory) -> list[Sheep]:
     """All sheep of one archive, unpacked once for all tests."""
-    vectors_path()  # skips or fails without the vectors
+    vectors_path()  # skips without the recordings
     facts = store_facts(request.param)
     root = tmp_path_factory.mktemp(request.param)
     unpack_store(request.param, root)

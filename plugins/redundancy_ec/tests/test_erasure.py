@@ -1,6 +1,5 @@
 """Erasure coding: the kit, and the bytes of the original."""
 
-import json
 import os
 import random
 
@@ -8,7 +7,7 @@ import pytest
 
 from sheepdog.api import ConfigError
 from sheepdog.testing.kits.redundancy import RedundancyKit, StoredObject
-from sheepdog.testing.vectors import vectors_path
+from sheepdog.testing.vectors import vectors
 from sheepdog_redundancy_ec.coders import CODERS, CoderUnavailable, make_coder
 from sheepdog_redundancy_ec.galois import invert_matrix, make_code, multiply, multiply_matrices
 from sheepdog_redundancy_ec.scheme import PART_BYTES, ErasureFactory, unpack_policy
@@ -62,7 +61,7 @@ def test_known_stripe(coder):
 
 def test_vectors(coder):
     """Every recorded code gives the original's parity, strip for strip."""
-    recorded = json.loads((vectors_path() / "vectors.json").read_text())["erasure"]
+    recorded = vectors()["erasure"]
     assert recorded["stripe_bytes"] == 512
     for code in recorded["codes"]:
         data, parity = code["data"], code["parity"]

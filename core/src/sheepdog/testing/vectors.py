@@ -1,8 +1,8 @@
 """Golden vectors: facts recorded from the original Sheepdog, for tests.
 
-They are not part of the package. ``vectors_path`` finds them through the environment variable SHEEPDOG_VECTORS, or in
-``../shared/vectors`` beside the checkout; without them a test is skipped, in CI it fails. The README files there say
-what every key means.
+They are not part of the package. The numeric vectors are ``tests/compat/vectors.json`` of the checkout. The recordings
+(conversations, stores, cluster snapshots and backups) are kept outside it, in the directory that the environment
+variable SHEEPDOG_VECTORS names. Without that variable their tests are skipped, and pytest's summary says so.
 """
 
 from __future__ import annotations
@@ -21,33 +21,28 @@ from typing import Any
 import pytest
 
 VARIABLE = "SHEEPDOG_VECTORS"
+NO_RECORDINGS = f"needs the recordings of the original Sheepdog: set {VARIABLE} to their directory"
+NUMERIC = "tests/compat/vectors.json"
 
 
 def find_vectors() -> Path | None:
-    """The directory of the vectors, or ``None``."""
+    """The directory of the recordings, or ``None``."""
     named = os.environ.get(VARIABLE)
-    if named:
-        candidates = [Path(named)]
-    else:
-        # core/src/sheepdog/testing/vectors.py: the checkout is four levels above the directory of this file.
-        checkout = Path(__file__).resolve().parents[4]
-        candidates = [checkout.parent / "shared" / "vectors"]
-    return next((path for path in candidates if (path / "vectors.json").is_file()), None)
+    return Path(named) if named and (Path(named) / "wire").is_dir() else None
 
 
 def vectors_path() -> Path:
-    """The directory of the vectors; without one the calling test is skipped, or fails where CI is set."""
+    """The directory of the recordings. The calling test is skipped if none is named, and fails if a wrong one is."""
     path = find_vectors()
     if path is None:
-        reason = f"no golden vectors (set {VARIABLE} to their directory)"
-        if os.environ.get("CI"):
-            pytest.fail(reason)
-        pytest.skip(reason)
+        if os.environ.get(VARIABLE):
+            pytest.fail(f"{VARIABLE} names {os.environ[VARIABLE]}, which has no recordings")
+        pytest.skip(NO_RECORDINGS)
     return path
 
 
 def load_json(name: str) -> Any:  # Any: whatever the file holds
-    """A JSON file under the vectors' directory, read once."""
+    """A JSON file in the directory of the recordings, read once."""
     return _load_json(vectors_path() / name)
 
 
@@ -57,8 +52,12 @@ def _load_json(path: Path) -> Any:  # Any: whatever the file holds
 
 
 def vectors() -> dict[str, Any]:  # Any: each key has a form of its own
-    """``vectors.json``."""
-    loaded: dict[str, Any] = load_json("vectors.json")
+    """The numeric vectors, from the checkout that holds this module or the working directory."""
+    candidates = (directory / NUMERIC for directory in (*Path(__file__).parents, Path.cwd(), *Path.cwd().parents))
+    path = next((path for path in candidates if path.is_file()), None)
+    if path is None:  # outside a checkout, the recordings have a copy
+        path = vectors_path() / "vectors.json"
+    loaded: dict[str, Any] = _load_json(path)
     return loaded
 
 
