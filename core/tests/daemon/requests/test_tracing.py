@@ -103,7 +103,7 @@ def test_loop_checker(caplog):
         world.came(Op.READ_OBJ, took=0.0009)
         world.came(Op.STAT_CLUSTER, took=0.0025)
 
-    assert caplog.messages == ["STAT_CLUSTER kept the event loop for 2.500 ms"]
+    assert caplog.messages == ["STAT_CLUSTER blocked the event loop for 2.500 ms"]
 
 
 @pytest.mark.parametrize(("name", "result"), [(b"thread_checker", Result.NO_SUPPORT), (b"graph", Result.INVALID_PARMS)])

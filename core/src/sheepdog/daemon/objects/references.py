@@ -231,7 +231,9 @@ class References:
                 done(Result.OLD_NODE_VER)
         else:
             # Never shared, yet made by somebody else: the pair was lost. Leaking one object beats losing one.
-            logger.warning("vid=%x gives up oid=%016x without a reference count; keeping the object", drop.by, drop.oid)
+            logger.warning(
+                "vid=%x releases oid=%016x, which has no reference count; keeping the object", drop.by, drop.oid
+            )
             done(0)
 
     @property

@@ -318,7 +318,7 @@ class StripUndo:
         assert shards is not None, "a record is of a strip that is stored here"
         store = shards.store
         durable = shards.durable
-        logger.info("oid=%016x: taking back a change of strip %d", oid, record.key.index)
+        logger.info("oid=%016x: rolling back a write to shard %d", oid, record.key.index)
 
         def ended(result: int, _: object) -> None:
             if not result:
@@ -407,7 +407,7 @@ def _put_back(store: ObjectStore, record: Record, durable: bool) -> None:
                 store.discard(key, offset_bytes=offset, length_bytes=len(old), durable=durable)  # it was no more
         if record.exchange is not None and not store.put_back(key, record.exchange.old, durable=durable):
             # A disk that held it went, or whoever looked after the files. Others have what it is computed from.
-            logger.warning("oid=%016x: strip %d cannot be taken back, and is made anew", key.oid, key.index)
+            logger.warning("oid=%016x: shard %d cannot be rolled back, and will be rebuilt", key.oid, key.index)
             store.remove(key)
             store.sync((key,))
         if isinstance(store, JournaledStore):

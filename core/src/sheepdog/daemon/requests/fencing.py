@@ -211,7 +211,7 @@ class Fences:
         for connection in list(self._left):
             node = self.incoming.get(connection)
             if node is not None:
-                logger.warning("node=%s does not answer, what it sent before is not waited for", node.text)
+                logger.warning("node=%s does not answer; not waiting for its earlier requests", node.text)
                 self._end(connection)
         self._advance()
 

@@ -237,7 +237,7 @@ class PeerLink:
             try:
                 responses = self.decoder.received(count, self._take_successes)
             except ProtocolError as error:
-                logger.error("node=%s sent garbage: %s", self.node.text, error)
+                logger.error("node=%s sent an invalid response: %s", self.node.text, error)
                 self.abort()
                 return
             pending, into = self._pending, self._into

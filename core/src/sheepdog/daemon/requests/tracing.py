@@ -119,7 +119,7 @@ class Tracers:
         finally:
             took = self._now() - began
             if took > LOOP_S_MAX and self._enabled[LOOP_CHECKER]:
-                logger.warning("%s kept the event loop for %.3f ms", op_name(request.opcode), took * 1000)
+                logger.warning("%s blocked the event loop for %.3f ms", op_name(request.opcode), took * 1000)
 
     def _enter(self, remote: str, request: Request, now: float) -> None:
         depth = heappop(self._depths) if self._depths else len(self._begun)
