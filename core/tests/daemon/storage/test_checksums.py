@@ -429,3 +429,13 @@ def test_what_a_disk_lost_is_noticed(tmp_path, monkeypatch):
         store.close()
         store = open_store(tmp_path)
     store.close()
+
+
+def test_one_change_at_a_time(tmp_path, monkeypatch):
+    """A second change of a shard during the first one fails an assertion: it would make the counter even."""
+    store = open_store(tmp_path)
+    put(store, KEY, bytes(SIZE))
+    monkeypatch.setattr(store.inner, "write", lambda *_, **__: store.remove(KEY))
+
+    with pytest.raises(AssertionError, match="two changes of one shard"):
+        store.write(KEY, bytes(BLOCK), offset_bytes=0, durable=False)

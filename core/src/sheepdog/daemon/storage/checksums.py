@@ -81,7 +81,7 @@ class ChecksummedStore(CheckedReads):
         state = self._states.get(key)
         if state is None:
             state = self._table.load(key)
-        state.changes += 1  # before the look at ``period``: see ``SumTable._rest``
+        state.begin_change()  # before the look at ``period``: see ``SumTable._rest``
         try:
             period, now = state.period, self._table.period
             if period is not now:
@@ -109,7 +109,7 @@ class ChecksummedStore(CheckedReads):
                     state.sums[block] = 0
             raise
         finally:
-            state.changes += 1
+            state.end_change()
 
     def try_write(self, key: ShardKey, data: Buffer, *, offset_bytes: int) -> bool:
         return self.write_blocks(key, data, offset_bytes) or super().try_write(key, data, offset_bytes=offset_bytes)
@@ -120,7 +120,7 @@ class ChecksummedStore(CheckedReads):
         length = len(data)
         if state is None or state.saved or (length | offset) & INSIDE or offset + length > state.size:
             return False
-        state.changes += 1  # before the look at ``period``: see ``SumTable._rest``
+        state.begin_change()  # before the look at ``period``: see ``SumTable._rest``
         try:
             sums = state.sums
             if sums is None or state.period is not self._table.period:
@@ -144,7 +144,7 @@ class ChecksummedStore(CheckedReads):
                 sums[offset >> 12 : (offset + length) >> 12] = sums_of(memoryview(data))
             return True
         finally:
-            state.changes += 1
+            state.end_change()
 
     def stage(self, key: ShardKey, data: Buffer, *, durable: bool) -> Staged | None:
         staged = self.inner.stage(key, data, durable=durable)
@@ -171,7 +171,7 @@ class ChecksummedStore(CheckedReads):
     def _replace(self, key: ShardKey, sums: array[int] | None, change: Callable[[], bool]) -> bool:
         """``change()`` gives the shard another content of the same size, with these sums, and says whether it did."""
         state = self._table.load(key)
-        state.changes += 1
+        state.begin_change()
         try:
             self._table.begin(key, state)
             done = change()
@@ -179,7 +179,7 @@ class ChecksummedStore(CheckedReads):
                 self._table.set_sums(key, state, sums)
             return done
         finally:
-            state.changes += 1
+            state.end_change()
 
     def finish_exchanges(self, exchanges: Sequence[Staged], kept: Iterable[tuple[ShardKey, int]]) -> list[ShardKey]:
         for staged in exchanges:
@@ -211,7 +211,7 @@ class ChecksummedStore(CheckedReads):
 
     def _discard_blocks(self, key: ShardKey, state: KnownSums, first: int, last: int, durable: bool) -> None:
         begin, length = first << 12, min(last << 12, state.size) - (first << 12)
-        state.changes += 1
+        state.begin_change()
         try:
             self._table.begin(key, state)
             if durable:
@@ -222,7 +222,7 @@ class ChecksummedStore(CheckedReads):
             if state.sums is not None:
                 state.sums[first:last] = sums_of_new(_NOTHING, 0, length)
         finally:
-            state.changes += 1
+            state.end_change()
 
     def _write_range(self, key: ShardKey, state: KnownSums, data: memoryview, offset: int, durable: bool) -> None:
         end = offset + len(data)

@@ -66,6 +66,7 @@ class Journal:
         self._strips = self._collecting(left.strips)
         self._number = left.number  # of the last entry that was added
         self._active = 0
+        self.synced = synced
         self.failed = False
         self.gone = False  # no file is left that could be replayed
         self.entry_bytes_max = size_bytes // 2
@@ -91,6 +92,11 @@ class Journal:
             if not self._strips.records:  # what is known of strips must not go with the files
                 self._remove_files()
             raise
+
+    @property
+    def made(self) -> Journal:
+        """This journal; a ``SmallWriteLog`` makes its one later."""
+        return self
 
     def serve(self, flush_store: Callable[[Iterable[ShardKey]], None]) -> None:
         """``flush_store`` makes everything durable that was applied to some shards."""

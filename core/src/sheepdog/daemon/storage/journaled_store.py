@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from typing import Protocol
 
 from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
 from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.store_wrapper import StoreWrapper
-from sheepdog.daemon.storage.strip_memory import Record, StripChange
+from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemory
 from sheepdog.daemon.storage.summed_incoming import WrappedIncoming
 from sheepdog.errors import StoreError
 from sheepdog.model.journal_entry import JournalKind, entry_bytes
@@ -17,10 +18,27 @@ from sheepdog.model.journal_entry import JournalKind, entry_bytes
 PENDING_MAX = 1024  # entries that nobody waits for
 
 
+class Log(Protocol):
+    """A ``Journal``, or something that makes one when it is first needed."""
+
+    synced: bool
+    """Its entries survive power loss."""
+
+    @property
+    def made(self) -> Journal | None:
+        """The journal, if there is one yet."""
+
+    def strips(self) -> StripMemory:
+        """What it knows of strips."""
+
+    def serve(self, flush_store: Callable[[Iterable[ShardKey]], None]) -> None:
+        """``flush_store`` makes everything durable that was applied to some shards."""
+
+
 class JournaledStore(StoreWrapper):
     """A store whose changes are durable as soon as the journal has them."""
 
-    def __init__(self, inner: ObjectStore, journal: Journal) -> None:
+    def __init__(self, inner: ObjectStore, journal: Log) -> None:
         super().__init__(inner)
         self._try_write_inner = inner.try_write
         self._given = journal
@@ -32,12 +50,9 @@ class JournaledStore(StoreWrapper):
 
     @property
     def _journal(self) -> Journal:
-        return self._given
-
-    @property
-    def _synced(self) -> bool:
-        """What is journaled survives power loss."""
-        return True
+        journal = self._given.made
+        assert journal is not None, "the journal is used before it is made"
+        return journal
 
     def _flush(self, keys: Iterable[ShardKey]) -> None:
         changes = {key: self._dirty.get(key) for key in keys}
@@ -159,7 +174,7 @@ class JournaledStore(StoreWrapper):
         for change, redo in zip(changes, redos, strict=True):
             if not redo:
                 self._before_unjournaled(change.record.key)
-            elif change.staged is not None and self._synced and change.record.key in self._dirty:
+            elif change.staged is not None and self._given.synced and change.record.key in self._dirty:
                 self._flush([change.record.key])  # what is kept is to be whole after a power loss
         numbers = journal.add_strips(changes, redos)
         freed = journal.freed()

@@ -32,6 +32,16 @@ class KnownSums:
         known = len(found.sums) == block_count(found.size_bytes)
         return cls(found.size_bytes, found.sums if known else None, saved=True)
 
+    def begin_change(self) -> None:
+        """Until ``end_change``, readers do not take a difference between bytes and sums for corruption."""
+        assert not self.changes & 1, "two changes of one shard run at the same time"
+        self.changes += 1
+
+    def end_change(self) -> None:
+        """Bytes and sums agree again."""
+        assert self.changes & 1, "a change of a shard ends that has not begun"
+        self.changes += 1
+
     @property
     def memory_bytes(self) -> int:
         """What this takes."""

@@ -30,7 +30,6 @@ from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.daemon.storage.journal import DEFAULT_SHIFT, Journal
 from sheepdog.daemon.storage.journal_files import SMALL_WRITES, Left, file_paths, left_journal
 from sheepdog.daemon.storage.journaled_store import JournaledStore
-from sheepdog.daemon.storage.store_wrapper import StoreWrapper
 from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemory
 from sheepdog.daemon.storage.summed_incoming import WrappedIncoming
 from sheepdog.errors import ConfigError, StoreError
@@ -112,11 +111,15 @@ class SmallWriteLog:
                 logger.info("%s has less than 1 GiB of space: small writes flush the objects", self._directory)
         return self._scarce
 
-    def serve(self, flush: Callable[[Iterable[ShardKey]], None]) -> None:
-        """``flush`` makes durable what was applied to some shards."""
-        self._flush = flush
+    def serve(self, flush_store: Callable[[Iterable[ShardKey]], None]) -> None:
+        """``flush_store`` makes durable what was applied to some shards. A log that is not synced never calls it."""
+        self._flush = flush_store if self.synced else _flush_nothing
         if self._made is not None:
-            self._made.serve(flush)
+            self._made.serve(self._flush)
+
+    def strips(self) -> StripMemory:
+        """What is known of strips."""
+        return self.left.strips if self._made is None else self._made.strips()
 
     @property
     def made(self) -> Journal | None:
@@ -144,26 +147,12 @@ class SmallWriteStore(JournaledStore):
     """A store with a journal of its strips and of small writes to its whole copies."""
 
     def __init__(self, inner: ObjectStore, log: SmallWriteLog) -> None:
-        StoreWrapper.__init__(self, inner)
+        super().__init__(inner, log)
         self.try_read_into = inner.try_read_into  # type: ignore[method-assign]  # saves a call per read
-        self._try_write_inner = inner.try_write
-        self._dirty = {}
         self._past_lock = threading.Lock()  # held for moments
         self._past_log: dict[ShardKey, object] = {}
         """Whole copies changed past the log since they were flushed, with what tells one change from the next."""
         self._log = log
-        self.strips_left = log.left.strips if log.made is None else log.made.strips()
-        log.serve(self._flush if log.synced else _flush_nothing)
-
-    @property
-    def _journal(self) -> Journal:
-        journal = self._log.made
-        assert journal is not None, "used only where there is one"
-        return journal
-
-    @property
-    def _synced(self) -> bool:
-        return self._log.synced
 
     def _void(self, key: ShardKey, *, gone: bool = False) -> None:
         """Nothing journaled of the shard is replayed over what comes now.
@@ -390,6 +379,13 @@ def direct_way(store: ObjectStore) -> Callable[[ShardKey, Buffer, int, Look | No
     if isinstance(store, SmallWriteStore) and not store._log.of_copies and isinstance(store.inner, ChecksummedStore):
         return store.inner.write_blocks
     return None
+
+
+def files_to_flush(store: ObjectStore, keys: Sequence[ShardKey]) -> int:
+    """How many of these shards ``store.sync`` would flush one by one, as opposed to with one append to a journal."""
+    if store.flushes_apart:
+        return len(keys)
+    return len(store._past_log.keys() & keys) if isinstance(store, SmallWriteStore) else 0
 
 
 def strips_of(store: ObjectStore) -> StripMemory:

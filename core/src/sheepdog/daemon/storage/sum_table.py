@@ -189,7 +189,7 @@ class SumTable:
             if state is None and self.saved(key) is not None:
                 state = self.load(key)
             if state is not None:
-                state.changes += 1
+                state.begin_change()
             return state
 
     def release(self, key: ShardKey, state: KnownSums) -> None:
@@ -197,7 +197,7 @@ class SumTable:
         with self.lock:
             state.period = self.period
             self._changed[key] = state
-        state.changes += 1
+        state.end_change()
 
     def drop_saved(self, key: ShardKey, state: KnownSums | None) -> None:
         """Nothing lies on disk of the shard, which is held and has ``state``."""
