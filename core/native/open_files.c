@@ -6,11 +6,13 @@
    Writes that were asked for together share a look: where the directory is the same one, and no name in it has changed
    since a name was last found right, that name is still right.
 
-   A transfer says only whether it was complete. Who hears "no" repeats it in the ordinary way, and learns why. */
+   A transfer says only whether it was complete. After a "no" the caller repeats it in the ordinary way, which
+   tells why. A read also says when the bytes are merely not cached. */
 
 #define Py_LIMITED_API 0x030b0000 /* one file serves every CPython from 3.11 on */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
+#include <errno.h>
 #include <fcntl.h>
 #include <linux/magic.h>
 #include <string.h>
@@ -125,11 +127,16 @@ static PyObject *transfer(PyObject *const *arguments, Py_ssize_t count, int read
         return NULL;
     struct iovec part = {view.buf, (size_t)view.len};
     ssize_t moved = -1;
+    int uncached = 0;
     Py_BEGIN_ALLOW_THREADS
-    if (has_its_name(file, stamp_of(file->path, look, look_bytes)))
+    if (has_its_name(file, stamp_of(file->path, look, look_bytes))) {
         moved = reads ? preadv2(file->fd, &part, 1, offset, RWF_NOWAIT) : pwrite(file->fd, view.buf, view.len, offset);
+        uncached = reads && moved < 0 && errno == EAGAIN;
+    }
     Py_END_ALLOW_THREADS
     PyBuffer_Release(&view);
+    if (uncached)
+        Py_RETURN_NONE;
     return PyBool_FromLong(moved == (ssize_t)part.iov_len);
 }
 
@@ -169,7 +176,7 @@ static PyObject *write_pieces(PyObject *module, PyObject *arguments)
 
 static PyMethodDef functions[] = {
     {"identify", identify, METH_O, "What a ticket for the open file begins with; None where there can be none."},
-    {"read_cached", (PyCFunction)(void (*)(void))read_cached, METH_FASTCALL, "Whether the page cache filled the buffer."},
+    {"read_cached", (PyCFunction)(void (*)(void))read_cached, METH_FASTCALL, "Whether the page cache filled the buffer; None: the disk has to."},
     {"write_cached", (PyCFunction)(void (*)(void))write_cached, METH_FASTCALL, "Whether all was written."},
     {"write_pieces", write_pieces, METH_VARARGS, "How much was written, in calls for a piece each."},
     {NULL, NULL, 0, NULL},

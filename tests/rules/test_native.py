@@ -15,6 +15,7 @@ CHECKOUT = Path(__file__).resolve().parents[2]
 USERS = (
     "core/tests/daemon/storage/test_block_sums.py",
     "core/tests/daemon/storage/test_checksums.py",
+    "core/tests/daemon/storage/test_prefetch.py",
     "core/tests/encryption/test_sectors.py",
     "core/tests/toolkit/test_stripes.py",
     "core/tests/store",

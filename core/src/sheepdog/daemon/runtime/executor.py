@@ -25,6 +25,7 @@ from typing import Any, Self, TypeAlias, TypeVar
 import anyio
 
 from sheepdog.daemon.runtime.clock import SystemClock
+from sheepdog.daemon.runtime.ring import Ring
 from sheepdog.errors import SheepdogError
 
 logger = logging.getLogger(__name__)
@@ -59,6 +60,8 @@ class ThreadExecutor:
         self._woken = False
         self._wake: Callable[[], object] | None = None
         self._drained: anyio.Event | None = None
+        self.ring: Ring | None = None
+        """For transfers that need no thread, where the system has io_uring. They count as work of this executor."""
 
     async def __aenter__(self) -> Self:
         try:
@@ -73,21 +76,28 @@ class ThreadExecutor:
             # starts a task or makes an event would fail.
             context = contextvars.copy_context()
             self._wake = lambda: loop.call_soon_threadsafe(self._deliver, context=context)
+            try:
+                self.ring = Ring(loop, self._note_if_drained)
+            except (ImportError, OSError) as error:
+                logger.debug("no io_uring (%s): worker threads wait for all transfers", error)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         with anyio.move_on_after(CLEANUP_S, shield=True) as scope:
-            if self._outstanding:
+            if self.outstanding:
                 self._drained = anyio.Event()
                 await self._drained.wait()
+        unfinished = self.outstanding
         self._wake = None
+        if self.ring is not None:
+            self.ring.close()
         for _ in self._threads:
             self._put(None)
         if scope.cancelled_caught:
             # Daemon threads: work that hangs in a dead disk cannot keep the process from ending.
-            logger.warning("worker tasks still running: %d, after waiting %.0f s", self._outstanding, CLEANUP_S)
+            logger.warning("worker tasks still running: %d, after waiting %.0f s", unfinished, CLEANUP_S)
             return
         for thread in self._threads:
             thread.join()
@@ -104,11 +114,11 @@ class ThreadExecutor:
     @property
     def outstanding(self) -> int:
         """Pieces of work that wait, are under way, or of which nobody has heard yet that they ended."""
-        return self._outstanding
+        return self._outstanding + (0 if self.ring is None else len(self.ring.in_flight))
 
     def working_s(self) -> float:
-        """For how long the oldest piece of work has been on its thread; 0 while all are idle."""
-        began = list(self._began.values())
+        """For how long the oldest piece of work has been on its thread or in the ring; 0 while all are idle."""
+        began = list(self._began.values()) + ([] if self.ring is None else self.ring.oldest_start_s())
         return SystemClock.monotonic() - min(began) if began else 0.0
 
     async def run(self, work: Callable[[], T]) -> T:
@@ -194,5 +204,8 @@ class ThreadExecutor:
                 done(error, result)
             except Exception:
                 logger.exception("a completion failed")
-        if not self._outstanding and self._drained is not None:
+        self._note_if_drained()
+
+    def _note_if_drained(self) -> None:
+        if self._drained is not None and not self.outstanding:
             self._drained.set()

@@ -31,7 +31,7 @@ from sheepdog.daemon.storage.known_sums import KnownSums
 from sheepdog.daemon.storage.store_wrapper import StoreWrapper
 from sheepdog.daemon.storage.sum_table import SumTable
 from sheepdog.errors import ShardCorrupt, StoreBusy
-from sheepdog.toolkit.filestore.open_files import CLOSED, Handle, native
+from sheepdog.toolkit.filestore.open_files import CLOSED, SMALL_READ_BYTES_MAX, Handle, Ticket, native
 from sheepdog.toolkit.filestore.store import FileStore
 from sheepdog.toolkit.net.file_ranges import FileRange
 
@@ -81,19 +81,24 @@ class CheckedReads(StoreWrapper):
         if state.sums is None and not state.saved:
             return self.inner.try_read_into(key, buffer, offset_bytes=offset_bytes)
         changes = state.changes
-        if len(buffer) == BLOCK_BYTES and not offset_bytes & INSIDE and state.sums is not None:
+        length = len(buffer)
+        if not (offset_bytes | length) & INSIDE and length <= SMALL_READ_BYTES_MAX and state.sums is not None:
             # What guests ask for most, without the generality below.
             ticket = state.reading.ticket
-            count: int | None = BLOCK_BYTES
-            if ticket is None or not native.read_cached(ticket, buffer, offset_bytes):
-                count = self._try_inner(key, buffer, offset_bytes=offset_bytes)
-                if count is None:
-                    state.reading = CLOSED  # the next block is hardly in the cache, and need not be tried twice
+            count: int | None = length
+            if ticket is None or not (cached := native.read_cached(ticket, buffer, offset_bytes)):
+                if ticket is not None and cached is None:
                     return None
+                count = self._try_inner(key, buffer, offset_bytes=offset_bytes)
                 state.reading = self._open_file(key, writing=False)
-            if count == BLOCK_BYTES and offset_bytes + BLOCK_BYTES <= state.size:
-                want = state.sums[offset_bytes >> 12]
-                if not want or (xxh3_64_intdigest(buffer) & MASK or 1) == want:
+                if count is None:
+                    return None
+            if count == length and offset_bytes + length <= state.size:
+                if length == BLOCK_BYTES:
+                    want = state.sums[offset_bytes >> 12]
+                    if not want or (xxh3_64_intdigest(buffer) & MASK or 1) == want:
+                        return count
+                elif not state.wrong(buffer, offset_bytes, length):
                     return count
         count, reason = self._read(
             state, buffer, offset_bytes, lambda view, at: self.inner.try_read_into(key, view, offset_bytes=at)
@@ -103,6 +108,10 @@ class CheckedReads(StoreWrapper):
                 raise ShardCorrupt(key.oid, key.index, reason)
             return None
         return count
+
+    def file_to_prefetch(self, key: ShardKey) -> Ticket | None:
+        """After ``try_read_into`` has returned ``None``: the open file whose bytes it may have missed in the cache."""
+        return self._open_file(key, writing=False).ticket if key in self._states else None
 
     def read_into(self, key: ShardKey, buffer: memoryview, *, offset_bytes: int) -> int:
         for _ in range(_ATTEMPTS):

@@ -16,17 +16,19 @@ from typing import Any, TypeAlias
 
 from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ObjectStore, ShardKey, Staged
+from sheepdog.daemon.runtime.executor import ThreadExecutor
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.runtime.spawner import AsyncFunction
 from sheepdog.daemon.runtime.unexpected import failure_result
+from sheepdog.daemon.storage.checked_reads import checked_reads_of
 from sheepdog.daemon.storage.gathering import Gathering
 from sheepdog.daemon.storage.journaled_store import JournaledStore
-from sheepdog.daemon.storage.small_writes import direct_way
+from sheepdog.daemon.storage.small_writes import direct_way, files_to_flush
 from sheepdog.daemon.storage.strip_memory import StripChange
 from sheepdog.errors import ShardCorrupt, SheepdogError, StoreDeviceError, StoreError
 from sheepdog.model.ids import is_data
 from sheepdog.toolkit import huge_pages
-from sheepdog.toolkit.filestore.open_files import Look
+from sheepdog.toolkit.filestore.open_files import SMALL_READ_BYTES_MAX, Look
 from sheepdog.wire.buffers import new_buffer
 from sheepdog.wire.results import Result
 
@@ -68,6 +70,7 @@ class Shards:
         """
         self.replace(store)
         self._executor = executor
+        self._ring = executor.ring if isinstance(executor, ThreadExecutor) else None
         self._outbox = outbox
         self.durable = durable
         self._direct = direct
@@ -94,6 +97,7 @@ class Shards:
         """Another store takes over (format). Work under way still ends on the old one."""
         self.store = store
         self._write_copy = direct_way(store)
+        self._checked = checked_reads_of(store)
         self._journaled = store if isinstance(store, JournaledStore) else None
 
     def busy(self, key: ShardKey) -> bool:
@@ -136,7 +140,9 @@ class Shards:
 
         self._submit(partial(self.store.try_read_into, key, memoryview(buffer), offset_bytes=offset), tried)
 
-    def _read(self, key: ShardKey, offset: int, buffer: bytearray | memoryview, done: Done) -> None:
+    def _read(
+        self, key: ShardKey, offset: int, buffer: bytearray | memoryview, done: Done, *, prefetched: bool = False
+    ) -> None:
         view, length = memoryview(buffer), len(buffer)
         try:
             count = self.store.try_read_into(key, view, offset_bytes=offset)
@@ -148,6 +154,8 @@ class Shards:
                 view[count:] = bytes(length - count)
             done(0, buffer)
             return
+        if not prefetched and length <= SMALL_READ_BYTES_MAX and self._prefetch(key, offset, buffer, done):
+            return
 
         def work() -> Buffer:
             count = self.store.read_into(key, view, offset_bytes=offset)
@@ -156,6 +164,23 @@ class Shards:
             return buffer
 
         self._submit(work, done)
+
+    def _prefetch(self, key: ShardKey, offset: int, buffer: bytearray | memoryview, done: Done) -> bool:
+        """Has the ring bring the bytes into the page cache, and then reads them as any cached ones.
+
+        So checksums, names and errors are checked in one place: after a failure, the read goes to a worker thread.
+        """
+        ring = self._ring
+        file = None if ring is None or self._checked is None else self._checked.file_to_prefetch(key)
+        if ring is None or file is None:
+            return False
+
+        def cached(_: int) -> None:
+            with self._outbox:
+                if self.gate is None or not self._gated(key, done):
+                    self._read(key, offset, buffer, done, prefetched=True)
+
+        return ring.start(file.fd, memoryview(buffer), offset, cached, writes=False)
 
     # ---- changes
 
@@ -500,7 +525,7 @@ class Shards:
         keys = tuple(written)
         store, before_flush = self.store, self.before_flush
         # A few threads: their flushes of different files ride on the same commit of the file system.
-        count = min(FLUSH_THREADS, (len(keys) + 1) // 2) if store.flushes_apart else 1
+        count = max(1, min(FLUSH_THREADS, (files_to_flush(store, keys) + 1) // 2))
         results: list[int] = []
 
         def finished(error: Exception | None, _: object) -> None:

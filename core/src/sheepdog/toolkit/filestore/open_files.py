@@ -7,6 +7,7 @@ of a file that was replaced, or of a disk that was moved. Without the extension 
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from typing import Final, TypeAlias
 
 __all__ = ["CLOSED", "IN_C", "Handle", "Look", "OpenFiles", "native", "new_look"]
@@ -17,6 +18,7 @@ except ImportError:  # there was no compiler, or the sources were copied from an
     native = None  # type: ignore[assignment]  # used only with a ticket, and there is none then
 
 IN_C: Final = native is not None
+SMALL_READ_BYTES_MAX: Final = 128 << 10  # the file of such a read stays open
 LOOK_BYTES: Final = 384  # has room for the path of the directory; in a longer one each name is looked at
 
 Look: TypeAlias = bytearray
@@ -81,6 +83,11 @@ class OpenFiles:
             return None
         found[1].ticket = None
         return found[0]
+
+    def drop_oldest(self) -> None:
+        """Makes room for one file, unless another thread changes the table at this moment."""
+        with suppress(StopIteration, RuntimeError):
+            self.drop(next(iter(self._open)))
 
     def leave(self, directory: str = "") -> None:
         """Nothing below the directory is open, with ``""`` nothing at all."""

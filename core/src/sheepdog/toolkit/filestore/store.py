@@ -45,7 +45,7 @@ from sheepdog.toolkit.filestore.disk import (
 )
 from sheepdog.toolkit.filestore.incoming import IncomingFile, new_file
 from sheepdog.toolkit.filestore.names import Renamed, Unflushed
-from sheepdog.toolkit.filestore.open_files import CLOSED, IN_C, Handle, OpenFiles
+from sheepdog.toolkit.filestore.open_files import CLOSED, IN_C, SMALL_READ_BYTES_MAX, Handle, OpenFiles
 from sheepdog.toolkit.filestore.spares import Spares
 from sheepdog.toolkit.filestore.written import Written
 from sheepdog.toolkit.net.file_ranges import FileRange, cached_range
@@ -418,6 +418,8 @@ class FileStore(ObjectStore):
                 return count
             return None  # only the first part was cached
         except BlockingIOError:
+            if len(self._reading.paths) >= self._reading_max:
+                self._reading.drop_oldest()  # the caller waits for the disk through the open file
             return None
         except OSError as error:
             if error.errno in _NO_NOWAIT:
@@ -425,8 +427,8 @@ class FileStore(ObjectStore):
                 return None
             raise self._trouble(error, key) from error
         finally:
-            # A full table takes no more until ``upkeep``: of more files than fit, none pushes another one out.
-            if len(self._reading.paths) < self._reading_max and len(buffer) == io.BLOCK_BYTES:
+            # Cached reads do not push files out of a full table: that would cost more than it saves.
+            if len(self._reading.paths) < self._reading_max and is_data(key[0]) and len(buffer) <= SMALL_READ_BYTES_MAX:
                 self._reading.keep(path, fd)
             else:
                 os.close(fd)

@@ -1,0 +1,77 @@
+"""Disk transfers that the event loop starts itself and whose end it hears of, with io_uring.
+
+A worker thread needs the interpreter before and after its system call, so each hand-over costs several thread switches.
+A ring needs none. It is optional: it takes the C extension, asyncio, and Linux 5.12 or later with io_uring permitted,
+which container runtimes often forbid. Every caller can also do its work on a worker thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from collections.abc import Callable
+
+from sheepdog.daemon.runtime.clock import SystemClock
+
+logger = logging.getLogger(__name__)
+
+ENTRIES = 256  # transfers in flight; further ones are left to worker threads
+
+
+class Ring:
+    """All methods are called on the event loop."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, idle: Callable[[], None]) -> None:
+        """
+        :param idle: called whenever the last transfer in flight has ended.
+        :raises ImportError: the C extension is missing.
+        :raises OSError: the kernel has no io_uring, or does not permit it.
+        """
+        from sheepdog.daemon.runtime import _ring
+
+        self._submit, self._reap = _ring.submit, _ring.reap
+        self._ring, self._fd = _ring.create(ENTRIES)
+        self._loop, self._idle = loop, idle
+        self._tags = itertools.count()
+        self.in_flight: dict[int, tuple[float, Callable[[int], None], memoryview]] = {}
+        """Start time, callback and buffer of each transfer, the oldest first."""
+        loop.add_reader(self._fd, self._deliver)
+
+    def start(self, fd: int, buffer: memoryview, offset: int, done: Callable[[int], None], *, writes: bool) -> bool:
+        """Starts a read or write; ``False`` if the ring cannot take it. The kernel keeps the file open meanwhile.
+
+        ``done`` is called later with the number of bytes, or with the negated ``errno``.
+        """
+        tag = next(self._tags)
+        if len(self.in_flight) >= ENTRIES or not self._submit(self._ring, writes, fd, buffer, offset, tag):
+            return False
+        self.in_flight[tag] = SystemClock.monotonic(), done, buffer
+        return True
+
+    def oldest_start_s(self) -> list[float]:
+        """When the oldest transfer began, if there is one."""
+        return [transfer[0] for transfer in itertools.islice(self.in_flight.values(), 1)]
+
+    def close(self) -> None:
+        """No callback follows. Buffers that the kernel may still use are never freed."""
+        self._loop.remove_reader(self._fd)
+        _abandoned.extend(buffer for _, _, buffer in self.in_flight.values())
+        self.in_flight.clear()
+        self._ring = None
+
+    def _deliver(self) -> None:
+        # Transfers that the callbacks start wait for the next turn of the loop, so that sockets get theirs.
+        for _ in range(len(self.in_flight)):
+            if (completion := self._reap(self._ring)) is None:
+                break
+            tag, result = completion
+            try:
+                self.in_flight.pop(tag)[1](result)
+            except Exception:
+                logger.exception("a completion failed")
+        if not self.in_flight:
+            self._idle()
+
+
+_abandoned: list[memoryview] = []
