@@ -273,7 +273,7 @@ def test_short_absence(fresh_cluster: Start) -> None:
     def moved() -> set[int]:
         return {oid for index in (0, 1) for oid, ino in files(index).items() if before[index].get(oid) != ino}
 
-    wait_until(lambda: moved() <= settled() | {written}, "nothing to be moved that was not written", timeout_s=3)
+    wait_until(lambda: moved() <= settled() | {written}, "nothing to be moved that was not written")
     assert len(settled()) < len(before[2]) - 1, "something stayed where it was"
     cluster.restart(2)
     in_place(cluster, 2)

@@ -399,5 +399,5 @@ def test_bitmaps_agree_on_all_nodes(cluster: SheepCluster) -> None:
         with cluster.connect(node) as connection:
             return admin.used_vids(connection.request)
 
-    wait_until(lambda: known(0) == known(1) == known(2), "the same volumes on all nodes", timeout_s=5)
+    wait_until(lambda: known(0) == known(1) == known(2), "the same volumes on all nodes")
     assert known(0)

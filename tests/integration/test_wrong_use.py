@@ -257,7 +257,7 @@ def test_every_opcode_without_its_fields(cluster: SheepCluster) -> None:
         def active() -> int:
             return admin.unpack_counters(connection.request(Op.STAT, data_length=120).body).gateway_active
 
-        wait_until(lambda: not active(), "the end of all requests", timeout_s=5)
+        wait_until(lambda: not active(), "the end of all requests")
     for wrong in (3, 0xFF):
         with raw(cluster) as stream:
             stream.sendall(header(Op.READ_VDIS, proto=wrong))

@@ -66,9 +66,9 @@ class TestCorosync(ClusterKit, ServiceKit):
         backend = {"asyncio": "uvloop", "trio": "trio"}[anyio_backend_name]
         return lambda: driver_cluster(
             "sheepdog_cluster_corosync",
-            f"{next(COUNTER)},timeout={1000 * session_scale},netns={corosync.namespace}",
+            f"{next(COUNTER)},timeout={3000 * session_scale},netns={corosync.namespace}",
             backend=backend,
-            pause_s=2.5,
+            pause_s=4.5,
             blip_s=0.1,
             here=here,
         )

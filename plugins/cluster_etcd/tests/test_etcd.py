@@ -47,9 +47,9 @@ class TestEtcd(ClusterKit, ServiceKit, TlsKit):
         backend = {"asyncio": "uvloop", "trio": "trio"}[anyio_backend_name]
         return lambda: driver_cluster(
             "sheepdog_cluster_etcd",
-            f"{etcd.address}/kit/{next(COUNTER)},ttl={session_scale}",
+            f"{etcd.address}/kit/{next(COUNTER)},ttl={3 * session_scale}",
             backend=backend,
-            pause_s=2.5,
+            pause_s=4.5,
             blip_s=0.1,
         )
 

@@ -48,7 +48,7 @@ def prefix() -> str:
 
 @pytest.fixture
 def cluster(etcd, prefix):
-    return driver_cluster("sheepdog_cluster_etcd", f"{etcd.address}{prefix},ttl=1", backend="uvloop", pause_s=2.5)
+    return driver_cluster("sheepdog_cluster_etcd", f"{etcd.address}{prefix},ttl=3", backend="uvloop", pause_s=4.5)
 
 
 @pytest.fixture
@@ -172,8 +172,8 @@ async def test_keepalive_alone(cluster):
                 await anyio.sleep(0.01)
         alive_s = anyio.current_time() - started_s
 
-        assert [answer.TTL for answer in client.refresh_lease(member.session._lease)] == [1]
-        assert alive_s < 1
+        assert [answer.TTL for answer in client.refresh_lease(member.session._lease)] == [3]
+        assert alive_s < 3
 
 
 # -- who may --

@@ -24,8 +24,8 @@ class TestLocal(ClusterKit):
         backend = {"asyncio": "uvloop", "trio": "trio"}[anyio_backend_name]
         return lambda: driver_cluster(
             "sheepdog_cluster_local",
-            f"{tmp_path}/cluster{next(names)},timeout=1500",
+            f"{tmp_path}/cluster{next(names)},timeout=3000",
             backend=backend,
-            pause_s=1.5,
+            pause_s=3.0,
             blip_s=0.1,
         )

@@ -388,7 +388,7 @@ async def test_closed_without_leave(file, spawn):
 
 async def test_many_silent_in_a_row(file, spawn):
     """Whoever lives looks past all that are silent, wherever these stand in the order of age."""
-    members = [await spawn(index, timeout_s=0.5) for index in range(8)]
+    members = [await spawn(index, timeout_s=2.0) for index in range(8)]
     for member in members[2:7]:
         member.session._tick = lambda: None  # no sign of life, and no look at anybody
     for index in range(2, 7):

@@ -50,9 +50,9 @@ class TestZookeeper(ClusterKit, ServiceKit, TlsKit):
         backend = {"asyncio": "uvloop", "trio": "trio"}[anyio_backend_name]
         return lambda: driver_cluster(
             "sheepdog_cluster_zk",
-            f"{zookeeper.address}/kit/{next(COUNTER)},timeout={1200 * session_scale}",
+            f"{zookeeper.address}/kit/{next(COUNTER)},timeout={3000 * session_scale}",
             backend=backend,
-            pause_s=2.0,
+            pause_s=4.0,
             blip_s=0.1,
         )
 

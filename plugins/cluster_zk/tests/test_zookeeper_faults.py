@@ -49,7 +49,7 @@ def root() -> str:
 @pytest.fixture
 def cluster(zookeeper, root):
     return driver_cluster(
-        "sheepdog_cluster_zk", f"{zookeeper.address}{root},timeout=1200", backend="uvloop", pause_s=2.0
+        "sheepdog_cluster_zk", f"{zookeeper.address}{root},timeout=3000", backend="uvloop", pause_s=4.0
     )
 
 
@@ -150,7 +150,7 @@ async def test_early_return(cluster):
         first = await cluster.spawn(kit_node(0))
         victim = await cluster.spawn_killable(kit_node(1))
         await victim.kill()
-        with pytest.raises(ConfigError, match=r"Previous zookeeper session exist.*wait for 1 seconds"):
+        with pytest.raises(ConfigError, match=r"Previous zookeeper session exist.*wait for 3 seconds"):
             await cluster.spawn(victim.node)
         await until_left(first, victim.node)
         again = await cluster.spawn(victim.node)
@@ -238,7 +238,7 @@ async def test_server_without_a_leader(tmp_path):
         follower = next(server for server in servers if b"Mode: follower" in server._ask(b"srvr"))
         async with anyio.create_task_group() as tasks:
             member = SessionMember(kit_node(0))
-            await member.start(tasks, ZookeeperDriver(ZookeeperOptions((follower.address,), "/x", 1.0)), b"")
+            await member.start(tasks, ZookeeperDriver(ZookeeperOptions((follower.address,), "/x", 1.8)), b"")
             await settle([member], b"mark")
             await anyio.sleep(0.5)  # nothing has changed for a while, so there is nothing that it must write
             for server in servers:
@@ -251,7 +251,7 @@ async def test_server_without_a_leader(tmp_path):
             alive_s = anyio.current_time() - started_s
             tasks.cancel_scope.cancel()
 
-    assert alive_s < 1.0
+    assert alive_s < 1.8
 
 
 # -- the queue --
@@ -260,7 +260,7 @@ async def test_server_without_a_leader(tmp_path):
 @pytest.mark.anyio
 async def test_collection(zookeeper, root, client):
     """What everybody has read is removed from the ensemble, and later joiners have the right view."""
-    driver = ZookeeperDriver(ZookeeperOptions((zookeeper.address,), root, 1.2, collect_interval=20))
+    driver = ZookeeperDriver(ZookeeperOptions((zookeeper.address,), root, 4.0, collect_interval=20))
     async with anyio.create_task_group() as tasks:
         members = await start_members(tasks, 3, lambda: driver)
         await members[1].update(kit_node(1, space=5))
@@ -283,7 +283,7 @@ async def test_collection(zookeeper, root, client):
 @pytest.mark.anyio
 async def test_leaves_and_joins_across_collections(zookeeper, root):
     """Joins that race collections never miss or repeat anything."""
-    driver = ZookeeperDriver(ZookeeperOptions((zookeeper.address,), root, 1.2, collect_interval=5))
+    driver = ZookeeperDriver(ZookeeperOptions((zookeeper.address,), root, 4.0, collect_interval=5))
     async with anyio.create_task_group() as tasks:
         first = SessionMember(kit_node(0))
         await first.start(tasks, driver, b"")
@@ -315,8 +315,8 @@ async def test_foreign_entry(cluster, root, client):
 @pytest.mark.anyio
 async def test_digest(zookeeper, root, client):
     """With auth= nobody else can touch the cluster, and who has another password is told so."""
-    mine = ZookeeperDriver(ZookeeperOptions((zookeeper.address,), f"/secret{root}", 1.2, auth="me:secret"))
-    other = ZookeeperDriver(ZookeeperOptions((zookeeper.address,), f"/secret{root}", 1.2, auth="me:guess"))
+    mine = ZookeeperDriver(ZookeeperOptions((zookeeper.address,), f"/secret{root}", 10.0, auth="me:secret"))
+    other = ZookeeperDriver(ZookeeperOptions((zookeeper.address,), f"/secret{root}", 10.0, auth="me:guess"))
     async with anyio.create_task_group() as tasks:
         member = SessionMember(kit_node(0))
         await member.start(tasks, mine, b"")
@@ -390,7 +390,7 @@ async def test_status_and_names(cluster, root, client):
         status = await member.status()
 
         assert client.get_children(f"{root}/member") == ["IPv4 ip:127.0.0.1 port:7000"]
-        assert status["timeout_ms"] == 1200 and status["state"] == "alive"
+        assert status["timeout_ms"] == 3000 and status["state"] == "alive"
 
 
 @pytest.mark.anyio

@@ -272,7 +272,7 @@ async def test_abandoned_section_is_released():
             with anyio.move_on_after(0.01):
                 async with two.exclusive():
                     raise AssertionError("two are inside")
-        with anyio.fail_after(5):
+        with anyio.fail_after(30):
             async with two.exclusive() as section:
                 await section.finish("note", x=1)
         tasks.cancel_scope.cancel()

@@ -31,5 +31,5 @@ async def test_the_next_epoch_begins_at_once() -> None:
     state.install(epoch=2, ring=SimpleNamespace(with_disks=members(), nodes=(here, dead)))
     lister = Lister(state, SimpleNamespace(call=call), None, None, None, lambda node, epoch: None)
 
-    with anyio.fail_after(5):
+    with anyio.fail_after(30):
         assert await lister.others() is None

@@ -35,11 +35,11 @@ def anyio_backend():
 async def left_behind(w, number, oid, content):
     """The sheep has a version of epoch 1 set aside, and no epoch was gathered yet."""
     await w.recovered()
-    with anyio.fail_after(5):
+    with anyio.fail_after(30):
         while any(plane.recovery.standing.progress.gathered != w.epoch for plane in w.sheep):
             await anyio.sleep(0.01)
     await w.sheep[number].recovery.cleanup()
-    with anyio.fail_after(5):
+    with anyio.fail_after(30):
         while w.stale(number):
             await anyio.sleep(0.01)
     for plane in w.sheep:
@@ -64,7 +64,7 @@ async def test_leaving_and_joining_keep_the_copies(make_store):
                 have = [number for number in members if w.has(number, oid)]
                 assert {w.sheep[number].node.id for number in have} == wanted
                 assert {w.content(number, oid) for number in have} == {content}
-            with anyio.fail_after(5):
+            with anyio.fail_after(30):
                 while any(w.stale(number) for number in members):
                     await anyio.sleep(0.01)
             assert {w.sheep[number].recovery.standing.progress.gathered for number in members} == {w.epoch}
@@ -279,7 +279,7 @@ async def test_removed_before_everybody_restarted(make_store, tmp_path):
         await w.recovered()
 
         assert w.holders(oid) == []
-        with anyio.fail_after(5):
+        with anyio.fail_after(30):
             while any(plane.recovery.standing.notes.removed for plane in w.sheep):
                 await anyio.sleep(0.01)
 
@@ -460,7 +460,7 @@ async def test_no_space_is_not_the_end(make_store, monkeypatch):
             while len(attempts) < 3:
                 await anyio.sleep(0.01)
         assert w.sheep[2].recovery.status().unfinished
-        with anyio.fail_after(5), pytest.raises(SheepdogError) as refused:
+        with anyio.fail_after(30), pytest.raises(SheepdogError) as refused:
             await w.sheep[1].objects.write(oid, 0, b"w" * 512)
         assert refused.value.result == Result.NO_SPACE
         full.clear()

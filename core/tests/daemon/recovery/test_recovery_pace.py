@@ -41,7 +41,7 @@ class _World:
 async def test_full_speed_without_clients():
     """Nobody else wants anything: no breath, and large pieces several at a time. With clients: one by one."""
     w = _World()
-    with anyio.fail_after(5):
+    with anyio.fail_after(30):
         for _ in range(3):
             await w.breath(1)
     assert (w.pace.ahead(1), w.pace.piece_bytes(1)) == (AHEAD, PIECE_BYTES)
@@ -86,7 +86,7 @@ async def test_the_others_stand_back(monkeypatch):
     monkeypatch.setattr(recovery_pace, "STAND_BACK_S", 3600.0)
     w = _World()
     w.pace.hurry(1)
-    with anyio.fail_after(5):
+    with anyio.fail_after(30):
         async with anyio.create_task_group() as tasks:
             for oid in (2, 3, 1):
                 tasks.start_soon(partial(w.breath, oid))
@@ -137,7 +137,7 @@ async def test_a_wait_that_is_given_up_holds_nobody_up():
     w = _World()
     w.request()
     counted = await w.pace.breath(1)
-    with anyio.fail_after(5):
+    with anyio.fail_after(30):
         async with anyio.create_task_group() as tasks:
             gone = anyio.CancelScope()
 

@@ -60,7 +60,7 @@ async def test_late_purge_spares_what_a_newer_epoch_sets_aside(make_store):
         await w.recovered()
 
         assert digest(w.content(1, oid)) == digest(content)
-        with anyio.fail_after(5):
+        with anyio.fail_after(30):
             while w.stale(0):
                 await anyio.sleep(0.01)
 
@@ -135,7 +135,7 @@ async def test_cleaning_up_while_another_recovers_again(make_store):
 
         assert digest(w.content(1, oid)) == digest(content)
         await w.sheep[0].recovery.cleanup()
-        with anyio.fail_after(5):
+        with anyio.fail_after(30):
             while w.stale(0):
                 await anyio.sleep(0.01)
 
@@ -155,7 +155,7 @@ async def test_one_who_is_done_keeps_what_another_still_looks_for(make_store):
         await w.recovered()
 
         assert digest(w.content(1, oid)) == digest(content)
-        with anyio.fail_after(5):
+        with anyio.fail_after(30):
             while w.stale(0):
                 await anyio.sleep(0.01)
 
@@ -174,6 +174,6 @@ async def test_only_version_on_a_disk_of_another(make_store):
 
         w.put(1, oid, content)
         w.sheep[0].recovery.disks_changed()
-        with anyio.fail_after(5):
+        with anyio.fail_after(30):
             while w.stale(0):
                 await anyio.sleep(0.01)

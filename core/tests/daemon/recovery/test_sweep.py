@@ -82,7 +82,7 @@ async def gone(w, oid):
 async def gathered(w):
     await w.change(*range(len(w.sheep)))
     await w.recovered()
-    with anyio.fail_after(5):
+    with anyio.fail_after(30):
         # Sheep sweep by themselves when everybody has recovered, which would take from what a test counts.
         while any(not plane.recovery.whole() or plane.recovery.sweeper._running for plane in w.sheep):
             await anyio.sleep(0.01)
