@@ -1,5 +1,6 @@
 """Shared by all tests of the checkout. Fixtures for real processes come from the pytest plugin that core ships."""
 
+import gc
 from pathlib import Path
 
 import pytest
@@ -21,3 +22,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if len(kept) < len(items):
         config.hook.pytest_deselected(items=[item for item in items if item not in kept])
         items[:] = kept
+
+
+def pytest_collection_finish() -> None:
+    """The garbage collector ignores the thousands of collected tests. Looking through them stops a test for a large
+    part of a second, again and again."""
+    gc.collect()
+    gc.freeze()

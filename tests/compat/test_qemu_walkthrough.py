@@ -178,6 +178,7 @@ def test_large_image_read_elsewhere(cluster: SheepCluster) -> None:
     cluster.dog("vdi", "delete", "large")
 
 
+@pytest.mark.slow
 def test_large_objects(cluster: SheepCluster) -> None:
     """An image with objects of 128 MiB: more than 64 MiB are written and read in one request, and the
     copy that a write after a snapshot makes of a whole object comes from and goes to other nodes."""
@@ -198,6 +199,7 @@ def test_large_objects(cluster: SheepCluster) -> None:
         cluster.dog("vdi", "delete", name)
 
 
+@pytest.mark.slow
 def test_nodes_come_and_go(cluster: SheepCluster) -> None:
     """While an image is written its node's peers are killed and come back, then its own node: the client only
     waits, reconnects and sends again, and everything it was told is there."""

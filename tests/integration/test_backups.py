@@ -84,6 +84,7 @@ def pieces(place):
     return [file for file in place.glob("pieces/*/*") if file.stat().st_size > MiB]
 
 
+@pytest.mark.slow
 def test_killed_run(cluster, tmp_path):
     """The same command goes on where a killed run was, at once, and leaves one snapshot of its own."""
     place = tmp_path / "backups"
@@ -102,6 +103,7 @@ def test_killed_run(cluster, tmp_path):
     assert len([vdi for vdi in vdis(cluster, name="large") if vdi["snapshot"]]) == 1
 
 
+@pytest.mark.slow
 def test_killed_restoration(cluster, tmp_path):
     """A volume that is not complete opens for nobody, and the same command completes it."""
     place = str(tmp_path / "backups")
@@ -123,6 +125,7 @@ def test_killed_restoration(cluster, tmp_path):
     assert read_all(cluster, "half") == read_all(cluster, "r")
 
 
+@pytest.mark.slow
 def test_lost_cluster(cluster, start_cluster, tmp_path):
     """All volumes of a place come back in a new cluster, as they were at a time, from encrypted backups."""
     place = str(tmp_path / "backups")
@@ -180,6 +183,7 @@ def test_damage_and_retention(cluster, tmp_path):
     assert pieces(place) == []
 
 
+@pytest.mark.slow
 def test_s3_and_a_killed_sheep(start_cluster, monkeypatch):
     """On an S3 server, too: that of another cluster. The sheep that the run talks to dies in the middle."""
     server = start_cluster(1, redundancy="1", options=("-r", "host=127.0.0.1,port=0,s3"))
@@ -210,6 +214,7 @@ def test_s3_and_a_killed_sheep(start_cluster, monkeypatch):
     assert "25 chunks: intact" in out(cluster, "backup", "check", *place, "--read-all")
 
 
+@pytest.mark.slow
 def test_every_kind_of_volume(cluster, tmp_path):
     """Encrypted ones are saved as they are stored, and open with their passphrase; strips and large objects return."""
     place = str(tmp_path / "backups")

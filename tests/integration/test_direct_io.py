@@ -13,7 +13,7 @@ from scenes import MiB, pattern, read, read_all, volume, write
 
 from sheepdog.testing.processes.cluster import SheepCluster
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 def device_bytes(pid: int | str) -> int:

@@ -103,6 +103,7 @@ def start_again(cluster: SheepCluster) -> None:
     cluster.wait_members()
 
 
+@pytest.mark.slow
 def test_disks_come_and_go(fresh_cluster: Start, tmp_path: Path) -> None:
     """Weights follow the sizes of disks; plugging, unplugging and losing one makes an epoch with other weights, without
     a reweight, after which everything is where it belongs and nothing is lost; dog tells the disks of each node."""
@@ -150,6 +151,7 @@ def test_disks_come_and_go(fresh_cluster: Start, tmp_path: Path) -> None:
     assert "(3)" in rows[2] and "(1)" in rows[0]
 
 
+@pytest.mark.slow
 def test_nodes_come_and_go(fresh_cluster: Start, tmp_path: Path) -> None:
     """Nodes die and return, the whole cluster restarts, also with a disk less; epoch files have records of 592 bytes,
     and a sheep, a gateway or a store of the other kind is refused with a word on what to do."""

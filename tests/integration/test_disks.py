@@ -186,6 +186,7 @@ def test_disk_that_fails_unnoticed(cluster: SheepCluster) -> None:
     cluster.wait_recovered()
 
 
+@pytest.mark.slow
 def test_fewer_disks_after_a_restart(cluster: SheepCluster) -> None:
     """A sheep that starts without a disk that it had gets the missing copies from the others."""
     contents = {"md12": fill(cluster, "md12", 12, size=24 * MiB)}
@@ -199,6 +200,7 @@ def test_fewer_disks_after_a_restart(cluster: SheepCluster) -> None:
     complete(cluster, contents)
 
 
+@pytest.mark.slow
 def test_last_disk(cluster: SheepCluster) -> None:
     """When its last disk fails the node leaves in order, and no client of another node notices."""
     obj = cluster.sheep[2].directory / "obj"
@@ -267,6 +269,7 @@ def weigh(directory: Path, size: int) -> None:
     os.setxattr(directory, "user.md.size", size.to_bytes(8, "little"))
 
 
+@pytest.mark.slow
 def test_no_recovery_that_would_overfill(fresh_cluster: Start) -> None:
     """Formatted with -F, the cluster does not rebuild what the nodes that are left have no space for; everything can be
     read and written, and when a node joins again all copies are made."""
@@ -304,6 +307,7 @@ def copies_by_object(cluster: SheepCluster, members: tuple[int, ...]) -> dict[in
     return found
 
 
+@pytest.mark.slow
 def test_bigger_disk_lost_with_strips(fresh_cluster: Start) -> None:
     """A node of an erasure-coded cluster that loses the bigger of its two disks costs nobody a read, before and after
     its strips are rebuilt on the smaller one."""
@@ -335,6 +339,7 @@ def test_more_disks_than_the_protocol_can_list(fresh_cluster: Start) -> None:
     assert paths(cluster, 0) == [str(path) for path in cluster.sheep[0].disks]
 
 
+@pytest.mark.slow
 def test_disks_over_a_restart(fresh_cluster: Start) -> None:
     """A plugged disk stays plugged and an unplugged one stays out. An old copy of a disk stops the start, and the
     cluster says why; without that disk the sheep gets its objects from the others."""
@@ -367,6 +372,7 @@ def test_disks_over_a_restart(fresh_cluster: Start) -> None:
     complete(cluster, contents)
 
 
+@pytest.mark.slow
 def test_disk_is_mounted_under_a_running_sheep(fresh_cluster: Start) -> None:
     """A sheep whose only disk turns into another directory ends with an error, so that systemd starts it again."""
     cluster = fresh_cluster(3, copies=3, disks=())

@@ -29,7 +29,7 @@ from scenes import (
 from sheepdog.model.ids import is_ledger
 from sheepdog.testing.processes.cluster import SheepCluster, run_python, wait_until
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 COLUMNS = (0, 1, 2, 3, 7, 8, 9, 10)  # all but the space and the time
 

@@ -359,6 +359,7 @@ def test_a_waiting_cluster(fresh_cluster: Callable[..., SheepCluster]) -> None:
     assert read(cluster, "v", 0, 4) == b"kept"
 
 
+@pytest.mark.slow
 def test_a_halted_cluster(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """In strict mode with a zone too few, what writes is refused, each command in its own words, and changes
     nothing; what reads works. When the node is back all of it works again."""
@@ -449,6 +450,7 @@ def test_progress_on_a_terminal(cluster: SheepCluster) -> None:
         assert b"%" not in quiet.stderr and b"100.0 %" not in quiet.stdout
 
 
+@pytest.mark.slow
 def test_node_kill_and_death(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """Kill by id and -l end the right node; dog says that its sheep is dead."""
     cluster = fresh_cluster(3, setup="classic", store="plain", redundancy="1")
@@ -474,6 +476,7 @@ def test_node_kill_and_death(fresh_cluster: Callable[..., SheepCluster]) -> None
     assert dead.stderr.decode() == f"failed to connect to {last.address}: Connection refused\n" * 2
 
 
+@pytest.mark.slow
 def test_many_volumes(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """More than are read side by side: every one is listed, with what it holds; one of them by its name alone."""
     cluster = fresh_cluster(1, store="plain", redundancy="1")

@@ -251,6 +251,7 @@ def test_snapshot_of_a_locked_vdi(cluster: SheepCluster) -> None:
     assert lock(cluster, 1, "v") == 0
 
 
+@pytest.mark.slow
 def test_joiner_and_restart(cluster: SheepCluster) -> None:
     """A node that comes back knows all locks; after a restart of everything there are none."""
     for name in ("one", "two"):
@@ -309,6 +310,7 @@ def test_deletion(cluster: SheepCluster) -> None:
     assert "port" not in cluster.dog("vdi", "lock", "list").stdout.decode() or rows(cluster)
 
 
+@pytest.mark.slow
 def test_many_locks(cluster: SheepCluster) -> None:
     """A list of more vdis and locks than one answer's first room has (512 states) is complete."""
     count = 610
@@ -325,6 +327,7 @@ def test_many_locks(cluster: SheepCluster) -> None:
     assert {one["name"] for one in document} == {f"n{number:03d}" for number in range(count)}
 
 
+@pytest.mark.slow
 def test_guest_of_a_sheep_that_stood_still(cluster: SheepCluster) -> None:
     """A sheep stands still until it is counted out, with a guest's volume open. If nobody else opens the volume the
     guest goes on. Otherwise the guest gets errors, and nothing that it had under way is written."""

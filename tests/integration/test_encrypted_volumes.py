@@ -182,6 +182,7 @@ def test_snapshots_and_sizes(cluster, tmp_path, secret):
     assert b"would overwrite its keys" in dog("benchmark", "io", "-f", "child", check=False).stderr
 
 
+@pytest.mark.slow
 def test_keys(cluster, tmp_path, secret):
     """Passphrases come and go without the data being touched; a sheep serves the volume once it has a key."""
     files = {name: tmp_path / name for name in ("first", "second", "third")}

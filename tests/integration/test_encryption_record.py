@@ -72,6 +72,7 @@ def encrypted_names(cluster):
     return {row["name"] for row in json.loads(cluster.dog("vdi", "list", "--json").stdout) if row["encrypted"]}
 
 
+@pytest.mark.slow
 def test_copies(cluster, start_cluster, forged, secret, tmp_path):
     """A plain volume with a forged header stays plain in every kind of copy, and an encrypted one stays encrypted."""
     content = {"plain": forged[:HEAD_BYTES], "sealed": b"s" * HEAD_BYTES}

@@ -193,6 +193,7 @@ def test_snapshots_and_clones(cluster):
     assert pattern(12, 5 * MiB) in restored
 
 
+@pytest.mark.slow
 def test_cluster_snapshot(fresh_cluster, tmp_path):
     """A cluster snapshot brings back erasure-coded snapshots, with the default of the cluster."""
     cluster = fresh_cluster(3, store="plain", redundancy="2:1")
@@ -250,6 +251,7 @@ def test_nbd(cluster):
 # ---- nodes that go and come
 
 
+@pytest.mark.slow
 def test_losing_nodes(fresh_cluster):
     """2:1 on four nodes. Reads and partial writes are right while nodes die one by one and return."""
     cluster = fresh_cluster(4, store="plain", redundancy="2:1")
@@ -294,6 +296,7 @@ def live_strips(cluster: SheepCluster, vid: int) -> set[int]:
     return set(kinds.pop()) if len(kinds) == 1 else set()
 
 
+@pytest.mark.slow
 def test_below_data_nodes(fresh_cluster):
     """2:1 on three nodes, two die: the cluster runs, reads fail cleanly; both return: the data is equal."""
     cluster = most_may_die(fresh_cluster)(3, store="plain", redundancy="2:1")
@@ -317,6 +320,7 @@ def test_below_data_nodes(fresh_cluster):
         assert read(cluster, "alpha", 0, 28 * MiB, node=node) == content
 
 
+@pytest.mark.slow
 def test_shutdown_and_restart(fresh_cluster):
     """Three of 14 die with recovery between, the cluster is shut down, all start again: the data is equal."""
     cluster = fresh_cluster(14, store="plain", redundancy="8:4", start_s=90)
@@ -343,6 +347,7 @@ def test_shutdown_and_restart(fresh_cluster):
     assert strips(cluster, beta) == {data_oid(beta, 0): list(range(12))}, "the default survives a restart"
 
 
+@pytest.mark.slow
 def test_strict(fresh_cluster):
     """Strict mode with erasure coding: too few zones halt writes, reads go on, a returning node lifts it.
 
@@ -388,6 +393,7 @@ def test_killed_at_once(fresh_cluster):
     assert read(cluster, "alpha", 0, MiB) == expected + b"\x01" * (MiB - len(expected))
 
 
+@pytest.mark.slow
 def test_killed_at_once_and_a_disk_lost(fresh_cluster):
     """All nodes are killed in the middle of writes and one disk is lost: every stripe has its old or its new content.
 

@@ -110,6 +110,7 @@ def test_encrypted(cluster, tmp_path):
     assert snapshots(cluster) == []
 
 
+@pytest.mark.slow
 def test_one_moment(cluster, tmp_path):
     """Whoever writes meanwhile: the image has nothing without what was written before it."""
     volumes = ClusterVolumes(cluster.address(1), user="a guest")
@@ -239,6 +240,7 @@ def test_killed(cluster, tmp_path, monkeypatch):
     assert os.listdir(tmp_path) == ["k.img"]
 
 
+@pytest.mark.slow
 def test_its_sheep_dies(fresh_cluster):
     """The export goes on through another one."""
     cluster = fresh_cluster(3, redundancy="2")

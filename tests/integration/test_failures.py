@@ -185,6 +185,7 @@ def test_orderly_stop_while_writing(cluster: SheepCluster) -> None:
     writer.close()
 
 
+@pytest.mark.slow
 def test_old_copies_do_not_win(cluster: SheepCluster) -> None:
     """A node that was away while everything was overwritten brings nothing old back."""
     cluster.dog("vdi", "create", "old", "6M")
@@ -235,6 +236,7 @@ def _status(cluster: SheepCluster, node: int) -> bytes:
     return done.stdout.partition(b"Cluster status: ")[2].partition(b"\n")[0].partition(b",")[0]
 
 
+@pytest.mark.slow
 def test_strips_survive_a_death(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """An erasure-coded volume (2:1 on four nodes) is written through the death and the return of a node and
     has all its strips afterwards."""
@@ -268,6 +270,7 @@ def _strips(cluster: SheepCluster, oid: int) -> list[int]:
     return sorted(strip for (found, strip), holders in cluster.census().items() if found == oid for _ in holders)
 
 
+@pytest.mark.slow
 def test_gateways_hold_nothing(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """A gateway shows no virtual nodes, serves clients like any other, and never has an object."""
     cluster = fresh_cluster(3, gateways=1, copies=2)

@@ -71,6 +71,7 @@ def test_from_whole_to_whole(fresh_cluster: Callable[..., SheepCluster]) -> None
     wait_until(lambda: health(cluster)[0] == 0, "the cluster to be whole")
 
 
+@pytest.mark.slow
 def test_waiting(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """A classic cluster that waits for somebody says for whom."""
     cluster = fresh_cluster(3, setup="classic", store="plain", redundancy="3")
@@ -89,6 +90,7 @@ def test_waiting(fresh_cluster: Callable[..., SheepCluster]) -> None:
     assert all(sheep.address in line for sheep in cluster.sheep[1:])
 
 
+@pytest.mark.slow
 def test_disk_that_does_not_come_back(fresh_cluster: Callable[..., SheepCluster], tmp_path: Path) -> None:
     """A sheep that starts without one of its disks is degraded until the disk is there again."""
     good, bad = tmp_path / "good", tmp_path / "bad"

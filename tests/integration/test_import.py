@@ -330,6 +330,7 @@ def test_killed(cluster, raw):
     assert "exists already" in cluster.dog("vdi", "import", str(raw), "k2", check=False).stderr.decode()
 
 
+@pytest.mark.slow
 def test_its_sheep_dies(fresh_cluster):
     """The import goes on through another one, also in a cluster with locks."""
     cluster = fresh_cluster(3, redundancy="2")

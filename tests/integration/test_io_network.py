@@ -12,7 +12,7 @@ from sheepdog.testing.processes import network
 from sheepdog.testing.processes.cluster import SheepCluster
 from sheepdog.testing.processes.services import missing_service
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 def test_a_dead_second_network_is_done_without(fresh_cluster: Callable[..., SheepCluster]) -> None:

@@ -14,7 +14,7 @@ from sheepdog.testing.processes.cluster import wait_until
 
 from .test_backups import make, running_dog, vdis
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 @pytest.fixture

@@ -14,6 +14,8 @@ REQUEST = struct.Struct(">IHHQQI")
 COUNT = 64
 STRIDE = 4 * MiB  # each write creates an object of its own and notes it in the inode
 
+pytestmark = [pytest.mark.processes]
+
 
 @pytest.fixture(scope="module")
 def cluster(start_cluster):

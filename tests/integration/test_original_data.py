@@ -64,6 +64,7 @@ def check_contents(cluster: SheepCluster, vdis: list[Facts]) -> None:
             assert sha256(content) == vdi["content_sha256"], (sheep.index, vdi)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ARCHIVES if find_vectors() else [None])
 def test_recorded_store(fresh_cluster: Callable[..., SheepCluster], tmp_path: Path, name: str) -> None:
     """A cluster that the original left goes on under our sheep: all volumes, snapshots and attributes, through every
@@ -295,6 +296,7 @@ def btree_entries(raw: bytes) -> tuple[int, list[tuple[int, int]]]:
     return depth, [form.unpack_from(raw, 8 + form.size * at) for at in range(count)]
 
 
+@pytest.mark.slow
 def test_full_index_nodes_split(fresh_cluster: Callable[..., SheepCluster], tmp_path: Path) -> None:
     """An object written into a hypervolume whose root is full, or whose leaf is full, splits it into halves. All
     objects are found through the new nodes, and an inner entry names the last index of its leaf, not one beyond."""

@@ -241,6 +241,7 @@ def test_wrong_options_of_plugins(acme: Site, tmp_path: Path) -> None:
         assert message in (base / "sheep.log").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_stranger_changes_no_volume(site: Site, tmp_path: Path, sheep_cluster: Callable[..., SheepCluster]) -> None:
     """Another plugin that claims the strips of volumes, installed later, is never asked; new volumes may choose it

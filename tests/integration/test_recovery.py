@@ -79,6 +79,7 @@ def test_leave_write_return(cluster: SheepCluster) -> None:
     assert cluster.dog("vdi", "check", "rec1").stdout == b"finish check&repair rec1\n"
 
 
+@pytest.mark.slow
 def test_reads_and_writes_while_nodes_come_and_go(cluster: SheepCluster) -> None:
     """A client never sees an error while nodes die and return, and every byte it wrote is there."""
     size = 8 * MiB
@@ -116,6 +117,7 @@ def test_reads_and_writes_while_nodes_come_and_go(cluster: SheepCluster) -> None
     assert all(listed.count(f" {name} ") == 1 for name in created)
 
 
+@pytest.mark.slow
 def test_on_demand_only(cluster: SheepCluster) -> None:
     """With recovery switched off exactly what clients touch is brought up to its copies, also over a restart of all;
     switched on, the rest follows."""
@@ -139,6 +141,7 @@ def test_on_demand_only(cluster: SheepCluster) -> None:
     in_place(cluster, 2)
 
 
+@pytest.mark.slow
 def test_total_turnover(expendable: SheepCluster) -> None:
     """Data moves to nodes that take over one by one; when the first ones come back with their old copies, the new
     content stays."""
@@ -165,6 +168,7 @@ def test_total_turnover(expendable: SheepCluster) -> None:
     same_everywhere(cluster, {"rec8": new})
 
 
+@pytest.mark.slow
 def test_collapse(expendable: SheepCluster) -> None:
     """Half of the nodes die at once and the others one after the other, faster than recovery; with all back nothing is
     lost, though it may have been in a stale directory of an older epoch."""
@@ -190,6 +194,7 @@ def test_collapse(expendable: SheepCluster) -> None:
     cluster.dog("vdi", "delete", "single")
 
 
+@pytest.mark.slow
 def test_deleted_while_a_node_was_away(cluster: SheepCluster) -> None:
     """A vdi that was deleted stays deleted when a node returns with its objects, and nobody gets them back."""
     fill(cluster, "rec16", 16, size=12 * MiB)
@@ -215,6 +220,7 @@ def _vid(cluster: SheepCluster, name: str) -> int:
     return next(int(row.split()[7], 16) for row in rows if row.split()[1] == name)
 
 
+@pytest.mark.slow
 def test_throttle(cluster: SheepCluster) -> None:
     """The throttle is taken in its range and refused outside of it; it slows recovery down until it is lifted."""
     for good in (("0", "0"), ("1", "1"), ("4294967295", "9223372036854775807")):
@@ -284,6 +290,7 @@ def test_short_absence(fresh_cluster: Start) -> None:
     same_everywhere(cluster, {"short": content[:at] + fresh + content[at + MiB :]})
 
 
+@pytest.mark.slow
 def test_strips_through_a_restart_of_a_node(fresh_cluster: Start) -> None:
     """Erasure-coded data is right at once when a node dies, whole again when it returns, and its old strips do not
     win."""
@@ -302,6 +309,7 @@ def test_strips_through_a_restart_of_a_node(fresh_cluster: Start) -> None:
     assert cluster.dog("vdi", "check", "ec").stdout == b"finish check&repair ec\n"
 
 
+@pytest.mark.slow
 def test_object_only_set_aside(fresh_cluster: Start) -> None:
     """An object that exists only in a stale directory, under whatever epoch and at whatever node, is found by recovery
     after a crash."""

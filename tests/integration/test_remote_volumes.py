@@ -55,6 +55,7 @@ def test_one_disk(cluster):
     second.close()
 
 
+@pytest.mark.slow
 def test_its_sheep_dies(start_cluster):
     """Requests of all threads go on through the next sheep, and nothing that was answered is lost."""
     cluster = start_cluster(3)
@@ -98,6 +99,7 @@ def test_its_sheep_dies(start_cluster):
     disk.close()
 
 
+@pytest.mark.slow
 def test_who_comes_later(start_cluster, monkeypatch):
     """A sheep that joined since is known when it is needed: here nobody else is left."""
     monkeypatch.setattr(gateways, "LEARN_S", 0.1)

@@ -31,6 +31,7 @@ def made(cluster, name):
     return [vdi["tag"] for vdi in listed if vdi["snapshot"] and time_of(vdi["tag"]) is not None]
 
 
+@pytest.mark.slow
 def test_snapshots_and_a_death(cluster):
     """Each volume that a pattern means gets its snapshot, though the sheep that would make it dies; once, and old ones
     go. Schedules are listed with what was and what will be."""

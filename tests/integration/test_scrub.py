@@ -225,6 +225,7 @@ def test_recovery_takes_the_good_copy(cluster: SheepCluster) -> None:
     assert read(cluster, "moved", 0, len(content), node=gone) == content
 
 
+@pytest.mark.slow
 def test_damage_while_down(cluster: SheepCluster) -> None:
     """Checksums outlast a shutdown. What was edited meanwhile is taken as it is, and a store without any checksums, as
     the original leaves it, is compared, and gets them."""
@@ -277,6 +278,7 @@ def cluster_start(cluster: SheepCluster) -> None:
     cluster.wait_recovered()
 
 
+@pytest.mark.slow
 def test_strips(start_cluster: Callable[..., SheepCluster]) -> None:
     """With checksums a flipped byte of a strip is read around, and the strip rebuilt; two of 2:1 are reported."""
     cluster = start_cluster(3, store="tree", redundancy="2:1")
@@ -314,6 +316,7 @@ def test_strips(start_cluster: Callable[..., SheepCluster]) -> None:
     assert read(cluster, "strips", 0, len(content)) == content
 
 
+@pytest.mark.slow
 def test_all_killed(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """After ``kill -9`` of all holders no copy is known. They are compared soon, without a pass: one that went bad
     becomes as the others, and what goes bad from then on is noticed."""

@@ -87,6 +87,7 @@ def one_sheep(fresh_cluster, *options):
     return cluster
 
 
+@pytest.mark.slow
 def test_switching_over(fresh_cluster):
     """A running cluster stops trusting loopback with one command. Guests stay connected, and it lasts."""
     cluster = one_sheep(fresh_cluster)
@@ -159,6 +160,7 @@ def test_revocation(fresh_cluster, short):
         assert done.returncode and message in done.stderr.decode()
 
 
+@pytest.mark.slow
 def test_qemu_with_a_split_certificate(fresh_cluster, short, qemu):
     """QEMU takes the files that ``split`` writes."""
     with reserve_port() as holder:
@@ -181,6 +183,7 @@ def test_qemu_with_a_split_certificate(fresh_cluster, short, qemu):
     assert (short / "qemu" / "client-key.pem").stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.slow
 def test_strangers_under_a_memory_cap(fresh_cluster, short):
     """Floods of unauthenticated connections on every listener stay within a fixed amount of memory, and a client that
     comes after them is served."""

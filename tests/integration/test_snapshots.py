@@ -269,6 +269,7 @@ def test_rollback(cluster: SheepCluster) -> None:
     assert b"-+-" in cluster.dog("vdi", "tree").stdout
 
 
+@pytest.mark.slow
 def test_tree(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """Two names, one with a branch, are drawn as described; a snapshot whose parent is gone becomes a root."""
     cluster = fresh_cluster(1)
@@ -356,6 +357,7 @@ def test_snapshot_of_a_hyper_volume(cluster: SheepCluster) -> None:
     assert (refused.returncode, refused.stderr) == (1, b"creating a snapshot of hypervolume is not supported\n")
 
 
+@pytest.mark.slow
 def test_snapshots_survive_a_restart(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """After shutdown and restart all snapshots, copies and contents are there."""
     cluster = fresh_cluster(3, copies=2)

@@ -35,7 +35,7 @@ MANY_NODES = 50
 MANY_VDIS = 10_000
 SHEEP_BYTES_MAX = 300 << 20
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 Start = Callable[..., SheepCluster]
 

@@ -51,6 +51,7 @@ def files(sheep_directory: Path) -> list[Path]:
     )
 
 
+@pytest.mark.slow
 def test_tree_does_what_plain_does(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """The same scene on both stores leaves the same census; files of tree lie in its sub-directories, also after
     a node died and returned and after a restart of all.

@@ -115,6 +115,7 @@ def test_who_may_join(fresh_cluster: Callable[..., SheepCluster], wires: network
     cluster.restart(2)
 
 
+@pytest.mark.slow
 def test_renewed_under_load(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """``dog cluster certificate renew`` changes what sheep show to whoever connects from then on. Clients that are
     connected notice nothing."""
@@ -144,6 +145,7 @@ def test_renewed_under_load(fresh_cluster: Callable[..., SheepCluster]) -> None:
     assert health.returncode == 0, health.stdout
 
 
+@pytest.mark.slow
 def test_from_tcp_to_tls(fresh_cluster: Callable[..., SheepCluster], wires: network.Network, tmp_path: Path) -> None:
     """A running cluster changes over as docs/tls.md says: each sheep is restarted twice, and guests go on. In between
     one that speaks nothing but TLS is not let in."""

@@ -11,7 +11,7 @@ from recovery_scenes import MiB, exited, fill, nodes, same_everywhere, wait_stat
 
 from sheepdog.testing.processes.cluster import SheepCluster
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 Start = Callable[..., SheepCluster]
 UNFORMATTED = "Waiting for cluster to be formatted"

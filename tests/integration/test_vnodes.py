@@ -14,7 +14,7 @@ from recovery_scenes import MiB, all_agree, exited, fill, in_place, nodes, same_
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog.testing.processes.services import missing_service
 
-pytestmark = [pytest.mark.processes, pytest.mark.matrix]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.matrix]
 
 Start = Callable[..., SheepCluster]
 

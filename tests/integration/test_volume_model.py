@@ -28,7 +28,7 @@ from sheepdog.model.ids import data_oid, inode_oid, is_ledger, ledger_oid
 from sheepdog.model.inode import HEADER_BYTES, MAP_OFFSET, InodeHeader
 from sheepdog.testing.processes.cluster import SheepCluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.matrix, pytest.mark.timeout(600)]
 
 SEED, EXAMPLES, STEPS = map(int, os.environ.get("SHEEPDOG_VOLUME_MODEL", "1,6,25").split(","))
 NODES = 3

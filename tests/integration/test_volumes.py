@@ -295,6 +295,7 @@ def test_deletion_in_batches(cluster: SheepCluster) -> None:
     assert rows(cluster, "batch") == []
 
 
+@pytest.mark.slow
 def test_deletion_while_a_node_is_down(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """A volume that is deleted while a node is away does not come back with that node."""
     cluster = fresh_cluster(3, copies=2)
@@ -317,6 +318,7 @@ def test_deletion_while_a_node_is_down(fresh_cluster: Callable[..., SheepCluster
 TOP, NEIGHBOUR = "n29542d8", "nbf9715"
 
 
+@pytest.mark.slow
 def test_numbers(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """Vids are the hash of the name or the next free one, and wrap from the top to 1; snapshot ids go
     on counting; rows are sorted by vid; deleting across the wrap works, and a deleted vid is not taken again."""

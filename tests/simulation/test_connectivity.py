@@ -8,8 +8,6 @@ from sheepdog.testing.simulation import simulate
 
 from .guests import BLOCK, Guest, MiB, make_disk
 
-pytestmark = pytest.mark.slow
-
 OBJECTS = 8
 STALL_S = 10
 

@@ -18,26 +18,24 @@ from sheepdog.daemon.requests.peers import SUCCEEDED, PeerPool
 from sheepdog.testing.simulation import SimulationFailed, simulate
 from sheepdog.testing.simulation.workload import Workload
 
-pytestmark = pytest.mark.slow
+from .cases import seeds, slow_except
 
 COPIES = 3
-DEFAULT_SEEDS = "1-2"
 RATE = float(os.environ.get("SHEEPDOG_RATE", "8"))
 
 
-def seeds():
-    first, _, last = os.environ.get("SHEEPDOG_SEEDS", DEFAULT_SEEDS).partition("-")
-    return list(range(int(first), int(last or first) + 1))
+def case(faults, seed, rate, *, slow=False):
+    return pytest.param(faults, seed, rate, id=f"{faults.__name__}-{seed}-{rate:g}", marks=[pytest.mark.slow] * slow)
 
 
 def cases():
     """(fault, seed, rate) of every run."""
-    chosen = [(faults, seed, RATE) for faults in FAULTS for seed in seeds()]
+    chosen = [case(faults, seed, RATE, slow=seed != 1) for faults in FAULTS for seed in seeds()]
     for line in Path(__file__).with_name("regressions.txt").read_text().splitlines():
         words = line.partition("#")[0].split()
         if words:
             name, seed, rate = words
-            chosen.append((next(faults for faults in FAULTS if faults.__name__ == name), int(seed), float(rate)))
+            chosen.append(case(next(faults for faults in FAULTS if faults.__name__ == name), int(seed), float(rate)))
     return chosen
 
 
@@ -117,10 +115,7 @@ async def mixed(simulation, rng):
 FAULTS = (calm, broken_connections, killed, isolated, parted, mixed)
 
 
-@pytest.mark.parametrize(
-    ("faults", "seed", "rate"),
-    [pytest.param(*case, id=f"{case[0].__name__}-{case[1]}-{case[2]:g}") for case in cases()],
-)
+@pytest.mark.parametrize(("faults", "seed", "rate"), cases())
 def test_acknowledged_writes_survive(faults, seed, rate):
     """Reads return what was acknowledged, and the copies are equal when the cluster has recovered."""
     workload = simulate(seed, lambda simulation: under_faults(simulation, faults, rate=rate))
@@ -128,7 +123,7 @@ def test_acknowledged_writes_survive(faults, seed, rate):
     assert workload.requests > 20
 
 
-@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("seed", slow_except(seeds(), 1))
 def test_few_are_asked(seed, monkeypatch):
     """As in clusters of many sheep, where each asks only those for lists of objects that can have some for it."""
     monkeypatch.setattr(recovery, "ASK_ALL_MAX", 0)
@@ -165,7 +160,7 @@ async def crowded(simulation, faults, *, gateways=0, **load):
 
 @pytest.mark.usefixtures("eager")
 @pytest.mark.parametrize("seed", seeds())
-@pytest.mark.parametrize("faults", FAULTS, ids=lambda faults: faults.__name__)
+@pytest.mark.parametrize("faults", slow_except(FAULTS, mixed), ids=lambda faults: faults.__name__)
 def test_order_that_is_lent(faults, seed):
     """The order of an object goes to gateways and back all the time, and nothing is lost by it.
 
@@ -176,7 +171,7 @@ def test_order_that_is_lent(faults, seed):
 
 @pytest.mark.usefixtures("eager")
 @pytest.mark.parametrize("seed", seeds())
-@pytest.mark.parametrize("faults", FAULTS, ids=lambda faults: faults.__name__)
+@pytest.mark.parametrize("faults", slow_except(FAULTS, mixed), ids=lambda faults: faults.__name__)
 def test_order_that_is_lent_to_gateways(faults, seed):
     """Also sheep that store nothing have it."""
     simulate(seed, lambda simulation: crowded(simulation, faults, gateways=3), nosync=bool(seed % 2))
@@ -206,13 +201,14 @@ BATCHES = {"guests": 2, "objects": 2, "blocks": 48, "snapshots": 1, "gather_s": 
 
 
 @pytest.mark.usefixtures("eager")
-@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("seed", slow_except(seeds(), 2))
 @pytest.mark.parametrize("faults", [broken_connections, mixed], ids=lambda faults: faults.__name__)
 def test_write_batches(faults, seed):
     """Writes that guests send together travel together, with and without flushes, and nothing is lost by it."""
     simulate(seed, lambda simulation: crowded(simulation, faults, gateways=1, **BATCHES), nosync=bool(seed % 2))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("eager")
 def test_batch_that_ends_too_early(monkeypatch):
     """The judge notices a batch that is acknowledged while its writes are still on their way to the replicas."""
@@ -310,6 +306,7 @@ def test_broken_invariant_fails_the_run(monkeypatch):
         simulate(1, lambda simulation: under_faults(simulation, calm, rounds=1))
 
 
+@pytest.mark.slow
 def test_one_seed_one_history():
     """The same seed gives the same history, to the last microsecond; another seed gives another."""
 

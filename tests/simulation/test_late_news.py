@@ -6,7 +6,7 @@ import trio
 from sheepdog.contracts.services import completed
 from sheepdog.testing.simulation import simulate
 
-pytestmark = pytest.mark.slow
+from .cases import slow_except
 
 MiB, BLOCK = 1 << 20, 4096
 OBJECTS = 12
@@ -16,7 +16,7 @@ CHANGES = {
 }
 
 
-@pytest.mark.parametrize("late_s", [0.3, 1.0])
+@pytest.mark.parametrize("late_s", slow_except([0.3, 1.0], 0.3))
 @pytest.mark.parametrize("change", CHANGES)
 def test_guest_of_the_sheep_that_hears_last(change, late_s):
     """Its changes wait and are made, however soon each refusal comes."""

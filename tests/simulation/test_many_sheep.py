@@ -59,6 +59,7 @@ def test_only_who_was_away_asks_what_was_gathered(monkeypatch: pytest.MonkeyPatc
     simulate(1, scenario)
 
 
+@pytest.mark.slow
 def test_few_are_asked_for_their_objects(monkeypatch: pytest.MonkeyPatch) -> None:
     """When one of many dies, the others ask those for lists that held what comes to them; when it returns, it asks all
     of them, and each of them it alone. What there is has all its copies again."""

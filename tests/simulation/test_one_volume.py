@@ -3,7 +3,6 @@
 SHEEPDOG_SEEDS chooses the seeds, as in ``test_faults``. Seed 105 with strips once read holes that others had filled.
 """
 
-import os
 import random
 
 import pytest
@@ -13,17 +12,14 @@ from sheepdog.contracts.services import completed
 from sheepdog.testing.simulation import simulate
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
+from .cases import seeds
+
 GUESTS, BLOCK = 5, 4096
 ANSWER_S = 20.0  # virtual
 COPIES, TWO_ONE = 0, 0x11
 
 
-def seeds():
-    first, _, last = os.environ.get("SHEEPDOG_SEEDS", "104-105").partition("-")
-    return range(int(first), int(last or first) + 1)
-
-
-@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("seed", seeds("104-105"))
 @pytest.mark.parametrize("policy", [COPIES, TWO_ONE], ids=["copies", "strips"])
 def test_neighbouring_blocks(seed, policy):
     """Every request is answered in time, and every sheep reads what was acknowledged last."""

@@ -10,10 +10,9 @@ from sheepdog.model.ids import data_oid
 from sheepdog.testing.simulation import simulate
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
+from .cases import seeds, slow_except
 from .guests import BLOCK, ZEROS, Guest, MiB, SharedDisk, make_disk
-from .test_faults import broken_connections, seeds
-
-pytestmark = pytest.mark.slow
+from .test_faults import broken_connections
 
 OBJECTS = 3
 CLUSTERS = {"3 copies": (3, 0), "2:1": (3, 0x11), "5 hosts": (5, 0)}
@@ -41,7 +40,7 @@ async def data_path_cut(simulation, rng):
     simulation.heal()
 
 
-@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("seed", slow_except(seeds(), 1))
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_shared_volume_under_faults(cluster, seed):
     """Writes, zeroes, trims and snapshots through several sheep: every request succeeds, and every read is current."""

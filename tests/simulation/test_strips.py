@@ -10,9 +10,8 @@ from sheepdog.testing.simulation import simulate
 from sheepdog.testing.simulation.workload import Workload
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
-from .test_faults import FAULTS, judge, killed, seeds
-
-pytestmark = pytest.mark.slow
+from .cases import seeds, slow_except
+from .test_faults import FAULTS, judge, killed, mixed
 
 POLICY, STRIPS, STRIP_BYTES = 0x11, 3, 256  # 2:1
 
@@ -74,9 +73,9 @@ def run(seed, faults, guests, **options):
     simulate(seed, scenario, redundancies=(sheepdog_redundancy(),), **options)
 
 
-@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("seed", slow_except(seeds(), 1))
 @pytest.mark.parametrize("guests", [1, 3])
-@pytest.mark.parametrize("faults", FAULTS, ids=lambda faults: faults.__name__)
+@pytest.mark.parametrize("faults", slow_except(FAULTS, mixed), ids=lambda faults: faults.__name__)
 def test_order_that_is_lent(faults, guests, seed):
     """With one guest faults strike during long leases, with three while the order goes back and forth."""
     run(seed, faults, guests)

@@ -4,7 +4,6 @@ its beginning.
 SHEEPDOG_SEEDS chooses the seeds, as in ``test_faults``.
 """
 
-import os
 import random
 
 import pytest
@@ -13,18 +12,13 @@ import trio
 from sheepdog.contracts.services import completed
 from sheepdog.testing.simulation import simulate
 
-pytestmark = pytest.mark.slow
+from .cases import seeds, slow_except
 
 DISKS = ("log", "data-a", "data-b")
 SNAPSHOTS = 6
 
 
-def seeds():
-    first, _, last = os.environ.get("SHEEPDOG_SEEDS", "7-10").partition("-")
-    return range(int(first), int(last or first) + 1)
-
-
-@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("seed", slow_except(seeds("7-10"), 7))
 def test_dependent_writes(seed):
     """The disks are open through several sheep; each number is written to one after the other."""
 

@@ -17,8 +17,6 @@ from .outages import POLICY_2_1, Scene, survive_ends
 from .test_faults import judge as judge_workload
 from .test_strips import StripedWorkload
 
-pytestmark = pytest.mark.slow
-
 GRACE_S = 30
 
 

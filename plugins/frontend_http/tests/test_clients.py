@@ -262,6 +262,7 @@ def peak_during(sheep, work):
     return status("VmHWM") - before, result
 
 
+@pytest.mark.slow
 def test_memory(service):
     """Large objects pass through a sheep in pieces, up and down, in one request and in many at once."""
     from boto3.s3.transfer import TransferConfig
@@ -304,6 +305,7 @@ def test_the_manual(service, home):
     assert listed == "2026/name\n"
 
 
+@pytest.mark.slow
 def test_space_comes_back(service):
     """What was deleted takes no space soon afterwards, whichever sheep has served it."""
     service.s3(0).create_bucket(Bucket="space")

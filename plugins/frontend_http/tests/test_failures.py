@@ -13,7 +13,7 @@ from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 from .test_clients import Service
 
-pytestmark = [pytest.mark.processes, pytest.mark.matrix]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.matrix]
 
 MiB = 1024 * 1024
 DEADLINE_S = 90

@@ -85,7 +85,7 @@ async def read_and_free(world, arm):
         nursery.start_soon(interfere)
 
 
-@pytest.mark.parametrize("fault", ["die", "fail", "fail late", 9.0, 70.0])
+@pytest.mark.parametrize("fault", ["die", "fail", "fail late", 9.0, pytest.param(70.0, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("story", [overwrite, small_changes, complete_and_abort, forced_deletion, read_and_free])
 def test_a_fault_at_every_call(monkeypatch, story, fault):
     """One sheep dies, fails or stalls past its timers at each of its storage calls in turn."""

@@ -146,6 +146,7 @@ def test_under_load(sheep_cluster, tmp_path):
     assert first["sheepdog_request_bytes_total", ("kind", "write")] >= writes * 4096 + MiB
 
 
+@pytest.mark.slow
 def test_alerts(sheep_cluster, firing):
     """From before the format to the loss of most members, the series of real sheep fire the alerts of their state."""
     cluster = sheep_cluster(3, driver="local", redundancy="3", options=OPTIONS)

@@ -69,6 +69,7 @@ async def tags(sheep, name):
     return sorted((when - START) / HOUR for when in times if when is not None)
 
 
+@pytest.mark.slow
 async def test_a_year():
     """Two volumes with a schedule for both and one more; the sheep that does it is another one each month."""
     async with machines() as world:

@@ -22,7 +22,7 @@ from sheepdog_redundancy_ec import sheepdog_redundancy
 from ..data_plane import planes
 from .forgetful_disk import Machines
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+pytestmark = pytest.mark.anyio
 OBJECTS = 3
 PLACE = 256  # bytes that one writer changes: with strips, half of a stripe
 PLACES = 16  # per object that the writers use

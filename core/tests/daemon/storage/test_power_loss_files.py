@@ -29,7 +29,7 @@ from sheepdog_store_tree import sheepdog_object_store as tree
 from ..data_plane import planes
 from .lossy_files import SECTOR, LossyFiles
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+pytestmark = pytest.mark.anyio
 VID = 0x777777
 OBJECTS = 3
 SECTORS = 8  # of each object
