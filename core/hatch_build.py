@@ -8,9 +8,11 @@ every CPython that the package allows.
 
 from __future__ import annotations
 
+import ast
 import runpy
 import sysconfig
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
@@ -28,11 +30,29 @@ def mark_platform(build_data: dict[str, Any]) -> None:
     build_data["tag"] = f"cp311-abi3-{sysconfig.get_platform().replace('-', '_').replace('.', '_')}"
 
 
+def add_stubs(core: Path, build_data: dict[str, Any]) -> TemporaryDirectory[str]:
+    """The wheel gets a type stub for each old path of ``sheepdog.testing``; type checkers run no ``sheepdog._moved``.
+
+    Returns the directory of the stubs, which the caller keeps until the wheel is built.
+    """
+    source = ast.parse((core / "src" / "sheepdog" / "testing" / "__init__.py").read_text(encoding="utf-8"))
+    moves = ast.literal_eval(next(node for node in ast.walk(source) if isinstance(node, ast.Dict)))
+    directory = TemporaryDirectory()
+    for old, new in moves.items():
+        stub = Path(directory.name) / f"{old}.pyi"
+        stub.write_text(f"from sheepdog.testing.{new} import *\n", encoding="utf-8")
+        build_data["force_include"][str(stub)] = f"sheepdog/testing/{stub.name}"
+    return directory
+
+
 class Extension(BuildHookInterface[Any]):
-    """Puts the extensions into the wheel."""
+    """Puts the extensions and the type stubs into the wheel."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         made = compile_extensions(Path(self.root))
-        if made and version != "editable":
+        if version == "editable":
+            return
+        self._stubs = add_stubs(Path(self.root), build_data)
+        if made:
             build_data["artifacts"].extend(made)  # git ignores them
             mark_platform(build_data)

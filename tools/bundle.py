@@ -86,6 +86,7 @@ class Content(BuildHookInterface[Any]):
             paths.write_text("".join(f"{source}\n" for source in sources), encoding="utf-8")
             build_data["force_include_editable"] = {str(paths): paths.name}
             return
+        self._stubs = core["add_stubs"](Path(self.root) / "core", build_data)
         if compiled:
             core["mark_platform"](build_data)
         for source in sources:

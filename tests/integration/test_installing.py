@@ -44,6 +44,8 @@ def test_installed_without_checkout(
     assert run(installation.python, "-c", how, cwd=tmp_path).strip() == str(from_url and IN_C)
     how = "from sheepdog.toolkit.filestore.open_files import IN_C; print(IN_C)"
     assert run(installation.python, "-c", how, cwd=tmp_path).strip() == str(from_url and filestore_open.IN_C)
+    (stub,) = (tmp_path / "venv").glob("lib/*/site-packages/sheepdog/testing/store_kit.pyi")  # for type checkers
+    assert stub.read_text() == "from sheepdog.testing.kits.store import *\n"
     image = place / "disk.img"
     image.write_bytes(random.Random(3).randbytes(5 << 20))
     shutil.copy(CHECKOUT / "examples" / "main_job.py", tmp_path)

@@ -1,6 +1,7 @@
 """Keeps the import paths of a release working after its modules have moved.
 
 An old path yields the very module that the new path yields, so ``isinstance`` and patches work across both.
+Type checkers do not see this finder, so ``hatch_build.py`` puts a stub for each old public path into the wheel.
 """
 
 import importlib
