@@ -4,17 +4,13 @@ import configparser
 import itertools
 import re
 import shlex
-import sys
 import tomllib
 from pathlib import Path
 
 import pytest
+from tools import ci
 
 CHECKOUT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(CHECKOUT))
-
-from tools import ci  # noqa: E402  from there
-
 PYTEST = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["tool"]["pytest"]["ini_options"]
 MARKERS = [line.partition(":")[0] for line in PYTEST["markers"]]
 COMBINATIONS = {some for count in range(len(MARKERS) + 1) for some in itertools.combinations(MARKERS, count)}
