@@ -43,12 +43,12 @@ collect_ignore = (
 @pytest.fixture
 def make_store(tmp_path):
     """``make_store(number)``: the plain store of that sheep, on a directory of its own."""
-    from sheepdog_store_plain import sheepdog_object_store
+    plain = pytest.importorskip("sheepdog_store_plain")
 
     def make(number):
         path = tmp_path / f"disk{number}"
         path.mkdir()
-        made.append(sheepdog_object_store(StoreOptions((str(path),))))
+        made.append(plain.sheepdog_object_store(StoreOptions((str(path),))))
         return made[-1]
 
     made = []

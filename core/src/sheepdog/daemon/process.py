@@ -210,8 +210,8 @@ def _log_missing_extensions() -> None:
     """pip hides what a build prints unless it fails, so this is where an operator learns of a failed compile."""
     from importlib.util import find_spec
 
-    names = ("daemon.runtime._ring", "daemon.storage._block_sums", "encryption._xts")
-    names += ("toolkit._open_files", "toolkit._stripes")
+    names = ["daemon.runtime._ring", "daemon.storage._block_sums", "encryption._xts"]
+    names += ["toolkit._open_files", "toolkit._stripes"]
     if missing := [name.rpartition("._")[2] for name in names if find_spec(f"sheepdog.{name}") is None]:
         logger.info(
             "not compiled during installation, using slower Python code: %s; 'pip install -v' shows why",
