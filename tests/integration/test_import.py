@@ -178,7 +178,7 @@ def test_images_that_need_others(cluster, raw, tmp_path):
     )
 
     assert f"it depends on {raw}. Use --linked" in refused(cluster, 1, str(top), "x")
-    assert "flat-flat.vmdk. --linked" in refused(cluster, 1, str(flat), "x")
+    assert "flat-flat.vmdk. Use --linked" in refused(cluster, 1, str(flat), "x")
     for path in (top, flat):
         cluster.dog("vdi", "import", "--linked", str(path), path.name)
         assert read_all(cluster, path.name) == DISK
