@@ -42,6 +42,7 @@ nav:
       - Volumes:
           - Manage volumes and nodes: dog.md
           - Attach volumes by NBD: nbd.md
+          - Use write-back caching: write-back.md
           - Use libvirt: libvirt.md
           - Mount volumes as files: mount.md
           - Back up volumes: backup.md

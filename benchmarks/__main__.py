@@ -22,7 +22,11 @@ from .product import Sheepdog
 from .programs import BenchmarkError, Checkout, hosts
 from .rows import CLASSIC_ROWS, FIO_ROWS, MiB, Plan, Row, relative, side_by_side, take_turns
 
-VOLUME_OPTIONS = {"encrypted volume": ["--encrypted"], "erasure code 2:1": ["-c", "2:1"]}
+VOLUME_OPTIONS = {
+    "encrypted volume": ["--encrypted"],
+    "erasure code 2:1": ["-c", "2:1"],
+    "write-back volume": ["--write-back"],
+}
 
 
 @dataclass

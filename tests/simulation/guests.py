@@ -37,6 +37,9 @@ class Guest:
     async def write(self, offset, data):
         await self._ask(self.volume.write, offset, data)
 
+    async def flush(self):
+        await self._ask(self.volume.flush)
+
     async def zero(self, offset, length):
         await self._ask(self.volume.write_zeroes, offset, length, True)
 

@@ -121,6 +121,9 @@ DRY_RUN = Option("", "dry-run", "", "report problems without repairing them")
 
 AS_IT_IS = Option("", "raw", "", "write the input unchanged, even if it is a qcow2 or compressed file")
 ENCRYPTED = Option("", "encrypted", "", "encrypt the volume")
+WRITE_BACK = Option(
+    "", "write-back", "", "acknowledge writes from memory, and make them durable when the guest flushes"
+)
 AS_STORED = Option("", "encrypted", "", "transfer the LUKS2 image of an encrypted volume instead of its plaintext")
 LINKED = Option("", "linked", "", "also read files that the image refers to, such as its backing file")
 FORMAT = Option(
@@ -283,7 +286,7 @@ COMMANDS: tuple[Command, ...] = (
     Command("vdi", "check", "compare the replicas of a volume and repair them", "seaphT", "vdi_check",
             "<vdiname>", True, True, long=(DRY_RUN,)),
     Command("vdi", "create", "create a volume", "PycaphrvzT", "vdi_create", "<vdiname> <size>", True, True,
-            long=(REDUNDANCY, ENCRYPTED, PASSPHRASE, NEW_LABEL)),
+            long=(REDUNDANCY, ENCRYPTED, PASSPHRASE, NEW_LABEL, WRITE_BACK)),
     Command("vdi", "import", "create a volume from an image: a file, a URL, or - for stdin", "caphzT", "vdi_import",
             "<image> <vdiname>", True, True,
             long=(ANEW, FORMAT, LINKED, REDUNDANCY, ENCRYPTED, PASSPHRASE, NEW_LABEL)),
@@ -305,6 +308,8 @@ COMMANDS: tuple[Command, ...] = (
             long=(*RETENTION, *EVERY, TOGETHER, LABEL)),
     Command("vdi", "limit", "set or show the IOPS and bandwidth limits of a volume", "aprhT", "vdi_limit",
             "[vdiname] ...", json=True, long=(*LIMITS, LABEL)),
+    Command("vdi", "cache", "set or show the cache mode of a volume: write-through (default) or write-back", "aphT",
+            "vdi_cache", "<vdiname> [mode]", False, True, json=True),
     Command("vdi", "label", "set or show the labels of a volume, such as team=web", "daphT", "vdi_label",
             "<vdiname> [label] ...", False, True, json=True),
     Command("vdi", "tree", "show snapshots as a tree", "aphT", "vdi_tree", json=True),

@@ -56,7 +56,7 @@ class Plane:
         self.server = Server(self.dispatcher, self.outbox, self.unsettled.abandon, None)
         self.path = path = DataPath(
             self.dispatcher, self.placer, self.peers, shards, self.recovery, self.unsettled, self.stats, clock,
-            start=start, logs=tuple,
+            self.recovery.standing.notes, start=start, logs=tuple,
         )  # fmt: skip
         self.gateway, self.primary, self.fences = path.gateway, path.primary, path.fences
         self.settler, self.objects = path.settler, path.objects

@@ -44,6 +44,9 @@ MESSAGES = [
         {"cow_oid": 8, "offset": 99, "copies": 3, "copy_policy": 0x21, "ec_index": 2, "tgt_epoch": 6, "tail": 5},
     ),
     (m.ShardRemoval(9, 2, 0x21, 5), 0xA6, {"ec_index": 2, "copy_policy": 0x21, "tail": 5}),
+    (m.ForwardedChange(0xE3, 9, 0, DATA, cached=True), 0xE3, BODY | {"flags": 5}),  # these three are new in 1.2
+    (m.ReplicaWrite(9, 0, DATA, cached=True), 0xA5, BODY | {"flags": 5}),
+    (m.CacheFlush(), 0xF7, {"oid": 0}),
     (m.LowWater(5), 0xE8, {"oid": 0, "tail": 5}),
     (m.UndoHello(1 << 40, 5), 0xEF, {"oid": 0, "cow_oid": 1 << 40, "tail": 5}),
     (m.UndoQuery(9, 6, 64), 0xEB, {"cow_oid": 6, "data_length": 64}),

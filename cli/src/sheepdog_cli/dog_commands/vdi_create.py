@@ -12,11 +12,13 @@ from sheepdog.encryption.mark import header_bytes, stored_bytes
 from sheepdog.errors import ConfigError, ProtocolError, RequestError, TransportError
 from sheepdog.model.inode import ENCRYPTED, object_count
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, HYPERVOLUME_SHIFT, flat_bytes_max
+from sheepdog.model.settings import WRITE_BACK
 from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.common import check_meant, choose_redundancy, complain_object, strips_of, volume_size
 from sheepdog_cli.dog_commands.labels import wanted
 from sheepdog_cli.dog_commands.passphrases import passphrase, warn_of_loss
+from sheepdog_cli.dog_commands.vdi_cache import REPLICATED_ONLY, set_mode
 from sheepdog_cli.dog_commands.vdi_label import set_labels
 from sheepdog_cli.output import Progress
 from sheepdog_cli.session import EXIT_FAILURE, Quit, Session, complain, describe, fail, misuse, name_bytes
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from sheepdog.encryption.luks import Change
+    from sheepdog.model.clusterinfo import ClusterInfo
 
 SHIFT_MAX = 31
 
@@ -43,7 +46,12 @@ def run(session: Session) -> None:
     if text is None:
         misuse("Please specify the VDI size")
     size = disk_bytes(text, volume_size(text))
+    if "write-back" in options and _policy(session):
+        fail(REPLICATED_ONLY)
     made = make(session, size, lambda: check_meant(text, size))
+    if "write-back" in options:
+        shown = session.arguments[0]
+        set_mode(session, shown, WRITE_BACK, f"Volume {shown} was created, but not as write-back")
     if "prealloc" in options:
         _preallocate(session, made.vid)
     if options.verbose:
@@ -138,13 +146,23 @@ def _encrypt(session: Session, shown: str, vid: int, changes: list[Change]) -> N
         fail(f"Failed to create VDI {shown}: its keys cannot be written")
 
 
-def _default_shift(session: Session, shown: str) -> int:
+def _policy(session: Session) -> int:
+    """The erasure code that the new volume gets; 0 for replicas."""
+    redundancy = session.options.get("copies")
+    return int(redundancy.policy if redundancy else _cluster_info(session, session.arguments[0]).copy_policy)
+
+
+def _cluster_info(session: Session, shown: str) -> ClusterInfo:
     try:
-        info = admin.cluster_info(session.call)
+        return admin.cluster_info(session.call)
     except TransportError:
         fail(f"Failed to create VDI {shown}: {describe(Result.EIO)}")
     except (RequestError, ProtocolError) as error:
         fail(f"Failed to create VDI {shown}: {error}")
+
+
+def _default_shift(session: Session, shown: str) -> int:
+    info = _cluster_info(session, shown)
     if info.block_size_shift == 0:
         fail(f"Failed to create VDI {shown}: {describe(Result.WAIT_FOR_FORMAT)}")
     return info.block_size_shift

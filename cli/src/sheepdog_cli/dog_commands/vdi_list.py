@@ -16,9 +16,11 @@ from sheepdog.client.absence import AbsentVdi
 from sheepdog.client.volume import ObjectReadError
 from sheepdog.model.ids import index_of, is_data, vid_of
 from sheepdog.model.labels import matches
+from sheepdog.model.settings import WRITE_BACK, WRITE_THROUGH
 from sheepdog_cli.dog_commands.common import flag_of
 from sheepdog_cli.dog_commands.encrypted_vdis import with_payloads
 from sheepdog_cli.dog_commands.labels import known, wanted
+from sheepdog_cli.dog_commands.vdi_cache import write_back_volumes
 from sheepdog_cli.dog_commands.vdi_walk import WalkedVdi, absent, walk
 from sheepdog_cli.output import print_json
 from sheepdog_cli.session import EXIT_FAILURE, Quit, Session, complain, name_bytes, name_text, pad
@@ -39,6 +41,7 @@ def run(session: Session) -> None:
         raise Quit(EXIT_FAILURE)
     asked = wanted(session)
     labelled = known(session) if options.json or asked else {}
+    cached = write_back_volumes(session) if options.json else set()
     documents = []
     unread: dict[int, ObjectReadError] = {}
     vdis = walk(session, name=name, maps=True, entries=oid is not None, unread=unread)
@@ -51,7 +54,7 @@ def run(session: Session) -> None:
         if asked and (walked.header.is_snapshot or not matches(its, asked)):
             continue
         if options.json:
-            documents.append(_document(walked, payload, its))
+            documents.append(_document(walked, payload, its, walked.header.name in cached))
         else:
             sys.stdout.write(_row(walked, payload, options.raw))
     for vdi in absent(session, unread):
@@ -121,7 +124,7 @@ def _absent_document(vdi: AbsentVdi) -> dict[str, object]:
     }
 
 
-def _document(walked: WalkedVdi, payload: int | None, labels: Mapping[str, str]) -> dict[str, object]:
+def _document(walked: WalkedVdi, payload: int | None, labels: Mapping[str, str], write_back: bool) -> dict[str, object]:
     """:param labels: of the working vdi; snapshots have none."""
     header = walked.header
     own, shared = walked.counts()
@@ -142,5 +145,6 @@ def _document(walked: WalkedVdi, payload: int | None, labels: Mapping[str, str])
         "block_size_shift": header.block_size_shift,
         "hyper": header.is_hypervolume,
         "labels": {} if header.is_snapshot else labels,
+        "cache": None if header.is_snapshot else WRITE_BACK if write_back else WRITE_THROUGH,
         "state": "available",
     }

@@ -18,14 +18,14 @@ from sheepdog.client.volume_state import VolumeState
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import encryption_record, map_offset
 from sheepdog.model.policy import CopyPolicy
-from sheepdog.model.settings import INCOMPLETE, LABELS, LIMIT, SCHEDULE, Change
+from sheepdog.model.settings import CACHE, INCOMPLETE, LABELS, LIMIT, SCHEDULE, Change
 from sheepdog.toolkit.volume_info import encode_name
 from sheepdog.wire.opcodes import Flag
 
 ENTRIES_AT_ONCE = 16  # of a map, written after so many objects
 SECTOR_BYTES = 512
 PART_BYTES = 4 << 20
-BY_OPERATORS = (LABELS, LIMIT, SCHEDULE)
+BY_OPERATORS = (LABELS, LIMIT, SCHEDULE, CACHE)
 
 
 class Cluster(Protocol):

@@ -27,13 +27,13 @@ from sheepdog.client.orders import Expected, Superseded
 from sheepdog.client.states import TOGETHER_MAX, Filling, VolumeState, VolumeStates
 from sheepdog.errors import ConfigError, RequestError, VdiExists, VdiLocked
 from sheepdog.model.protection import LastGood
-from sheepdog.model.settings import INCOMPLETE, LABELS, LIMIT, MIRRORED, Change
+from sheepdog.model.settings import CACHE, INCOMPLETE, LABELS, LIMIT, MIRRORED, Change
 from sheepdog.toolkit.volume_info import encode_name
 
 __all__ = ["TAG", "Copy", "Mirror", "Progress", "Sent", "copies", "promote", "promote_all", "time_of"]
 
 VOLUMES = 4  # at once
-ALONG = (LABELS, LIMIT)  # settings that a copy has, too
+ALONG = (LABELS, LIMIT, CACHE)  # settings that a copy has, too
 
 
 class Sent(NamedTuple):

@@ -102,7 +102,10 @@ class Volume(Protocol):
         """``done(None, buffer)`` with exactly ``length`` bytes; holes read as zeros."""
 
     def write(self, offset: int, data: Buffer, done: Done) -> None:
-        """``done(None, None)`` when every current replica has the data (on stable storage unless ``sheep -n``)."""
+        """``done(None, None)`` when every current replica has the data.
+
+        It is on stable storage, except with ``sheep -n``, and on a write-back volume only after the next ``flush``.
+        """
 
     def discard(self, offset: int, length: int, done: Done) -> None:
         """Tells the cluster that the range is no longer needed.

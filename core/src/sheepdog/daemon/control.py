@@ -16,6 +16,7 @@ from sheepdog.daemon.admin.info import Info
 from sheepdog.daemon.admin.jobs import Jobs
 from sheepdog.daemon.admin.overview import ClusterOverview
 from sheepdog.daemon.catalog.attributes import Attributes
+from sheepdog.daemon.catalog.cache_modes import CacheModes
 from sheepdog.daemon.catalog.commands import Commands, How, Which
 from sheepdog.daemon.catalog.front_end_commands import FrontEndCommands
 from sheepdog.daemon.catalog.header_writes import HeaderWrites
@@ -104,6 +105,7 @@ class Control:
         self.barrier = Barrier(self.membership, peers, gateway, clock)
         self.codings = Codings(state, schemes, self.membership, self.sections, backend, spawn)
         self.settings = Settings(state, self.membership, self.sections, backend, spawn)
+        CacheModes(state, self.settings, self.barrier, spawn)
         self.vdis = Vdis(
             state, self.membership, self.sections, self.barrier, objects, backend, peers, clock, spawn,
             self.codings.bind, self.settings,
@@ -139,7 +141,6 @@ class Control:
         for opcode, handler in (
             (Op.READ_VDIS, info.read_vdis),
             (Op.READ_DEL_VDIS, info.read_del_vdis),
-            (Op.FLUSH_VDI, info.flush_vdi),
             (Op.GET_CLUSTER_DEFAULT, info.cluster_default),
             (Op.GET_NODE_LIST, info.node_list),
             (Op.CLUSTER_INFO, info.cluster_info),

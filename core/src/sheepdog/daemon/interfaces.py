@@ -58,6 +58,9 @@ class Gateway(Protocol):
     async def drain(self, vid: int) -> None:
         """Every write to data objects of ``vid`` that was under way here at the call is complete or refused."""
 
+    async def flush(self, vid: int) -> None:
+        """The acknowledged writes to a write-back volume are durable, as far as the nodes can make them so."""
+
 
 @dataclass(frozen=True, slots=True)
 class RecoveryStatus:

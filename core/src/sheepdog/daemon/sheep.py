@@ -193,7 +193,7 @@ class Sheep:
         )  # fmt: skip
         self.data_path = path = DataPath(
             self.dispatcher, self.placer, self.peers, shards, self.recovery, self.unsettled, self.stats, clock,
-            start=int(clock.time()) & 0xFFFFFFFF,
+            parts.notes, start=int(clock.time()) & 0xFFFFFFFF,
             logs=lambda: (connection.applied for connection in self.server.connections),
         )  # fmt: skip
         self.gateway: Gateway = path.gateway
@@ -444,6 +444,8 @@ class Sheep:
                 tasks.cancel_scope.cancel()
             self.server.close()
             self.peers.close()
+            with anyio.move_on_after(DRAIN_S):
+                await self.data_path.close()
         self.parts.announcer.stopped(self.state.me)
         return self.exit_code
 

@@ -51,6 +51,10 @@ class SheepState:
         self.vdis = VdiTable()
         self.codings: dict[int, Coding] = {}
         """What policy bytes mean, where that is on record. One object for good."""
+        self.cached_volumes: set[bytes] = set()
+        """The names of the write-back volumes whose writes this sheep may have cached."""
+        self.flushed_volumes: set[bytes] = set()
+        """The names of the volumes whose writes any sheep may have cached: their flushes go to all nodes."""
         self._observers: list[Callable[[], None]] = []
 
     @property

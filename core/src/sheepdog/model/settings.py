@@ -11,6 +11,8 @@ CHANGE_BYTES_MAX = 64 * 1024  # of names and texts that are changed at once
 
 LABELS = "labels"
 LIMIT = "limit"
+CACHE = "cache"  # WRITE_BACK, or no setting
+WRITE_BACK, WRITE_THROUGH = "write-back", "write-through"
 SCHEDULE = "schedule"  # snapshots; named by the volume, or by a pattern of names
 TASK = "task"  # commands of dog that are scheduled
 RUN = "-run"  # behind the two: how the one of that name got on
@@ -32,7 +34,7 @@ BACKED_UP = "backed-up"  # its last good backup, as ``model.protection`` packs i
 MIRRORED = "mirrored"  # its last complete mirror state, likewise
 REPOSITORY = "repository"  # a digest of a location for backups -> the id of the repository that was there last
 
-SINCE_1_2 = (IDENTITY, BACKED_UP, MIRRORED)
+SINCE_1_2 = (IDENTITY, BACKED_UP, MIRRORED, CACHE)
 OF_VOLUMES = (LABELS, LIMIT, SCHEDULE, SCHEDULE + RUN, INCOMPLETE, *SINCE_1_2)
 """Subjects whose names are volumes: they go with them."""
 

@@ -1,6 +1,6 @@
 """Opcodes of our own, spoken only between sheep of this project.
 
-They lie in 0xd0..0xf6, which the original never assigned: it answers INVALID_PARMS; 0xf0 is in ``remote_volumes``. All
+They lie in 0xd0..0xf7, which the original never assigned: it answers INVALID_PARMS; 0xf0 is in ``remote_volumes``. All
 are peer operations with the internal protocol version; those from 0xe0 on use the object variant.
 """
 
@@ -63,6 +63,7 @@ COPY_SHARD = 0xDD
 HEALTH = 0xDE  # asked by dog, of any sheep in any status; answer: a CBOR map (daemon/admin/health.py)
 START_REFUSED = 0xF5  # from a sheep that refuses its directories; body: a CBOR map (daemon/cluster/refusals.py)
 ACCESS = 0xF6  # asked by dog, of any sheep in any status; CBOR maps (daemon/admin/access.py)
+CACHE_FLUSH = 0xF7  # a node makes its cached writes durable (daemon/objects/flushes.py)
 DRIVER_STATUS = 0xD2  # asked by dog, of any sheep in any status; answer: a CBOR map, see daemon/session.py
 
 # variant of GET_OBJ_LIST between sheep: the first object that is wanted, and whether a part will do. Of its answer: the

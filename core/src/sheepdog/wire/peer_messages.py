@@ -16,11 +16,12 @@ from dataclasses import dataclass
 from typing import ClassVar, Self
 
 from sheepdog.wire import extensions as own
-from sheepdog.wire.header import FLAG_WRITE, REQUEST, Buffer, Request, request_fields
+from sheepdog.wire.header import FLAG_WRITE, REQUEST, Buffer, Request, Response, request_fields
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Flag, Op
 
 READ_PEER = int(Op.READ_PEER)
 WRITE_PEER = int(Op.WRITE_PEER)
+CACHED_WRITE = FLAG_WRITE | Flag.CACHE
 _pack = REQUEST.pack
 
 unpack_small_write = request_fields(
@@ -89,12 +90,14 @@ class ForwardedChange(Message):
     policy: int = 0
     source: int = 0  # of a creation: the object whose bytes surround ``data``, 0 for zeros
     length: int = 0  # of a discard
+    cached: bool = False  # of a write: the replicas may acknowledge it before it is durable
 
     def header(self, epoch: int, id_: int) -> bytes:
         reused = self.length if self.opcode == own.DISCARD else self.source
+        flags = Flag.COW if reused or self.opcode == own.DISCARD else Flag.CACHE if self.cached else 0
         return _header(
             self.opcode, epoch, id_, self.oid, data=self.data, copies=self.copies, policy=self.policy,
-            offset=self.offset, cow_oid=reused, flags=Flag.COW if reused or self.opcode == own.DISCARD else 0,
+            offset=self.offset, cow_oid=reused, flags=flags,
         )  # fmt: skip
 
     @classmethod
@@ -103,7 +106,7 @@ class ForwardedChange(Message):
         source, length = (0, reused) if request.opcode == own.DISCARD else (reused, 0)
         return cls(
             request.opcode, request.oid, request.offset, request.body, request.copies, request.copy_policy,
-            source, length,
+            source, length, bool(request.flags & Flag.CACHE),
         )  # fmt: skip
 
 
@@ -196,16 +199,18 @@ class ReplicaWrite(Message):
     copies: int = 0
     sequence: int = 0
     low_water: int = 0
+    cached: bool = False  # the replica may acknowledge it before it is durable
 
     def header(self, epoch: int, id_: int) -> bytes:
         return _pack(
-            SHEEP_PROTO_VER, WRITE_PEER, FLAG_WRITE, epoch, id_, len(self.data),
+            SHEEP_PROTO_VER, WRITE_PEER, CACHED_WRITE if self.cached else FLAG_WRITE, epoch, id_, len(self.data),
             self.oid, self.sequence, self.copies, 0, 0, 0, 0, self.offset, self.low_water,
         )  # fmt: skip
 
     @classmethod
     def of(cls, request: Request) -> Self:
-        return cls(request.oid, request.offset, request.body, request.copies, request.cow_oid, request.tail)
+        cached = bool(request.flags & Flag.CACHE)
+        return cls(request.oid, request.offset, request.body, request.copies, request.cow_oid, request.tail, cached)
 
 
 @dataclass(slots=True)
@@ -328,6 +333,25 @@ class LowWater(Message):
     @classmethod
     def of(cls, request: Request) -> Self:
         return cls(request.tail)
+
+
+@dataclass(slots=True)
+class CacheFlush(Message):
+    """The node makes its cached writes durable, and responds with the verifier of its cache, 0 if it has none."""
+
+    opcode = own.CACHE_FLUSH
+
+    def header(self, epoch: int, id_: int) -> bytes:
+        return _header(self.opcode, epoch, id_, 0)
+
+    @staticmethod
+    def variant(verifier: int) -> bytes:
+        """Of the response."""
+        return verifier.to_bytes(8, "little")
+
+    @staticmethod
+    def verifier_of(response: Response) -> int:
+        return int.from_bytes(response.variant[:8], "little")
 
 
 # ---- the undo records of erasure-coded writes

@@ -259,7 +259,6 @@ async def test_nothing_to_do():
         (sheep,) = await world.start_all(0)
         await sheep.format()
         for opcode, result in (
-            (Op.FLUSH_VDI, Result.INVALID_PARMS),
             (Op.FLUSH_DEL_CACHE, 0),
             (Op.DELETE_CACHE, 0),
             (Op.TRACE_ENABLE, Result.NO_SUPPORT),

@@ -403,6 +403,9 @@ class Sheep:
         self.scope.cancel()
 
     # Gateway
+    async def flush(self, vid):
+        pass
+
     async def drain(self, vid):
         await anyio.lowlevel.checkpoint()
         self.drained.append(vid)

@@ -117,7 +117,7 @@ class _Scene:
             may_find=lambda _: True, has_no_room=lambda _: False, fetch=lambda _, __, done: self.fetches.append(done)
         )
         shards = SimpleNamespace(write=self.store, try_write=lambda *_: None)
-        self.replica = Replica(self.state, shards, Unsettled(), recovery)
+        self.replica = Replica(self.state, shards, None, Unsettled(), recovery)
         self.write(1)
         self.write(2)
 
@@ -130,7 +130,9 @@ class _Scene:
 
     def write(self, offset):
         batch = [(offset, KEY, offset, b"x", offset, 1)]
-        self.replica.write(self.connection, batch, lambda _, result, __: self.answers.append(result), lent=True)
+        self.replica.write(
+            self.connection, batch, lambda _, result, __: self.answers.append(result), lent=True, cached=False
+        )
 
 
 def test_order_is_kept_after_the_copy_came():

@@ -8,15 +8,19 @@ way. With strips, as many disks as there are parity strips are lost at the same 
 
 from __future__ import annotations
 
+import itertools
 import random
+from functools import partial
 
 import anyio
 import pytest
 
 from sheepdog.builtin.tcp import sheepdog_transport
+from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.storage import small_writes
 from sheepdog.errors import SheepdogError
-from sheepdog.model.ids import data_oid
+from sheepdog.model.ids import data_oid, vid_of
+from sheepdog.model.vdi_state import VdiState
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from ..data_plane import planes
@@ -54,6 +58,24 @@ class Writers:
             self.count += 1
 
 
+class FlushingWriters(Writers):
+    """Of a write-back volume: a value counts when a flush through another sheep has followed it."""
+
+    async def run(self, sheep, oid, place):
+        for plane in sheep:
+            plane.state.vdis.put(VdiState(vid_of(oid), block_size_shift=22, copies=len(sheep), name=b"disk"))
+            plane.state.cached_volumes = plane.state.flushed_volumes = {b"disk"}
+        for value in itertools.count(1):
+            writer, flusher = (sheep[(place + value + step) % len(sheep)] for step in range(2))
+            data = bytes([value % 256]) * PLACE
+            write = partial(writer.gateway.submit_write, oid, place * PLACE, data, cacheable=True)
+            assert await result_of(writer.outbox, write) == 0
+            if (place + value) % 3 == 0:
+                assert await result_of(flusher.outbox, partial(flusher.gateway.submit_flush, vid_of(oid))) == 0
+                self.acknowledged[oid, place] = value
+            self.count += all(plane.primary.cache.accepts(oid) for plane in sheep)
+
+
 class Outcome:
     """What is found after the power came back."""
 
@@ -79,14 +101,14 @@ async def readable(plane, oid):
                 await anyio.sleep(0.02)
 
 
-async def power_goes(tmp_path, seed, policy, *, images=2, **kind):
+async def power_goes(tmp_path, seed, policy, *, images=2, writers=None, **kind):
     """Writers work, and the power goes ``images`` times; returns what is found wrong after it."""
     dice = random.Random(seed)
     count = NODES[policy]
     machines = Machines(tmp_path, count, **kind)
     oids = [data_oid(0x777777, index) for index in range(OBJECTS)]
     removed = data_oid(0x777777, 1000)
-    writers = Writers()
+    writers = writers or Writers()
     taken = []
 
     def start(these, **more):
@@ -143,6 +165,12 @@ async def test_nothing_acknowledged_is_lost(tmp_path, kind, journal, policy):
     Of strips also when P disks are lost with the power: no stripe that was being changed is neither old nor new.
     """
     assert await power_goes(tmp_path, 1, policy, kind=kind, journal=journal) == []
+
+
+@pytest.mark.parametrize("disk", [{}, {"journal": True}, {"logged": False}], ids=["log", "journal", "no log"])
+async def test_nothing_flushed_is_lost(tmp_path, disk):
+    """On a write-back volume, the writes that a flush has followed are there."""
+    assert await power_goes(tmp_path, 1, COPIES, writers=FlushingWriters(), **disk) == []
 
 
 @pytest.mark.parametrize("policy", [TWO_ONE, FOUR_TWO], ids=["2:1", "4:2"])

@@ -92,7 +92,7 @@ class FakeCluster:
 
         self._do("read", oid, action, done)
 
-    def submit_write(self, oid, offset, data, done, *, copies=0, policy=0, client=None):
+    def submit_write(self, oid, offset, data, done, *, copies=0, policy=0, client=None, cacheable=False):
         def action():
             if client is not None and not client.is_open():
                 return Result.NETWORK_ERROR, None
@@ -165,7 +165,7 @@ class FakeCluster:
 
         self._do("discard", oid, action, done)
 
-    def submit_sync(self, done):
+    def submit_flush(self, vid, done):
         def action():
             self.syncs += 1
             return 0, None

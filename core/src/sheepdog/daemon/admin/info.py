@@ -190,10 +190,6 @@ class Info:
             return Response(Result.BUFFER_SMALL)
         return Response(body=pack_vdi_states(self._state.vdis.states()))
 
-    def flush_vdi(self, request: Request) -> Response:
-        """FLUSH_VDI: tells clients that there is no cache to flush."""
-        return Response(Result.INVALID_PARMS)
-
     # ---- this sheep
 
     async def stat_sheep(self, request: Request) -> Response:

@@ -36,7 +36,8 @@ class Barrier:
     async def wait(self, *, drain_vid: int = 0) -> None:
         """Every member has handled all events that we had when this was called, or has left.
 
-        :param drain_vid: also, writes to data objects of this volume that were under way anywhere are complete.
+        :param drain_vid: also, writes to data objects of this volume that were under way anywhere are complete,
+            and durable.
         :raises ClusterUnavailable: we are no member any more.
         """
         position = self._membership.position
@@ -46,6 +47,9 @@ class Barrier:
             if drain_vid:
                 with anyio.move_on_after(PATIENCE_S):
                     await self._gateway.drain(drain_vid)
+        if drain_vid:
+            with anyio.move_on_after(PATIENCE_S):
+                await self._gateway.flush(drain_vid)
         if not self._membership.admitted:
             raise ClusterUnavailable("this sheep left the cluster while it waited for the others")
 

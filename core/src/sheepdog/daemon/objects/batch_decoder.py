@@ -32,11 +32,12 @@ from sheepdog.wire.peer_messages import READ_PEER, WRITE_PEER, unpack_small_writ
 
 READ_OBJ = int(Op.READ_OBJ)
 WRITE_OBJ = int(Op.WRITE_OBJ)
-OPCODE_AT = 1  # in a header
+OPCODE_AT, FLAGS_AT = 1, 2  # in a header
 WIDE_BYTES_MIN = 16 << 10  # of writes that are often cut by the end of the usual receive buffer
 
 _unpack = request_fields("head", "epoch", "id", "data_length", "oid", "copies", "copy_policy", "offset").unpack_from
-_MEANT = head_of(0, 0xFF, FLAG_WRITE | Flag.TGT)  # of a client's header; its other flags mean nothing here
+_MEANT = head_of(0, 0xFF, FLAG_WRITE | Flag.TGT)  # of a client's header; its other flags do not change the path
+_CACHED = head_of(0, 0, Flag.CACHE)
 _CLIENT_READ = head_of(0, READ_OBJ)
 _CLIENT_WRITE = head_of(0, WRITE_OBJ, FLAG_WRITE)
 _PEER_READ = head_of(SHEEP_PROTO_VER, READ_PEER)
@@ -158,7 +159,8 @@ class BatchDecoder:
             done: loads.Done = partial(self._ended, connection, WRITE_OBJ, id_, oid, length)
             if timing is not None:
                 done = timing.timed(loads.WRITE, vid_of(oid), length, done)
-            submit(oid, offset, view[body:start].tobytes(), done, copies=copies, policy=policy, client=connection)
+            data, cacheable = view[body:start].tobytes(), bool(head & _CACHED)
+            submit(oid, offset, data, done, copies=copies, policy=policy, client=connection, cacheable=cacheable)
         return start
 
     def _ended(
@@ -173,6 +175,8 @@ class BatchDecoder:
         """Writes of plain replicated objects: from their primary, or from a gateway to us as their primary."""
         opcode, epoch, plain = view[start + OPCODE_AT], self._state.epoch, self._gateway.placer.plain()
         wanted, first = _PEER_WRITE if opcode == WRITE_PEER else _FORWARDED_WRITE, start
+        if cached := bool(view[start + FLAGS_AT] & Flag.CACHE):  # a batch is cached as a whole, or not at all
+            wanted |= _CACHED
         respond = partial(self._respond, connection, opcode, epoch)
         replicated: list[Incoming] = []
         forwarded: list[PlainChange] = []
@@ -186,7 +190,8 @@ class BatchDecoder:
             if opcode == WRITE_PEER:
                 replicated.append((id_, placement.replica, offset, view[body:stop], sequence, low_water))
             elif placement.here:
-                forwarded.append(PlainChange(oid, offset, bytes(view[body:stop]), placement, partial(respond, (id_,))))
+                data, done = bytes(view[body:stop]), partial(respond, (id_,))
+                forwarded.append(PlainChange(oid, offset, data, placement, done, cached=cached))
             else:
                 break
             start = stop
@@ -198,7 +203,7 @@ class BatchDecoder:
         stats.rx_bytes += start - first - count * HEADER_BYTES
         connection.serve_sheep()
         if replicated:
-            self._replica.write(connection, replicated, respond, lent=True)
+            self._replica.write(connection, replicated, respond, lent=True, cached=cached)
         else:
             self._gateway.changes.apply(forwarded)
         return start

@@ -51,6 +51,7 @@ class ClientRequests:
         dispatcher.path(Op.READ_OBJ, self._read_obj)
         dispatcher.path(Op.WRITE_OBJ, self._write_obj)
         dispatcher.path(Op.CREATE_AND_WRITE_OBJ, self._create_obj)
+        dispatcher.path(Op.FLUSH_VDI, self._flush_vdi)
         dispatcher.path(Op.REMOVE_OBJ, self._remove_obj)
         dispatcher.path(Op.DECREF_OBJ, self._decref_obj)
 
@@ -132,8 +133,16 @@ class ClientRequests:
     def _submit_write(self, connection: ClientConnection, request: Request, answer: Callable[[int, Any], None]) -> None:
         self._gateway.submit_write(
             request.oid, request.offset, request.body, answer, copies=request.copies, policy=request.copy_policy,
-            client=connection,
+            client=connection, cacheable=bool(request.flags & Flag.CACHE),
         )  # fmt: skip
+
+    def _flush_vdi(self, connection: ClientConnection, request: Request) -> None:
+        vid = vid_of(request.oid)
+        if self._gateway.flushes.concerns(vid):
+            self._stats.gateway_flushes += 1
+            self._gateway.submit_flush(vid, lambda result, _: connection.reply(request, result))
+        else:
+            connection.reply(request, Result.INVALID_PARMS)  # tells the client that there is no cache
 
     def _refused(self, request: Request, answer: Callable[[int, Any], None]) -> bool:
         if request.data_length != len(request.body):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.objects.access import ObjectAccess
@@ -26,7 +27,9 @@ from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.stats import Stats
+from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.storage.shards import Shards
+from sheepdog.daemon.storage.write_cache import IntentFile, WriteCache
 from sheepdog.model.clusterinfo import ClusterFlag
 
 
@@ -43,6 +46,7 @@ class DataPath:
         unsettled: Unsettled,
         stats: Stats,
         clock: Clock,
+        intents: IntentFile,
         *,
         start: int,
         logs: Callable[[], Iterable[AppliedLog]],
@@ -52,7 +56,11 @@ class DataPath:
         :param logs: of all connections, the changes that were applied and are not known to be complete.
         """
         state, outbox = dispatcher.state, peers.outbox
-        self.primary = primary = Primary(state, shards, peers, unsettled, recovery)
+        self._outbox = outbox
+        self._cache = cache = None if shards is None else WriteCache(shards, intents, start, clock.monotonic())
+        if cache is not None:
+            unsettled.oids.update(dict.fromkeys(cache.crashed))
+        self.primary = primary = Primary(state, shards, cache, peers, unsettled, recovery)
         self.striped = striped = Striped(state, primary, peers, shards, start)
         self.fences = Fences(state, peers, dispatcher, clock)
         self.leases = Leases(state, placer, primary, peers, striped.undo)
@@ -64,11 +72,11 @@ class DataPath:
             return Changes(primary, gateway.submit_read, references, striped, discards, copying)
 
         self.gateway = Gateway(
-            state, placer, primary, striped, self.leases, self.fences, peers, shards, outbox, clock, make_changes
+            state, placer, primary, striped, self.leases, self.fences, peers, shards, outbox, clock, cache, make_changes
         )
         self.objects = ObjectAccess(self.gateway, outbox)
         self.settler = Settler(state, unsettled, primary, placer, peers, outbox, logs)
-        replica = None if shards is None else Replica(state, shards, unsettled, recovery)
+        replica = None if shards is None or cache is None else Replica(state, shards, cache, unsettled, recovery)
         PeerRequests(dispatcher, self.gateway, replica, copying, stats, outbox)
         dispatcher.cut_short(BatchDecoder(dispatcher, self.gateway, replica, stats).decode)
 
@@ -79,9 +87,21 @@ class DataPath:
         self.leases.tick()
         self.fences.tick(now)
         self.settler.tick(now)
+        self.gateway.flushes.tick(now)
+        if self._cache is not None:
+            self._cache.tick(now, self._awaits_resync)
+
+    async def close(self) -> None:
+        """Makes the cached writes durable. No request may follow."""
+        if self._cache is not None:
+            await result_of(self._outbox, partial(self._cache.close, self._awaits_resync))
+
+    def _awaits_resync(self, oid: int) -> bool:
+        return dict.__contains__(self.primary.unsettled.oids, oid)  # a cautious sheep's marks contain every object
 
     @property
     def busy(self) -> bool:
         """Something is to be tried again soon."""
         retries = self.gateway.parked or self.leases.unreached or self.primary.former.behind
-        return bool(retries) or self.fences.busy or self.settler.busy
+        flushes = self.gateway.flushes.busy or (self._cache is not None and self._cache.busy)
+        return bool(retries) or flushes or self.fences.busy or self.settler.busy

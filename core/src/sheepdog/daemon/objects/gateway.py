@@ -18,6 +18,7 @@ from sheepdog.contracts.services import Clock
 from sheepdog.contracts.store import Buffer
 from sheepdog.daemon.objects.attempts import Done, Operation, Parked
 from sheepdog.daemon.objects.changes import Changes
+from sheepdog.daemon.objects.flushes import Flushes, View
 from sheepdog.daemon.objects.leases import Leases
 from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.primary import BATCH_MAX, MOVED, Change, Primary
@@ -26,10 +27,12 @@ from sheepdog.daemon.objects.striped import Striped
 from sheepdog.daemon.requests.client import Client
 from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.requests.peers import LOST, PeerPool
+from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.runtime.unexpected import failure_result
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.daemon.storage.shards import Shards
+from sheepdog.daemon.storage.write_cache import WriteCache
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import vid_of
 from sheepdog.model.node import NodeId
@@ -55,6 +58,7 @@ class Gateway:
         shards: Shards | None,
         outbox: Outbox,
         clock: Clock,
+        cache: WriteCache | None,
         make_changes: Callable[[Gateway], Changes],
     ) -> None:
         """:param make_changes: gets the gateway, because a change can need requests for other objects."""
@@ -68,6 +72,7 @@ class Gateway:
         self.peers = peers
         self.shards = shards
         self.parked = Parked(state, outbox, clock)
+        self.flushes = Flushes(self.parked, placer, peers, primary, cache)
         self.in_flight: dict[int, int] = {}  # oid -> changes in flight through us
         self.drains: list[_Drain] = []
         self._outbox = outbox
@@ -111,14 +116,19 @@ class Gateway:
         policy: int = 0,
         checked: bool = True,
         client: Client | None = None,
+        cacheable: bool = False,
     ) -> None:
         """Bytes of an existing object are replaced.
 
         :param checked: refuse data objects of snapshots.
         :param client: ``None`` for this sheep itself. When a client has gone, its changes that have not left are
             dropped, and none is applied after a change of a client that came later (see ``fencing``).
+        :param cacheable: the client sends flushes, so on a write-back volume the write need not be durable yet.
         """
-        self._submit(_Change(self, FORWARD_WRITE, oid, offset, data, done, copies, policy, checked, client))
+        change = _Change(self, FORWARD_WRITE, oid, offset, data, done, copies, policy, checked, client)
+        if cacheable and self.state.cached_volumes:
+            change.cacheable = True
+        self._submit(change)
 
     def submit_write_while(self, oid: int, offset: int, data: Buffer, done: Done, wanted: Callable[[], bool]) -> None:
         """As ``submit_write`` for this sheep itself, of a change that is right only while ``wanted()``."""
@@ -184,9 +194,9 @@ class Gateway:
         """A reference to the ledger's data object is dropped, once. EIO: it is unknown whether it was."""
         _Decref(self, ledger, generation, count, lambda result, _: done(result)).start()
 
-    def submit_sync(self, done: Done) -> None:
-        """Everything acknowledged is on stable storage: it was when it was acknowledged (except under ``-n``)."""
-        done(0, None)
+    def submit_flush(self, vid: int, done: Done) -> None:
+        """All acknowledged writes to the volume are on stable storage (except under ``-n``). EIO: some may be lost."""
+        self.flushes.flush(vid, done)
 
     def _submit(self, change: _Change) -> None:
         client = change.client
@@ -241,6 +251,9 @@ class Gateway:
                 assert primary is not None, "an object without nodes is not admitted"
                 self.fences.ask(client, primary, partial(change.fenced, primary))
                 continue
+            if change.cacheable:
+                change.view = self.flushes.view_for(oid) if placement.identical else None
+                change.cached = change.view is not None
             link = placement.primary_link
             # What the lessee could not do goes to the primary, which then revokes the lease.
             may_lease = is_first and known is not None and client is not None and change.opcode == FORWARD_WRITE
@@ -249,7 +262,7 @@ class Gateway:
                 continue
             message = ForwardedChange(
                 change.opcode, oid, change.offset, change.data, placement.copies, placement.policy,
-                change.source, change.length,
+                change.source, change.length, change.cached,
             )  # fmt: skip
             slow = bool(change.source or change.length)
             link.request(message, epoch, change.answered, wanted=change.may_go_on, patient=slow)
@@ -284,6 +297,10 @@ class Gateway:
         self.drains.append(drain)
         await drain.event.wait()
 
+    async def flush(self, vid: int) -> None:
+        """As ``submit_flush``, for a snapshot. A loss is left for the client's next flush to report."""
+        await result_of(self._outbox, partial(self.flushes.flush, vid, report=False))
+
     @property
     def changes_in_flight(self) -> int:
         """Changes that have not ended."""
@@ -313,6 +330,8 @@ class _Change(Operation):
     epoch: int  # in which that began
     source = 0
     length = 0
+    cacheable = cached = False  # the client allows it; the present attempt does it
+    view: View | None = None  # under which the present attempt is cached
     condition: Callable[[], bool] | None = None  # for another attempt of a change without a client
 
     def __init__(
@@ -364,6 +383,8 @@ class _Change(Operation):
         assert self.running, f"a change of oid={self.oid:016x} gets a result without an attempt"
         self.running = False
         if not result:
+            if self.view is not None:
+                self.gateway.flushes.cached(self.oid, self.view, self.placement.holders)
             self.finish(0, None)
         elif result != MOVED:
             self.ended(self.epoch, result, None)

@@ -81,6 +81,7 @@ class PeerRequests:
             own.FORWARD_READ: self._forwarded_read,
             own.FORWARD_DECREF: self._forwarded_decref,
             Op.DECREF_PEER: self._forwarded_decref,
+            own.CACHE_FLUSH: self._flush_cache,
             own.SETTLE: self._resync,
             own.LEND: self._grant_lease,
             own.RECALL: self._return_lease,
@@ -222,7 +223,9 @@ class PeerRequests:
         assert self._replica is not None, "registered only with a store"
         write = messages.ReplicaWrite.of(request)
         batch = ((request.id, key, write.offset, write.data, write.sequence, write.low_water),)
-        self._replica.write(connection, batch, lambda _, result, data: respond(result, data), lent=False)
+        self._replica.write(
+            connection, batch, lambda _, result, data: respond(result, data), lent=False, cached=write.cached
+        )
 
     def _write_shard(self, connection: ClientConnection, request: Request, respond: Done) -> None:
         key, change = self._key(request), messages.ShardChange.of(request)
@@ -262,6 +265,14 @@ class PeerRequests:
         else:
             self._replica.discard(connection, discard, respond)
 
+    def _flush_cache(self, connection: ClientConnection, request: Request, respond: Done) -> None:
+        cache = self._gateway.primary.cache
+        if cache is None:
+            respond(0, None)
+        else:
+            variant = messages.CacheFlush.variant(cache.verifier)
+            cache.flush(lambda result, _: self._reply(connection, request, result, variant))
+
     def _undo_hello(self, _: ClientConnection, request: Request, respond: Done) -> None:
         hello = messages.UndoHello.of(request)
         self._undo.meet(hello.base, hello.low_water, respond)
@@ -286,7 +297,7 @@ class PeerRequests:
         else:
             change = PlainChange(
                 asked.oid, asked.offset, asked.data, placement, lambda result: respond(result, None),
-                asked.opcode, asked.source, asked.length,
+                asked.opcode, asked.source, asked.length, asked.cached,
             )  # fmt: skip
             self._gateway.changes.apply((change,))
 

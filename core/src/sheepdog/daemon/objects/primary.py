@@ -27,6 +27,7 @@ from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.shards import INLINE_BYTES_MAX, Shards
+from sheepdog.daemon.storage.write_cache import WriteCache
 from sheepdog.model.ids import is_sparse
 from sheepdog.toolkit.filestore.open_files import new_look
 from sheepdog.wire.extensions import FORWARD_WRITE
@@ -50,6 +51,7 @@ class Change(Protocol):
     placement: Placement
     source: int  # of a creation: the object whose bytes surround ``data``, 0 for zeros
     length: int  # of a discard
+    cached: bool  # of a write: the replicas may acknowledge it before it is durable
 
     @property
     def applied(self) -> Done:
@@ -68,16 +70,24 @@ class PlainChange:
     opcode: int = FORWARD_WRITE
     source: int = 0
     length: int = 0
+    cached: bool = False
 
 
 class Primary:
     """Orders the changes of the objects whose first node is this sheep."""
 
     def __init__(
-        self, state: SheepState, shards: Shards | None, peers: PeerPool, unsettled: Unsettled, recovery: Recovery
+        self,
+        state: SheepState,
+        shards: Shards | None,
+        cache: WriteCache | None,
+        peers: PeerPool,
+        unsettled: Unsettled,
+        recovery: Recovery,
     ) -> None:
         self._state = state
         self._shards = shards
+        self.cache = cache
         self._peers = peers
         self.unsettled = unsettled
         self.recovery = recovery
@@ -143,7 +153,9 @@ class Primary:
                     len(data) > INLINE_BYTES_MAX or (shards is not None and shards.busy(key)),
                 )
                 if not queues.join(oid, span):
-                    queues.enter(oid, partial(self.write_now, oid, offset, data, placement), done, span)
+                    queues.enter(
+                        oid, partial(self.write_now, oid, offset, data, placement, cached=write.cached), done, span
+                    )
                     continue
             refused = self.refusal(oid, placement) or (0 if placement.here or oid in self.leased else MOVED)
             if refused:
@@ -166,16 +178,20 @@ class Primary:
             if self._unsent_to is not None and self._unsent_to.replica_set != placement.replica_set:
                 self._send()
             self._unsent_to = placement
-            message = ReplicaWrite(oid, offset, data, placement.copies, fan.sequence, unsettled.low_water)
+            message = ReplicaWrite(oid, offset, data, placement.copies, fan.sequence, unsettled.low_water, write.cached)
             self._unsent.append((message, fan.answered))
             if shards is None:
                 continue
+            cache = self.cache if write.cached and self.cache is not None and self.cache.accepts(oid) else None
             if result is None:
                 self._send(at_once=overlapped)
-                shards.write(key, offset, data, fan.stored)
+                (cache or shards).write(key, offset, data, fan.stored)
                 continue
             placement.writes_well = True
-            if shards.durable:
+            if cache is not None:
+                cache.add(key, len(data))
+                fan.made_here()
+            elif shards.durable:
                 shards.commit(key, fan.stored)
             else:
                 fan.made_here()
@@ -209,9 +225,11 @@ class Primary:
                 lambda outcome: fan.unsent(outcome) if outcome else self.write((again,), queued=True, fetched=True),
             )
 
-    def write_now(self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done) -> None:
+    def write_now(
+        self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done, *, cached: bool = False
+    ) -> None:
         """One write, as a part of a change that is running in the object's queue."""
-        self.write((PlainChange(oid, offset, data, placement, done),), queued=True)
+        self.write((PlainChange(oid, offset, data, placement, done, cached=cached),), queued=True)
 
     def discard_now(self, oid: int, offset: int, length: int, placement: Placement, done: Done) -> None:
         """Bytes of an existing object become zeros that need no space, as a part of an exclusive change."""

@@ -21,6 +21,7 @@ from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Done, Shards
+from sheepdog.daemon.storage.write_cache import WriteCache
 from sheepdog.toolkit.filestore.open_files import new_look
 from sheepdog.wire.peer_messages import ReplicaDiscard
 from sheepdog.wire.results import Result
@@ -45,36 +46,45 @@ class _Write(NamedTuple):
 class Replica:
     """Of one sheep that stores objects."""
 
-    def __init__(self, state: SheepState, shards: Shards, unsettled: Unsettled, recovery: Recovery) -> None:
+    def __init__(
+        self, state: SheepState, shards: Shards, cache: WriteCache, unsettled: Unsettled, recovery: Recovery
+    ) -> None:
         self._state = state
         self._shards = shards
+        self._cache = cache
         self._unsettled = unsettled
         self._recovery = recovery
         self._held: dict[ShardKey, list[_Write]] = {}
 
-    def write(self, connection: ClientConnection, batch: Sequence[Incoming], respond: Respond, *, lent: bool) -> None:
+    def write(
+        self, connection: ClientConnection, batch: Sequence[Incoming], respond: Respond, *, lent: bool, cached: bool
+    ) -> None:
         """Bytes of replicas are replaced. The requests are of the present epoch.
 
         :param lent: the data lies in a receive buffer, and is valid only during this call.
+        :param cached: the writes may be acknowledged before they are durable.
         """
         shards, held, applied, log = self._shards, self._held, self._unsettled.applied, connection.applied
         look = new_look() if len(batch) > 1 else None
         made: list[int] = []
-        keys: list[ShardKey] = []
+        keys: list[ShardKey] = []  # of the writes that wait for a flush
         for id_, key, offset, data, sequence, low_water in batch:
             applied(log, sequence, key[0], low_water)
             result = None if held and key in held else shards.try_write(key, offset, data, look)
             if result == 0:
                 made.append(id_)
-                keys.append(key)
+                if cached and self._cache.accepts(key[0]):
+                    self._cache.add(key, len(data))
+                else:
+                    keys.append(key)
                 continue
             done = partial(respond, (id_,))
             write = _Write(connection, self._state.epoch, key, offset, bytes(data) if lent else data, done)
             if result is None:
-                self._write_later(write)
+                self._write_later(write, cached)
             else:
                 self._ended(write, result)
-        if made and shards.durable:
+        if keys and shards.durable:
             shards.commit_all(keys, partial(respond, made))
         elif made:
             respond(made, 0, None)
@@ -97,11 +107,12 @@ class Replica:
         else:
             self._shards.discard(key, discard.offset, discard.length, ended)
 
-    def _write_later(self, write: _Write) -> None:
+    def _write_later(self, write: _Write, cached: bool) -> None:
         if write.key in self._held:  # also when the replica is here already, and the earlier writes are not in it yet
             self._held[write.key].append(write)
         else:
-            self._shards.write(write.key, write.offset, write.data, partial(self._ended, write))
+            store = self._cache if cached and self._cache.accepts(write.key.oid) else self._shards
+            store.write(write.key, write.offset, write.data, partial(self._ended, write))
 
     def _ended(self, write: _Write, result: int, _: object = None) -> None:
         """The store has given its result. A write whose replica is missing is held."""

@@ -1,4 +1,4 @@
-"""What recovery must remember over a restart of the process: three small files beside the config file.
+"""What recovery must remember over a restart of the process: small files beside the config file.
 
 ``recovery.state`` says how far recovery came (see ``Progress``). ``recovery.active`` lists the objects that may differ
 between their holders because changes of them were under way, so that after a crash of all holders at once exactly
@@ -12,6 +12,8 @@ So a mark is never gone before its change is over, and no mark has to be removed
 ``recovery.removed`` lists the objects that were removed since everything was gathered last:
 somebody who was away may still have them, and they must not come back with him. When everything is gathered it is
 emptied.
+
+``recovery.intents`` belongs to the write cache (``storage.write_cache``), and exists once that has been used.
 
 The original knows none of these files and looks at none but its own.
 """
@@ -30,12 +32,16 @@ from struct import Struct
 
 from sheepdog.daemon.objects.unsettled import Marks
 from sheepdog.daemon.storage.reserve import NoteFile, Reserve
+from sheepdog.daemon.storage.write_cache import INTENTS_BYTES
+from sheepdog.errors import ConfigError, StoreError
+from sheepdog.toolkit.directories import sync_directory
 
 logger = logging.getLogger(__name__)
 
 STATE_FILE = "recovery.state"
 ACTIVE_FILE = "recovery.active"
 MARKS_MAX = 1 << 16  # per half; far above what can be in flight
+INTENTS_FILE = "recovery.intents"
 REMOVED_FILE = "recovery.removed"
 REMOVALS_MAX = 1 << 20  # entries; half as many are noted at once, the rest is for changes
 _WORD = Struct("<Q")
@@ -80,6 +86,7 @@ class Notes(Marks):
         self.progress = Progress()
         self._halves: list[dict[int, None]] = [{}, {}]
         self._current = 0
+        self._intents = b""
         self.removed: dict[int, int] = {}
         """oid -> the epoch it was removed in, since everything was gathered last."""
 
@@ -114,6 +121,14 @@ class Notes(Marks):
     def flush(self) -> None:
         """All marks and removals so far survive power loss. May block, called from worker threads."""
 
+    def read_intents(self) -> bytes:
+        """See ``IntentFile``."""
+        return self._intents
+
+    def write_intents(self, data: bytes) -> None:
+        """See ``IntentFile``."""
+        self._intents = data
+
     def close(self) -> None:
         """Nothing is used after this."""
 
@@ -132,6 +147,8 @@ class FileNotes(Notes):
         self._reserve = Reserve(base)
         self._active = NoteFile(os.path.join(base, ACTIVE_FILE), 2 * _HALF_BYTES)
         self._removed = NoteFile(os.path.join(base, REMOVED_FILE), _REMOVED_BYTES, reserved=REMOVED_BYTES_MIN)
+        self._intents_path = os.path.join(base, INTENTS_FILE)
+        self._intent_file = NoteFile(self._intents_path, INTENTS_BYTES) if os.path.exists(self._intents_path) else None
         self._removals = min(_WORD.unpack(self._removed.read(0, 8))[0], REMOVALS_MAX)
         for oid, epoch in _REMOVAL.iter_unpack(self._removed.read(_REMOVAL.size, _REMOVAL.size * self._removals)):
             if epoch:
@@ -248,6 +265,24 @@ class FileNotes(Notes):
         self._active.flush()
         self._removed.flush()
 
+    def read_intents(self) -> bytes:
+        return b"" if self._intent_file is None else self._intent_file.read(0, INTENTS_BYTES)
+
+    def write_intents(self, data: bytes) -> None:
+        with self._saving:
+            if self._intent_file is None:
+                try:
+                    made = NoteFile(self._intents_path, INTENTS_BYTES)
+                    sync_directory(os.path.dirname(self._intents_path))
+                except (ConfigError, OSError) as error:
+                    raise StoreError(f"cannot create {self._intents_path}: {error}") from error
+                self._intent_file = made
+            if not self._intent_file.write(0, data):
+                raise StoreError(f"cannot write {self._intents_path}")
+            self._intent_file.flush()
+
     def close(self) -> None:
+        if self._intent_file is not None:
+            self._intent_file.close()
         self._active.close()
         self._removed.close()

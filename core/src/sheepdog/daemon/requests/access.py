@@ -74,7 +74,7 @@ LEAST: dict[int, Least] = {
             *JOINING, own.HELLO, own.FENCE, own.FENCE_ASK, own.FENCE_MARK, own.VOLUME_USERS,
             own.VOLUME_HEADERS_HERE, own.COPY_SHARD, own.INSPECT, own.FORWARD_CREATE, own.FORWARD_WRITE,
             own.FORWARD_REMOVE, own.FORWARD_DECREF, own.FORWARD_READ, own.DISCARD, own.LOW_WATER, own.REPAIR,
-            own.LEND, own.RECALL, own.PROBE, own.PROBE_BACK, own.START_REFUSED,
+            own.CACHE_FLUSH, own.LEND, own.RECALL, own.PROBE, own.PROBE_BACK, own.START_REFUSED,
             own.RECOVERY_POINT, own.STRIP_STATE, own.STRIP_DECIDE, own.STRIP_WRITE, own.STRIP_HELLO,
         ),
         Least.NODE,

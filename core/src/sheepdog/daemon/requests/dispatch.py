@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 TASKS_MAX = 256
 CLIENT_IO = (Op.READ_OBJ, Op.WRITE_OBJ, Op.CREATE_AND_WRITE_OBJ)
 _OBJECT_IO = frozenset({Op.CREATE_AND_WRITE_OBJ, Op.READ_OBJ, Op.WRITE_OBJ, Op.DISCARD_OBJ})
-OBJECT_OPERATIONS = frozenset({Op.CREATE_AND_WRITE_OBJ, Op.READ_OBJ, Op.WRITE_OBJ, Op.REMOVE_OBJ})
+OBJECT_OPERATIONS = frozenset({Op.CREATE_AND_WRITE_OBJ, Op.READ_OBJ, Op.WRITE_OBJ, Op.REMOVE_OBJ, Op.FLUSH_VDI})
 
 PathHandler: TypeAlias = Callable[[ClientConnection, Request], None]
 FastHandler: TypeAlias = Callable[[Request], Response]

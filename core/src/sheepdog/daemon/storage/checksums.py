@@ -331,8 +331,8 @@ class ChecksummedStore(CheckedReads):
                     self._files.move(key, None, epoch)
                 else:
                     self._files.drop(key, epoch)
+                    self._table.flush_data([key])  # a later flush of the write cache does not find a stale shard
                     if state.sums is not None:
-                        self._table.flush_data([key])
                         self._files.save(key, Saved(state.size, state.sums, self._table.modified_ns(key)), epoch)
             self.inner.retire(key, epoch)
         except StoreError:

@@ -241,8 +241,10 @@ class BlockDevice:
     def flush(self, done: Done) -> None:
         if self.ended is not None:
             self.refuse("flush", self.ended, done)
+        elif self.snapshot:
+            done(None, None)
         else:
-            self.io.submit_sync(lambda result, _: done(error_of(result), None))
+            self.io.submit_flush(self.vid, lambda result, _: done(error_of(result), None))
 
     def _inside(self, offset: int, length: int, done: Done) -> bool:
         """Whether there is something to do; else ``done`` was called."""

@@ -37,8 +37,12 @@ class ObjectIO(Protocol):
         copies: int = 0,
         policy: int = 0,
         client: Client | None = None,
+        cacheable: bool = False,
     ) -> None:
-        """Bytes of an existing object are replaced at every replica."""
+        """Bytes of an existing object are replaced at every replica.
+
+        :param cacheable: on a write-back volume, the write need not be durable before the next flush.
+        """
 
     def submit_create(
         self,
@@ -73,8 +77,8 @@ class ObjectIO(Protocol):
         NO_OBJ: there is no such object. Where nothing was left in it, its volume has a hole there now.
         """
 
-    def submit_sync(self, done: ResultDone) -> None:
-        """Everything acknowledged is on stable storage at all replicas."""
+    def submit_flush(self, vid: int, done: ResultDone) -> None:
+        """Every acknowledged write to the volume is on stable storage at all replicas."""
 
 
 async def read_object(io: ObjectIO, oid: int, offset: int, length: int) -> bytes | bytearray | memoryview:

@@ -248,7 +248,7 @@ class Write(Part):
             self.exact = device.exact
             device.io.submit_write(
                 vid << 32 | index, self.begin, self.data, self._written, copies=device.copies, policy=device.policy,
-                client=self.client,
+                client=self.client, cacheable=True,
             )  # fmt: skip
         elif device.exact:
             self._create()
