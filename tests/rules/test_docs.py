@@ -65,6 +65,14 @@ def test_citations_have_a_target():
     assert cited and broken == []
 
 
+def test_nothing_cites_an_absent_specification():
+    """The manual has no numbered sections and no requirement ids, so a citation of either leads nowhere."""
+    section = r"(?i:data\s+model|wire\s+protocol|on-disk\s+layout|placement\s+and\s+recovery),?\s+sections?\s+\d"
+    requirement = r"\b(VDI|SNAP|GC|CHK|CS|HV|LCK|CLI|MEM|GW|ZONE|VN|REC|MD|EC|STR|JRN|ST|QEMU|HTTP|INV|FS|RUN)-\d+\b"
+
+    assert matches(f"{section}|{requirement}", sources() | pages()) == []
+
+
 def test_protocol_reference_has_every_opcode():
     """The tables list exactly the opcodes that a node serves, with their names and classes."""
     text = (DOCS / "reference" / "wire-protocol.md").read_text(encoding="utf-8")

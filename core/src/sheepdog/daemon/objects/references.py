@@ -1,4 +1,4 @@
-"""Map writes and reference counting (data model, section 8).
+"""Map writes and reference counting (docs/reference/data-model.md#reference-counting).
 
 A write inside an inode's block map replaces references to data objects. The inode's primary does it alone in the
 inode's lane: it reads the old entries and their generation/count pairs, writes the new entries, zeroes the pairs of the
