@@ -51,9 +51,9 @@ class FanOut:
         else:
             self._found = True
         self._left -= 1
-        if self._left > 0:
+        if self._left:
+            assert self._left > 0, f"more results than nodes for oid={self._oid:016x}"
             return
-        assert not self._left, f"more results than nodes for oid={self._oid:016x}"
         result = self._result
         if result and self._found and result == Result.NO_OBJ:
             result = Result.NETWORK_ERROR  # the resync gives the object to all, and then the gateway's retry succeeds

@@ -128,13 +128,13 @@ class Gateway:
         change = _Change(self, FORWARD_WRITE, oid, offset, data, done, copies, policy, checked, client)
         if cacheable and self.state.cached_volumes:
             change.cacheable = True
-        self._submit(change)
+        self.attempt(change)
 
     def submit_write_while(self, oid: int, offset: int, data: Buffer, done: Done, wanted: Callable[[], bool]) -> None:
         """As ``submit_write`` for this sheep itself, of a change that is right only while ``wanted()``."""
         change = _Change(self, FORWARD_WRITE, oid, offset, data, done, 0, 0, True, None)
         change.condition = wanted
-        self._submit(change)
+        self.attempt(change)
 
     def submit_create(
         self,
@@ -152,7 +152,7 @@ class Gateway:
         """The object exists: ``data``, and around it the bytes of ``cow_oid`` or zeros."""
         change = _Change(self, FORWARD_CREATE, oid, offset, data, done, copies, policy, checked, client)
         change.source = cow_oid
-        self._submit(change)
+        self.attempt(change)
 
     def submit_remove(
         self,
@@ -169,7 +169,7 @@ class Gateway:
         """
         change = _Change(self, FORWARD_REMOVE, oid, 0, b"", lambda result, _: done(result), 0, 0, False, client)
         change.condition = wanted
-        self._submit(change)
+        self.attempt(change)
 
     def submit_discard(
         self,
@@ -188,7 +188,7 @@ class Gateway:
         """
         change = _Change(self, DISCARD, oid, offset, b"", done, copies, policy, True, client)
         change.length = length
-        self._submit(change)
+        self.attempt(change)
 
     def submit_decref(self, ledger: int, generation: int, count: int, done: Callable[[int], None]) -> None:
         """A reference to the ledger's data object is dropped, once. EIO: it is unknown whether it was."""
@@ -198,16 +198,14 @@ class Gateway:
         """All acknowledged writes to the volume are on stable storage (except under ``-n``). EIO: some may be lost."""
         self.flushes.flush(vid, done)
 
-    def _submit(self, change: _Change) -> None:
-        client = change.client
-        if client is not None and not client.is_open():
-            change.done(Result.NETWORK_ERROR, None)
-            return
-        self.in_flight[change.oid] = self.in_flight.get(change.oid, 0) + 1
-        self.attempt(change)
-
     def attempt(self, change: _Change) -> None:
         """The change joins the batch."""
+        if change.is_first:
+            if change.client is not None and not change.client.is_open():
+                change.done(Result.NETWORK_ERROR, None)
+                return
+            in_flight, oid = self.in_flight, change.oid
+            in_flight[oid] = in_flight[oid] + 1 if oid in in_flight else 1
         trace = self.peers.trace
         if trace is not None and self._batch:  # a traced change is a batch of its own, so that its hops are its own
             self.peers.trace = None
@@ -215,9 +213,9 @@ class Gateway:
             self.peers.trace = trace
         batch = self._batch
         batch.append(change)
-        if len(batch) == 1:
+        if (count := len(batch)) == 1:
             self._outbox.defer(self._start_batch)
-        if len(batch) == BATCH_MAX or trace is not None:
+        if count == BATCH_MAX or trace is not None:
             self._start_batch()
 
     def _start_batch(self) -> None:

@@ -147,15 +147,11 @@ class Primary:
             if queued:
                 assert oid in queues, f"a write of oid={oid:016x} runs outside of its queue"
             else:
-                span = (
-                    offset,
-                    offset + len(data),
-                    len(data) > INLINE_BYTES_MAX or (shards is not None and shards.busy(key)),
-                )
+                length = len(data)
+                span = offset, offset + length, length > INLINE_BYTES_MAX or (shards is not None and shards.busy(key))
                 if not queues.join(oid, span):
-                    queues.enter(
-                        oid, partial(self.write_now, oid, offset, data, placement, cached=write.cached), done, span
-                    )
+                    start = partial(self.write_now, oid, offset, data, placement, cached=write.cached)
+                    queues.enter(oid, start, done, span)
                     continue
             refused = self.refusal(oid, placement) or (0 if placement.here or oid in self.leased else MOVED)
             if refused:

@@ -375,17 +375,6 @@ class PeerPool:
 
         :param at_once: a node that has nothing else of ours to do gets the batch before the end of the pass.
         """
-        shared, size_bytes = self.trace is None, 0
-        for link in links:
-            shared = shared and link._ready
-        for message, _ in batch:
-            size_bytes += (length := len(message.data))
-            shared = shared and length < SPLICED_BYTES_MIN
-        if not shared:
-            for message, done in batch:
-                for link in links:
-                    link.request(message, epoch, done)
-            return
         id_ = self._next_common if self._next_common + len(batch) <= TRACED else COMMON
         pending: dict[int, tuple[Answer, float, bool]] = {}
         buffers: list[Buffer] = []
@@ -394,8 +383,17 @@ class PeerPool:
             pending[id_] = (done, now, True)
             buffers += (message.header(epoch, id_), message.data)
             id_ += 1
+        size_bytes = sum(map(len, buffers))
+        shared = self.trace is None and size_bytes < SPLICED_BYTES_MIN
+        for link in links:
+            shared = shared and link._ready
+        if not shared:
+            for message, done in batch:
+                for link in links:
+                    link.request(message, epoch, done)
+            return
         self._next_common = id_
-        if size_bytes < JOIN_BYTES:
+        if size_bytes <= JOIN_BYTES:
             buffers = [b"".join(buffers)]
         for link in links:
             idle, channel = not link._pending, link._channel
