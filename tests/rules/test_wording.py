@@ -38,6 +38,7 @@ FIXED = (
     "until that has ended nobody can open it",  # notes that are stored in the cluster
     "it opens for nobody until",
     "# Not finished; what goes on",  # the first line of an unfinished configuration file
+    "whoever reaches ",  # the log line of 1.1.0 that names open ports
     "- number of data strips",  # classic output
     "- number of parity strips",
 )

@@ -13,6 +13,6 @@ def test_only_what_the_network_reaches() -> None:
             (["[fe80::1%eth0]:10811"], "read"),
         ]
     ) == [
-        "any client that reaches 0.0.0.0:7000 or [::]:7000 or 10.1.0.5:7001 may do all",
-        "any client that reaches [fe80::1%eth0]:10811 may read",
+        "whoever reaches 0.0.0.0:7000 or [::]:7000 or 10.1.0.5:7001 may do all",
+        "whoever reaches [fe80::1%eth0]:10811 may read",
     ]

@@ -33,7 +33,7 @@ def sentences(ports: Iterable[tuple[Sequence[Address], str]]) -> list[str]:
     :param ports: addresses, and what whoever reaches them may do; nothing if he must prove who he is.
     """
     return [
-        f"any client that reaches {' or '.join(reachable)} may {permitted}"
+        f"whoever reaches {' or '.join(reachable)} may {permitted}"
         for addresses, permitted in ports
         if permitted and (reachable := open_to_network(addresses))
     ]
