@@ -3,12 +3,13 @@
 import configparser
 import itertools
 import re
+import runpy
 import shlex
 import tomllib
 from pathlib import Path
 
 import pytest
-from tools import ci
+from tools import ci, venv
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 PYTEST = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["tool"]["pytest"]["ini_options"]
@@ -113,3 +114,26 @@ def test_failure_is_reported_and_not_repeated():
 
     assert ran == SLOW[:2]
     assert list(outcomes.values()) == ["FAILED", "passed"]
+
+
+@pytest.mark.parametrize(
+    ("words", "static", "tests"),
+    [
+        ("", True, "tests"),
+        ("--quick", True, "quick"),
+        ("--tests-only", False, "tests"),
+        ("--lowest", False, "lowest"),
+        ("-k recovery", False, "tests -- -k recovery"),
+        ("--soak 5 -k everybody", False, "soak -- -k everybody"),
+    ],
+)
+def test_options_of_check(words, static, tests, monkeypatch):
+    """./check hands tox only the words that it got for pytest, and fails if tox does."""
+    calls = []
+    monkeypatch.setattr(venv, "prepare_process", lambda: None)
+    monkeypatch.setattr(venv, "tox", lambda *arguments: calls.append(" ".join(arguments)) or 1)
+    monkeypatch.setattr("sys.argv", ["check", *words.split()])
+    monkeypatch.setenv("SHEEPDOG_SOAK_MINUTES", "1")  # so that it is restored
+
+    assert runpy.run_path(str(CHECKOUT / "check"))["main"]() == 1
+    assert calls == ["run-parallel --parallel-no-spinner -m static"] * static + [f"run -e {tests}"]
