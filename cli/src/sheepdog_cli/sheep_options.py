@@ -28,7 +28,7 @@ OPTIONS = (
     Option("V", "vnodes", "NUMBER", "fixed number of virtual nodes"),
     Option("w", "wq-threads", "LIST", "accepted for compatibility; the thread counts are only logged"),
     Option("W", "wildcard-recovery", "", "query every node for objects during the first recovery"),
-    Option("x", "max-dynamic-threads", "NUMBER", "maximum number of worker threads"),
+    Option("x", "max-dynamic-threads", "NUMBER", "most worker threads to start"),
     Option("y", "myaddr", "ADDRESS", "address announced to other sheep"),
     Option("z", "zone", "NUMBER", "failure zone"),
 )  # fmt: skip

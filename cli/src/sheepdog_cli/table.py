@@ -161,9 +161,9 @@ FAMILY_OPTIONS: dict[str, dict[str, Option]] = {
         Option("o", "oid", "oid", "object id, in hex"),
         Option("e", "exist", "", "only check that the objects exist"),
         Option("z", "block_size_shift", "shift", "log2 of the object size, 20 to 31"),
-        Option("R", "reduce-identical-snapshots", "", "skip the snapshot if nothing changed since the last one"),
-        Option("B", "nr-batched-reclamation", "number", "block map entries to reclaim per request"),
-        Option("I", "reclamation-interval", "seconds", "seconds to pause between reclaim requests"),
+        Option("R", "reduce-identical-snapshots", "", "no snapshot if nothing changed since the last one"),
+        Option("B", "nr-batched-reclamation", "number", "entries of the block map to reclaim per request"),
+        Option("I", "reclamation-interval", "seconds", "pause between reclaim requests, in seconds"),
     ),
     "node": _options(
         Option("A", "all", "", "apply to all nodes, not only the contacted one"),

@@ -14,7 +14,6 @@ Buffer: TypeAlias = bytes | bytearray | memoryview
 
 HEADER_BYTES = 48
 VARIANT_OFFSET = 16
-RESPONSE_VARIANT_OFFSET = 20
 
 FLAG_WRITE = 0x0001
 
