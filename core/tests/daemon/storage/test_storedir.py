@@ -199,8 +199,6 @@ def test_config_before_format(directory):
     assert list(directory.epochs()) == []
     assert directory.latest_epoch() == 0
     assert directory.read_node_config() is None
-    directory.set_clean_shutdown(True)
-    assert directory.read_config() is None
 
 
 def test_config(directory):
@@ -213,16 +211,6 @@ def test_config(directory):
         bytes.fromhex("98df640aa87f2602") + b"\x04\x00\x03" + b"plain".ljust(16, b"\0")
         + b"\x00\x00\x16\x06\x00" + (80 << 30).to_bytes(8, "little")
     )  # fmt: skip
-    assert directory.read_config() == CONFIG
-
-
-def test_clean_shutdown_mark(directory):
-    """The mark is set and taken back, and nothing else changes."""
-    directory.write_config(CONFIG)
-
-    directory.set_clean_shutdown(True)
-    assert directory.read_config().shutdown
-    directory.set_clean_shutdown(False)
     assert directory.read_config() == CONFIG
 
 

@@ -16,7 +16,7 @@ import os
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from sheepdog.daemon.storage.identity_files import IDENTITY_FILE
 from sheepdog.daemon.storage.reserve import Reserve
@@ -213,12 +213,6 @@ class StoreDirectory:
         with self._config_lock:
             self._write(self._config, config.pack(), follows=self.config_follows)
             self.config_written()
-
-    def set_clean_shutdown(self, clean: bool) -> None:
-        """The config file says whether the last end was an orderly one. No effect before the first format."""
-        config = self.read_config()
-        if config is not None and config.shutdown != clean:
-            self.write_config(replace(config, shutdown=clean))
 
     # ---- epochs
 
