@@ -17,8 +17,6 @@ from .guests import BLOCK, Guest, MiB
 from .test_faults import broken_connections, seeds
 from .test_open_volumes import isolated
 
-pytestmark = pytest.mark.slow
-
 OBJECTS = 6
 
 
@@ -297,7 +295,7 @@ async def power_cycled(simulation, rng):
 
 
 @pytest.mark.parametrize("seed", seeds())
-@pytest.mark.parametrize(("hosts", "copies"), [(3, 3), (4, 2)])
+@pytest.mark.parametrize(("hosts", "copies"), [(3, 3), pytest.param(4, 2, marks=pytest.mark.slow)])
 def test_faults(seed, hosts, copies):
     """Single faults cause no error and no stale read. At the end all hosts lose power, and flushed writes are there."""
 
