@@ -4,10 +4,11 @@ from contextlib import nullcontext
 from types import SimpleNamespace
 
 import anyio
+import pytest
 import trio
 from trio.testing import MockClock
 
-from sheepdog.daemon.objects.settler import Settler
+from sheepdog.daemon.objects.settler import FEW_NOTES, LONG_PERIOD_S, PERIOD_S, Settler
 from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.runtime.pulse import BEAT_S
 from sheepdog.model.clusterinfo import ClusterStatus
@@ -63,3 +64,23 @@ def test_what_fails_is_tried_less_and_less_often():
             tasks.cancel_scope.cancel()
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
+@pytest.mark.parametrize(("objects", "kept"), [(FEW_NOTES, True), (FEW_NOTES + 1, False)])
+def test_few_notes_last_longer(objects, kept):
+    """Writes to few objects need no new notes for a long period; many notes, which are many resyncs, go early."""
+    marks = []
+    unsettled = Unsettled(SimpleNamespace(mark=marks.append, turn=lambda _: None))
+    state = SimpleNamespace(status=ClusterStatus.OK, ring=None, observe=lambda _: None)
+    settler = Settler(state, unsettled, None, None, None, nullcontext())
+
+    def notes_for_writes_at(now):
+        settler.tick(now)
+        marks.clear()
+        for oid in range(objects):
+            unsettled.end(unsettled.begin(oid), True)
+        return len(marks)
+
+    notes = [notes_for_writes_at(now) for now in (100, 100 + PERIOD_S, 100 + PERIOD_S + LONG_PERIOD_S)]
+
+    assert notes == [objects, 0 if kept else objects, objects]

@@ -22,7 +22,10 @@ logger = logging.getLogger(__name__)
 
 DOUBLED_MAX = 4  # times that the pause between two tries of one object doubles: each try reads all of it
 PARALLEL = 8
-PERIOD_S = 2.0  # of the notes about objects with changes under way
+# Of the notes about objects with changes under way. The first write to an object in a period costs a flush of its note,
+# and each note costs a resync after a crash. So a period is long as long as it has few notes.
+PERIOD_S, LONG_PERIOD_S = 2.0, 30.0
+FEW_NOTES = 1024
 
 
 class Settler:
@@ -85,7 +88,8 @@ class Settler:
             # which can be any time after the start.
             return
         self._passes += 1
-        if now - self._turned >= PERIOD_S:
+        short = self._unsettled.noted > FEW_NOTES or self._unsettled.hopeless  # a turn releases the hopeless ones
+        if now - self._turned >= (PERIOD_S if short else LONG_PERIOD_S):
             self._turned = now
             self._unsettled.turn(self._logs())
         if self._unsettled.oids:

@@ -141,6 +141,11 @@ class Unsettled:
 
     # ---- over a crash
 
+    @property
+    def noted(self) -> int:
+        """The number of objects that were noted in the present period."""
+        return len(self._noted)
+
     def _note(self, oid: int) -> None:
         self._noted.add(oid)
         self._notes.mark(oid)

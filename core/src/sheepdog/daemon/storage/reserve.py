@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import logging
 import os
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar
@@ -83,6 +84,7 @@ class NoteFile:
         self._reserve = Reserve(os.path.dirname(path))
         self._failing = False
         self._dirty = False
+        self._flushing = threading.Lock()
         self._lost: OSError | None = None
         try:
             self._fd = self._reserve.use(lambda: os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o660))
@@ -123,12 +125,13 @@ class NoteFile:
 
         :raises StoreDeviceError: that cannot be promised, now or ever.
         """
-        if self._dirty and self._lost is None:
-            self._dirty = False
-            try:
-                os.fdatasync(self._fd)
-            except OSError as error:
-                self._lost = error  # the next flush would succeed, without what this one should have written
+        with self._flushing:  # a thread that comes during a flush must not go on before it has ended
+            if self._dirty and self._lost is None:
+                self._dirty = False
+                try:
+                    os.fdatasync(self._fd)
+                except OSError as error:
+                    self._lost = error  # the next flush would succeed, without what this one should have written
         if self._lost is not None:
             raise StoreDeviceError(f"flushing {self._path}: {self._lost.strerror}")
 
