@@ -79,6 +79,7 @@ class Shards:
         self._written: dict[ShardKey, None] = {}  # what the next flush is for
         self._written_for: list[Done] = []  # who waits for it
         self._written_count = 0
+        self._uncommitted: set[ShardKey] = set()  # between ``try_write`` and the call that has to follow it
         self._commits = Gathering(self._start_commit, outbox, clock, spawn)
         self._strips: deque[tuple[StripChange, Done]] = deque()
         self._large_strips: deque[tuple[StripChange, Done]] = deque()
@@ -208,9 +209,12 @@ class Shards:
             return None
         write = self._write_copy
         try:
-            if write is not None and key[1] == REPLICA and write(key, data, offset, look):
-                return 0
-            return 0 if self.store.try_write(key, data, offset_bytes=offset) else None
+            written = write is not None and key[1] == REPLICA and write(key, data, offset, look)
+            if not (written or self.store.try_write(key, data, offset_bytes=offset)):
+                return None
+            if self.durable:
+                self._uncommitted.add(key)
+            return 0
         except Exception as error:
             return self._failed(error)
 
@@ -506,6 +510,7 @@ class Shards:
 
     def commit(self, key: ShardKey, done: Done) -> None:
         """``done(result, None)`` when what was written to the shard is durable; flushes are shared."""
+        self._uncommitted.discard(key)
         self._written[key] = None
         self._written_for.append(done)
         self._written_count += 1
@@ -513,10 +518,15 @@ class Shards:
 
     def commit_all(self, keys: Sequence[ShardKey], done: Done) -> None:
         """As ``commit`` for several writes, one to each shard of ``keys``. ``done`` is called once."""
+        self._uncommitted.difference_update(keys)
         self._written.update(dict.fromkeys(keys))
         self._written_for.append(done)
         self._written_count += len(keys)
         self._commits.add(len(keys))
+
+    def commit_later(self, key: ShardKey) -> None:
+        """Stands for ``commit`` after a write that the write cache flushes itself."""
+        self._uncommitted.discard(key)
 
     def _start_commit(self) -> int:
         written, self._written = self._written, {}
@@ -537,6 +547,8 @@ class Shards:
                 result = next((result for result in results if result), 0)
                 for done in waiting:
                     done(result, None)
+            forgotten, self._uncommitted = self._uncommitted, set()
+            assert not forgotten, f"no commit has followed try_write of {sorted(forgotten)}"
 
         def flush() -> None:
             before_flush()

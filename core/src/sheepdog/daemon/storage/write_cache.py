@@ -114,6 +114,7 @@ class WriteCache:
     def add(self, key: ShardKey, length: int) -> None:
         """An accepted write is in the store, and is about to be acknowledged."""
         assert key[0] in self._used, f"a cached write of oid={key[0]:016x} has no durable intent"
+        self._shards.commit_later(key)
         if not self._dirty:
             self._dirty_since = self._now
         self._dirty[key] = None

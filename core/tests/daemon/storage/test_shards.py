@@ -1,0 +1,66 @@
+"""The group commit of ``Shards``."""
+
+import os
+
+import pytest
+
+from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.runtime.clock import SystemClock
+from sheepdog.daemon.runtime.outbox import Outbox
+from sheepdog.daemon.storage.shards import FLUSH_THREADS, Shards
+from sheepdog.daemon.storage.small_writes import COPY_BYTES_MAX, SmallWriteLog, SmallWriteStore
+from sheepdog.testing.kits.store_tools import put
+
+from .checksummed import BLOCK, KEY, open_store
+
+KEYS = [ShardKey(KEY.oid + number) for number in range(2 * FLUSH_THREADS)]
+
+
+class Workers(list):
+    """Work waits here until the test runs it."""
+
+    def submit(self, work, finished):
+        self.append(lambda: finished(None, work()))
+
+
+@pytest.fixture
+def workers():
+    return Workers()
+
+
+@pytest.fixture
+def shards(tmp_path, workers, monkeypatch):
+    monkeypatch.setattr(os, "fdatasync", lambda _: None)
+    log = SmallWriteLog(str(tmp_path), synced=True, size_bytes=1 << 20)
+    store = SmallWriteStore(open_store(tmp_path), log)
+    for key in KEYS:
+        put(store, key, bytes(2 * COPY_BYTES_MAX))
+    store.sync(KEYS)
+    assert log.get() is not None
+    yield Shards(store, workers, Outbox(), SystemClock(), None, durable=True, device_failed=lambda _: False)
+    log.finish()
+
+
+def test_commit_follows_try_write(shards, workers):
+    """A write whose caller forgets the commit fails an assertion at the end of the next flush, which still answers."""
+    results = []
+    assert [shards.try_write(key, 0, bytes(BLOCK)) for key in KEYS[:3]] == [0, 0, 0]
+    shards.commit(KEYS[0], lambda result, _: results.append(result))
+    shards.commit_later(KEYS[1])
+
+    with pytest.raises(AssertionError, match=rf"try_write of \[ShardKey\(oid={KEYS[2].oid}, index=-1\)\]"):
+        workers.pop()()
+    assert results == [0]
+
+
+@pytest.mark.parametrize(("length", "pieces_of_work"), [(BLOCK, 1), (2 * COPY_BYTES_MAX, 1 + FLUSH_THREADS)])
+def test_threads_of_a_flush(shards, workers, length, pieces_of_work):
+    """Logged writes need one append; the files of writes that bypass the log are flushed by several threads."""
+    results = []
+    assert not any(shards.try_write(key, 0, bytes(length)) != 0 for key in KEYS)
+    shards.commit_all(KEYS, lambda result, _: results.append(result))
+
+    for work in workers:
+        work()
+
+    assert (len(workers), results) == (pieces_of_work, [0])
