@@ -1,6 +1,6 @@
 /* An io_uring queue, as little of it as the event loop needs to wait for a disk without a worker thread.
 
-   One thread uses a ring. It keeps each descriptor and buffer alive until it has reaped the completion, and has no more
+   One thread uses a ring. It keeps each buffer alive until it has reaped the completion, and has no more
    requests in flight than the ring has entries; daemon/runtime/ring.py sees to both. */
 
 #define Py_LIMITED_API 0x030b0000 /* one file serves every CPython from 3.11 on */
@@ -69,16 +69,16 @@ static PyObject *create(PyObject *module, PyObject *arguments)
     return Py_BuildValue("Ni", capsule, ring->fd);
 }
 
-static PyObject *submit(PyObject *module, PyObject *arguments)
+static PyObject *start_read(PyObject *module, PyObject *arguments)
 {
     (void)module;
     PyObject *capsule;
-    int writes, fd;
+    int fd;
     Py_buffer view;
     unsigned long long offset, tag;
-    if (!PyArg_ParseTuple(arguments, "Opiw*KK", &capsule, &writes, &fd, &view, &offset, &tag))
+    if (!PyArg_ParseTuple(arguments, "Oiw*KK", &capsule, &fd, &view, &offset, &tag))
         return NULL;
-    struct io_uring_sqe request = {.opcode = writes ? IORING_OP_WRITE : IORING_OP_READ, .fd = fd, .off = offset,
+    struct io_uring_sqe request = {.opcode = IORING_OP_READ, .fd = fd, .off = offset,
                                    .addr = (uintptr_t)view.buf, .len = view.len, .user_data = tag};
     PyBuffer_Release(&view);
     struct ring *ring = PyCapsule_GetPointer(capsule, "ring");
@@ -115,7 +115,7 @@ static PyObject *reap(PyObject *module, PyObject *capsule)
 
 static PyMethodDef functions[] = {
     {"create", create, METH_VARARGS, "A ring with so many entries, and a descriptor that is readable after a completion."},
-    {"submit", submit, METH_VARARGS, "Whether the kernel has started the read or write."},
+    {"start_read", start_read, METH_VARARGS, "Whether the kernel has started the read."},
     {"reap", reap, METH_O, "The tag and the result of the oldest completion, or None."},
     {NULL, NULL, 0, NULL},
 };

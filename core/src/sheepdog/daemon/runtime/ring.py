@@ -1,8 +1,10 @@
-"""Disk transfers that the event loop starts itself and whose end it hears of, with io_uring.
+"""Reads from a disk that the event loop starts and waits for itself, with io_uring.
 
 A worker thread needs the interpreter before and after its system call, so each hand-over costs several thread switches.
 A ring needs none. It is optional: it takes the C extension, asyncio, and Linux 5.12 or later with io_uring permitted,
 which container runtimes often forbid. Every caller can also do its work on a worker thread.
+
+Durable writes stay on worker threads. The kernel hands them to a thread of its own, so a ring saves less than a tenth.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ class Ring:
         """
         from sheepdog.daemon.runtime import _ring
 
-        self._submit, self._reap = _ring.submit, _ring.reap
+        self._start_read, self._reap = _ring.start_read, _ring.reap
         self._ring, self._fd = _ring.create(ENTRIES)
         self._loop, self._idle = loop, idle
         self._tags = itertools.count()
@@ -38,13 +40,13 @@ class Ring:
         """Start time, callback and buffer of each transfer, the oldest first."""
         loop.add_reader(self._fd, self._deliver)
 
-    def start(self, fd: int, buffer: memoryview, offset: int, done: Callable[[int], None], *, writes: bool) -> bool:
-        """Starts a read or write; ``False`` if the ring cannot take it. The kernel keeps the file open meanwhile.
+    def start_read(self, fd: int, buffer: memoryview, offset: int, done: Callable[[int], None]) -> bool:
+        """Starts a read; ``False`` if the ring cannot take it. The kernel keeps the file open meanwhile.
 
         ``done`` is called later with the number of bytes, or with the negated ``errno``.
         """
         tag = next(self._tags)
-        if len(self.in_flight) >= ENTRIES or not self._submit(self._ring, writes, fd, buffer, offset, tag):
+        if len(self.in_flight) >= ENTRIES or not self._start_read(self._ring, fd, buffer, offset, tag):
             return False
         self.in_flight[tag] = SystemClock.monotonic(), done, buffer
         return True

@@ -181,7 +181,7 @@ class Shards:
                 if self.gate is None or not self._gated(key, done):
                     self._read(key, offset, buffer, done, prefetched=True)
 
-        return ring.start(file.fd, memoryview(buffer), offset, cached, writes=False)
+        return ring.start_read(file.fd, memoryview(buffer), offset, cached)
 
     # ---- changes
 
