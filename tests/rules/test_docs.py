@@ -132,3 +132,41 @@ def test_install_commands_agree_with_the_readme():
 def test_diagrams_need_no_script():
     """The site loads nothing from other hosts, so it would show the source of a Mermaid diagram."""
     assert matches(r"```mermaid|!\[[^\]]*\]\(https?:", pages()) == []
+
+
+USUAL_TERMS = {
+    r"somebody|anybody|everybody|nobody|whoever": "the actor: the node, the client, the operator",
+    r"holders?": "replica, or the node that stores it",
+    r"strips?": "shard",
+    r"loans?|lends?|lent|borrowers?": "write lease",
+    r"lanes?": "per-object queue",
+    r"convoys?": "write batch",
+    r"(short|long)\s+way": "fast path, slow path",
+    r"unsettled|settle[sd]?|settling": "possibly divergent, resync",
+    r"mend(s|ed|ing)?": "repair, rebuild",
+    r"sets?[\s-]aside": "mark stale",
+    r"gathered\s+epoch": "last clean epoch",
+    r"(takes?|taken)\s+back": "roll back",
+    r"signs?\s+of\s+life": "heartbeat",
+    r"(stops?|stopped|ends?|leaves?)\s+in\s+order|orderly\s+end": "shut down cleanly",
+}
+
+
+def prose(text):
+    """A page without its code and link targets, where released names may keep other words."""
+    text = FENCED.sub("", text)
+    text = re.sub(r"^([^\s*].*\n\n)(    .*\n|\n)+", r"\1", text, flags=re.MULTILINE)  # indented, and not in a list
+    text = re.sub(r"`[^`]*`|\]\([^)]*\)", "", text)
+    return re.sub(r"^### \w+$|\b[A-Z_]{2,}\b", "", text, flags=re.MULTILINE)  # names of the API and of opcodes
+
+
+def test_prose_uses_the_usual_terms():
+    """The manual uses the terms of the field, so that a reader who knows Ceph needs no glossary."""
+    texts = {path: prose(text) for path, text in pages().items()}
+    found = [
+        f"{place} (write: {usual})"
+        for words, usual in USUAL_TERMS.items()
+        for place in matches(rf"(?i)\b({words})\b", texts)
+    ]
+
+    assert found == []

@@ -42,7 +42,10 @@ class RemoteVolume(Protocol):
         """As ``read``, into the caller's buffer."""
 
     def write(self, offset: int, data: Buffer) -> None:
-        """Writes, and returns when every current replica has the data (on stable storage unless ``sheep -n``)."""
+        """Writes, and returns when every current replica has the data.
+
+        It is on stable storage, except with ``sheep -n``, and on a write-back volume only after the next ``flush``.
+        """
 
     def write_zeroes(self, offset: int, length: int, *, may_free: bool) -> None:
         """Zeroes the range. With ``may_free`` its space is freed; otherwise it is fully allocated."""
