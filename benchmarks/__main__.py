@@ -108,7 +108,7 @@ SUBCOMMANDS = {
     "ceph": Subcommand(Bench.ceph, FIO_ROWS, 1024),
     "product": Subcommand(Bench.product, FIO_ROWS, 1024, takes_checkouts=True),
     "options": Subcommand(Bench.options, FIO_ROWS, 512, 1, default_rows="w1,w16,r16,w1m,r1m"),
-    "recovery": Subcommand(Bench.recovery, (), 2048),
+    "recovery": Subcommand(Bench.recovery, (), 1024),
     "classic": Subcommand(Bench.classic, CLASSIC_ROWS, 256, 1, takes_checkouts=True),
 }
 PUBLISHED = ("ceph", "options", "recovery", "classic")
