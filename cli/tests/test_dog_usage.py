@@ -141,7 +141,7 @@ def test_usage_with_nested_words_and_long_names() -> None:
     snapshot_usage = dog("vdi", "snapshot").stdout.decode()
 
     assert object_usage.startswith("Usage: dog vdi object {location|map|dump-inode} [-i index] [-s snapshot] [-a ")
-    assert "\n  -R, --reduce-identical-snapshotsskip the" in snapshot_usage
+    assert "\n  -R, --reduce-identical-snapshotsno snapshot" in snapshot_usage
     raw_at = next(at for at, line in enumerate(snapshot_usage.split("\n")) if line.startswith("  -r, --raw"))
     assert snapshot_usage.split("\n")[raw_at + 1].startswith(" " * 26)
 
