@@ -64,12 +64,13 @@ class Replica:
         :param lent: the data lies in a receive buffer, and is valid only during this call.
         :param cached: the writes may be acknowledged before they are durable.
         """
-        shards, held, applied, log = self._shards, self._held, self._unsettled.applied, connection.applied
+        shards, held = self._shards, self._held
+        numbered = [(sequence, key[0]) for _, key, _, _, sequence, _ in batch if sequence]
+        self._unsettled.applied_all(connection.applied, numbered, low_water=batch[-1][-1])
         look = new_look() if len(batch) > 1 else None
         made: list[int] = []
         keys: list[ShardKey] = []  # of the writes that wait for a flush
-        for id_, key, offset, data, sequence, low_water in batch:
-            applied(log, sequence, key[0], low_water)
+        for id_, key, offset, data, _, _ in batch:
             result = None if held and key in held else shards.try_write(key, offset, data, look)
             if result == 0:
                 made.append(id_)

@@ -17,7 +17,7 @@ have settled what they found.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from sheepdog.daemon.requests.connection import AppliedLog
 
@@ -101,14 +101,18 @@ class Unsettled:
 
     def applied(self, log: AppliedLog, sequence: int, oid: int, low_water: int) -> None:
         """A change comes over the connection that ``log`` belongs to. Called before it is applied."""
+        self.applied_all(log, ((sequence, oid),) if sequence else (), low_water)
+
+    def applied_all(self, log: AppliedLog, changes: Sequence[tuple[int, int]], low_water: int) -> None:
+        """As ``applied`` for each (sequence, oid), with the low-water mark that came with the last one."""
         while log and 0 < (low_water - log[0][0]) & SEQUENCE_MASK < HALF:
             log.popleft()
-        if sequence:
+        for _, oid in changes:
             if oid not in self._noted:
                 self._note(oid)
-            log.append((sequence, oid))
-            if len(log) > LOG_MAX:
-                self.oids[log.popleft()[1]] = None
+        log += changes
+        while len(log) > LOG_MAX:
+            self.oids[log.popleft()[1]] = None
 
     def abandon(self, log: Iterable[tuple[int, int]]) -> None:
         """The connection is gone: what it had not told to be complete is marked."""

@@ -24,6 +24,8 @@ _TRIM_THRESHOLD: Final = -1  # numbers of parameters, from glibc's <malloc.h>
 _MMAP_THRESHOLD: Final = -3
 LARGE_BYTES: Final = 32 << 20  # the largest that every glibc takes: larger buffers come from the kernel, and go there
 KEPT_BYTES: Final = 128 << 20  # free memory at the end of the heap beyond this goes back at once
+# Before the collector runs. The default of 700 is less than the objects of 64 requests in flight, which are no garbage.
+YOUNG_OBJECTS_MAX: Final = 3000
 
 
 def keep_freed() -> None:
@@ -40,6 +42,7 @@ def keep_freed() -> None:
 def keep_started() -> None:
     """What is there now is never looked through for garbage. The collector runs, even if it was off for the start."""
     gc.freeze()
+    gc.set_threshold(YOUNG_OBJECTS_MAX)
     gc.enable()
 
 
