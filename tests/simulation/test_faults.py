@@ -193,7 +193,7 @@ def test_order_given_back_too_early(monkeypatch):
 
     monkeypatch.setattr(leases.Leases, "release", hasty)
     with pytest.raises(SimulationFailed, match="differs"):
-        for seed in range(1, 60):
+        for seed in range(101, 400):  # about one seed in forty shows it, and this first one does
             simulate(seed, lambda simulation: crowded(simulation, calm), nosync=True)
 
 
