@@ -27,11 +27,9 @@ def run(session: Session) -> None:
     else:
         fail(f"config file already exists: {path}", EXIT_SYSTEM)
     try:
-        handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o660)
-        try:
-            os.write(handle, store.encode().ljust(CONFIG_BYTES, b"\0"))
-            os.fsync(handle)
-        finally:
-            os.close(handle)
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o660), "wb") as file:
+            file.write(store.encode().ljust(CONFIG_BYTES, b"\0"))
+            file.flush()
+            os.fsync(file.fileno())
     except OSError as error:
         fail(f"failed to create a config file ({path}): {os.strerror(error.errno or 0)}", EXIT_SYSTEM)

@@ -12,7 +12,7 @@ import pytest
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.storage import disk_survey
 from sheepdog.daemon.storage.disk_identity import FileIdentity
-from sheepdog.daemon.storage.disk_labels import mount_point
+from sheepdog.daemon.storage.disk_labels import Label, advance_label, create_label, mount_point, read_label
 from sheepdog.daemon.storage.disk_survey import DirectoryRefused, survey
 from sheepdog.daemon.storage.identity_files import forget_host_files
 from sheepdog.daemon.storage.storedir import StoreDirectory
@@ -236,3 +236,14 @@ def test_damaged_identity_file(host, content):
 def test_mount_point():
     """A path is under the longest mount point that contains it, whether or not it exists."""
     assert (mount_point("/proc/no/such/file"), mount_point("/processes")) == ("/proc", "/")
+
+
+def test_label_after_short_writes(tmp_path, monkeypatch):
+    """The generation is at the end of a label. Without it, the next start would refuse the disk as an old copy."""
+    pwrite, label = os.pwrite, Label("a" * 32, 1)
+    monkeypatch.setattr(os, "pwrite", lambda fd, data, offset: pwrite(fd, data[:7], offset))
+    create_label(str(tmp_path), label)
+
+    assert read_label(str(tmp_path)) == label
+    assert advance_label(str(tmp_path), label)
+    assert read_label(str(tmp_path)) == label._replace(generation=2)

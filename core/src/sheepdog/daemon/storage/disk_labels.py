@@ -16,6 +16,7 @@ from sheepdog.daemon.storage.storedir import FILE_MODE
 from sheepdog.toolkit import linux
 from sheepdog.toolkit.directories import sync_directory
 from sheepdog.toolkit.filestore.disk import LABEL_FILE
+from sheepdog.toolkit.filestore.io import write_all
 
 # Every label has the same length, far below a sector: an update in place is atomic and needs no free space.
 _LABEL = re.compile(rb"sheepdog disk ([0-9a-f]{32}) generation ([0-9]{20})\n")
@@ -56,7 +57,9 @@ def create_label(path: str, label: Label) -> None:
     """
     fd = os.open(os.path.join(path, LABEL_FILE), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
     try:
-        os.ftruncate(fd, os.pwrite(fd, label.pack(), 0))
+        content = memoryview(label.pack())
+        write_all(fd, content, 0)
+        os.ftruncate(fd, len(content))
         os.fsync(fd)
     finally:
         os.close(fd)
@@ -73,7 +76,7 @@ def advance_label(path: str, label: Label) -> bool:
         found = _unpack(os.pread(fd, _LABEL_BYTES_MAX, 0))
         if found is None or found.id != label.id or found.generation < label.generation:
             return False
-        os.pwrite(fd, Label(label.id, label.generation + 1).pack(), 0)
+        write_all(fd, memoryview(Label(label.id, label.generation + 1).pack()), 0)
         os.fdatasync(fd)
         return True
     finally:
