@@ -155,7 +155,8 @@ def on_small_disk(
     """
     _need(loop_disk.why_not())
     base = tmp_path_factory.mktemp("disks")
-    size = DISK_BYTES + (STRIP_LOG_BYTES * 9 // 8 if STRIPS else 0)  # an eighth of it is what ext4 needs for itself
+    raft_bytes = 9 << 20 if DRIVER == "raft" else 0  # that the driver allocates ahead
+    size = DISK_BYTES + (raft_bytes + (STRIP_LOG_BYTES if STRIPS else 0)) * 9 // 8  # ext4 takes an eighth for itself
     with (
         loop_disk.LoopDisk(base / "sheep3", size) as disk,
         loop_disk.LoopDisk(base / "disk3x", DISK_BYTES) as more,
