@@ -84,7 +84,33 @@ async def test_they_go_with_the_volume():
         assert [texts(one) for one in (first, second)] == [{}, {}]
         assert texts(first, "task") == {b"v": "stays"}
 
-        await first.format(copies=2)
+        await first.format(copies=2, ctime=first.state.ctime + (1 << 32))  # virtual time may not have moved
+        assert texts(first, "task") == {}
+
+
+async def test_save_that_overlaps_a_format(monkeypatch):
+    """A save that reaches its worker thread after the format does not bring old settings into the new cluster."""
+    async with machines() as world:
+        (first,) = await world.start_all(0)
+        await first.format(copies=1, ctime=1 << 32)
+        settings, executor = first.control.settings, first.backend.executor
+        await first.new_vdi(b"v")
+        await settings.change([Change("task", b"a", "old"), Change(LABELS, b"v", "x")])
+        run, held, formatted = executor.run, anyio.Event(), anyio.Event()
+
+        async def late(work):
+            if not held.is_set():
+                held.set()
+                await formatted.wait()
+            return await run(work)
+
+        monkeypatch.setattr(executor, "run", late)
+        settings.volume_gone(b"v")  # saves in the background
+        await held.wait()
+        await first.format(copies=1, ctime=2 << 32)
+        formatted.set()
+        await world.until(lambda: settings._saved and settings._saved[0] == 2 << 32, "the save of the new cluster")
+
         assert texts(first, "task") == {}
 
 

@@ -264,9 +264,9 @@ class Settings:
             if self._saved == now or self._brought != state.ctime:
                 return
             self._forget_old()
-            rows = list(self._settings.items())
+            content = [state.ctime, list(self._settings.items())]  # now: a format can come before the worker runs
             write = self._backend.storedir.write_settings
-            await self._backend.executor.run(lambda: write(cbor2.dumps([state.ctime, rows])))
+            await self._backend.executor.run(lambda: write(cbor2.dumps(content)))
             self._saved = now
 
     def _forget_old(self) -> None:
