@@ -14,8 +14,9 @@ from sheepdog.daemon.objects import leases
 from sheepdog.daemon.requests import peers
 from sheepdog.daemon.requests.client import Client
 from sheepdog.daemon.requests.loads import Loads
-from sheepdog.errors import StoreFull
+from sheepdog.errors import ConfigError, StoreFull
 from sheepdog.model.ids import data_oid
+from sheepdog.model.vdi_state import VdiState
 from sheepdog.testing.kits.transport import until
 from sheepdog.wire.header import HEADER_BYTES, Request, unpack_response
 from sheepdog.wire.opcodes import Flag, Op
@@ -288,3 +289,13 @@ async def test_large_writes_overlap_in_time(guest_of):
         assert await submit(guest, writes) == [0] * 4
         assert running == [1, 2, 3, 1]
         assert all(guest.has(*write) for write in writes[1:])
+
+
+async def test_volume_whose_plugin_is_missing(guest_of):
+    """A write that cannot be placed gets an error, and the others of its batch are made."""
+    async with guest_of() as guest:
+        guest.sheep[0].state.vdis.put(VdiState(VID + 1, block_size_shift=22, copies=3, copy_policy=0x11))
+        results = await guest.write([(data_oid(VID + 1, 0), 0, b"data"), *guest.each()])
+
+        assert results == [ConfigError.result, 0, 0]
+        assert all(guest.has(*write) for write in guest.each())

@@ -85,7 +85,10 @@ class PlainObjects(dict[int, Placement | None]):
         placement = None
         vid = oid >> VID_SHIFT & VID_MASK
         if not oid & TYPE_BITS and vid in self._vdis.schemes and vid not in self._vdis.snapshots:
-            placement = self._placer.placement(oid)
+            try:
+                placement = self._placer.placement(oid)
+            except Exception:  # of a redundancy plugin; the request meets it again, where it can fail alone
+                return None
             if placement.short:
                 placement = None
         self[oid] = placement
