@@ -21,7 +21,6 @@ from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.retries import as_of
 from sheepdog.daemon.requests.stats import Stats
-from sheepdog.daemon.state import OK
 from sheepdog.daemon.storage.shards import INLINE_BYTES_MAX
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import TYPE_BITS, vid_of
@@ -64,9 +63,8 @@ class BatchDecoder:
 
     def decode(self, connection: ClientConnection, view: memoryview, start: int, end: int) -> int:
         """See ``wire.codec.First``. A tracer needs ``Request`` objects, so nothing is taken while there is one."""
-        state = self._state
         # One check serves for all: they were sent before it, so no newer write can have ended elsewhere.
-        if self._dispatcher.tracer is None and state.status is OK and state.alive():
+        if self._dispatcher.tracer is None and self._state.serving:
             while end - start >= HEADER_BYTES and (take := self._by_opcode.get(view[start + OPCODE_AT])):
                 before, start = start, take(connection, view, start, end)
                 if start == before:

@@ -72,7 +72,7 @@ class DataPath:
             return Changes(primary, gateway.submit_read, references, striped, discards, copying)
 
         self.gateway = Gateway(
-            state, placer, primary, striped, self.leases, self.fences, peers, shards, outbox, clock, cache, make_changes
+            state, placer, primary, striped, self.leases, self.fences, peers, shards, outbox, clock, make_changes
         )
         self.objects = ObjectAccess(self.gateway, outbox)
         self.settler = Settler(state, unsettled, primary, placer, peers, outbox, logs)

@@ -28,9 +28,8 @@ from sheepdog.daemon.objects.attempts import Done, Operation, Parked
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.objects.primary import Primary
 from sheepdog.daemon.requests.peers import PeerPool
-from sheepdog.daemon.requests.retries import RETRYABLE, as_of, worse
+from sheepdog.daemon.requests.retries import RETRYABLE, as_of, collect
 from sheepdog.daemon.state import OK
-from sheepdog.daemon.storage.write_cache import WriteCache
 from sheepdog.model.ids import is_data, vid_of
 from sheepdog.model.node import NodeId
 from sheepdog.wire.header import Response
@@ -58,16 +57,13 @@ _Writes: TypeAlias = dict[tuple[int, View], tuple[NodeId, ...]]  # (oid, view of
 class Flushes:
     """Of one gateway."""
 
-    def __init__(
-        self, parked: Parked, placer: Placer, peers: PeerPool, primary: Primary, cache: WriteCache | None
-    ) -> None:
-        """:param cache: ``None`` for a sheep without a store."""
+    def __init__(self, parked: Parked, placer: Placer, peers: PeerPool, primary: Primary) -> None:
         self._state = parked.state
         self._parked = parked
         self._placer = placer
         self._peers = peers
         self._primary = primary
-        self._cache = cache
+        self._cache = primary.cache
         self._stops = 0
         self._view: View | None = None
         self._view_wanted = False
@@ -173,7 +169,7 @@ class Flushes:
 
         # Gateways without a store are asked once, because one of an old release would ignore its clients' flushes.
         nodes = [node.id for node in state.ring.nodes] if known is None else list(known.verifiers)
-        one = _collect(len(nodes), flushed)
+        one = collect(len(nodes), flushed)
         for node in nodes:
             if node != state.me.id:
                 self._peers.link(node).request(CacheFlush(), epoch, partial(answered, node, one), patient=True)
@@ -205,7 +201,7 @@ class Flushes:
         # Only stale copies have these writes, and recovery could not tell them from the one that a crashed node will
         # bring back. So the objects are recovered now, while that node is away.
         self._checking = moved
-        one = _collect(len(moved), done)
+        one = collect(len(moved), done)
         for oid, _ in moved:
             self._resync(oid, lambda result: one(result if result in RETRYABLE else 0))
 
@@ -255,17 +251,3 @@ class _Round(Operation):
             self._attempt(lambda result: self.ended(epoch, result, None))
         else:
             self.parked.add(self)
-
-
-def _collect(count: int, done: Callable[[int], None]) -> Callable[[int], None]:
-    """Returns a callback for each of ``count`` results. ``done`` gets the worst, at once if there are none."""
-    results: list[int] = []
-
-    def one(result: int) -> None:
-        results.append(worse(results[-1], result) if results else result)
-        if len(results) == count:
-            done(results[-1])
-
-    if not count:
-        done(0)
-    return one

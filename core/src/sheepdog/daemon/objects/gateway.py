@@ -30,9 +30,8 @@ from sheepdog.daemon.requests.peers import LOST, PeerPool
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.runtime.unexpected import failure_result
-from sheepdog.daemon.state import OK, SheepState
+from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.daemon.storage.write_cache import WriteCache
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import vid_of
 from sheepdog.model.node import NodeId
@@ -58,7 +57,6 @@ class Gateway:
         shards: Shards | None,
         outbox: Outbox,
         clock: Clock,
-        cache: WriteCache | None,
         make_changes: Callable[[Gateway], Changes],
     ) -> None:
         """:param make_changes: gets the gateway, because a change can need requests for other objects."""
@@ -72,7 +70,7 @@ class Gateway:
         self.peers = peers
         self.shards = shards
         self.parked = Parked(state, outbox, clock)
-        self.flushes = Flushes(self.parked, placer, peers, primary, cache)
+        self.flushes = Flushes(self.parked, placer, peers, primary)
         self.in_flight: dict[int, int] = {}  # oid -> changes in flight through us
         self.drains: list[_Drain] = []
         self._outbox = outbox
@@ -231,7 +229,7 @@ class Gateway:
     def _route(self, batch: list[_Change]) -> list[Change]:
         """Admits the changes and forwards those that another sheep orders. Returns those that this sheep orders."""
         state, ordered_here = self.state, list[Change]()
-        serving = state.status is OK and state.alive()
+        serving = state.serving
         epoch, plain, leases = state.epoch, self.placer.plain(), self.leases
         for change in batch:
             assert not change.running, f"two attempts of one change of oid={change.oid:016x}"

@@ -24,7 +24,7 @@ from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.objects.primary import Primary
 from sheepdog.daemon.objects.queues import Done
-from sheepdog.daemon.requests.retries import RETRYABLE, worse
+from sheepdog.daemon.requests.retries import RETRYABLE, collect
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import InvalidParameters, ObjectNotFound, StoreError
 from sheepdog.model.ids import data_oid, is_inode, ledger_oid, ledger_subject, vid_of
@@ -167,15 +167,8 @@ class References:
                 run_start = -1
         if run_start >= 0:
             writes.append((REFS_OFFSET + 8 * (first + run_start), bytes(8 * (count - run_start))))
-        left = len(writes)
-        worst = 0
 
-        def written(result: int) -> None:
-            nonlocal left, worst
-            worst = worse(worst, result)
-            left -= 1
-            if left:
-                return
+        def all_written(worst: int) -> None:
             if worst or not drops:
                 done(worst)
             elif self._drop_first() or any(not lost.generation and not lost.count for lost in drops):
@@ -185,6 +178,7 @@ class References:
                 done(0)
                 self._drop_then(drops, None)
 
+        written = collect(len(writes), all_written)
         for where, content in writes:
             self._primary.write_now(oid, where, content, placement, written)
 

@@ -28,7 +28,7 @@ from sheepdog.daemon.objects.primary import MOVED, Primary
 from sheepdog.daemon.objects.queues import Done
 from sheepdog.daemon.objects.striped_undo import BORROWED, StripUndo
 from sheepdog.daemon.requests.peers import PeerPool
-from sheepdog.daemon.requests.retries import RETRYABLE, worse
+from sheepdog.daemon.requests.retries import RETRYABLE, collect, worse
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.strip_memory import Pieces
@@ -182,16 +182,7 @@ class Striped:
     def _write_in_parts(self, oid: int, offset: int, data: memoryview, placement: Placement, done: Done) -> None:
         """What is too much for one round, in several."""
         cuts = [0, *range(ROUND_BYTES_MAX - offset % ROUND_BYTES_MAX, len(data), ROUND_BYTES_MAX), len(data)]
-        left = len(cuts) - 1
-        worst = 0
-
-        def one(result: int) -> None:
-            nonlocal left, worst
-            left -= 1
-            worst = worse(worst, result)
-            if not left:
-                done(worst)
-
+        one = collect(len(cuts) - 1, done)
         for start, end in pairwise(cuts):
             self.write(oid, offset + start, data[start:end], placement, one)
 

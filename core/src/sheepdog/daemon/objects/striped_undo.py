@@ -44,7 +44,7 @@ import anyio
 from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey, Staged
 from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.requests.peers import PeerPool
-from sheepdog.daemon.requests.retries import worse
+from sheepdog.daemon.requests.retries import collect, worse
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.journaled_store import JournaledStore
 from sheepdog.daemon.storage.shards import Shards
@@ -143,18 +143,12 @@ class StripUndo:
         """These know that changes of ours are to come, and will know it after a crash."""
         state = self._state
         epoch = state.epoch
-        left = len(nodes)
-        worst = 0
+        collected = collect(len(nodes), done)
 
         def one(node: NodeId, result: int, _: object = None) -> None:
-            nonlocal left, worst
-            left -= 1
-            if result:
-                worst = worse(worst, result)
-            elif state.epoch == epoch:
+            if not result and state.epoch == epoch:
                 self._introduced.add(node)
-            if not left:
-                done(worst)
+            collected(result)
 
         def answered(node: NodeId, response: Response) -> None:
             one(node, response.result)

@@ -7,6 +7,8 @@ permanent or it has lasted for ``PATIENCE_S`` without any change of that view.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from sheepdog.wire.results import Result
 
 PATIENCE_S = 300.0  # under one view; then the client gets EIO instead of silence
@@ -37,6 +39,22 @@ def worse(one: int, other: int) -> int:
     if not other or (one and one != Result.NO_OBJ and (other == Result.NO_OBJ or one not in RETRYABLE)):
         return one
     return other
+
+
+def collect(count: int, done: Callable[[int], None]) -> Callable[[int], None]:
+    """Returns a callback for each of ``count`` results. ``done`` gets the worst, at once if there are none."""
+    worst = 0
+
+    def one(result: int) -> None:
+        nonlocal count, worst
+        worst = worse(worst, result)
+        count -= 1
+        if not count:
+            done(worst)
+
+    if not count:
+        done(0)
+    return one
 
 
 def as_of(began: int, epoch: int, result: int) -> int:
