@@ -40,7 +40,7 @@ def anyio_backend(request: pytest.FixtureRequest) -> str:
 class TestCorosync(ClusterKit, ServiceKit):
     """All guarantees of the contract. A member talks to the daemon of its host, and to no other one."""
 
-    unreachable = "corosync does not (run|answer)"
+    unreachable = "corosync (is not running|does not answer)"
 
     @timing_bound
     @pytest.mark.anyio
