@@ -7,6 +7,7 @@ figures in every run.
 from __future__ import annotations
 
 import cProfile
+import gc
 import math
 import struct
 import types
@@ -60,7 +61,13 @@ def counting(simulation: Simulation) -> Iterator[Count]:
 
 
 def _run(scenario: Callable[[Simulation], Awaitable[Figures]]) -> Figures:
-    return simulate(SEED, scenario, tear=0.0)
+    """Rings share their caches while any of them exists, so the time of a garbage collection would change counts."""
+    gc.collect()
+    gc.disable()
+    try:
+        return simulate(SEED, scenario, tear=0.0)
+    finally:
+        gc.enable()
 
 
 def objects(count: int) -> Figures:
