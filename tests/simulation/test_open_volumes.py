@@ -173,3 +173,41 @@ def test_errors_are_logged_with_their_cause(caplog):
 
     assert caplog.text.count("volume disk: read at byte 4096 failed: No object found") == 1
     assert f"oid={data_oid(vid, 0):016x} failed: No object found" in caplog.text
+
+
+@pytest.mark.parametrize("call", ["read", "write", "create", "remove", "add"])
+def test_a_shielded_call_ends_with_its_sheep(call):
+    """The HTTP front end shields its commits from cancellation, and the sheep cannot exit before they end."""
+
+    async def scenario(simulation):
+        await simulation.start(3)
+        await simulation.format(copies=3)
+        hypervolumes = simulation.nodes[0].sheep.hypervolumes
+        await hypervolumes.create("table")
+        table = await hypervolumes.open("table")
+        await table.create(0, b"old")
+
+        async def commit(held):
+            with trio.fail_after(60, shield=True):
+                for _ in range(2):  # the call that waits, and one after the stop
+                    with pytest.raises(SheepdogError, match="stopping") as raised:
+                        await {
+                            "read": lambda: table.read(0, 0, 3),
+                            "write": lambda: table.write(0, 0, b"new"),
+                            "create": lambda: table.create(1, b"new"),
+                            "remove": lambda: table.remove([0]),
+                            "add": lambda: held.add([1]),
+                        }[call]()
+                    assert not raised.value.retryable
+                    if call == "add":
+                        break  # the map is no longer held
+
+        async with table.hold() as held, trio.open_nursery() as nursery:
+            simulation.isolate(0)
+            if call == "read":
+                await simulation.until(lambda: not simulation.nodes[0].sheep.state.serving, "the session to end")
+            nursery.start_soon(commit, held)
+            await trio.sleep(1)
+            await simulation.kill(0)
+
+    simulate(1, scenario)

@@ -243,6 +243,7 @@ class Sheep:
         self.plain_volumes = PlainVolumes(
             self.volumes, self.gateway, keys, services.executor, self.control.refuse_incomplete, self.control.present
         )
+        self.hypervolumes = GatewayHypervolumes(self.volumes, self.gateway, self.control)
         self.control.follow(self.volumes)
         remote = RemoteOpens(self.plain_volumes, self.volumes, self.spawn, self.outbox)
         self.dispatcher.path(OPEN_VOLUME, remote.serve)
@@ -416,7 +417,7 @@ class Sheep:
                     services, TracedVolumes(self.plain_volumes, self.spans), self.measuring.measure,
                     self.control.overview,
                     EncryptedCommands(self.control.front_end_orders, self.plain_volumes, self.control.lookup),
-                    GatewayHypervolumes(self.volumes, self.gateway, self.control), self._trace, self.outbox,
+                    self.hypervolumes, self._trace, self.outbox,
                 )  # fmt: skip
                 addresses = [address for listener in listeners for address in listener.addresses]
                 ports = [(tuple(addresses), permitted(transport.proof))]
@@ -450,7 +451,10 @@ class Sheep:
         return self.exit_code
 
     async def _run_membership(self) -> None:
-        await self.control.run()
+        try:
+            await self.control.run()
+        finally:
+            self.hypervolumes.stop()
         self.stop(self.exit_code, "shutdown")
 
     async def _tick(self) -> None:

@@ -12,6 +12,8 @@ from contextlib import asynccontextmanager
 from itertools import count
 from typing import Any, Protocol
 
+import anyio
+
 from sheepdog.contracts.hypervolumes import BLOCKS_MAX
 from sheepdog.contracts.services import Buffer, Done, completed
 from sheepdog.daemon.volume_io.block_device import BlockDevice
@@ -38,6 +40,30 @@ class VolumeMaker(Protocol):
         """Whether a client may have it open through another sheep."""
 
 
+class _Waits:
+    """The calls that wait for the cluster. Front ends shield some of them, so cancellation alone does not end them."""
+
+    def __init__(self) -> None:
+        self._scopes: set[anyio.CancelScope] = set()
+        self._stopped = False
+
+    async def completed(self, start: Callable[[Done], None]) -> Any:  # Any: whatever the operation hands to done
+        """As ``contracts.services.completed``, until ``stop``."""
+        if not self._stopped:
+            with anyio.CancelScope() as scope:
+                self._scopes.add(scope)
+                try:
+                    return await completed(start)
+                finally:
+                    self._scopes.remove(scope)
+        raise SheepdogError("this sheep is stopping")  # not retryable: the caller must not try again here
+
+    def stop(self) -> None:
+        self._stopped = True
+        for scope in self._scopes:
+            scope.cancel()
+
+
 class GatewayHypervolumes:
     """The hypervolumes, through the gateway of this sheep."""
 
@@ -45,6 +71,11 @@ class GatewayHypervolumes:
         self._volumes = volumes
         self._io = io
         self._maker = maker
+        self._waits = _Waits()
+
+    def stop(self) -> None:
+        """The sheep has left the cluster for good. Calls that wait for the cluster fail, and so do later ones."""
+        self._waits.stop()
 
     async def create(self, name: str) -> None:
         await self._maker.create_hypervolume(encode_name(name))
@@ -62,18 +93,19 @@ class GatewayHypervolumes:
         if not device.header.is_hypervolume:
             await opened.aclose()
             raise InvalidParameters(f"volume {name} is not a hypervolume")
-        return OpenHypervolume(opened, device, self._io)
+        return OpenHypervolume(opened, device, self._io, self._waits)
 
 
 class OpenHypervolume:
     """One open of a hypervolume."""
 
-    def __init__(self, opened: OpenVolume, device: BlockDevice, io: ObjectIO) -> None:
+    def __init__(self, opened: OpenVolume, device: BlockDevice, io: ObjectIO, waits: _Waits) -> None:
         self.name = opened.info.name
         self.vid = device.vid
         self._opened = opened
         self._device = device
         self._io = io
+        self._waits = waits
         self._client = VolumeClient(device)
 
     @property
@@ -92,7 +124,7 @@ class OpenHypervolume:
 
             submit(self._oid(block), offset, length, told)
 
-        data: Buffer | None = await completed(start)
+        data: Buffer | None = await self._waits.completed(start)
         if outcome[0] == Result.NO_OBJ:
             self._check()  # its blocks go one by one when the volume is deleted
             return None
@@ -116,7 +148,7 @@ class OpenHypervolume:
 
     async def remove(self, blocks: Collection[int]) -> None:
         self._check()
-        await completed(_Removal(self._io, self.vid, blocks, self._client).start)
+        await self._waits.completed(_Removal(self._io, self.vid, blocks, self._client).start)
 
     @asynccontextmanager
     async def hold(self) -> AsyncIterator[HeldBlocks]:
@@ -124,8 +156,8 @@ class OpenHypervolume:
         device = self._device
         turn = _Hold(device)
         try:
-            await completed(turn.wait)
-            yield HeldBlocks(device, self._client, turn.exact)
+            await self._waits.completed(turn.wait)
+            yield HeldBlocks(device, self._client, self._waits, turn.exact)
         finally:
             turn.end()
 
@@ -136,7 +168,7 @@ class OpenHypervolume:
         client = self._client
         ended = False
         try:
-            await completed(lambda done: submit(lambda result, _: done(error_of(result), None)))
+            await self._waits.completed(lambda done: submit(lambda result, _: done(error_of(result), None)))
             ended = True
         except SheepdogError:
             ended = True
@@ -200,8 +232,9 @@ def _ignore(error: Exception | None, data: Any) -> None:  # Any: as Done has it
 class HeldBlocks:
     """The map while it is held."""
 
-    def __init__(self, device: BlockDevice, client: VolumeClient, turn: int) -> None:
+    def __init__(self, device: BlockDevice, client: VolumeClient, waits: _Waits, turn: int) -> None:
         self._device = device
+        self._waits = waits
         self._client = client
         self.turn = turn
 
@@ -244,7 +277,7 @@ class HeldBlocks:
                 device.busy[block] = []
             device.change_all(dict.fromkeys(blocks, owner), stored, self._client)
 
-        await completed(start)
+        await self._waits.completed(start)
 
     def _check(self) -> None:
         device = self._device
