@@ -1,6 +1,6 @@
 """Measures Sheepdog and prints the Markdown tables of docs/performance.md, which also describes the method.
 
-All subcommands except 'classic' need root and fio. Data goes to $TMPDIR; progress goes to standard error.
+All subcommands except 'classic' and 's3' need root and fio. Data goes to $TMPDIR; progress goes to standard error.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from .classic import classic_cluster
 from .fio import Volume
 from .product import Sheepdog
 from .programs import BenchmarkError, Checkout, hosts
-from .rows import CLASSIC_ROWS, FIO_ROWS, MiB, Plan, Row, relative, side_by_side, take_turns
+from .rows import CLASSIC_ROWS, FIO_ROWS, S3_ROWS, MiB, Plan, Row, relative, side_by_side, take_turns
+from .s3 import s3_bucket
 
 VOLUME_OPTIONS = {
     "encrypted volume": ["--encrypted"],
@@ -91,6 +92,14 @@ class Bench:
         }
         return side_by_side(take_turns(clusters, self.plan))
 
+    def s3(self) -> str:
+        """small S3 objects in the classic configuration, also for two checkouts"""
+        buckets = {
+            name: self.stack.enter_context(s3_bucket(self.directory(), checkout))
+            for name, checkout in self.named_checkouts().items()
+        }
+        return side_by_side(take_turns(buckets, self.plan))
+
 
 @dataclass(frozen=True)
 class Subcommand:
@@ -110,8 +119,9 @@ SUBCOMMANDS = {
     "options": Subcommand(Bench.options, FIO_ROWS, 512, 1, default_rows="w1,w16,r16,w1m,r1m"),
     "recovery": Subcommand(Bench.recovery, (), 1024),
     "classic": Subcommand(Bench.classic, CLASSIC_ROWS, 256, 1, takes_checkouts=True),
+    "s3": Subcommand(Bench.s3, S3_ROWS, 0, 1, takes_checkouts=True),
 }
-PUBLISHED = ("ceph", "options", "recovery", "classic")
+PUBLISHED = ("ceph", "options", "recovery", "classic", "s3")
 
 
 def positive(kind: Callable[[str], float]) -> Callable[[str], float]:

@@ -11,9 +11,9 @@ import socket
 import struct
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from .programs import BenchmarkError, Checkout, attached, cpu_s, run
@@ -28,15 +28,24 @@ TIMEOUT_S = 60
 FILL = Row("fill", "fills the volume", "write", OBJECT_BYTES, 1)
 
 
-def _free_port() -> int:
+def free_port() -> int:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         return int(probe.getsockname()[1])
 
 
+@dataclass(frozen=True)
+class Formatted:
+    """A running cluster. ``port`` and ``dog`` reach its first sheep."""
+
+    port: int
+    pids: list[int]
+    dog: Callable[..., str]
+
+
 @contextmanager
-def classic_cluster(directory: Path, checkout: Checkout, size_bytes: int) -> Iterator[Classic]:
-    """A formatted cluster with a filled volume."""
-    ports = [_free_port() for _ in range(SHEEP)]
+def formatted_cluster(directory: Path, checkout: Checkout, *first_options: str) -> Iterator[Formatted]:
+    """:param first_options: more options for the first sheep."""
+    ports = [free_port() for _ in range(SHEEP)]
 
     def dog(*words: object) -> str:
         return run(checkout.dog, *words, "-a", "127.0.0.1", "-p", ports[0], environment=checkout.environment)
@@ -51,7 +60,8 @@ def classic_cluster(directory: Path, checkout: Checkout, size_bytes: int) -> Ite
         for zone, port in enumerate(ports):
             command = [
                 str(checkout.sheep), "-f", "-n", "-c", f"local:{directory}/cluster", "-b", "127.0.0.1",
-                "-y", "127.0.0.1", "-p", str(port), "-z", str(zone), str(directory / f"sheep{zone}"),
+                "-y", "127.0.0.1", "-p", str(port), "-z", str(zone), *(() if zone else first_options),
+                str(directory / f"sheep{zone}"),
             ]  # fmt: skip
             with (directory / "output").open("ab") as output:
                 process = subprocess.Popen(command, stdout=output, stderr=output, env=checkout.environment)
@@ -63,9 +73,26 @@ def classic_cluster(directory: Path, checkout: Checkout, size_bytes: int) -> Ite
                 raise BenchmarkError(f"the sheep did not start:\n{(directory / 'output').read_text()[-1000:]}")
             time.sleep(0.2)
         dog("cluster", "format", "-c", SHEEP)
-        dog("vdi", "create", "-P", "bench", size_bytes)
-        vid = int(dog("vdi", "list", "-r", "bench").split()[7], 16)
-        yield Classic(ports[0], [process.pid for process in processes], vid, size_bytes)
+        yield Formatted(ports[0], [process.pid for process in processes], dog)
+
+
+@contextmanager
+def classic_cluster(directory: Path, checkout: Checkout, size_bytes: int) -> Iterator[Classic]:
+    """A formatted cluster with a filled volume."""
+    with formatted_cluster(directory, checkout) as cluster:
+        cluster.dog("vdi", "create", "-P", "bench", size_bytes)
+        vid = int(cluster.dog("vdi", "list", "-r", "bench").split()[7], 16)
+        yield Classic(cluster.port, cluster.pids, vid, size_bytes)
+
+
+def sample(pids: list[int], row: Row, plan: Plan, load: Callable[[], list[float]]) -> Sample:
+    """Runs a load that returns the latency of each request, and accounts for the CPU time of the servers."""
+    with attached(plan.attach, pids, row.name):
+        before_s, start = cpu_s(pids), time.perf_counter()
+        latencies = load()
+        seconds, used_s = time.perf_counter() - start, cpu_s(pids) - before_s
+    count = len(latencies)
+    return Sample(count / seconds, sorted(latencies)[count * 99 // 100] * 1e3, used_s / count * 1e6)
 
 
 class Classic:
@@ -76,12 +103,7 @@ class Classic:
         self._load(replace(FILL, depth=size_bytes // OBJECT_BYTES), 0)
 
     def measure(self, row: Row, plan: Plan) -> Sample:
-        with attached(plan.attach, self.pids, row.name):
-            before_s, start = cpu_s(self.pids), time.perf_counter()
-            latencies = self._load(row, plan.seconds)
-            seconds, used_s = time.perf_counter() - start, cpu_s(self.pids) - before_s
-        count = len(latencies)
-        return Sample(count / seconds, sorted(latencies)[count * 99 // 100] * 1e3, used_s / count * 1e6)
+        return sample(self.pids, row, plan, lambda: self._load(row, plan.seconds))
 
     def _load(self, row: Row, seconds: float) -> list[float]:
         """Keeps ``row.depth`` requests in flight for so long, and returns the latency of each. Their ids are slots."""

@@ -14,7 +14,7 @@ OBJECT_BYTES = 4 * MiB
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One load. ``pattern`` is a value of fio's ``--rw``."""
+    """One load. ``pattern`` is a value of fio's ``--rw``, or an HTTP method."""
 
     name: str
     title: str
@@ -41,6 +41,13 @@ CLASSIC_ROWS = (
     *(row for row in FIO_ROWS if row.name in ("w1", "w16", "w64", "r1", "r16", "w64k")),
     Row("w4m", "4 MiB random writes", "randwrite", 4 * MiB, 4),
     Row("r4m", "4 MiB random reads", "randread", 4 * MiB, 4),
+)
+S3_ROWS = (
+    Row("put1", "4 KiB PUTs that replace an object", "PUT", 4 * KiB, 1),
+    Row("put16", "4 KiB PUTs that replace an object", "PUT", 4 * KiB, 16),
+    Row("new1", "4 KiB PUTs of new keys", "PUT", 4 * KiB, 1, "new"),
+    Row("new16", "4 KiB PUTs of new keys", "PUT", 4 * KiB, 16, "new"),
+    Row("get16", "4 KiB GETs", "GET", 4 * KiB, 16),
 )
 
 

@@ -59,6 +59,7 @@ def test_classic_checkouts(tmp_path):
         ("product --rows mix16,thin,snap", 3),
         ("options --rows w16", 3),
         ("recovery", 3),
+        ("s3 --rows put1,new16,get16", 3),
         pytest.param("ceph --rows w16,snap", 2, marks=pytest.mark.soak),
     ],
 )
