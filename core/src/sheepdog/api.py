@@ -60,7 +60,7 @@ from sheepdog.contracts.services import (
     Volumes,
     completed,
 )
-from sheepdog.contracts.store import DiskInfo, ObjectStore, Staged, StoreOptions, Usage, Verified
+from sheepdog.contracts.store import Allocation, DiskInfo, ObjectStore, Staged, StoreOptions, Usage, Verified
 from sheepdog.contracts.traces import Span, Told, Trace
 from sheepdog.contracts.transport import Accept, Address, Buffer, Channel, Listener, Proof, Receiver, Transport
 from sheepdog.errors import (
@@ -234,6 +234,7 @@ __all__ = [
     "Accept",
     "AccessPolicy",
     "Address",
+    "Allocation",
     "Buffer",
     "Channel",
     "Clock",

@@ -25,6 +25,7 @@ from sheepdog.model.ring import Ring
 from sheepdog.wire.extensions import COMPARE, REPAIR_NEEDLESS, SETTLE
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog_commands.placing import placement_oids
 from sheepdog_cli.output import Progress
 from sheepdog_cli.session import EXIT_FAILURE, Quit, Session, complain, describe, fail
 
@@ -64,6 +65,7 @@ class Checker:
         self._session = session
         self._header = header
         self._ring = Ring(session.nodes)
+        self._placed_as = placement_oids(session)
         self._scheme: RedundancyScheme | None = None
         self._progress = progress
         self._lock = threading.Lock()
@@ -107,7 +109,7 @@ class Checker:
         return None
 
     def _check_object(self, oid: int) -> None:
-        holders = self._ring.holders(oid, self._header.nr_copies)
+        holders = self._ring.holders(self._placed_as(oid), self._header.nr_copies)
         if self._scheme is not None and not always_replicated(oid):
             self._check_strips(oid, holders, self._scheme)
         else:

@@ -28,6 +28,7 @@ def run(session: Session) -> None:
         ("lock", admin.FLAG_USE_LOCK),
         ("recyclevid", admin.FLAG_RECYCLE_VID),
         ("avoid-diskfull", admin.FLAG_AVOID_DISKFULL),
+        ("thin", admin.FLAG_THIN),
     ):
         if name in options:
             flags |= flag
@@ -101,6 +102,8 @@ def make(session: Session, *, store: str, copies: int, policy: int, shift: int, 
     complain(f"Format failed: {describe(response.result)}")
     if response.result == Result.NO_STORE:
         _print_stores(session)
+    if flags & admin.FLAG_THIN and response.result in (Result.VER_MISMATCH, Result.INVALID_PARMS):
+        complain("A thin cluster needs a release after 1.1.0 on every node.")
     raise Quit(EXIT_SYSTEM)
 
 

@@ -106,6 +106,7 @@ def _print_json(stat: admin.ClusterStat, status: str, by_disk: bool, health: dic
             "vnode_mode": "disk" if newest.flags & admin.FLAG_DISK_MODE else "node",
             "strict": bool(newest.flags & admin.FLAG_STRICT),
             "locking": bool(newest.flags & admin.FLAG_USE_LOCK),
+            "thin": bool(newest.flags & admin.FLAG_THIN),
         }
     if health.get("awaited"):
         document["awaited"] = health["awaited"]

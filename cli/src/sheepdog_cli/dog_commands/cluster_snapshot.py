@@ -228,7 +228,9 @@ def _show(session: Session) -> None:
 
 
 def _load(session: Session) -> None:
+    from sheepdog.client.admin import FLAG_THIN
     from sheepdog_cli.dog_commands.cluster_format import DEFAULT_STORE, format_cluster
+    from sheepdog_cli.dog_commands.placing import is_thin
 
     failed = "Fail to load snapshot"
     text, path, names = _arguments(session, "save")
@@ -261,7 +263,7 @@ def _load(session: Session) -> None:
         copies=log.copies,
         policy=log.copy_policy,
         shift=log.block_size_shift,
-        flags=0,
+        flags=FLAG_THIN if is_thin(session) else 0,
         fixed=None,
         force=False,
     )

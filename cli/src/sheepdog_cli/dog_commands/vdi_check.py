@@ -14,6 +14,7 @@ from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.checker import Checker
 from sheepdog_cli.dog_commands.common import open_inode
+from sheepdog_cli.dog_commands.placing import placement_oids
 from sheepdog_cli.output import Progress
 from sheepdog_cli.session import EXIT_FAILURE, Quit, Session, complain, describe, name_text
 from sheepdog_cli.values import NO_SELECTOR
@@ -64,10 +65,10 @@ def check_objects(session: Session, header: InodeHeader, oids: list[int]) -> int
 
 
 def _check_existence(session: Session, shown: str, header: InodeHeader, oids: list[int]) -> None:
-    ring = Ring(session.nodes)
+    ring, placed_as = Ring(session.nodes), placement_oids(session)
     wanted: dict[str, list[int]] = {node.id.text: [] for node in session.nodes}
     for oid in oids:
-        for node in ring.holders(oid, header.nr_copies):
+        for node in ring.holders(placed_as(oid), header.nr_copies):
             wanted[node.id.text].append(oid)
     lost = 0
     for node in session.nodes:

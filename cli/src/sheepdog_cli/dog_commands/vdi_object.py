@@ -11,6 +11,7 @@ from sheepdog.model.ids import data_oid, format_oid
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.common import open_inode
+from sheepdog_cli.dog_commands.placing import placement_oids
 from sheepdog_cli.output import print_json
 from sheepdog_cli.session import EXIT_FAILURE, Quit, Session, Usage, complain, describe, fail
 from sheepdog_cli.values import NO_SELECTOR
@@ -74,7 +75,7 @@ def _location(session: Session, name: str, index: int | None) -> None:
             return
         oid, epoch = data_oid(owner, index), session.epoch
     ring = Ring(session.nodes)
-    wanted = [node.id.text for node in ring.holders(oid, header.nr_copies)]
+    wanted = [node.id.text for node in ring.holders(placement_oids(session)(oid), header.nr_copies)]
     if session.options.json:
         answers = {node.id.text: _has(session, node, oid, epoch) for node in session.nodes}
         print_json({"oid": format_oid(oid), "copies": header.nr_copies, "nodes": answers, "placement": wanted})

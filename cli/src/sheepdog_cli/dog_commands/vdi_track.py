@@ -10,6 +10,7 @@ from sheepdog.model.ids import data_oid, format_oid
 from sheepdog.model.ring import Ring
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.common import open_inode
+from sheepdog_cli.dog_commands.placing import placement_oids
 from sheepdog_cli.dog_commands.vdi_object import check_index
 from sheepdog_cli.output import print_json
 from sheepdog_cli.session import EXIT_SYSTEM, Quit, Session, complain, describe
@@ -45,7 +46,8 @@ def run(session: Session) -> None:
     if stat.result != Result.SUCCESS:
         complain(f"Response's result: {describe(stat.result)}")
         raise Quit(EXIT_SYSTEM)
-    places = [(entry.epoch, _places(Ring(entry.nodes), oid, copies)) for entry in stat.entries]
+    placed_as = placement_oids(session)(oid)
+    places = [(entry.epoch, _places(Ring(entry.nodes), placed_as, copies)) for entry in stat.entries]
     if options.json:
         print_json(
             {

@@ -154,7 +154,7 @@ def _format(settings: Settings, copies: CopyPolicy) -> None:
             copies=copies.copies,
             policy=copies.policy,
             shift=0,
-            flags=admin.FLAG_AUTO_VNODES,
+            flags=admin.FLAG_AUTO_VNODES | admin.FLAG_THIN,
         )
     finally:
         made.close()

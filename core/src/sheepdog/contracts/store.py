@@ -9,10 +9,12 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple, TypeAlias
 
 from sheepdog.contracts.incoming import Gathered, Incoming
+from sheepdog.errors import ObjectNotFound, StoreError
 from sheepdog.model.ids import REPLICA as REPLICA
 from sheepdog.model.ids import ShardKey as ShardKey
 from sheepdog.model.node import NodeId
@@ -60,6 +62,14 @@ class Verified(NamedTuple):
 
     count: int  # type: ignore[assignment]  # hides tuple.count(), which means nothing here
     complete: bool
+
+
+class Allocation(NamedTuple):
+    """The space that one live shard takes. ``exclusive_bytes`` is the part that it shares with no other shard."""
+
+    key: ShardKey
+    used_bytes: int
+    exclusive_bytes: int
 
 
 class Staged(NamedTuple):
@@ -230,6 +240,9 @@ class ObjectStore(ABC):
     def drop_stale(self, key: ShardKey, epoch: int) -> None:
         """Asks the store to free that stale version now. A store may keep it until ``purge_stale``."""
 
+    def sync_stale(self) -> None:
+        """Makes all earlier calls of ``retire`` durable."""
+
     @abstractmethod
     def wipe(self) -> None:
         """Removes all shards, live and stale. Formatting calls this."""
@@ -262,17 +275,19 @@ class ObjectStore(ABC):
     def misplaced(self) -> Iterable[ShardKey]:
         """The live shards that are on the wrong disk, because disks were added or removed.
 
-        They stay usable. ``exists`` moves one to the right disk if there is space.
+        They stay usable until ``relocate`` moves them.
         """
         return ()
+
+    def relocate(self, key: ShardKey) -> None:
+        """Moves a misplaced shard to the right disk if there is space. A mutator. Does nothing for a missing shard."""
+        self.exists(key)
 
     def add_disk(self, path: str) -> None:
         """Empties a directory and adds it as a disk.
 
         :raises StoreError: it is unusable or already in use; nothing changed.
         """
-        from sheepdog.errors import StoreError
-
         raise StoreError(f"this store cannot take another disk: {path}")
 
     def remove_disk(self, path: str) -> None:
@@ -280,13 +295,43 @@ class ObjectStore(ABC):
 
         :raises StoreError: the store does not use that disk; nothing changed.
         """
-        from sheepdog.errors import StoreError
-
         raise StoreError(f"this store has no disk {path}")
 
     def reweigh(self) -> Usage:
         """Measures and records the weights again, and returns the new usage."""
         return self.usage()
+
+    # ---- thin shards, and blocks that shards share; ``Incoming.take`` is where a store can start to share them
+
+    def reserved(self, key: ShardKey) -> bool:
+        """Whether the live shard has space for all its blocks although the store could do without.
+
+        Recovery in a thin cluster then reserves the space for the new replica as well.
+        """
+        return False
+
+    def unshared(self, key: ShardKey, other: ShardKey) -> Sequence[tuple[int, int]]:
+        """The (offset, length) of ranges outside which two live shards are certainly equal, in ascending order.
+
+        The call reads no content.
+
+        :raises ObjectNotFound: one of them does not exist.
+        """
+        return ((0, max(self.size(key), self.size(other))),)
+
+    def closest(self, key: ShardKey) -> ShardKey | None:
+        """Another live shard that probably has much in common with ``key``, which need not exist.
+
+        Recovery then fetches only the blocks that differ from it.
+        """
+        return None
+
+    def allocations(self) -> Iterator[Allocation]:
+        """The space of every live shard, in any order. May be slow, and the exclusive part may lag by minutes."""
+        for key in self.keys():
+            with suppress(ObjectNotFound):
+                used = sum(length for _, length in self.extents(key))
+                yield Allocation(key, used, used)
 
     # ---- whole contents that take each other's place
 

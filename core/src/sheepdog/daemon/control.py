@@ -9,6 +9,7 @@ from functools import partial
 from sheepdog.contracts.cluster import ClusterDriver
 from sheepdog.contracts.services import Services
 from sheepdog.daemon.admin.admin import Admin
+from sheepdog.daemon.admin.conversion import Conversion
 from sheepdog.daemon.admin.disks import DiskOperations
 from sheepdog.daemon.admin.headers import VolumeHeaders
 from sheepdog.daemon.admin.health import Health, HealthSources
@@ -55,6 +56,7 @@ from sheepdog.wire.extensions import (
     DRIVER_REPLACE,
     DRIVER_STATUS,
     HEALTH,
+    THIN,
     VOLUME_HEADERS,
     VOLUME_HEADERS_HERE,
     VOLUME_ORDER,
@@ -121,9 +123,10 @@ class Control:
         self.absence = Absence(state, self.membership)
         self.disk_list = DiskList(state, self.membership, backend, spawn)
         self.admin = Admin(
-            state, self.membership, self.sections, self.barrier, self.vdis, backend, lifecycle, clock, spawn,
+            state, self.membership, self.sections, self.barrier, self.vdis, backend, peers, lifecycle, clock, spawn,
             self.disk_list, before_shutdown,
         )  # fmt: skip
+        self.conversion = Conversion(state, self.membership, self.sections, self.barrier, backend, peers)
         self.info = Info(state, self.membership, backend, clock, repairs)
         self.headers = VolumeHeaders(state, backend, peers)
         sources = replace(health or HealthSources(), freed=self.vdis.deletions.freed, jobs=self.jobs.told)
@@ -202,6 +205,7 @@ class Control:
         dispatcher.task(DRIVER_STATUS, info.driver_status, force=True)
         dispatcher.task(HEALTH, self.health.serve, force=True)
         dispatcher.task(DRIVER_REPLACE, admin.replace_driver_server, force=True)
+        dispatcher.task(THIN, self.conversion.serve, force=True, unlimited=True)
         dispatcher.task(VOLUME_USERS, vdis.users.answer, unlimited=True)
         dispatcher.task(FETCH_STATE, self.membership.frozen.answer, force=True, unlimited=True)
         dispatcher.task(BARRIER, self.barrier.answer, force=True, unlimited=True)

@@ -172,7 +172,7 @@ class Sheep:
             shards = Shards(
                 parts.store, services.executor, self.outbox, clock, self.spawn,
                 durable=not config.nosync or config.journal is not None,
-                direct=config.directio,
+                direct=config.directio, lineage=self.state,
                 device_failed=lambda error: self.backend.device_failed(error),
             )  # fmt: skip
         self.recovery = Recovery(

@@ -6,12 +6,14 @@ Everything here is the same on every member once the same events were processed,
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from sheepdog.daemon.schemes import Coding
 from sheepdog.daemon.vdi_table import VdiTable
+from sheepdog.model import anchors
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
+from sheepdog.model.ids import is_sparse
 from sheepdog.model.node import Node, VnodeMode
 from sheepdog.model.ring import Ring
 
@@ -65,6 +67,30 @@ class SheepState:
     def serving(self) -> bool:
         """Objects are read and written at this moment."""
         return self.status is OK and self.alive()
+
+    @property
+    def thin(self) -> bool:
+        """Objects take only the space of what was written, and share blocks with those of snapshots."""
+        return ClusterFlag.THIN in self.flags
+
+    def sparse(self, oid: int, *, reserve: bool = False) -> bool:
+        """Whether a new shard of the object does without space for its zeros.
+
+        :param reserve: the object is preallocated.
+        """
+        return is_sparse(oid) or (self.thin and not reserve)
+
+    def placement_oid(self, oid: int) -> int:
+        """The id by which rings place the object."""
+        return anchors.placement_oid(oid, self.vdis.anchors)
+
+    def anchor_record(self, vid: int) -> bytes:
+        """What the volume's inode has to say of its anchor."""
+        return anchors.pack_record(self.ctime, vid, self.vdis.anchors.get(vid, 0))
+
+    def relatives(self, vid: int) -> Mapping[int, int]:
+        """See ``VdiTable.relatives``."""
+        return self.vdis.relatives(vid)
 
     @property
     def widths(self) -> frozenset[int]:

@@ -15,6 +15,9 @@ from sheepdog.model.node import NodeId
 from sheepdog.model.vdi_state import LockState, LockType, VdiState
 from sheepdog.model.vid_bitmap import VidBitmap
 
+RELATIVES_MAX = 4096  # of one volume, with which its shards are compared
+RELATIVES_CACHED = 64
+
 
 @dataclass(frozen=True, slots=True)
 class Going:
@@ -44,8 +47,10 @@ class VdiTable:
     __slots__ = (
         "_families",
         "_locked",
+        "_relatives",
         "_states",
         "abandoned",
+        "anchors",
         "born",
         "deleted",
         "edition",
@@ -80,6 +85,9 @@ class VdiTable:
         self._locked: set[int] = set()  # volumes of which somebody has a lock
         self.schemes: dict[int, tuple[int, int, int]] = {}
         """(copies, copy policy, block size shift) of known volumes, for the data path to look up."""
+        self.anchors: dict[int, int] = {}
+        """Of the volumes that are not their own anchor (``model.anchors``)."""
+        self._relatives: tuple[object, dict[int, dict[int, int]]] = (None, {})  # with the edition that they are of
         self.policies: set[int] = set()
         """Policy bytes of all volumes that were ever known since the last format."""
         self.widths: set[int] = set()
@@ -87,7 +95,7 @@ class VdiTable:
         self.snapshots: set[int] = set()
         """Volumes of which the data objects must not change any more. For the data path as well."""
         self.edition = object()
-        """Another one after each change of ``schemes`` or ``snapshots``, for who remembers what follows from them."""
+        """Another one after each change of ``schemes``, ``anchors`` or ``snapshots``, for caches of what follows."""
         self.strays: dict[bytes, tuple[int, ...]] = {}
         """Numbers of renamed volumes and their snapshots, by their present name, whose hash does not lead to them."""
         self.shift_max = 0  # of the objects of any volume that was ever known since the last format
@@ -115,6 +123,15 @@ class VdiTable:
         """Whether data objects of this volume must not change any more, because it is a snapshot."""
         return vid in self.snapshots
 
+    def relatives(self, vid: int) -> Mapping[int, int]:
+        """The volume and those related to it, each with its distance in the family tree. May run on any thread."""
+        edition, known = self._relatives
+        if edition is not self.edition or len(known) >= RELATIVES_CACHED:
+            _, known = self._relatives = self.edition, {}
+        if vid not in known:
+            known[vid] = self._families.distances(vid, RELATIVES_MAX)
+        return known[vid]
+
     # ---- control plane
 
     def get(self, vid: int) -> VdiState | None:
@@ -138,11 +155,16 @@ class VdiTable:
         return len(self._states)
 
     def put(self, state: VdiState) -> None:
-        """``state`` replaces what was known of its vid; the bitmaps stay, and the name if the state has none."""
+        """``state`` replaces what was known of its vid; the bitmaps stay, and name and anchor if it has none."""
         vid = state.vid
         known = self._states.get(vid)
         if known is not None and known.name and not state.name and not state.deleted:
             state = replace(state, name=known.name, snap_id=known.snap_id)
+        if vid in self.anchors and state.anchor != self.anchors[vid]:
+            state = replace(state, anchor=self.anchors[vid])  # objects have been placed by it
+        elif state.anchor and vid not in self.anchors:
+            self.anchors[vid] = state.anchor
+            self.edition = object()
         if known is None or known.unlocked() != state.unlocked():
             self.touched.add(vid)
         self._families.put(state)
@@ -200,6 +222,7 @@ class VdiTable:
         self._locked.discard(vid)
         self.edition = object()
         self.schemes.pop(vid, None)
+        self.anchors.pop(vid, None)
         self.snapshots.discard(vid)
 
     def clear(self) -> None:
@@ -213,6 +236,7 @@ class VdiTable:
         self._locked.clear()
         self.edition = object()
         self.schemes.clear()
+        self.anchors.clear()
         self.policies.clear()
         self.widths.clear()
         self.shift_max = 0
@@ -233,8 +257,8 @@ class VdiTable:
                     self.abandoned[vid] = theirs.owner
             else:
                 self.learn(vid, theirs.name, theirs.snap_id)
-                if theirs.snapshot and not ours.snapshot:
-                    self.put(replace(ours, snapshot=True))
+                if (theirs.snapshot and not ours.snapshot) or (theirs.anchor and not ours.anchor):
+                    self.put(replace(ours, snapshot=ours.snapshot or theirs.snapshot, anchor=theirs.anchor))
             if theirs.deleted:
                 self.mark_deleted(vid)
 

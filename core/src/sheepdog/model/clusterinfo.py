@@ -18,6 +18,7 @@ Buffer = bytes | bytearray | memoryview
 CLUSTER_INFO_HEAD_BYTES = 48
 CONFIG_BYTES = 40
 CONFIG_VERSION = 6
+THIN_CONFIG_VERSION = 7  # a release that cannot read packs refuses it
 STORE_NAME_BYTES = 16
 
 # proto_ver, disable_recovery, nr_nodes, epoch, ctime, flags, nr_copies, copy_policy, status, shift, default_store
@@ -46,6 +47,7 @@ class ClusterFlag(IntFlag):
     USE_LOCK = 0x08
     RECYCLE_VID = 0x10
     AVOID_DISK_FULL = 0x20
+    THIN = 0x100  # an extension, which a conversion can also set later
 
 
 NO_FLAGS = ClusterFlag(0)
@@ -195,7 +197,7 @@ class DiskConfig:
             self.shutdown,
             self.copy_policy,
             self.block_size_shift,
-            self.version,
+            THIN_CONFIG_VERSION if self.flags & ClusterFlag.THIN else self.version,
             self.space,
         )
 
@@ -208,7 +210,7 @@ class DiskConfig:
         if len(buffer) != CONFIG_BYTES:
             raise ConfigError(f"a config file has {CONFIG_BYTES} bytes, this one {len(buffer)}")
         ctime, flags, copies, store, shutdown, copy_policy, shift, version, space = _CONFIG.unpack(buffer)
-        if version != CONFIG_VERSION:
+        if version != (THIN_CONFIG_VERSION if flags & ClusterFlag.THIN else CONFIG_VERSION):
             raise ConfigError(f"This sheep version is not compatible with the existing data layout, {version}")
         return cls(
             ctime=ctime,

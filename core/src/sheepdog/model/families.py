@@ -70,6 +70,18 @@ class Families:
         found = self._children.get(vid, set())
         return {found} if isinstance(found, int) else found
 
+    def distances(self, vid: int, count_max: int) -> dict[int, int]:
+        """The volume and its nearest relatives, each with the number of steps to it. May run on any thread."""
+        found = {vid: 0}
+        queue = [vid]
+        for one in queue:
+            state = self.states.get(one)
+            for other in (0 if state is None else state.parent_vid, *sorted(self.children(one))):
+                if other and other not in found and len(found) < count_max:
+                    found[other] = found[one] + 1
+                    queue.append(other)
+        return found
+
     def may_live_on(self, vid: int) -> bool:
         """Whether the volume or what descends from it is alive; also if that cannot be ruled out."""
         return vid in self._lines or bool(self._strangers)

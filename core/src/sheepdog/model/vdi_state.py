@@ -22,8 +22,8 @@ from sheepdog.model.node import NODE_ID_BYTES, NodeId
 Buffer = bytes | bytearray | memoryview
 
 VDI_STATE_BYTES = 1428
-# vid, copies, snapshot, deleted, copy_policy, shift, parent, lock_state, owner, nr_participants, states, ids
-_STATE = Struct(f"<IBBBBB3xII40sI{4 * PARTICIPANTS_MAX}s{NODE_ID_BYTES * PARTICIPANTS_MAX}s")
+# vid, copies, snapshot, deleted, copy_policy, shift, anchor, parent, lock_state, owner, nr_participants, states, ids
+_STATE = Struct(f"<IBBBBB3sII40sI{4 * PARTICIPANTS_MAX}s{NODE_ID_BYTES * PARTICIPANTS_MAX}s")
 _WORDS = Struct(f"<{PARTICIPANTS_MAX}I")
 _NOBODY = bytes(NODE_ID_BYTES)
 assert _STATE.size == VDI_STATE_BYTES
@@ -72,6 +72,7 @@ class VdiState:
     :param name: empty when it is deleted, or nobody who knows has said it yet. Not part of the bytes.
     :param snap_id: with ``name``, as in the inode; without one it says that the volume was deleted by the last that was
         heard of it. Not part of the bytes.
+    :param anchor: the vid by which its data objects are placed, 0 for its own. The original has padding there.
     """
 
     vid: int
@@ -86,6 +87,7 @@ class VdiState:
     participants: tuple[Participant, ...] = ()
     name: bytes = b""
     snap_id: int = 0
+    anchor: int = 0
 
     def __post_init__(self) -> None:
         if len(self.participants) > PARTICIPANTS_MAX:
@@ -104,6 +106,7 @@ class VdiState:
             self.deleted,
             self.copy_policy,
             self.block_size_shift,
+            self.anchor.to_bytes(3, "little"),
             self.parent_vid,
             self.lock_state,
             _NOBODY if self.owner is None else self.owner.pack(),
@@ -121,7 +124,7 @@ class VdiState:
         if offset < 0 or len(buffer) - offset < VDI_STATE_BYTES:
             raise ProtocolError(f"a vdi state has {VDI_STATE_BYTES} bytes, {len(buffer) - offset} are left")
         (
-            vid, copies, snapshot, deleted, copy_policy, shift, parent, lock_state, owner, count, words, ids,
+            vid, copies, snapshot, deleted, copy_policy, shift, anchor, parent, lock_state, owner, count, words, ids,
         ) = _STATE.unpack_from(buffer, offset)  # fmt: skip
         if count > PARTICIPANTS_MAX:
             raise ProtocolError(f"vdi state of {vid:x} announces {count} participants")
@@ -144,6 +147,7 @@ class VdiState:
             lock_state=lock,
             owner=NodeId.unpack(owner) if lock is LockState.LOCKED else None,
             participants=participants,
+            anchor=int.from_bytes(anchor, "little"),
         )
 
     # --- locks ---

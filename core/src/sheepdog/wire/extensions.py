@@ -1,11 +1,12 @@
 """Opcodes of our own, spoken only between sheep of this project.
 
-They lie in 0xd0..0xf7, which the original never assigned: it answers INVALID_PARMS; 0xf0 is in ``remote_volumes``. All
+They lie in 0xd0..0xfa, which the original never assigned: it answers INVALID_PARMS; 0xf0 is in ``remote_volumes``. All
 are peer operations with the internal protocol version; those from 0xe0 on use the object variant.
 """
 
 from __future__ import annotations
 
+from enum import IntEnum
 from struct import Struct
 
 OWN_OPCODES = 0xD0  # from here on
@@ -64,6 +65,7 @@ HEALTH = 0xDE  # asked by dog, of any sheep in any status; answer: a CBOR map (d
 START_REFUSED = 0xF5  # from a sheep that refuses its directories; body: a CBOR map (daemon/cluster/refusals.py)
 ACCESS = 0xF6  # asked by dog, of any sheep in any status; CBOR maps (daemon/admin/access.py)
 CACHE_FLUSH = 0xF7  # a node makes its cached writes durable (daemon/objects/flushes.py)
+THIN = 0xF8  # the variant begins with a ThinOrder; answer: a CBOR map (daemon/admin/conversion.py)
 DRIVER_STATUS = 0xD2  # asked by dog, of any sheep in any status; answer: a CBOR map, see daemon/session.py
 
 # variant of GET_OBJ_LIST between sheep: the first object that is wanted, and whether a part will do. Of its answer: the
@@ -83,6 +85,15 @@ WITHOUT_ZEROS = 0x1000
 # u32 of the answer's variant is not 0, it is the summary of these, and nobody has looked at the bytes.
 ASKER_COMPARES = 0x2000
 
+# Flag of READ_PEER for recovery, never with the two above: the answer lists the hashes of all blocks
+# (daemon/recovery/differences.py), and the last u32 of its variant is 1. Releases up to 1.1.0 send data instead.
+BLOCK_HASHES = 0x4000
+# With that flag: of what is on the disk, even if it is corrupt.
+AS_STORED = 0x8000
+
+# flag of CREATE_AND_WRITE_PEER: the shard gets all its space, although the cluster is thin
+RESERVES = 0x1000
+
 # first byte of the variant of a REPAIR_REPLICA answer: the copy was right by the time it was looked at
 REPAIR_NEEDLESS = 1
 # answer: the last epoch of which everybody has everything (daemon/recovery/versions.py); body: a CBOR map, the last
@@ -93,3 +104,11 @@ STRIP_DECIDE = 0xEC  # the change cow_oid of oid stays (tgt_epoch 1) or is taken
 STRIP_WRITE = 0xEE  # as WRITE_PEER, several pieces of one strip at once (daemon/striped.py)
 STRIP_HELLO = 0xEF  # changes of strips with the upper half of the number cow_oid will come; tail: as LOW_WATER
 FORWARD_READ = 0xED  # a gateway asks the object's primary for bytes that must be computed from strips
+
+
+class ThinOrder(IntEnum):
+    """What a THIN request asks for."""
+
+    PROBE = 0  # whether the node knows thin clusters
+    STATUS = 1  # whether the cluster is thin, and how many objects the node has still to move
+    CONVERT = 2

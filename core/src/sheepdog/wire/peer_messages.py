@@ -258,12 +258,14 @@ class ShardChange(Message):
     low_water: int = 0
     sender_start: int = 0  # with erasure coding: a count that grows with each start of the sender
     discards: bool = False  # the data is zeros that need no space
+    reserves: bool = False  # of a creation: the shard gets all its space, even in a thin cluster
 
     def header(self, epoch: int, id_: int) -> bytes:
+        flags = own.DISCARDS if self.discards else own.RESERVES if self.reserves else 0
         return _header(
             self.opcode, epoch, id_, self.oid, data=self.data, offset=self.offset, copies=self.copies,
             policy=self.policy, index=self.index, cow_oid=self.sequence, tail=self.low_water,
-            tgt_epoch=self.sender_start, flags=own.DISCARDS if self.discards else 0,
+            tgt_epoch=self.sender_start, flags=flags,
         )  # fmt: skip
 
     @classmethod
@@ -271,6 +273,7 @@ class ShardChange(Message):
         return cls(
             request.opcode, request.oid, request.offset, request.body, request.copies, request.copy_policy,
             request.ec_index, request.cow_oid, request.tail, request.tgt_epoch, bool(request.flags & own.DISCARDS),
+            bool(request.flags & own.RESERVES),
         )  # fmt: skip
 
 

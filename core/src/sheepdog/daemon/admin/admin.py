@@ -8,6 +8,7 @@ from dataclasses import replace
 import cbor2
 
 from sheepdog.contracts.services import Clock
+from sheepdog.daemon.admin.conversion import old_members
 from sheepdog.daemon.catalog.deletions import DELETED
 from sheepdog.daemon.catalog.vdi import ADDED, Vdis
 from sheepdog.daemon.cluster import messages
@@ -16,7 +17,7 @@ from sheepdog.daemon.cluster.disk_list import DiskList
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Sections
-from sheepdog.daemon.interfaces import Backend, Lifecycle, Spawn, Work
+from sheepdog.daemon.interfaces import Backend, Lifecycle, PeerCaller, Spawn, Work
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import (
     ClusterUnavailable,
@@ -61,6 +62,7 @@ KNOWN_FLAGS = (
     | ClusterFlag.USE_LOCK
     | ClusterFlag.RECYCLE_VID
     | ClusterFlag.AVOID_DISK_FULL
+    | ClusterFlag.THIN
 )
 
 
@@ -75,6 +77,7 @@ class Admin:
         barrier: Barrier,
         vdis: Vdis,
         backend: Backend,
+        peers: PeerCaller,
         lifecycle: Lifecycle,
         clock: Clock,
         spawn: Spawn,
@@ -87,6 +90,7 @@ class Admin:
         self._barrier = barrier
         self._vdis = vdis
         self._backend = backend
+        self._peers = peers
         self._lifecycle = lifecycle
         self._clock = clock
         self._spawn = spawn
@@ -137,6 +141,8 @@ class Admin:
         mode = mode_flag(self._state.mode)  # what dog says of it does not matter, but it must not be the other one
         if wanted.flags & ~int(KNOWN_FLAGS | mode):
             raise InvalidParameters(f"cluster flags 0x{wanted.flags:x}")
+        if wanted.flags & ClusterFlag.THIN and (old := await old_members(self._membership, self._peers)):
+            raise RequestError(f"{old[0].text} does not know thin clusters", result=Result.VER_MISMATCH)
         now = self._clock.time()
         await self._sections.submit(
             FORMAT,

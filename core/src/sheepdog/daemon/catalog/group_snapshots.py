@@ -16,7 +16,6 @@ from sheepdog.daemon.catalog.pending_children import CREATED, PREPARE
 from sheepdog.daemon.catalog.vdi import Vdis, child_of
 from sheepdog.daemon.catalog.vdi_child import PendingChild
 from sheepdog.daemon.cluster import messages
-from sheepdog.daemon.cluster.local_volumes import state_of
 from sheepdog.daemon.cluster.sections import Section
 from sheepdog.errors import InvalidParameters, RequestError, SheepdogError, VdiExists
 from sheepdog.model.inode import InodeHeader
@@ -108,12 +107,12 @@ class GroupSnapshots:
         async def end(twin: Twin) -> None:
             child, frozen = twin.child, twin.frozen.vdi_id
             await vdis.children.complete(child.vdi_id, pending[child.vdi_id])
-            state = messages.pack_state(state_of(child.vdi_id, child))
+            state = messages.pack_state(vdis.children.state_of(child))
             await section.change(CREATED, vid=child.vdi_id, base=frozen, retired=frozen, state=state)
 
         try:
             for frozen, child in twins:
-                state = messages.pack_state(state_of(child.vdi_id, child))
+                state = messages.pack_state(vdis.children.state_of(child))
                 base = frozen.vdi_id
                 await section.change(PREPARE, vid=child.vdi_id, base=base, retired=base, state=state, group=group)
             await _each(twins, lambda twin: vdis.barrier.wait(drain_vid=twin.frozen.vdi_id))

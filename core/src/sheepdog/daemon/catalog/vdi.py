@@ -376,7 +376,7 @@ class Vdis:
         header = self.children.new_header(wanted, name, result, base_header)
         await self._bind(header.copy_policy)
         vid = header.vdi_id
-        state = messages.pack_state(state_of(vid, header))
+        state = messages.pack_state(self.children.state_of(header))
         await section.change(PREPARE, vid=vid, base=base, retired=working, state=state)
         try:
             # From here on no gateway starts a write to the new snapshot's data, and those under way are over.

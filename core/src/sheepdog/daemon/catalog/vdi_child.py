@@ -21,10 +21,12 @@ from dataclasses import dataclass, replace
 from struct import Struct
 
 from sheepdog.contracts.services import Clock
+from sheepdog.daemon.cluster.local_volumes import state_of
 from sheepdog.daemon.interfaces import Objects
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import InvalidParameters, RequestError, SheepdogError
 from sheepdog.model import btree
+from sheepdog.model.anchors import RECORD_OFFSET, with_record
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import (
     ENCRYPTION_BYTES,
@@ -53,6 +55,7 @@ from sheepdog.model.limits import (
 from sheepdog.model.policy import CopyPolicy, data_strips, parity_strips
 from sheepdog.model.timestamps import pack_time
 from sheepdog.model.vdi_lookup import LookupResult
+from sheepdog.model.vdi_state import VdiState
 from sheepdog.wire.payloads import VdiRequest
 from sheepdog.wire.results import Result
 
@@ -61,7 +64,7 @@ _MARK = Struct("<8sIII20s")
 _MAGIC = b"newchild"
 MARK_BYTES = _MARK.size
 HEAD_BYTES = MARK_OFFSET + MARK_BYTES
-assert ENCRYPTION_OFFSET + ENCRYPTION_BYTES <= MARK_OFFSET
+assert ENCRYPTION_OFFSET + ENCRYPTION_BYTES <= MARK_OFFSET and HEAD_BYTES <= RECORD_OFFSET
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +144,11 @@ class ChildMaker:
             parent_vdi_id=wanted.base_vdi_id if base is not None else 0,
         )
 
+    def state_of(self, header: InodeHeader) -> VdiState:
+        """Of a new child. One that continues its parent's name inherits the anchor, and a clone is its own."""
+        parent, inherits = header.parent_vdi_id, self._state.thin and header.snap_id > 1
+        return state_of(header.vdi_id, header, self._state.vdis.anchors.get(parent, parent) if inherits else 0)
+
     async def create_volume(self, header: InodeHeader) -> None:
         """The inode of a volume without parent exists.
 
@@ -203,9 +211,10 @@ class ChildMaker:
         return replace(header, vdi_id=vid)
 
     async def _create(self, header: InodeHeader, data: bytes | bytearray) -> None:
+        recorded = with_record(data, 0, self._state.anchor_record(header.vdi_id))
         try:
             await self._objects.create(
-                inode_oid(header.vdi_id), 0, data, copies=header.nr_copies, policy=header.copy_policy
+                inode_oid(header.vdi_id), 0, recorded, copies=header.nr_copies, policy=header.copy_policy
             )
         except SheepdogError as error:
             raise RequestError(f"vid={header.vdi_id:x}: {error}", result=Result.VDI_WRITE) from error

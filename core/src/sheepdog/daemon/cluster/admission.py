@@ -97,6 +97,8 @@ def refusal(state: SheepState, members: Mapping[Any, Member], joiner: Member) ->
         return f"invalid protocol version: {SHEEP_PROTO_VER}, {greeting.proto}"
     if state.ctime and greeting.ctime and state.ctime != greeting.ctime:
         return f"joining node ctime doesn't match: {greeting.ctime} vs {state.ctime}"
+    if state.thin and not greeting.knows_thin:
+        return "the cluster is thin, which this release cannot take part in; upgrade the sheep"
     if greeting.vnode_mode is not state.mode:
         how = "with" if state.mode is VnodeMode.DISK else "without"
         return (
@@ -159,6 +161,13 @@ class Transfer:
     vdis: VdiPicture
     claims: Any
     extras: Fields
+    knows_thin: bool = True  # of the sender; releases up to 1.1.0 drop the anchors
+
+    def refusal(self, state: SheepState) -> str | None:
+        """Why a joiner with that state must not adopt this one."""
+        if not self.knows_thin and (ClusterFlag.THIN in self.flags or (state.thin and state.ctime == self.ctime)):
+            return "the cluster is thin, but its oldest member runs a release that does not know that; upgrade it first"
+        return None
 
     def pack(self) -> bytes:
         """CBOR, of any length."""
@@ -199,6 +208,7 @@ class Transfer:
                 "free": [vid for vid in sorted(known) if vid not in self.vdis.in_use],
                 "claims": self.claims,
                 "extras": self.extras,
+                "thin": self.knows_thin,
             }
         )
 
@@ -253,6 +263,7 @@ class Transfer:
             vdis=vdis,
             claims=fields.get("claims", []),
             extras=extras if isinstance(extras, dict) else {},
+            knows_thin=bool(integer(fields, "thin")),
         )
 
 

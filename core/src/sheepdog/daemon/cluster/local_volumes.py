@@ -12,14 +12,15 @@ from dataclasses import replace
 
 from sheepdog.contracts.store import ObjectStore, ShardKey
 from sheepdog.errors import ProtocolError, StoreError
+from sheepdog.model.anchors import RECORD_END, recorded_anchor
 from sheepdog.model.ids import INODE_BIT, VID_MASK, is_inode, vid_of
-from sheepdog.model.inode import FIELDS_BYTES, InodeHeader
+from sheepdog.model.inode import InodeHeader
 from sheepdog.model.vdi_state import VdiState
 
 logger = logging.getLogger(__name__)
 
 
-def state_of(vid: int, header: InodeHeader) -> VdiState:
+def state_of(vid: int, header: InodeHeader, anchor: int = 0) -> VdiState:
     """The state that an inode's header implies."""
     return VdiState(
         vid=vid,
@@ -31,30 +32,32 @@ def state_of(vid: int, header: InodeHeader) -> VdiState:
         parent_vid=header.parent_vdi_id & 0xFFFFFF,
         name=header.name,
         snap_id=header.snap_id if header.name else 0,
+        anchor=anchor,
     )
 
 
-def local_states(store: ObjectStore, *, recycle: bool = False) -> list[VdiState]:
+def local_states(store: ObjectStore, *, ctime: int = 0, recycle: bool = False) -> list[VdiState]:
     """The states of all volumes whose inode is stored here, ordered by vid. Runs on a worker thread.
 
     An inode that cannot be read, or is not that of its volume, is left out with a warning: other sheep hold copies.
 
+    :param ctime: the identity of the cluster.
     :param recycle: numbers of deleted families are given back. Their inodes go then, but not from where they were set
         aside; so what was set aside counts only if there is nothing else, as after a change of address.
     """
     states = {}
     for key in store.keys():  # noqa: SIM118  a store is no mapping
         if _of_volume(key.oid):
-            state = _state_in(store, key, None)
+            state = _state_in(store, key, None, ctime)
             if state is not None:
                 states[state.vid] = state
     if not (recycle and states):
-        for vid, state in _set_aside(store).items():
+        for vid, state in _set_aside(store, ctime).items():
             states.setdefault(vid, state)
     return [states[vid] for vid in sorted(states)]
 
 
-def _set_aside(store: ObjectStore) -> dict[int, VdiState]:
+def _set_aside(store: ObjectStore, ctime: int) -> dict[int, VdiState]:
     """The volumes whose inode was set aside here, by the newest version.
 
     This sheep was away, or has another address now; until recovery has brought the inodes back, nobody else may know
@@ -65,7 +68,7 @@ def _set_aside(store: ObjectStore) -> dict[int, VdiState]:
     for key, epoch in store.stale_keys():
         if _of_volume(key.oid):
             newest[key] = max(epoch, newest.get(key, 0))
-    states = (_state_in(store, key, epoch) for key, epoch in newest.items())
+    states = (_state_in(store, key, epoch, ctime) for key, epoch in newest.items())
     return {state.vid: replace(state, deleted=False) for state in states if state is not None}
 
 
@@ -73,9 +76,9 @@ def _of_volume(oid: int) -> bool:
     return is_inode(oid) and not oid & ~(INODE_BIT | VID_MASK << 32) and bool(vid_of(oid))
 
 
-def _state_in(store: ObjectStore, key: ShardKey, epoch: int | None) -> VdiState | None:
+def _state_in(store: ObjectStore, key: ShardKey, epoch: int | None, ctime: int) -> VdiState | None:
     """What the live inode says, or the one that was set aside in ``epoch``."""
-    view = memoryview(bytearray(FIELDS_BYTES))
+    view = memoryview(bytearray(RECORD_END))
     try:
         if epoch is None:
             count = store.read_into(key, view, offset_bytes=0)
@@ -84,7 +87,7 @@ def _state_in(store: ObjectStore, key: ShardKey, epoch: int | None) -> VdiState 
         header = InodeHeader.unpack(view[:count])
         if header.vdi_id != vid_of(key.oid):
             raise ProtocolError(f"it says that it belongs to vid={header.vdi_id:06x}")
-        return state_of(header.vdi_id, header)
+        return state_of(header.vdi_id, header, recorded_anchor(view[:count], ctime, header.vdi_id))
     except (StoreError, ProtocolError) as error:
         logger.warning("inode oid=%016x cannot be read at start: %s", key.oid, error)
         return None

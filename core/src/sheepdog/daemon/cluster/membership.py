@@ -220,7 +220,7 @@ class Membership(SessionKeeper):
         state.codings.update(unpack_record(data, state.ctime))
         if self._backend.store is not None:
             recycle = bool(state.flags & ClusterFlag.RECYCLE_VID)
-            state.vdis.merge(await self._backend.use(partial(local_states, recycle=recycle)))
+            state.vdis.merge(await self._backend.use(partial(local_states, ctime=state.ctime, recycle=recycle)))
         await self.known.load()
         state.install(epoch=epoch)
 
@@ -474,6 +474,8 @@ class Membership(SessionKeeper):
             state.vdis.merge(member.inventory)
             self.merge_unfinished(greeting.unfinished)
         if greeting.ctime == state.ctime:
+            if greeting.flags & ClusterFlag.THIN:
+                await self.become_thin()  # a crash may have ended the others before they noted the conversion
             for policy, coding in greeting.codings.items():
                 state.codings.setdefault(policy, coding)
             for hook in self._returned_hooks:
@@ -503,6 +505,9 @@ class Membership(SessionKeeper):
             return
         transfer = Transfer.unpack(data)
         state = self.state
+        if reason := transfer.refusal(state):
+            self._refusal = reason
+            raise JoinRefused(reason)
         state.ctime, state.flags = transfer.ctime, transfer.flags
         state.copies, state.copy_policy = transfer.copies, transfer.copy_policy
         state.block_size_shift, state.store_name = transfer.block_size_shift, transfer.store
@@ -641,6 +646,13 @@ class Membership(SessionKeeper):
             self._backend.recovery.membership_changed(ring, False)
         self.log.clean = False
         self._fetch_epochs()
+
+    async def become_thin(self) -> None:
+        """The cluster is thin for good."""
+        if not self.state.thin:
+            self.state.flags |= ClusterFlag.THIN
+            if self._serving:
+                await self.log.write_config()
 
     async def formatted(self, time: int) -> None:
         """After a format: epoch 1 of the present members, nothing to recover."""

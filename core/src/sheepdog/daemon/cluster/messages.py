@@ -151,7 +151,7 @@ def pack_state(state: VdiState) -> list[Any]:
         state.copy_policy,
         state.block_size_shift,
         state.parent_vid,
-        int(state.snapshot) | int(state.deleted) << 1,
+        int(state.snapshot) | int(state.deleted) << 1 | state.anchor << 8,
     ]
     if state.lock_state is not LockState.UNLOCKED:
         fields.append(state.pack())
@@ -184,6 +184,7 @@ def unpack_state(fields: Any) -> VdiState:
         parent_vid=parent,
         snapshot=bool(bits & 1),
         deleted=bool(bits & 2),
+        anchor=bits >> 8 & 0xFFFFFF,
         name=name,
         snap_id=snap_id,
     )
@@ -229,6 +230,7 @@ class Greeting:
     installed: tuple[Coding, ...] = ()  # redundancy plugins; nothing from sheep of 0.1.0
     speaks: int = PLAIN  # how other hosts may talk to it
     directory: Fields = field(default_factory=dict)  # identity and generations: their own form, see Generations
+    knows_thin: bool = True  # releases up to 1.1.0 do not
 
     def pack(self) -> bytes:
         """The greeting as a payload.
@@ -259,6 +261,7 @@ class Greeting:
                 "codings": pack_codings(self.codings),
                 "speaks": self.speaks,
                 "dir": self.directory,
+                "thin": self.knows_thin,
                 "coders": [list(coding) for coding in self.installed],
             }
         )
@@ -293,6 +296,7 @@ class Greeting:
             installed=tuple(unpack_coding(value) for value in sequence(fields, "coders")),
             speaks=integer(fields, "speaks", PLAIN),
             directory=fields["dir"] if isinstance(fields.get("dir"), dict) else {},
+            knows_thin=bool(integer(fields, "thin")),
         )
 
 

@@ -19,6 +19,7 @@ from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.stats import Stats
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.outbox import Outbox
+from sheepdog.model.anchors import with_record
 from sheepdog.model.ids import INODE_BIT, NO_OIDS, VID_MASK, VID_SHIFT, is_data, is_ledger, vid_of
 from sheepdog.model.inode import SHORT_INODE_BYTES
 from sheepdog.wire.header import Request, Response
@@ -132,9 +133,15 @@ class ClientRequests:
 
     def _submit_write(self, connection: ClientConnection, request: Request, answer: Callable[[int, Any], None]) -> None:
         self._gateway.submit_write(
-            request.oid, request.offset, request.body, answer, copies=request.copies, policy=request.copy_policy,
-            client=connection, cacheable=bool(request.flags & Flag.CACHE),
+            request.oid, request.offset, self._data(request), answer, copies=request.copies,
+            policy=request.copy_policy, client=connection, cacheable=bool(request.flags & Flag.CACHE),
         )  # fmt: skip
+
+    def _data(self, request: Request) -> Buffer:
+        """What the client sent, except that no client changes the anchor in an inode."""
+        if not (request.oid & INODE_BIT and self._state.thin):
+            return request.body
+        return with_record(request.body, request.offset, self._state.anchor_record(vid_of(request.oid)))
 
     def _flush_vdi(self, connection: ClientConnection, request: Request) -> None:
         vid = vid_of(request.oid)
@@ -172,7 +179,7 @@ class ClientRequests:
         self, connection: ClientConnection, request: Request, cow_oid: int, answer: Callable[[int, Any], None]
     ) -> None:
         self._gateway.submit_create(
-            request.oid, request.offset, request.body, answer,
+            request.oid, request.offset, self._data(request), answer,
             cow_oid=cow_oid, copies=request.copies, policy=request.copy_policy, client=connection,
         )  # fmt: skip
 

@@ -14,8 +14,9 @@ the snapshot was made may have reached some of their shards only. Therefore:
 * **Strips** have one source each. Before, the source's primary is asked for some of it, as for bytes that must be
   computed: then a change that died half-way is taken back, or stays, as a whole.
 
-Placement hashes the whole object id. So with as many zones as copies every holder has the source as well; of three
-copies on ten nodes 30 % do.
+In a thin cluster an object is placed like its predecessor (``model.anchors``), so every node shares the blocks that it
+has. For a clone, and in a classic cluster, the whole object id is hashed: with as many zones as copies every node has
+the source as well, and of three copies on ten nodes 30 % do.
 """
 
 from __future__ import annotations
@@ -190,6 +191,7 @@ class Copying:
         copy = _Copy(
             shards, key, source_key, placement.shard_bytes, summary, node == self._state.me.id,
             partial(self._read, node, source_key, of_source), lambda: wanted() and self._state.epoch == epoch,
+            sparse=self._state.sparse(oid),
         )  # fmt: skip
         shards.created(key)
         shards.occupy(key, copy.start, done)
@@ -233,6 +235,8 @@ class _Copy:
         ours: bool,
         read: Callable[[int, int, Answer], None],
         wanted: Callable[[], bool],
+        *,
+        sparse: bool,
     ) -> None:
         """
         :param summary: that a shard of ours must have to be taken; 0: ``ours`` says whether it is the one that counts.
@@ -245,6 +249,7 @@ class _Copy:
         self._ours = ours
         self._read = read
         self._wanted = wanted
+        self._sparse = sparse
         self._incoming: Incoming | None = None
         self._asked = 0  # up to here
         self._under_way = 0
@@ -264,7 +269,7 @@ class _Copy:
         try:
             if self._summary and not self._ours and store.summary(self._source) != self._summary:
                 return False
-            incoming = store.receive(self._key, self._size_bytes, sparse=False)
+            incoming = store.receive(self._key, self._size_bytes, sparse=self._sparse)
             try:
                 if not incoming.take(self._source):
                     return False
@@ -295,7 +300,7 @@ class _Copy:
     # ---- in pieces
 
     def _fetch(self) -> None:
-        self._incoming = self._shards.store.receive(self._key, self._size_bytes, sparse=False)
+        self._incoming = self._shards.store.receive(self._key, self._size_bytes, sparse=self._sparse)
         for _ in range(AHEAD):
             self._next()
 

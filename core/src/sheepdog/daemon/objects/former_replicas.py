@@ -82,7 +82,8 @@ class FormerReplicas:
             return False  # a present replica node responds to the change only when it has reached this epoch
         shards = placement.scheme.shards
         served = any(
-            not ring.storage or any(node.id in behind for node in ring.holders(oid, shards)) for ring in self._former
+            not ring.storage or any(node.id in behind for node in ring.holders(placement.placed_as, shards))
+            for ring in self._former
         )
         if served and not self._asked:
             self.ask()

@@ -25,7 +25,7 @@ from sheepdog.daemon.requests.retries import as_of
 from sheepdog.daemon.requests.stats import Stats
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.storage.shards import Done, Shards
-from sheepdog.model.ids import NO_OIDS, REPLICATED_BITS, is_ledger, is_sparse, vid_of
+from sheepdog.model.ids import NO_OIDS, REPLICATED_BITS, is_ledger, vid_of
 from sheepdog.wire import extensions as own
 from sheepdog.wire import peer_messages as messages
 from sheepdog.wire.header import Request
@@ -241,12 +241,17 @@ class PeerRequests:
         )  # fmt: skip
 
     def _create(self, connection: ClientConnection, request: Request, respond: Done) -> None:
-        change = messages.ShardChange.of(request)
-        self._unsettled.applied(connection.applied, change.sequence, change.oid, change.low_water)
+        key, change = self._key(request), messages.ShardChange.of(request)
         placement = self._placer.placement(change.oid, change.copies, change.policy)
+        belongs = placement.local and key.index == (REPLICA if placement.identical else placement.index)
+        if not belongs and self._state.thin and self._fences.sender(connection) is None:
+            respond(Result.INVALID_PARMS, None)  # a dog that knows no anchors would "repair" the wrong node
+            return
+        self._unsettled.applied(connection.applied, change.sequence, change.oid, change.low_water)
         size = max(placement.shard_bytes if change.policy else placement.object_bytes, change.offset + len(change.data))
         self._undo.forget(change.oid)
-        self._shards.create(self._key(request), change.offset, change.data, size, is_sparse(change.oid), respond)
+        sparse = self._state.sparse(change.oid, reserve=change.reserves)
+        self._shards.create(key, change.offset, change.data, size, sparse, respond)
 
     def _copy(self, connection: ClientConnection, request: Request, respond: Done) -> None:
         self._copying.serve(connection, messages.ShardCopy.of(request), respond)

@@ -13,7 +13,7 @@ from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.model.ids import TYPE_BITS, VID_MASK, VID_SHIFT, always_replicated, object_bytes
-from sheepdog.model.node import Node, NodeId
+from sheepdog.model.node import NodeId
 from sheepdog.model.ring import Ring
 
 CACHE_MAX = 1 << 16
@@ -28,15 +28,16 @@ class Placement:
     """
 
     __slots__ = (
-        "copies", "here", "holders", "identical", "index", "links", "local", "object_bytes", "others", "policy",
-        "primary", "primary_link", "replica", "replica_set", "ring", "scheme", "shard_bytes", "short", "writes_well",
+        "copies", "here", "holders", "identical", "index", "links", "local", "object_bytes", "others", "placed_as",
+        "policy", "primary", "primary_link", "replica", "replica_set", "ring", "scheme", "shard_bytes", "short",
+        "writes_well",
     )  # fmt: skip
 
     def __init__(
         self,
         oid: int,
+        placed_as: int,
         ring: Ring,
-        holders: tuple[Node, ...],
         me: NodeId,
         scheme: RedundancyScheme,
         bytes_: int,
@@ -45,7 +46,8 @@ class Placement:
     ) -> None:
         self.ring = ring  # what this is valid for
         self.replica = ShardKey(oid, REPLICA)  # names a whole copy
-        self.holders = tuple(node.id for node in holders)
+        self.placed_as = placed_as  # what any ring has to be asked for
+        self.holders = tuple(node.id for node in ring.holders(placed_as, scheme.shards))
         self.scheme = scheme
         self.policy = scheme.policy
         self.copies = scheme.shards
@@ -117,8 +119,8 @@ class Placer:
             self._cache = {}
             self._ring = ring
         known = state.vdis.schemes.get(oid >> VID_SHIFT & VID_MASK)
-        entry = self._cache.get(oid)
-        if entry is not None:
+        entry, placed_as = self._cache.get(oid), state.placement_oid(oid)
+        if entry is not None and entry[0].placed_as == placed_as:
             asked = entry[1]
             if asked is known or asked == (known or (copies, policy)):
                 return entry[0]
@@ -133,10 +135,7 @@ class Placer:
             policy = 0
         scheme = self._scheme_of(policy, copies)
         # Every strip has the size of a data object's, also the strips of attributes, which are smaller.
-        made = Placement(
-            oid, ring, ring.holders(oid, scheme.shards), state.me.id, scheme, object_bytes(oid, shift), 1 << shift,
-            self._peers,
-        )  # fmt: skip
+        made = Placement(oid, placed_as, ring, state.me.id, scheme, object_bytes(oid, shift), 1 << shift, self._peers)
         self._cache[oid] = (made, asked)
         return made
 

@@ -28,7 +28,6 @@ from sheepdog.daemon.state import OK, SheepState
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.shards import INLINE_BYTES_MAX, Shards
 from sheepdog.daemon.storage.write_cache import WriteCache
-from sheepdog.model.ids import is_sparse
 from sheepdog.toolkit.filestore.open_files import new_look
 from sheepdog.wire.extensions import FORWARD_WRITE
 from sheepdog.wire.header import Response
@@ -109,6 +108,10 @@ class Primary:
     def is_current(self, placement: Placement) -> bool:
         """The placement is that of the present epoch, and this sheep is a member of it."""
         return placement.ring is self._state.ring and self._state.status is OK
+
+    def preallocates(self, data: Buffer) -> bool:
+        """Whether a creation asks a thin cluster for all the object's space. Clients say that by sending no data."""
+        return not len(data) and self._state.thin
 
     def refusal(self, oid: int, placement: Placement) -> int:
         """Why a change cannot be made now at the nodes of ``placement``; 0 if it can."""
@@ -236,14 +239,16 @@ class Primary:
 
     def create_now(self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done) -> None:
         """The object holds ``data`` and zeros, as a part of an exclusive change. An older object is replaced."""
+        reserves = self.preallocates(data)
         if fan := self.fan_out(oid, placement, done):
             message = ShardChange(
                 Op.CREATE_AND_WRITE_PEER, oid, offset, data, placement.copies, placement.policy,
-                sequence=fan.sequence, low_water=self.unsettled.low_water,
+                sequence=fan.sequence, low_water=self.unsettled.low_water, reserves=reserves,
             )  # fmt: skip
             self._peers.broadcast(placement.links, self._state.epoch, ((message, fan.answered),))
             size = max(placement.object_bytes, offset + len(data))
-            self.shards.create(placement.replica, offset, data, size, is_sparse(oid), fan.stored)
+            sparse = self._state.sparse(oid, reserve=reserves)
+            self.shards.create(placement.replica, offset, data, size, sparse, fan.stored)
 
     # ---- all objects
 

@@ -1,8 +1,9 @@
 """Map writes and reference counting (docs/reference/data-model.md#reference-counting).
 
-A write inside an inode's block map replaces references to data objects. The inode's primary does it alone in the
-inode's lane: it reads the old entries and their generation/count pairs, writes the new entries, zeroes the pairs of the
-entries that changed (and only those), and drops one reference for each data object that is not named any more.
+A write inside an inode's block map replaces references to data objects. The inode's primary reads the old entries
+and their generation/count pairs, writes the new entries, zeroes the pairs of the entries that changed (and only those),
+and drops one reference for each data object that is not named any more. That is an exclusive change of the inode, which
+map writes to other entries may join, so that they share its round trip and its flush.
 
 Dropping (0, 0) removes the object, provided the inode's own volume made it; anything else goes to the ledger of the
 data object, whose primary reads, changes and writes it alone in the ledger's lane. No reference is dropped twice, or an
@@ -16,7 +17,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol
 
@@ -26,7 +27,7 @@ from sheepdog.daemon.objects.primary import Primary
 from sheepdog.daemon.objects.queues import Done
 from sheepdog.daemon.requests.retries import RETRYABLE, collect
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import InvalidParameters, ObjectNotFound, StoreError
+from sheepdog.errors import InvalidParameters, ObjectNotFound
 from sheepdog.model.ids import data_oid, is_inode, ledger_oid, ledger_subject, vid_of
 from sheepdog.model.inode import MAP_OFFSET, REFS_OFFSET, STORE_POLICY_OFFSET
 from sheepdog.model.ledger import LEDGER_BYTES, UNSHARED, Ledger, decode, drop, encode
@@ -46,6 +47,17 @@ class Drop:
     count: int
     by: int
     epoch: int
+
+
+@dataclass(slots=True)
+class _MapWrites:
+    """The map writes that run as one exclusive change of an inode."""
+
+    finish: Done
+    spans: set[tuple[int, int]] = field(default_factory=set)
+
+    def overlaps(self, begin: int, end: int) -> bool:
+        return any(begin < their_end and their_begin < end for their_begin, their_end in self.spans)
 
 
 def is_map_write(oid: int, offset: int, length: int) -> bool:
@@ -78,6 +90,7 @@ class References:
         self._drop_first = drop_first
         self._drops: deque[tuple[Drop, Callable[[], None] | None]] = deque()
         self._dropping = 0
+        self._groups: dict[int, _MapWrites] = {}
 
     # ---- map writes
 
@@ -86,7 +99,27 @@ class References:
         if (offset - MAP_OFFSET) % 4 or len(data) % 4:
             done(Result.INVALID_PARMS)
             return
-        self._primary.queues.enter(oid, lambda finish: self._write_map(oid, offset, data, placement, finish), done)
+        queues, span, group = self._primary.queues, (offset, offset + len(data)), self._groups.get(oid)
+
+        def join(group: _MapWrites) -> None:
+            group.spans.add(span)
+            self._write_map(oid, offset, data, placement, partial(ended, group))
+
+        def ended(group: _MapWrites, result: int) -> None:
+            group.spans.remove(span)
+            if not group.spans:
+                del self._groups[oid]
+                group.finish(0)
+            done(result)
+
+        def start(finish: Done) -> None:
+            self._groups[oid] = _MapWrites(finish)
+            join(self._groups[oid])
+
+        if group is not None and queues.last_waiting(oid) is None and not group.overlaps(*span):
+            join(group)
+        else:
+            queues.enter(oid, start, lambda _: None)
 
     def _write_map(self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done) -> None:
         first = (offset - MAP_OFFSET) // 4
@@ -128,7 +161,7 @@ class References:
                 replace()
 
         quick = False
-        with suppress(StoreError):  # whatever it is, the worker meets it as well, and ``have`` is told
+        with suppress(Exception):  # whatever it is, the worker meets it as well, and ``have`` is told
             quick = read(True)
         if quick:
             replace()

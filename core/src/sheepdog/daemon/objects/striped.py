@@ -242,6 +242,7 @@ class Striped:
 
     def create_now(self, oid: int, offset: int, data: Buffer, placement: Placement, done: Done) -> None:
         """The object exists as strips: ``data``, zeros elsewhere. For a caller that is alone in the lane."""
+        reserves = self._primary.preallocates(data)
         if not len(data):
             data = b"\0"  # there is no stripe of nothing; the one that is written holds zeros, as all the others do
         wide_offset, wide_length = placement.scheme.widen(offset, len(data))
@@ -249,7 +250,7 @@ class Striped:
             padded = bytearray(wide_length)
             padded[offset - wide_offset : offset - wide_offset + len(data)] = data
             data = padded
-        self._send(Op.CREATE_AND_WRITE_PEER, oid, [(wide_offset, data)], placement, done)
+        self._send(Op.CREATE_AND_WRITE_PEER, oid, [(wide_offset, data)], placement, done, reserves=reserves)
 
     def _send(
         self,
@@ -260,11 +261,13 @@ class Striped:
         done: Done,
         *,
         discards: bool = False,
+        reserves: bool = False,
     ) -> None:
         """Every holder gets its pieces of the parts, which are whole stripes.
 
         :param op: CREATE_AND_WRITE_PEER, which takes one part, or WRITE_PEER.
         :param discards: it is one part, of zeros that need no space.
+        :param reserves: the new shards get all their space.
         """
         scheme = placement.scheme
         holders = placement.holders
@@ -307,12 +310,14 @@ class Striped:
                 message = ShardChange(
                     op if len(pieces) == 1 else STRIP_WRITE, oid, offset, body, placement.copies, placement.policy,
                     index, sequence=number, low_water=low_water, sender_start=start, discards=discards,
+                    reserves=reserves,
                 )  # fmt: skip
                 next(links).request(message, epoch, fan.answered)
                 continue
             key = ShardKey(oid, index)
             if op is Op.CREATE_AND_WRITE_PEER:
-                self._primary.shards.create(key, offset, body, shard_bytes, False, fan.stored)
+                sparse = self._state.sparse(oid, reserve=reserves)
+                self._primary.shards.create(key, offset, body, shard_bytes, sparse, fan.stored)
             else:
                 self.undo.write(key, tuple(pieces), number, start, low_water, holders, fan.stored, discards=discards)
 

@@ -99,7 +99,7 @@ class Aside:
         shards = placement.scheme.shards
         if lowered and placement.identical:
             shards = min(shards, lowered.get(vid_of(key.oid), shards))
-        holders = [node.id for node in ring.holders(key.oid, shards)]
+        holders = [node.id for node in ring.holders(placement.placed_as, shards)]
         me = self._state.me.id
         if placement.identical:
             return key.index == REPLICA and me in holders
@@ -188,6 +188,7 @@ class Aside:
                 # As long as one is live it would be served, so an error ends the check before it is over.
                 await self._in_lanes(list(due), partial(self._retire, due))
             await checkpoint()  # others get their turn
+        await self._executor.run(store.sync_stale)  # the caller notes that this check is done
 
     def _retire(self, due: Mapping[ShardKey, int], key: ShardKey) -> None:
         self._index.retire(key, due[key])

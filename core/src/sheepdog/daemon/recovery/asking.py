@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from array import array
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -15,6 +16,7 @@ from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
+from sheepdog.daemon.recovery import differences
 from sheepdog.daemon.recovery.keep import PieceWriter
 from sheepdog.daemon.recovery.pace import PIECE_BYTES, PIECE_BYTES_MIN, Pace
 from sheepdog.daemon.recovery.standing import Standing
@@ -22,12 +24,11 @@ from sheepdog.daemon.recovery.versions import LIVE, VERSION, VersionReader
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.block_sums import summary_of, sums_of
-from sheepdog.errors import RequestError, ShardCorrupt, SheepdogError, TransportError
-from sheepdog.model.ids import is_sparse
+from sheepdog.errors import ObjectNotFound, RequestError, ShardCorrupt, SheepdogError, TransportError
 from sheepdog.model.node import NodeId
 from sheepdog.toolkit import huge_pages
 from sheepdog.wire.buffers import new_buffer
-from sheepdog.wire.extensions import ASKER_COMPARES, WITHOUT_ZEROS
+from sheepdog.wire.extensions import AS_STORED, ASKER_COMPARES, BLOCK_HASHES, WITHOUT_ZEROS
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Flag, Op
 from sheepdog.wire.payloads import HashResponse
@@ -40,7 +41,10 @@ logger = logging.getLogger(__name__)
 COMPARED_BYTES_MIN = 1 << 20  # of a piece that we compare; less is not worth a change of thread to its source
 HELD_BYTES_FIRST = 64 << 10  # of the first answer without zeros: all that most inodes have
 
-Receive: TypeAlias = Callable[[], Incoming]
+Receive: TypeAlias = Callable[[bool], Incoming]
+"""``receive(reserved)`` starts the shard in the store."""
+Base: TypeAlias = Callable[[], bytearray | None]
+"""Reads a local content that probably has most blocks of the wanted one. It runs on a worker thread."""
 
 
 @dataclass(slots=True)
@@ -52,7 +56,8 @@ class Answer:
     corrupt: bool = False  # there is one, but not what was stored
     vouched: bool = True
     incoming: Incoming | None = None  # that has the content
-    without_zeros: bool = False  # the content is a body of ``wire.without_zeros``
+    encoded: bool = False  # the content is the body that WITHOUT_ZEROS or BLOCK_HASHES has asked for
+    reserved: bool = False  # the shard has all its space, in a thin cluster
     sums: array[int] | None = None  # of all of the content, where we have made them
 
 
@@ -90,10 +95,12 @@ class Asker:
         *,
         length: int | None = None,
         receive: Receive | None = None,
+        base: Base | None = None,
     ) -> Answer:
         """What ``node`` has of a shard that is live, or was at ``older``.
 
         :param receive: as for ``find``.
+        :param base: only the blocks that differ from it are fetched.
         :raises TransportError: no answer, or not now.
         :raises RequestError: OLD_NODE_VER, the epoch moved on.
         """
@@ -103,14 +110,68 @@ class Asker:
                 length = placement.scheme.shard_bytes(length)
         if node == self._state.me.id:
             return await self._ask_own(key, older, length)
-        if length <= PIECE_BYTES_MIN:
-            return await self._ask_piece(node, key, placement, older, 0, length)
-        if is_sparse(key.oid):
+        answer = None
+        if base is not None and differences.worth_comparing(length):
+            answer = await self._ask_differences(node, key, placement, older, length, base)
+        if answer is None and length <= PIECE_BYTES_MIN:
+            answer = await self._ask_piece(node, key, placement, older, 0, length)
+        if answer is None and self._state.sparse(key.oid):
             answer = await self._ask_held(node, key, placement, older, length, receive)
-            if answer is not None:
-                return answer
-        answer = await self._ask_whole(node, key, placement, older, length)
+        answer = answer or await self._ask_whole(node, key, placement, older, length)
         return answer or await self._ask_pieces(node, key, placement, older, length, receive)
+
+    async def ask_hashes(
+        self, node: NodeId, key: ShardKey, placement: Placement, older: int, size: int, *, as_stored: bool = False
+    ) -> Answer:
+        """As ``ask``, for the list of the shard's blocks. The answer is ``encoded`` if ``node`` knows how."""
+        how = BLOCK_HASHES | (AS_STORED if as_stored else 0)
+        return await self._ask_piece(node, key, placement, older, 0, differences.list_bytes_max(size), how=how)
+
+    async def _ask_differences(
+        self, node: NodeId, key: ShardKey, placement: Placement, older: int, length: int, base: Base
+    ) -> Answer | None:
+        """As ``ask``; ``None`` if the shard has to come as a whole.
+
+        A block with the listed hash is as good as one that was read when the list was made.
+        """
+        epoch, pace = self._state.epoch, self._pace
+        try:
+            content = await self._executor.run(base)
+        except (ObjectNotFound, ShardCorrupt):
+            return None
+        if content is None:
+            return None
+        self._still(epoch)
+        first = await self.ask_hashes(node, key, placement, older, length)
+        if first.content is None or not first.encoded:
+            return first if first.content is None else None
+        plan = await self._executor.run(partial(differences.plan, content, first.content, towards_listed=True))
+        if plan is None:
+            return None
+        whole = memoryview(content)
+        for begin, end in plan.zeros:
+            whole[begin:end] = bytes(end - begin)
+        runs = deque(plan.runs)
+        while runs:
+            counted, room = await pace.breath(key.oid), pace.piece_bytes(key.oid)
+            try:
+                while runs and room > 0:
+                    begin, end = runs.popleft()
+                    if end - begin > room:
+                        runs.appendleft((begin + room, end))
+                        end = begin + room
+                    room -= end - begin
+                    self._still(epoch)
+                    answer = await self._ask_into(node, key, placement, older, begin, whole[begin:end])
+                    if answer.corrupt:
+                        return answer
+                    if answer.content is None or answer.version != first.version or len(answer.content) < end - begin:
+                        raise TransportError(f"node {node.text} moved oid={key.oid:016x} while it was read")
+                    first.vouched = first.vouched and answer.vouched
+            finally:
+                pace.over(counted)
+        first.content, first.encoded = whole, False
+        return first
 
     async def _ask_whole(
         self, node: NodeId, key: ShardKey, placement: Placement, older: int, length: int
@@ -146,10 +207,10 @@ class Asker:
                 try:
                     self._still(epoch)
                     room = self._pace.piece_bytes(key.oid) if offset else HELD_BYTES_FIRST
-                    answer = await self._ask_piece(node, key, placement, older, offset, room, without_zeros=True)
+                    answer = await self._ask_piece(node, key, placement, older, offset, room, how=WITHOUT_ZEROS)
                 finally:
                     self._pace.over(counted)
-                if first is None and (answer.content is None or not answer.without_zeros):
+                if first is None and (answer.content is None or not answer.encoded):
                     return answer if answer.content is None else None
                 if answer.corrupt:
                     return answer
@@ -161,7 +222,7 @@ class Asker:
                     if receive is None:
                         whole = memoryview(bytearray(min(found.size, length)))
                     else:
-                        incoming = receive()
+                        incoming = receive(answer.reserved)
                 elif found.rest <= offset:
                     raise TransportError(f"node {node.text} sent no further data for oid={key.oid:016x}")
                 vouched = vouched and answer.vouched
@@ -174,7 +235,7 @@ class Asker:
                 offset = found.rest
                 if offset >= min(found.size, length):
                     break
-            first.content, first.vouched = whole, vouched
+            first.content, first.vouched, first.encoded = whole, vouched, False
             first.incoming, incoming = incoming, None
             return first
         finally:
@@ -189,7 +250,7 @@ class Asker:
         :raises StoreError: it cannot be stored.
         """
         whole = memoryview(bytearray(length if receive is None else 0))
-        incoming = None if receive is None else receive()
+        incoming = None if receive is None else receive(False)
         epoch = self._state.epoch
         asked = 0  # up to here
         answers: dict[int, Answer] = {}
@@ -283,7 +344,8 @@ class Asker:
             count, version = reader.read(key, older, buffer, 0)
             if count < 0:
                 return Answer(None, version, self._lossy())
-            return Answer(buffer[:count], version, self._lossy(), vouched=reader.vouched(key, version, 0, count))
+            vouched, reserved = reader.vouched(key, version, 0, count), reader.reserved(key, version)
+            return Answer(buffer[:count], version, self._lossy(), vouched=vouched, reserved=reserved)
 
         try:
             return await self._executor.run(work)
@@ -301,22 +363,24 @@ class Asker:
         length: int,
         *,
         into: memoryview | None = None,
-        without_zeros: bool = False,
+        how: int = 0,
     ) -> Answer:
+        """:param how: the flags that ask for an encoded body."""
+
         async def ask(flags: int) -> Response:
             policy = placement.policy if key.index != REPLICA else 0
             read = ShardRead(key.oid, offset, length, max(key.index, 0), policy, flags, stale_epoch=older)
             return await self.request(node, read, into)
 
-        how = WITHOUT_ZEROS if without_zeros else ASKER_COMPARES if length >= COMPARED_BYTES_MIN else 0
-        response = await ask(flags=Flag.RECOVERY | how)
-        summary = _told(response)[-1] if how == ASKER_COMPARES else 0
+        compares = not how and length >= COMPARED_BYTES_MIN
+        response = await ask(flags=Flag.RECOVERY | (ASKER_COMPARES if compares else how))
+        summary = _told(response)[-1] if compares else 0
         sums = sums_of(memoryview(response.body)) if summary else None
         if sums is not None and summary_of(sums) != summary:
             # It was written to meanwhile, is corrupt there, or was spoilt on its way: the source finds out which.
             logger.info("oid=%016x from node=%s does not match its checksums, retrying", key.oid, node.text)
             response, sums = await ask(flags=Flag.RECOVERY), None
-        version, lossy, removed, doubted, busy, as_asked = _told(response)
+        version, lossy, removed, doubted, busy, reserved, as_asked = _told(response)
         if busy:
             self._pace.source_busy()
         if response.result == Result.NO_OBJ:
@@ -327,8 +391,10 @@ class Asker:
             return Answer(None, LIVE, lossy, removed, corrupt=True)
         if response.result:
             raise TransportError(f"node {node.text} answers 0x{response.result:02x} for oid={key.oid:016x}")
-        packed = without_zeros and bool(as_asked)
-        return Answer(response.body, version, lossy, removed, vouched=not doubted, without_zeros=packed, sums=sums)
+        return Answer(
+            response.body, version, lossy, removed, vouched=not doubted, encoded=bool(how and as_asked),
+            reserved=bool(reserved), sums=sums,
+        )  # fmt: skip
 
     # ---- requests to one node
 
@@ -338,7 +404,7 @@ class Asker:
         Of an object that may be mostly zeros it is one without these, unless ``node`` knows no such digest.
         """
         # An epoch of 0 matches no set-aside version.
-        flags = WITHOUT_ZEROS if is_sparse(oid) else 0
+        flags = WITHOUT_ZEROS if self._state.sparse(oid) else 0
         response = await self.send(
             node,
             Request(Op.GET_HASH, proto=SHEEP_PROTO_VER, flags=flags, epoch=self._state.epoch, oid=oid, tgt_epoch=0),

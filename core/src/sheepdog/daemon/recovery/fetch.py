@@ -30,7 +30,7 @@ from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
-from sheepdog.daemon.recovery.asking import Answer, Asker, Receive
+from sheepdog.daemon.recovery.asking import Answer, Asker, Base, Receive
 from sheepdog.daemon.recovery.pace import Pace
 from sheepdog.daemon.recovery.standing import Standing
 from sheepdog.daemon.recovery.versions import LIVE, VersionReader
@@ -62,6 +62,7 @@ class Found:
     :param vouched: where the parts come from, checksums say that they are what was stored.
     :param incoming: what was received into the store already, instead of the content of the one part.
     :param sums: of the blocks of a whole copy, if they were made on its way.
+    :param reserved: a part had all its space, in a thin cluster.
     :param passed_over: a holder that was away was not asked.
     """
 
@@ -75,6 +76,7 @@ class Found:
     vouched: bool = True
     incoming: Incoming | None = None
     sums: array[int] | None = None
+    reserved: bool = False
     passed_over: bool = False
 
 
@@ -122,6 +124,7 @@ class Finder(Asker):
         skip_own: bool,
         live_only: bool = False,
         receive: Receive | None = None,
+        base: Base | None = None,
     ) -> Found:
         """The newest ``need`` shards of the object (1 whole copy, or so many strips).
 
@@ -129,10 +132,12 @@ class Finder(Asker):
         :param skip_own: our live shard is known to be missing.
         :param live_only: only what the present holders have.
         :param receive: how a large copy gets into the store while it is received. The caller finishes or drops it.
+        :param base: as for ``ask``.
         :raises TransportError: a holder that matters does not answer now.
         :raises RequestError: OLD_NODE_VER, the epoch moved on.
         """
-        walk = partial(self._walk, oid, placement, need, gathered, skip_own, live_only, receive)
+        ask = partial(self.ask, receive=receive, base=base)
+        walk = partial(self._walk, oid, placement, need, gathered, skip_own, live_only, ask)
         epoch = self._state.epoch
         found = await walk(returned=placement.identical)
         if found.passed_over and len(found.parts) < need:
@@ -148,7 +153,7 @@ class Finder(Asker):
         gathered: int,
         skip_own: bool,
         live_only: bool,
-        receive: Receive | None,
+        ask: Callable[[NodeId, ShardKey, Placement, int], Awaitable[Answer]],
         *,
         returned: bool,
     ) -> Found:
@@ -167,7 +172,7 @@ class Finder(Asker):
             ring = await self.ring(older)
             if ring is None:
                 continue
-            holders = [node.id for node in ring.holders(oid, placement.scheme.shards)]
+            holders = [node.id for node in ring.holders(placement.placed_as, placement.scheme.shards)]
             if not replica and older < epoch:
                 away |= dict.fromkeys(present.difference(node.id for node in ring.with_disks), older)
             if gathered and older < gathered and not found.parts:
@@ -192,7 +197,7 @@ class Finder(Asker):
                 answer = newest.get((node, index))
                 if answer is None or answer.version >= older:
                     try:
-                        answer = await self.ask(node, ShardKey(oid, index), placement, older, receive=receive)
+                        answer = await ask(node, ShardKey(oid, index), placement, older)
                     except TransportError as error:
                         trouble = error
                         continue
@@ -209,6 +214,7 @@ class Finder(Asker):
                     found.parts[index] = answer.content
                     found.incoming, found.sums = answer.incoming, answer.sums if replica else None
                     found.vouched = found.vouched and answer.vouched
+                    found.reserved = found.reserved or answer.reserved
                     found.version = min(found.version, answer.version)
                     if len(found.parts) >= need:
                         return found

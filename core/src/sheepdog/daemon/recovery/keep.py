@@ -17,7 +17,6 @@ from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.summed_incoming import write_whole
 from sheepdog.errors import RequestError, StoreDeviceError
-from sheepdog.model.ids import is_sparse
 
 
 class PieceWriter:
@@ -87,7 +86,7 @@ class Keeper:
         self._outbox = outbox
 
     async def store(
-        self, key: ShardKey, content: Buffer, size: int, *, replace: bool = False, vouched: bool = True
+        self, key: ShardKey, content: Buffer, size: int, *, sparse: bool, replace: bool = False, vouched: bool = True
     ) -> int:
         """The shard is stored; unless one appeared meanwhile, or with ``replace`` in any case. Where checksums do not
         vouch for the content, the copy must not look better than its source."""
@@ -96,7 +95,7 @@ class Keeper:
 
         def work() -> None:
             if replace or not store.exists(key):
-                store.create(key, content, offset_bytes=0, size_bytes=size, sparse=is_sparse(key.oid), durable=durable)
+                store.create(key, content, offset_bytes=0, size_bytes=size, sparse=sparse, durable=durable)
                 if not vouched:
                     store.doubt(key)
 

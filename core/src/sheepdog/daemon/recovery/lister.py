@@ -209,8 +209,8 @@ class Lister:
 
     async def overfull(self, oids: list[int]) -> bool:
         """The cluster is to avoid full disks, and some node has less space than it would have to hold."""
-        if not self._state.flags & ClusterFlag.AVOID_DISK_FULL:
-            return False
+        if not self._state.flags & ClusterFlag.AVOID_DISK_FULL or self._state.thin:
+            return False  # the number of thin objects says nothing about their space
         needed: dict[NodeId, int] = {}
         for number, oid in enumerate(oids):
             if number % AT_ONCE == AT_ONCE - 1:

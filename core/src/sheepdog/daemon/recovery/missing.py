@@ -11,9 +11,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeAlias
 
+from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement, Placer
+from sheepdog.daemon.recovery.differences import content_of
 from sheepdog.daemon.recovery.elsewhere import search_elsewhere
 from sheepdog.daemon.recovery.fetch import Finder, Found
 from sheepdog.daemon.recovery.keep import Keeper
@@ -27,7 +29,6 @@ from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.held import digest
 from sheepdog.errors import ObjectNotFound, SheepdogError, StoreDeviceError
-from sheepdog.model.ids import is_sparse
 from sheepdog.wire.peer_messages import Resync
 from sheepdog.wire.results import Result
 
@@ -74,7 +75,7 @@ class Missing:
         self.todo: dict[ShardKey, None] = {}
         """To be recovered."""
         self.misplaced: set[ShardKey] = set()
-        """Those of them that are here, but on another disk than they belong on."""
+        """Those of them that are here, but on the wrong disk, or in a file although the cluster is thin."""
         self.in_vain: dict[ShardKey, None] = {}
         """Looked for in vain, though they should exist."""
         self.no_room: dict[ShardKey, None] = {}
@@ -179,7 +180,7 @@ class Missing:
         if key in self.misplaced:
             # In its lane, so that nobody who began before the disks changed still writes where it was.
             self.misplaced.discard(key)
-            await self._keep.in_lane(key, lambda: store.exists(key))
+            await self._keep.in_lane(key, partial(store.relocate, key))
         here, newest = await self._executor.run(lambda: (store.exists(key), self._index.newest(key)))
         if here:
             return 0
@@ -195,9 +196,18 @@ class Missing:
         key = ShardKey(oid)
         if newest and placement.object_bytes >= COMPARE_BYTES_MIN and await self._revive(key, placement, newest):
             return 0
-        receive = partial(store.receive, key, placement.object_bytes, sparse=is_sparse(oid))
+
+        def receive(reserved: bool) -> Incoming:
+            return store.receive(key, placement.object_bytes, sparse=self._state.sparse(oid, reserve=reserved))
+
+        def base() -> bytearray | None:
+            if newest:
+                return content_of(store, key, newest)
+            closest = store.closest(key)
+            return None if closest is None else content_of(store, closest)
+
         gathered = self._standing.progress.gathered
-        found = await self._finder.find(oid, placement, 1, gathered, skip_own=True, receive=receive)
+        found = await self._finder.find(oid, placement, 1, gathered, skip_own=True, receive=receive, base=base)
         if not found.parts:
             found = await search_elsewhere(oid, placement, 1, found, self._finder, self._standing, self._wanted)
         if not found.parts:
@@ -222,10 +232,11 @@ class Missing:
             incoming, found.incoming = found.incoming, None
             return await self._keep.finish(key, incoming, vouched=found.vouched)
         content, size = found.parts[REPLICA], placement.object_bytes
+        sparse = self._state.sparse(key.oid, reserve=found.reserved)
         if PIECE_BYTES_MIN < len(content) <= size:
-            incoming = self._keep.shards.store.receive(key, size, sparse=is_sparse(key.oid))
+            incoming = self._keep.shards.store.receive(key, size, sparse=sparse)
             return await self._keep.finish(key, incoming, vouched=found.vouched, content=content, sums=found.sums)
-        return await self._keep.store(key, content, size, vouched=found.vouched)
+        return await self._keep.store(key, content, size, sparse=sparse, vouched=found.vouched)
 
     def _not_found(self, key: ShardKey, found: Found) -> int:
         if not found.doubtful:

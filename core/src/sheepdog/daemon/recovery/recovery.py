@@ -106,7 +106,6 @@ class Recovery:
         self._delay_s = delay_s
         self.standing = standing = Standing(state, notes if notes is not None else Notes(), wildcard=wildcard)
         self._keep = Keeper(shards, outbox)
-        self.store_shard = self._keep.store
         self._index = StaleIndex(self._store)
         reader = VersionReader(self._store, self._index) if shards is not None else None
         answers = VersionServer(state, shards, reader, standing, lambda: self.pace.busy_here())

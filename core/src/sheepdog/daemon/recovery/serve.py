@@ -9,6 +9,7 @@ from typing import Any, TypeAlias
 import cbor2
 
 from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.recovery.differences import SIZE_BYTES_MAX
 from sheepdog.daemon.recovery.standing import Standing
 from sheepdog.daemon.recovery.versions import LIVE, VERSION, VersionReader
 from sheepdog.daemon.state import SheepState
@@ -17,7 +18,7 @@ from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, SheepdogError
 from sheepdog.toolkit.net.file_ranges import FileRange
 from sheepdog.wire.buffers import new_buffer
-from sheepdog.wire.extensions import ASKER_COMPARES, WITHOUT_ZEROS
+from sheepdog.wire.extensions import AS_STORED, ASKER_COMPARES, BLOCK_HASHES, WITHOUT_ZEROS
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
@@ -61,7 +62,9 @@ class VersionServer:
             return
         epoch = 1 if request.flags & Flag.WILDCARD else request.tgt_epoch
         offset, length = request.offset, request.data_length
-        if request.flags & WITHOUT_ZEROS and length >= ROOM_BYTES_MIN:
+        if request.flags & BLOCK_HASHES:
+            self._serve_hashes(key, epoch, length, not request.flags & AS_STORED, answer)
+        elif request.flags & WITHOUT_ZEROS and length >= ROOM_BYTES_MIN:
             self._serve_held(key, epoch, offset, length, answer)
         elif request.flags & ASKER_COMPARES:
             self._serve_unread(key, epoch, offset, length, answer)
@@ -127,19 +130,45 @@ class VersionServer:
                 return None, version, False
             return pack(found), version, reader.vouched(key, version, offset, found.rest - offset)
 
-        def done(result: int, found: Any) -> None:  # Any: what work() returns
+        self._serve_encoded(key, work, length, answer)
+
+    def _serve_hashes(self, key: ShardKey, epoch: int, length: int, verified: bool, answer: Answer) -> None:
+        reader = self._reader
+        assert reader is not None, "asked of a sheep with a store"
+
+        def work() -> tuple[bytes | None, int, bool]:
+            body, version = reader.read_hashes(key, epoch, verified=verified)
+            return body, version, verified and body is not None and reader.vouched(key, version, 0, SIZE_BYTES_MAX)
+
+        self._serve_encoded(key, work, length, answer)
+
+    def _serve_encoded(
+        self, key: ShardKey, work: Callable[[], tuple[bytes | None, int, bool]], length: int, answer: Answer
+    ) -> None:
+        """:param work: gives the body that the request's flag asks for, the version, and whether checksums vouch."""
+        shards, reader = self._shards, self._reader
+        assert shards is not None and reader is not None, "asked of a sheep with a store"
+
+        def prepare() -> tuple[bytes | None, int, bool, bool]:
+            body, version, vouched = work()
+            return body, version, vouched, reader.reserved(key, version)
+
+        def done(result: int, found: Any) -> None:  # Any: what prepare() returns
             if result:
                 answer(result, None, b"")
                 return
-            body, version, vouched = found
-            variant = self._variant(key, version, vouched=vouched, as_asked=1)
-            answer(Result.NO_OBJ if body is None else 0, body, variant)
+            body, version, vouched, reserved = found
+            fits = body is None or len(body) <= length  # otherwise the asker takes the flag for unknown
+            variant = self._variant(key, version, vouched=vouched, reserved=reserved, as_asked=fits)
+            answer(Result.NO_OBJ if body is None else 0, body if fits else b"", variant)
 
-        shards.submit(work, done)
+        shards.submit(prepare, done)
 
-    def _variant(self, key: ShardKey, version: int, *, vouched: bool, as_asked: int = 0) -> bytes:
+    def _variant(
+        self, key: ShardKey, version: int, *, vouched: bool, reserved: bool = False, as_asked: int = 0
+    ) -> bytes:
         lossy, removed = self._standing.progress.lossy, self._standing.removed_in(key.oid)
-        return VERSION.pack(version, lossy, removed, not vouched, self._busy(), as_asked)
+        return VERSION.pack(version, lossy, removed, not vouched, self._busy(), reserved, as_asked)
 
     def point(self, request: Request) -> tuple[int, bytes, bytes]:
         """RECOVERY_POINT: result, variant and body of the answer, which tells the last epochs gathered."""
@@ -147,4 +176,4 @@ class VersionServer:
         if progress.ctime != self._state.ctime:
             return Result.NO_OBJ, b"", b""
         body = cbor2.dumps(progress.gathered_with)  # an older release leaves no room for it
-        return 0, VERSION.pack(progress.gathered, 0, 0, 0, 0, 0), body if len(body) <= request.data_length else b""
+        return 0, VERSION.pack(progress.gathered, 0, 0, 0, 0, 0, 0), body if len(body) <= request.data_length else b""

@@ -1,7 +1,7 @@
 """Brings the shards of one object in step; runs at its primary, alone in the object's lane, so no change is under way.
 
-Replicated objects: the primary's copy is compared with the others by digest and copied over those that differ or are
-missing. Erasure-coded objects: missing strips are computed from enough others; of an object that may be unsettled all
+Replicated objects: the primary's copy is compared with the others by digest and the blocks that differ are copied
+to them. Erasure-coded objects: missing strips are computed from enough others; of an object that may be unsettled all
 strips are read, and parity that does not belong to the data is computed anew. The data strips as they are count: what
 was acknowledged is in all of them.
 
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import TypeAlias
 
 import anyio
@@ -24,11 +25,14 @@ from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.verdicts import Look, Verdict, best_of
+from sheepdog.daemon.recovery import differences
+from sheepdog.daemon.recovery.asking import Answer
 from sheepdog.daemon.recovery.elsewhere import search_elsewhere
 from sheepdog.daemon.recovery.fetch import Finder
 from sheepdog.daemon.recovery.keep import Keeper
 from sheepdog.daemon.recovery.missing import Missing
 from sheepdog.daemon.recovery.standing import Standing
+from sheepdog.daemon.recovery.versions import LIVE
 from sheepdog.daemon.recovery.wanted import Wanted
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
@@ -170,13 +174,13 @@ class Mender:
                 others = await self._executor.run(compare)
             if not others:
                 return 0
-            content = await self._executor.run(read)
+            content, reserved = await self._executor.run(lambda: (read(), store.reserved(key)))
         except ObjectNotFound:
             return Result.NETWORK_ERROR  # a disk went just now: again
         results: list[int] = []
 
         async def bring(node: NodeId) -> None:
-            results.append(await self.push_copy(node, key, content, placement))
+            results.append(await self.push_copy(node, key, content, placement, reserved=reserved))
 
         async with anyio.create_task_group() as tasks:
             for node in others:
@@ -204,41 +208,78 @@ class Mender:
     async def _replace_own(self, key: ShardKey, placement: Placement, sources: Sequence[NodeId]) -> int:
         """Our copy becomes that of the first source that has a good one."""
         for node in sources:
-            answer = await self._finder.ask(node, key, placement, self._state.epoch)
+            answer = await self.read_copy(node, key, placement)
             if answer.content is not None:
                 logger.info("oid=%016x: replacing the local replica with that of node=%s", key.oid, node.text)
-                size = max(placement.object_bytes, len(answer.content))
-                return await self._keep.store(key, answer.content, size, replace=True)
+                return await self.store_own(key, answer.content, placement.object_bytes, reserved=answer.reserved)
         logger.error("oid=%016x: no intact replica is left", key.oid)
         return Result.EIO
 
+    async def read_copy(self, node: NodeId, key: ShardKey, placement: Placement) -> Answer:
+        """The replica of ``node``. Only the blocks in which it differs from ours cross the network."""
+        base = partial(differences.content_of, self._shards.store, key)
+        return await self._finder.ask(node, key, placement, self._state.epoch, base=base)
+
+    async def store_own(self, key: ShardKey, content: Buffer, size: int, *, reserved: bool) -> int:
+        """Our shard is replaced."""
+        sparse = self._state.sparse(key.oid, reserve=reserved)
+        return await self._keep.store(key, content, size, sparse=sparse, replace=True)
+
     async def push_copy(
-        self, node: NodeId, key: ShardKey, content: Buffer, placement: Placement, *, mark: bool = True
+        self, node: NodeId, key: ShardKey, content: Buffer, placement: Placement, *, reserved: bool, mark: bool = True
     ) -> int:
-        """``node`` has this copy.
+        """``node`` has this copy. If it has a similar one, it gets only the blocks that differ.
 
         :param mark: should we die half-way, the object is to be settled by our own copy; for a copy that is not ours
             that would be wrong.
         """
         if mark:  # until the last piece is there, here and in the notes on disk
             self._standing.unsettled.oids[key.oid] = None
-        opcode = Op.CREATE_AND_WRITE_PEER
-        for start, stop in _pieces(key.oid, memoryview(content), placement):
-            result = await self._change(opcode, node, key, start, memoryview(content)[start:stop], placement)
+        view = memoryview(content)
+        pieces = await self._differing(node, key, view, placement)
+        opcode = Op.WRITE_PEER
+        if pieces is None:
+            opcode, pieces = Op.CREATE_AND_WRITE_PEER, list(_pieces(key.oid, view, placement))
+        for start, stop in pieces:
+            result = await self._change(opcode, node, key, start, view[start:stop], placement, reserved=reserved)
             if result:
                 return result
             opcode = Op.WRITE_PEER
         logger.info("oid=%016x was resynced: copied to node=%s", key.oid, node.text)
         return 0
 
+    async def _differing(
+        self, node: NodeId, key: ShardKey, content: memoryview, placement: Placement
+    ) -> list[tuple[int, int]] | None:
+        """The ranges in which the live replica of ``node`` differs; ``None`` if it has to be replaced as a whole."""
+        if not differences.worth_comparing(len(content)) or placement.ring is not self._state.ring:
+            return None
+        try:
+            theirs = await self._finder.ask_hashes(node, key, placement, LIVE, len(content), as_stored=True)
+        except SheepdogError:
+            return None  # the push reports it
+        if theirs.content is None or not theirs.encoded:
+            return None
+        plan = await self._executor.run(partial(differences.plan, content, theirs.content, towards_listed=False))
+        # Without any difference it is the checksums that are wrong, and a new replica gets new ones.
+        return None if plan is None else sorted(plan.runs + plan.zeros) or None
+
     async def _change(
-        self, opcode: int, node: NodeId, key: ShardKey, offset: int, data: Buffer, placement: Placement
+        self,
+        opcode: int,
+        node: NodeId,
+        key: ShardKey,
+        offset: int,
+        data: Buffer,
+        placement: Placement,
+        *,
+        reserved: bool = False,
     ) -> int:
         if placement.ring is not self._state.ring:
             return Result.OLD_NODE_VER
         change = ShardChange(
             opcode, key.oid, offset, data, placement.copies, placement.policy, max(key.index, 0),
-            low_water=self._standing.unsettled.low_water,
+            low_water=self._standing.unsettled.low_water, reserves=reserved and opcode == Op.CREATE_AND_WRITE_PEER,
         )  # fmt: skip
         return (await self._finder.request(node, change)).result
 
@@ -254,8 +295,9 @@ class Mender:
             return result
         scheme = placement.scheme
         need = scheme.shards_to_read
-        parts = await self._live_strips(oid, placement)
-        live = set(parts)
+        answers = await self._live_strips(oid, placement)
+        parts = {index: answer.content for index, answer in answers.items() if answer.content is not None}
+        live, reserved = set(parts), any(answer.reserved for answer in answers.values())
         if len(parts) < need:
             found = await self._finder.find(
                 oid, placement, need, self._standing.progress.gathered, skip_own=placement.index not in live
@@ -273,7 +315,7 @@ class Mender:
                 return Result.EIO
             if not await self._wanted.again(oid, found.version):
                 return Result.NO_OBJ
-            parts = found.parts
+            parts, reserved = found.parts, reserved or found.reserved
 
         def compute() -> dict[int, Buffer]:
             """The strips that are missing or wrong."""
@@ -292,7 +334,7 @@ class Mender:
         results: list[int] = []
 
         async def bring(index: int, strip: Buffer) -> None:
-            results.append(await self.push_strip(oid, index, strip, placement))
+            results.append(await self.push_strip(oid, index, strip, placement, reserved=reserved))
 
         async with anyio.create_task_group() as tasks:
             for index, strip in wanted.items():
@@ -304,12 +346,12 @@ class Mender:
         found = await self._live_strips(oid, placement, length=1)
         return len(found) == len(placement.holders)
 
-    async def _live_strips(self, oid: int, placement: Placement, *, length: int | None = None) -> dict[int, Buffer]:
-        """What the present holders have; strip index -> content. A corrupt strip is none.
+    async def _live_strips(self, oid: int, placement: Placement, *, length: int | None = None) -> dict[int, Answer]:
+        """What the present holders have, by strip index. A corrupt strip is none.
 
         :raises TransportError: one does not answer.
         """
-        parts: dict[int, Buffer] = {}
+        parts: dict[int, Answer] = {}
         trouble: list[SheepdogError] = []
         present = {node.id for node in self._state.ring.storage}
         epoch = self._state.epoch
@@ -321,7 +363,7 @@ class Mender:
                 trouble.append(error)
                 return
             if answer.content is not None:
-                parts[index] = answer.content
+                parts[index] = answer
 
         async with anyio.create_task_group() as tasks:
             for index, node in enumerate(placement.holders):
@@ -331,7 +373,7 @@ class Mender:
             raise trouble[0]
         return parts
 
-    async def push_strip(self, oid: int, index: int, strip: Buffer, placement: Placement) -> int:
+    async def push_strip(self, oid: int, index: int, strip: Buffer, placement: Placement, *, reserved: bool) -> int:
         """The holder of that strip has it."""
         key = ShardKey(oid, index)
         node = placement.holders[index]
@@ -340,13 +382,13 @@ class Mender:
         if node == self._state.me.id:
             if placement.ring is not self._state.ring:
                 return Result.OLD_NODE_VER
-            return await self._keep.store(key, strip, size, replace=True)
+            return await self.store_own(key, strip, size, reserved=reserved)
         first = strip if len(strip) <= PUSH_BYTES_MAX else memoryview(strip)[:PUSH_BYTES_MAX]
         if len(first) < len(strip):
             self._standing.unsettled.oids[oid] = (
                 None  # a strip of which only a part arrives must not be taken for whole
             )
-        result = await self._change(Op.CREATE_AND_WRITE_PEER, node, key, 0, first, placement)
+        result = await self._change(Op.CREATE_AND_WRITE_PEER, node, key, 0, first, placement, reserved=reserved)
         offset = len(first)
         while not result and offset < len(strip):
             piece = memoryview(strip)[offset : offset + PUSH_BYTES_MAX]

@@ -8,6 +8,7 @@ from struct import Struct
 from typing import TypeVar
 
 from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
+from sheepdog.daemon.recovery import differences
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.held import held, size_of
 from sheepdog.errors import ObjectNotFound, StoreBusy
@@ -17,8 +18,9 @@ T = TypeVar("T")
 
 LIVE = 0xFFFFFFFF  # in place of the epoch of a set-aside version
 # Variant of an answer: epoch of the version (0: none), Progress.lossy, epoch of a removal, whether no checksums vouch,
-# whether whoever answers has clients at work, what the question's flag says (``WITHOUT_ZEROS``, ``ASKER_COMPARES``).
-VERSION = Struct("<4xIIIIII")
+# whether the node that answers has clients at work, whether the shard is reserved, and what the question's flag says
+# (``WITHOUT_ZEROS``, ``ASKER_COMPARES``, ``BLOCK_HASHES``).
+VERSION = Struct("<4xIIIIHHI")
 
 
 class StaleIndex:
@@ -119,6 +121,15 @@ class VersionReader:
     def read_held(self, key: ShardKey, epoch: int, offset: int, length: int) -> tuple[Held | None, int]:
         """As ``read``, without zeros: from ``offset`` on as much as fits into an answer of ``length`` bytes."""
         return self._of_version(key, epoch, lambda version: self._held(key, version, offset, length))
+
+    def read_hashes(self, key: ShardKey, epoch: int, *, verified: bool) -> tuple[bytes | None, int]:
+        """As ``read``, but gives the list of ``differences.list_blocks``."""
+        store = self._store() if verified else differences.as_stored(self._store())
+        return self._of_version(key, epoch, lambda version: differences.list_blocks(store, key, version))
+
+    def reserved(self, key: ShardKey, version: int) -> bool:
+        """Whether the version is live and has all its space in a thin store."""
+        return version == LIVE and self._store().reserved(key)
 
     def _held(self, key: ShardKey, epoch: int | None, offset: int, length: int) -> Held:
         store = self._store()

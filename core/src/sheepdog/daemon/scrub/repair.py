@@ -290,16 +290,16 @@ class Repairs:
         key = ShardKey(oid, REPLICA)
         mender = self._recovery.mender
         assert mender is not None, "a primary stores objects"
-        found = await self._recovery.finder.ask(source, key, placement, self._state.epoch)
+        found = await mender.read_copy(source, key, placement)
         content = found.content
         if content is None or hashlib.sha1(content, usedforsecurity=False).digest() != digest:
             raise TransportError(f"oid={oid:016x} has changed on node {source.text} since it was compared")
         if target == self._state.me.id:
-            result = await self._recovery.store_shard(
-                key, content, max(placement.object_bytes, len(content)), replace=True
-            )
+            result = await mender.store_own(key, content, placement.object_bytes, reserved=found.reserved)
         else:
-            result = await mender.push_copy(target, key, content, placement, mark=False)
+            result = await mender.push_copy(target, key, content, placement, reserved=found.reserved, mark=False)
+            if not result:
+                await self._accept(target, key, placement, digest)  # for the blocks that it has kept
         if result:
             raise RequestError(f"oid={oid:016x} cannot be repaired on node {target.text}", result=result)
 
@@ -319,11 +319,12 @@ class Repairs:
                 raise RequestError(f"oid={oid:016x} cannot be compared now", result=result)
             looks = await self._looks(oid, placement)
             parts: dict[int, Buffer] = {}
+            reserved = False
             for index, node in enumerate(placement.holders):
                 if looks[node].verdict in (Verdict.RIGHT, Verdict.UNKNOWN):
                     answer = await recovery.finder.ask(node, ShardKey(oid, index), placement, self._state.epoch)
                     if answer.content is not None:
-                        parts[index] = answer.content
+                        parts[index], reserved = answer.content, reserved or answer.reserved
             if not parts and all(look.verdict is Verdict.MISSING for look in looks.values()):
                 return Outcome()
             right = {
@@ -339,7 +340,7 @@ class Repairs:
                 corrupt = sum(look.verdict is Verdict.CORRUPT for look in looks.values())
                 return Outcome(corrupt, 0, True)
             for index, strip in wrong.items():
-                result = await mender.push_strip(oid, index, strip, placement)
+                result = await mender.push_strip(oid, index, strip, placement, reserved=reserved)
                 if result:
                     raise RequestError(f"shard {index} of oid={oid:016x} cannot be repaired", result=result)
                 logger.info("oid=%016x: shard %d was repaired on node=%s", oid, index, placement.holders[index].text)

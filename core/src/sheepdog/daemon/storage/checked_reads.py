@@ -28,7 +28,8 @@ from sheepdog.daemon.storage.block_sums import (
 )
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.known_sums import KnownSums
-from sheepdog.daemon.storage.store_wrapper import StoreWrapper
+from sheepdog.daemon.storage.packs.store import PackedStore
+from sheepdog.daemon.storage.store_wrapper import StoreWrapper, layer_of
 from sheepdog.daemon.storage.sum_table import SumTable
 from sheepdog.errors import ShardCorrupt, StoreBusy
 from sheepdog.toolkit.filestore.open_files import CLOSED, SMALL_READ_BYTES_MAX, Handle, Ticket, native
@@ -47,7 +48,12 @@ class CheckedReads(StoreWrapper):
         super().__init__(inner)
         self._try_inner = inner.try_read_into
         # What is derived from the file store may store other bytes than it is given.
-        self._open_file = inner.open_file if type(inner) is FileStore else _no_file
+        self._packs = inner if isinstance(inner, PackedStore) else None
+        files_store = inner if self._packs is None else self._packs.inner
+        self._file_store = files_store if type(files_store) is FileStore else None
+        self._open_file = _no_file if self._file_store is None else self._file_store.open_file
+        if self._packs is not None:
+            self._open_file = self._packs.open_file
         self._files = files
         self._table = SumTable(inner, files, memory_bytes_max)
         self._states = self._table.states
@@ -109,9 +115,14 @@ class CheckedReads(StoreWrapper):
             return None
         return count
 
-    def file_to_prefetch(self, key: ShardKey) -> Ticket | None:
-        """After ``try_read_into`` has returned ``None``: the open file whose bytes it may have missed in the cache."""
-        return self._open_file(key, writing=False).ticket if key in self._states else None
+    def file_to_prefetch(self, key: ShardKey, offset: int, length: int) -> tuple[Ticket, int] | None:
+        """After ``try_read_into`` gave ``None``: the open file and offset that it may have missed in the cache."""
+        if key not in self._states:
+            return None
+        ticket = self._open_file(key, writing=False).ticket
+        if ticket is not None:
+            return ticket, offset
+        return None if self._packs is None else self._packs.place_of(key, offset, length)
 
     def read_into(self, key: ShardKey, buffer: memoryview, *, offset_bytes: int) -> int:
         for _ in range(_ATTEMPTS):
@@ -141,10 +152,12 @@ class CheckedReads(StoreWrapper):
         """
         state = self._table.load(key)
         length = min(length, state.size - offset)
-        if type(self.inner) is not FileStore or state.sums is None or length <= 0 or (offset | length) & INSIDE:
+        if self._file_store is None or state.sums is None or length <= 0 or (offset | length) & INSIDE:
+            return None
+        if self._packs is not None and not self._packs.is_file(key):
             return None
         summary = summary_of(state.sums[offset >> 12 : (offset + length) >> 12])
-        found = self.inner.file_range(key, offset, length) if summary else None
+        found = self._file_store.file_range(key, offset, length) if summary else None
         return None if found is None else (found, summary)
 
     def _certain(self, key: ShardKey, state: KnownSums, changes: int) -> bool:
@@ -250,11 +263,7 @@ class CheckedReads(StoreWrapper):
 
 def checked_reads_of(store: ObjectStore) -> CheckedReads | None:
     """What compares the reads of ``store``, which may be behind others."""
-    while isinstance(store, StoreWrapper):
-        if isinstance(store, CheckedReads):
-            return store
-        store = store.inner
-    return None
+    return layer_of(store, CheckedReads)
 
 
 def _no_file(key: ShardKey, *, writing: bool) -> Handle:

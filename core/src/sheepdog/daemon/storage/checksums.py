@@ -69,13 +69,15 @@ class ChecksummedStore(CheckedReads):
     # ---- changes
 
     def ready(self, key: ShardKey) -> bool:
+        if not self.inner.ready(key):
+            return False
         state = self._states.get(key)
         try:
             if state is None and self.inner.exists(key):
                 return False  # what is known of it is on disk
         except StoreError:
             return False  # whoever waits for the change will hear of it
-        return (state is None or not state.saved) and self.inner.ready(key)
+        return state is None or not state.saved
 
     def write(self, key: ShardKey, data: Buffer, *, offset_bytes: int, durable: bool) -> None:
         state = self._states.get(key)
@@ -290,8 +292,7 @@ class ChecksummedStore(CheckedReads):
         old = self._table.hold(key)
         try:
             self._table.drop_saved(key, old)
-            if durable:
-                self._files.flush()
+            self._files.flush()  # also without ``durable``: the flush of another shard can make this one durable
             make()
         except BaseException:
             if old is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
@@ -244,6 +245,8 @@ class JournaledStore(StoreWrapper):
     def _give_up(self, change: StripChange) -> None:
         """A change of a strip failed: nothing of it comes true later."""
         key = change.record.key
+        with suppress(StoreError):  # the earlier changes will not be replayed either
+            self.inner.sync([key])
         self._journal.drop_strip(key)
         self._journal.add(JournalKind.FORGET, key)
         if change.staged is not None:

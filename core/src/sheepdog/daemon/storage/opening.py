@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import TypeAlias
 
 from sheepdog.contracts.store import ObjectStore, StoreOptions
@@ -20,12 +21,14 @@ from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.daemon.storage.journal import DEFAULT_SHIFT, Journal
 from sheepdog.daemon.storage.journal_files import Left, file_paths, left_journal
 from sheepdog.daemon.storage.journaled_store import JournaledStore
+from sheepdog.daemon.storage.packs.store import PackedStore
 from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWriteStore
 from sheepdog.daemon.storage.storedir import StoreDirectory, same_device, usable_disks
 from sheepdog.errors import ConfigError
 from sheepdog.model.clusterinfo import DiskConfig
 from sheepdog.model.limits import NODE_DISKS_MAX
 from sheepdog.model.node import NodeId, VnodeMode
+from sheepdog.toolkit.filestore.store import FileStore
 
 logger = logging.getLogger(__name__)
 
@@ -62,9 +65,10 @@ class LocalStores:
         self._direct_io = config.directio
         self._node = me if by_disk else None
         self._open_plugin = open_plugin
+        self._durable = not config.nosync or config.journal is not None
         self._checksum_files = ChecksumFiles(
             config.base,
-            durable=not config.nosync or config.journal is not None,
+            durable=self._durable,
             started_ns=started_ns,
             used_elsewhere=small_writes.give_up,
         )
@@ -73,9 +77,10 @@ class LocalStores:
         inner = self._checksummed(store_name, replacing=disk_config is None or not disk_config.ctime)
         shift = disk_config.block_size_shift if disk_config is not None else 0
         inner.distrust = True
-        small_writes.replay(inner, block_size_shift=shift)
-        left = Left(strips=small_writes.left.strips)
-        self._journal = start_journal(config, inner, block_size_shift=shift, left=left, leaving=small_writes.begin)
+        with inner.inner.replaying() if isinstance(inner.inner, PackedStore) else nullcontext():
+            small_writes.replay(inner, block_size_shift=shift)
+            left = Left(strips=small_writes.left.strips)
+            self._journal = start_journal(config, inner, block_size_shift=shift, left=left, leaving=small_writes.begin)
         inner.distrust = False
         if self._journal is None:
             small_writes.begin()
@@ -85,7 +90,10 @@ class LocalStores:
 
     def _checksummed(self, name: str, *, replacing: bool) -> ChecksummedStore:
         options = StoreOptions(self._disks, direct_io=self._direct_io, replacing=replacing, node=self._node)
-        return ChecksummedStore(self._open_plugin(name, options), self._checksum_files)
+        store = self._open_plugin(name, options)
+        if type(store) is FileStore:  # a subclass may store other bytes than it is given
+            store = PackedStore(store, durable=self._durable, direct=self._direct_io)
+        return ChecksummedStore(store, self._checksum_files)
 
     def _in_front(self, inner: ObjectStore) -> ObjectStore:
         if self._journal is None:

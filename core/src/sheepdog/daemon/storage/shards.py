@@ -23,7 +23,10 @@ from sheepdog.daemon.runtime.unexpected import failure_result
 from sheepdog.daemon.storage.checked_reads import checked_reads_of
 from sheepdog.daemon.storage.gathering import Gathering
 from sheepdog.daemon.storage.journaled_store import JournaledStore
+from sheepdog.daemon.storage.packs.disks import Lineage
+from sheepdog.daemon.storage.packs.store import PackedStore
 from sheepdog.daemon.storage.small_writes import direct_way, files_to_flush
+from sheepdog.daemon.storage.store_wrapper import layer_of
 from sheepdog.daemon.storage.strip_memory import StripChange
 from sheepdog.errors import ShardCorrupt, SheepdogError, StoreDeviceError, StoreError
 from sheepdog.model.ids import is_data
@@ -61,13 +64,16 @@ class Shards:
         *,
         durable: bool,
         direct: bool = False,
+        lineage: Lineage | None = None,
         device_failed: Callable[[StoreDeviceError], bool],
     ) -> None:
         """
         :param durable: answers to writes mean that the bytes survive power loss.
         :param direct: the store writes past the page cache, so that no write to a data object may run inline.
+        :param lineage: for a store that can share blocks.
         :param device_failed: told of each disk error; says whether the sheep still has a disk: a retry can help then.
         """
+        self._lineage = lineage
         self.replace(store)
         self._executor = executor
         self._ring = executor.ring if isinstance(executor, ThreadExecutor) else None
@@ -97,6 +103,8 @@ class Shards:
     def replace(self, store: ObjectStore) -> None:
         """Another store takes over (format). Work under way still ends on the old one."""
         self.store = store
+        if self._lineage is not None and (packs := layer_of(store, PackedStore)) is not None:
+            packs.follow(self._lineage)
         self._write_copy = direct_way(store)
         self._checked = checked_reads_of(store)
         self._journaled = store if isinstance(store, JournaledStore) else None
@@ -172,8 +180,9 @@ class Shards:
         So checksums, names and errors are checked in one place: after a failure, the read goes to a worker thread.
         """
         ring = self._ring
-        file = None if ring is None or self._checked is None else self._checked.file_to_prefetch(key)
-        if ring is None or file is None:
+        checked = self._checked
+        place = None if ring is None or checked is None else checked.file_to_prefetch(key, offset, len(buffer))
+        if ring is None or place is None:
             return False
 
         def cached(_: int) -> None:
@@ -181,7 +190,7 @@ class Shards:
                 if self.gate is None or not self._gated(key, done):
                     self._read(key, offset, buffer, done, prefetched=True)
 
-        return ring.start_read(file.fd, memoryview(buffer), offset, cached)
+        return ring.start_read(place[0].fd, memoryview(buffer), place[1], cached)
 
     # ---- changes
 

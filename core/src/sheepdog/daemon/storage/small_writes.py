@@ -385,7 +385,7 @@ def files_to_flush(store: ObjectStore, keys: Sequence[ShardKey]) -> int:
     """How many of these shards ``store.sync`` would flush one by one, as opposed to with one append to a journal."""
     if store.flushes_apart:
         return len(keys)
-    return len(store._past_log.keys() & keys) if isinstance(store, SmallWriteStore) else 0
+    return len(store._past_log.keys() & keys) if isinstance(store, SmallWriteStore) and store.inner.flushes_apart else 0
 
 
 def strips_of(store: ObjectStore) -> StripMemory:

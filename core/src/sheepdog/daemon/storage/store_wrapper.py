@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from typing import TypeVar
 
-from sheepdog.contracts.store import Buffer, DiskInfo, ObjectStore, ShardKey, Staged, Usage, Verified
+from sheepdog.contracts.store import Allocation, Buffer, DiskInfo, ObjectStore, ShardKey, Staged, Usage, Verified
+
+S = TypeVar("S", bound=ObjectStore)
 
 
 class StoreWrapper(ObjectStore):
@@ -94,6 +97,24 @@ class StoreWrapper(ObjectStore):
     def misplaced(self) -> Iterable[ShardKey]:
         return self.inner.misplaced()
 
+    def relocate(self, key: ShardKey) -> None:
+        self.inner.relocate(key)
+
+    def sync_stale(self) -> None:
+        self.inner.sync_stale()
+
+    def reserved(self, key: ShardKey) -> bool:
+        return self.inner.reserved(key)
+
+    def unshared(self, key: ShardKey, other: ShardKey) -> Sequence[tuple[int, int]]:
+        return self.inner.unshared(key, other)
+
+    def closest(self, key: ShardKey) -> ShardKey | None:
+        return self.inner.closest(key)
+
+    def allocations(self) -> Iterator[Allocation]:
+        return self.inner.allocations()
+
     def add_disk(self, path: str) -> None:
         self.inner.add_disk(path)
 
@@ -153,3 +174,12 @@ class StoreWrapper(ObjectStore):
 
     def close(self) -> None:
         self.inner.close()
+
+
+def layer_of(store: ObjectStore, kind: type[S]) -> S | None:
+    """The store of that class among ``store`` and the stores behind it."""
+    while not isinstance(store, kind):
+        if not isinstance(store, StoreWrapper):
+            return None
+        store = store.inner
+    return store

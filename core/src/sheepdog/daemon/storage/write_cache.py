@@ -21,8 +21,8 @@ from struct import Struct
 from typing import Protocol
 
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
+from sheepdog.daemon.storage.journaled_store import JournaledStore
 from sheepdog.daemon.storage.shards import Done, Shards
-from sheepdog.daemon.storage.store_wrapper import StoreWrapper
 from sheepdog.errors import StoreError
 
 logger = logging.getLogger(__name__)
@@ -90,7 +90,7 @@ class WriteCache:
         """A killed process leaves cached writes in the page cache, where a resync would take them for durable."""
         logger.info("%d objects of write-back volumes may have lost unflushed writes", len(self.crashed))
         store = self._shards.store
-        while isinstance(store, StoreWrapper):  # a new log does not know what its predecessor left unflushed
+        while isinstance(store, JournaledStore):  # a new log does not know what its predecessor left unflushed
             store = store.inner
         try:
             store.sync([ShardKey(oid, REPLICA) for oid in self.crashed])

@@ -628,7 +628,8 @@ class Simulation:
         running = self.running()
         assert running and running[0].sheep is not None
         found: dict[int, bytes | None] = {}
-        for holder in running[0].sheep.state.ring.holders(oid, copies):
+        state = running[0].sheep.state
+        for holder in state.ring.holders(state.placement_oid(oid), copies):
             node = next(node for node in self.nodes if node.node.id == holder.id)
             store, key = node.open_store(), ShardKey(oid, REPLICA)
             found[node.number] = None

@@ -26,6 +26,7 @@ from sheepdog.toolkit.filestore import io
 logger = logging.getLogger(__name__)
 
 STALE = ".stale"
+PACKS = "packs"  # holds the objects of a thin cluster (daemon.storage.packs)
 TEMPORARY = ".tmp"  # anywhere in a name: never finished, removed at start
 SPARE = "spare."  # begins the name of a file in the stale area that is none of a set-aside version (filestore_spares)
 WEIGHT_ATTRIBUTE = "user.md.size"
@@ -193,7 +194,7 @@ class Disk:
         """Space of all object files, set-aside versions included; a version that is also live counts once."""
         used = 0
         linked: set[int] = set()
-        for directory in (*self._layout.directories(), STALE):
+        for directory in (*self._layout.directories(), STALE, PACKS):
             base = os.path.join(self.path, directory)
             for name in self._names(directory):
                 try:

@@ -125,7 +125,7 @@ def trim_zero_blocks(data: memoryview, offset: int) -> tuple[int, int]:
     """
     start, stop = 0, len(data)
     if offset % BLOCK_BYTES == 0:
-        while stop - start >= _COARSE_BYTES and bytes(data[start : start + _COARSE_BYTES]) == _ZERO_COARSE:
+        while stop - start >= _COARSE_BYTES and _ZERO_COARSE.startswith(data[start : start + _COARSE_BYTES]):
             start += _COARSE_BYTES
         while stop - start >= BLOCK_BYTES and bytes(data[start : start + BLOCK_BYTES]) == _ZERO_BLOCK:
             start += BLOCK_BYTES
@@ -142,12 +142,11 @@ def nonzero_runs(data: memoryview, offset: int) -> Iterator[tuple[int, int]]:
     position = 0
     while position < total:
         length = BLOCK_BYTES - (offset + position) % BLOCK_BYTES
-        if length == BLOCK_BYTES and bytes(data[position : position + _COARSE_BYTES]) == _ZERO_COARSE:
+        zero = _ZERO_BLOCK.startswith(
+            data[position : position + length]
+        )  # compares in place, up to the first difference
+        if zero and length == BLOCK_BYTES and _ZERO_COARSE.startswith(data[position : position + _COARSE_BYTES]):
             length = _COARSE_BYTES
-            zero = True
-        else:
-            piece = bytes(data[position : position + length])
-            zero = piece == _ZERO_BLOCK[: len(piece)]
         if zero and run_start >= 0:
             yield run_start, position
             run_start = -1
@@ -237,14 +236,16 @@ def extents(path: str) -> list[tuple[int, int]]:
     """(offset, length) of what is not a hole in the file. All of it where the file system does not tell."""
     fd = os.open(path, os.O_RDONLY)
     try:
-        found = []
-        position, size = 0, os.fstat(fd).st_size
-        while position < size and (data := _next_data(fd, position)) is not None:
-            begin, position = data
-            found.append((begin, position - begin))
-        return found
+        return [(begin, end - begin) for begin, end in data_ranges(fd, 0, os.fstat(fd).st_size)]
     finally:
         os.close(fd)
+
+
+def data_ranges(fd: int, position: int, end: int) -> Iterator[tuple[int, int]]:
+    """(begin, end) of what is not a hole between two offsets of the file."""
+    while position < end and (data := _next_data(fd, position)) is not None and data[0] < end:
+        position = min(data[1], end)
+        yield data[0], position
 
 
 def _next_data(fd: int, position: int) -> tuple[int, int] | None:

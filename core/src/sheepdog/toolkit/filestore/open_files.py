@@ -10,7 +10,7 @@ import os
 from contextlib import suppress
 from typing import Final, TypeAlias
 
-__all__ = ["CLOSED", "IN_C", "Handle", "Look", "OpenFiles", "native", "new_look"]
+__all__ = ["CLOSED", "IN_C", "Handle", "Look", "OpenFiles", "native", "new_look", "new_ticket"]
 
 try:
     import sheepdog.toolkit._open_files as native
@@ -36,6 +36,14 @@ class Ticket(bytearray):
 
     def __del__(self) -> None:
         os.close(self.fd)
+
+
+def new_ticket(path: str, fd: int, *, transfers: bool = True) -> Ticket:
+    """Takes over ``fd``. The ticket is empty, and so false, unless ``native`` can make transfers with it."""
+    identity = native.identify(fd) if IN_C and transfers else None
+    ticket = Ticket(b"" if identity is None else identity + os.fsencode(path))
+    ticket.fd = fd
+    return ticket
 
 
 class Handle:
@@ -66,9 +74,7 @@ class OpenFiles:
         if path in self._open:
             os.close(fd)
             return
-        identity = native.identify(fd) if IN_C and transfers else None
-        ticket = Ticket(b"" if identity is None else identity + os.fsencode(path))
-        ticket.fd = fd
+        ticket = new_ticket(path, fd, transfers=transfers)
         self._open.setdefault(path, (ticket, Handle(ticket or None)))
 
     def handle(self, path: str) -> Handle:

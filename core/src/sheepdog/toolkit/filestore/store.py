@@ -24,7 +24,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from sheepdog.contracts.incoming import Incoming
-from sheepdog.contracts.store import Buffer, DiskInfo, ObjectStore, ShardKey, Staged, StoreOptions, Usage
+from sheepdog.contracts.store import Allocation, Buffer, DiskInfo, ObjectStore, ShardKey, Staged, StoreOptions, Usage
 from sheepdog.errors import ConfigError, ObjectNotFound, StoreBusy, StoreDeviceError, StoreError, StoreFull
 from sheepdog.model.ids import SPARSE_BITS, is_data, is_sparse
 from sheepdog.model.ordering import in_order
@@ -109,6 +109,11 @@ class FileStore(ObjectStore):
                 self._drop_doubles()
             except (OSError, StoreError) as error:  # the first request that meets the failing disk reports it
                 logger.error("searching for duplicate files: %s", error)
+
+    @property
+    def paths(self) -> Paths:
+        """The disks in use, and which shard belongs on which. For core only."""
+        return self._paths
 
     def _say_whether_direct(self, disk: Disk) -> None:
         if self._direct and not io.direct_supported(os.path.join(disk.path, f"direct{TEMPORARY}")):
@@ -375,6 +380,10 @@ class FileStore(ObjectStore):
         handle = (self._written if writing else self._reading).handle(paths[key])
         return handle if self._paths is paths else CLOSED
 
+    def at_home(self, key: ShardKey) -> bool:
+        """Whether the live file is on the disk where it belongs. Moves nothing. For core only."""
+        return os.path.exists(self._paths[key])
+
     def file_range(self, key: ShardKey, offset: int, length: int) -> FileRange | None:
         """Returns a file range that can replace ``read_into``, unless direct I/O is used. For core only."""
         return None if self._direct else self._anywhere(key, lambda path: cached_range(path, offset, length))
@@ -480,6 +489,12 @@ class FileStore(ObjectStore):
             found.update(disk.stale())
         return in_order(found)
 
+    def allocations(self) -> Iterator[Allocation]:
+        for key in self.keys():
+            with suppress(ObjectNotFound):
+                used = self._anywhere(key, os.stat).st_blocks * io.SECTOR_BYTES
+                yield Allocation(key, used, used)
+
     # ---- digest
 
     def digest(self, key: ShardKey, *, epoch: int | None = None, cache: bool = False) -> bytes:
@@ -550,6 +565,11 @@ class FileStore(ObjectStore):
                     renamed[key] = self._exchanged_in(key)
         if renamed:
             self._renamed.flush(renamed)
+
+    def sync_stale(self) -> None:
+        places = (*self._layout.directories(), STALE)
+        directories = (os.path.join(disk.path, place).rstrip("/") for disk in self._paths.disks for place in places)
+        self._renamed.flush({directory: (directory,) for directory in directories})
 
     def _exchanged_in(self, key: ShardKey) -> tuple[str, ...]:
         """The directories with the two names that were exchanged."""

@@ -1,0 +1,91 @@
+"""Converts a running classic cluster to a thin one (``dog cluster thin``).
+
+The conversion is one flag. Once it is set, new objects go to packs, new generations of volumes have anchors, and each
+node's recovery moves the node's object files into its packs. No object moves between nodes, and a node that restarts or
+returns continues by itself.
+"""
+
+from __future__ import annotations
+
+import logging
+
+import cbor2
+
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.barrier import Barrier
+from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.cluster.sections import Sections
+from sheepdog.daemon.interfaces import Backend, PeerCaller
+from sheepdog.daemon.state import SheepState
+from sheepdog.errors import RequestError
+from sheepdog.model.node import NodeId
+from sheepdog.wire.extensions import THIN, ThinOrder
+from sheepdog.wire.header import Request, Response
+from sheepdog.wire.opcodes import SHEEP_PROTO_VER
+from sheepdog.wire.results import Result
+
+logger = logging.getLogger(__name__)
+
+CONVERT = "cluster.thin"
+
+
+async def old_members(membership: Membership, peers: PeerCaller) -> list[NodeId]:
+    """The members whose release does not know thin clusters.
+
+    :raises TransportError: one does not answer.
+    """
+    probe = Request(THIN, proto=SHEEP_PROTO_VER, variant=bytes([ThinOrder.PROBE]))
+    return [node for node in membership.other_members() if (await peers.call(node, probe)).result]
+
+
+class Conversion:
+    """Serves THIN, and applies the change on every member."""
+
+    def __init__(
+        self,
+        state: SheepState,
+        membership: Membership,
+        sections: Sections,
+        barrier: Barrier,
+        backend: Backend,
+        peers: PeerCaller,
+    ) -> None:
+        self._state = state
+        self._membership = membership
+        self._sections = sections
+        self._barrier = barrier
+        self._backend = backend
+        self._peers = peers
+        sections.register(CONVERT, self._apply)
+
+    async def serve(self, request: Request) -> Response:
+        order = (request.variant or b"\0")[0]
+        if order == ThinOrder.PROBE:
+            return Response()
+        if order not in (ThinOrder.STATUS, ThinOrder.CONVERT):
+            return Response(Result.INVALID_PARMS)
+        if not self._state.serving:
+            return Response(Result.WAIT_FOR_JOIN if self._state.formatted else Result.WAIT_FOR_FORMAT)
+        body = cbor2.dumps(await (self._status() if order == ThinOrder.STATUS else self._convert()))
+        return Response(body=body) if len(body) <= request.data_length else Response(Result.BUFFER_SMALL)
+
+    async def _status(self) -> Fields:
+        backend = self._backend
+        left = 0 if backend.store is None else await backend.use(lambda store: sum(1 for _ in store.misplaced()))
+        return {"thin": self._state.thin, "left": left}
+
+    async def _convert(self) -> Fields:
+        async with self._sections.exclusive() as section:  # no snapshot is half done
+            epoch = self._state.epoch
+            if old := await old_members(self._membership, self._peers):
+                return {"old": [node.text for node in old]}
+            await section.finish(CONVERT, epoch=epoch)
+        await self._barrier.wait()
+        return {"old": []}
+
+    async def _apply(self, fields: Fields, sender: NodeId) -> None:
+        if messages.integer(fields, "epoch") != self._state.epoch:
+            raise RequestError("the members have changed since they were asked", result=Result.AGAIN)
+        await self._membership.become_thin()
+        self._backend.recovery.disks_changed()

@@ -1,0 +1,99 @@
+"""Finds the blocks in which two replicas differ, so that only these are sent.
+
+One node lists the SHA-1 of each block that is not zero, and the other compares its own blocks with the list. The stored
+checksums cannot serve here: with 32 bits, one changed block in four billion would be taken for unchanged.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator
+from struct import Struct
+from struct import error as StructError
+from typing import NamedTuple
+
+from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
+from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, block_count
+from sheepdog.daemon.storage.checked_reads import checked_reads_of
+from sheepdog.daemon.storage.held import held, size_of
+from sheepdog.errors import ProtocolError
+from sheepdog.toolkit.filestore.io import nonzero_runs
+
+SIZE_BYTES_MIN = 64 << 10  # a smaller replica is cheaper to send than to compare
+SIZE_BYTES_MAX = 16 << 20  # the comparison holds a whole replica in memory
+RUNS_MAX = 100  # each is a request, and more of them cost as much as the whole replica
+
+_SIZE = Struct("<Q")
+_BLOCK = Struct("<I20s")
+
+
+class Plan(NamedTuple):
+    """What turns one replica into the other. Runs are (begin, end) in bytes."""
+
+    runs: list[tuple[int, int]]
+    """Where they differ, and the wanted content is not zero."""
+    zeros: list[tuple[int, int]]
+    """Where they differ, and the wanted content is zero."""
+
+
+def worth_comparing(size_bytes: int) -> bool:
+    return SIZE_BYTES_MIN <= size_bytes <= SIZE_BYTES_MAX
+
+
+def list_bytes_max(size_bytes: int) -> int:
+    return _SIZE.size + _BLOCK.size * block_count(size_bytes)
+
+
+def as_stored(store: ObjectStore) -> ObjectStore:
+    """Reads what is on the disk, even if it is corrupt."""
+    checked = checked_reads_of(store)
+    return store if checked is None else checked.inner
+
+
+def content_of(store: ObjectStore, key: ShardKey, epoch: int | None = None) -> bytearray:
+    """All bytes of the live shard, or of a stale version, as they are stored. Blocks."""
+    store = as_stored(store)
+    content = bytearray(size_of(store, key, epoch))
+    for offset, data in held(store, key, epoch=epoch):
+        content[offset : offset + len(data)] = data
+    return content
+
+
+def _hashes(pieces: Iterable[tuple[int, memoryview]]) -> Iterator[tuple[int, bytes]]:
+    for offset, data in pieces:
+        for at in range(0, len(data), BLOCK_BYTES):
+            yield (offset + at) >> 12, hashlib.sha1(data[at : at + BLOCK_BYTES], usedforsecurity=False).digest()
+
+
+def list_blocks(store: ObjectStore, key: ShardKey, epoch: int | None) -> bytes:
+    """The size of the shard, and the number and hash of each block that is not zero. Blocks."""
+    blocks = (_BLOCK.pack(*block) for block in _hashes(held(store, key, epoch=epoch)))
+    return b"".join((_SIZE.pack(size_of(store, key, epoch)), *blocks))
+
+
+def plan(content: Buffer, listed: Buffer, *, towards_listed: bool) -> Plan | None:
+    """The difference between a content and a list of blocks; ``None`` if sending everything is cheaper.
+
+    :param towards_listed: the listed replica is the wanted one, and not ``content``.
+    :raises ProtocolError: that is no list of blocks.
+    """
+    view = memoryview(content)
+    try:
+        (size,), theirs = _SIZE.unpack_from(listed), dict(_BLOCK.iter_unpack(memoryview(listed)[_SIZE.size :]))
+    except StructError as error:
+        raise ProtocolError(f"{len(listed)} bytes are not a list of blocks") from error
+    if size != len(view) or max(theirs, default=0) >= block_count(size):
+        return None
+    ours = dict(_hashes((begin, view[begin:end]) for begin, end in nonzero_runs(view, 0)))
+    wanted, present = (theirs, ours) if towards_listed else (ours, theirs)
+    runs = _runs((block for block, digest in wanted.items() if present.get(block) != digest), size)
+    zeros = _runs(present.keys() - wanted.keys(), size)
+    return Plan(runs, zeros) if len(runs) + (0 if towards_listed else len(zeros)) <= RUNS_MAX else None
+
+
+def _runs(blocks: Iterable[int], size: int) -> list[tuple[int, int]]:
+    runs: list[tuple[int, int]] = []
+    for block in sorted(blocks):
+        begin = runs.pop()[0] if runs and runs[-1][1] == block << 12 else block << 12
+        runs.append((begin, min((block + 1) << 12, size)))
+    return runs

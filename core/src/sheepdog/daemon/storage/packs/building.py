@@ -1,0 +1,198 @@
+"""New shards: from bytes, or as the successor of another shard. The caller holds the family's lock.
+
+A whole shard that arrives from another node or disk is compared with the shards of related volumes, and shares the
+blocks that are equal. That is how sharing survives recovery: it depends on no record of the sender, and on no order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TypeAlias
+
+from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE
+from sheepdog.daemon.storage.packs import transfers
+from sheepdog.daemon.storage.packs.disk import PackDisk, lock_number
+from sheepdog.daemon.storage.packs.files import BlocksLost
+from sheepdog.daemon.storage.packs.layout import HOLE, LAYERS_MAX, LIVE, Layout, Name, marked_runs, serial_of_spare
+from sheepdog.model.ids import INDEX_MASK, vid_of
+
+PART_BYTES = 1 << 20  # compared at once
+RELATIVES_MAX = 2  # among the older volumes, and again among the newer ones
+_ZERO_BLOCK = bytes(BLOCK_BYTES)
+_ZERO_PART = bytes(PART_BYTES)
+
+Relatives: TypeAlias = Sequence[tuple[Name, Layout]]
+
+
+def relatives_of(disk: PackDisk, name: Name, distances: Mapping[int, int]) -> Relatives:
+    """The versions on this disk that most probably have blocks in common with ``name``, the closest first.
+
+    Along a line of snapshots, each version of a block belongs to consecutive generations. If any stored shard has it,
+    the next older or the next newer one has.
+
+    :param distances: of the related volumes, in steps from parent to child.
+    """
+    vid = vid_of(name.oid)
+    pending = disk.pending()
+    stored = disk.index.names_like(name, min(distances), max(distances))
+    found = {other for other in stored if other not in pending}
+    found.update(
+        other
+        for other, layout in pending.items()
+        if layout is not None and (other.oid ^ name.oid) & INDEX_MASK == 0 and other.shard == name.shard
+    )
+    ranked = sorted(
+        (distances[other.oid >> 32], other.epoch != LIVE, -other.epoch, other)
+        for other in found
+        if other.oid >> 32 in distances and other.epoch >= LIVE
+    )
+    older = [entry for entry in ranked if vid_of(entry[-1].oid) < vid][:RELATIVES_MAX]
+    newer = [entry for entry in ranked if vid_of(entry[-1].oid) > vid][:RELATIVES_MAX]
+    own = [entry for entry in ranked if vid_of(entry[-1].oid) == vid][:1]
+    layouts = ((other, disk.find(other)) for *_, other in sorted((*own, *older, *newer)))
+    return [(other, layout) for other, layout in layouts if layout is not None and not layout.reserved]
+
+
+def share(
+    disk: PackDisk, name: Name, source_name: Name, source: Layout, former: Layout | None, *, reserved: bool = False
+) -> None:
+    """``name`` has the content of the source, in the same blocks. That replaces its ``former`` layout."""
+    with disk.lock:
+        _freeze(disk, source_name, source, source.private)
+        source.shared = source.used
+        layout = source.compacted()
+        layout.serial, layout.reserved = disk.new_serial(), reserved
+        replace(disk, name, layout, former)
+
+
+def _freeze(disk: PackDisk, name: Name, layout: Layout, layers: frozenset[int]) -> None:
+    """Another shard is about to refer to these private layers."""
+    layout.private -= layers
+    layout.reserved = False
+    disk.put(name, layout, (layout.slots[layer] for layer in layers))
+
+
+def replace(disk: PackDisk, name: Name, layout: Layout | None, former: Layout | None) -> None:
+    """Gives the name another layout, or none. The family of the ``former`` one is then due for a reclaim pass."""
+    with disk.lock:
+        disk.put(name, layout, () if layout is None else (layout.slots[layer] for layer in layout.private))
+        if former is not None:
+            disk.set_due(former.family, lock_number(name.oid))
+
+
+def build(
+    disk: PackDisk,
+    name: Name,
+    size: int,
+    pieces: Iterable[tuple[int, memoryview]],
+    *,
+    reserve: bool,
+    relatives: Relatives = (),
+    former: Layout | None = None,
+) -> None:
+    """``name`` is a shard with these pieces and zeros between them. That replaces its ``former`` layout.
+
+    :param pieces: offsets and data. No two of them touch the same block.
+    :param reserve: allocate the space of all blocks, and share none.
+    :raises StoreFull: nothing has changed.
+    """
+    relatives = [] if reserve else [relative for relative in relatives if relative[1].size == size]
+    relatives = [relative for relative in relatives if relative[1].family == relatives[0][1].family]
+    serial = disk.new_serial() if name.epoch == LIVE else serial_of_spare(name)
+    builder = _Builder(disk, name, Layout(size, relatives[0][1].family if relatives else serial, serial), relatives)
+    try:
+        if reserve and size:
+            builder.reserve()
+        for offset, data in pieces:
+            builder.add(offset, data)
+    except BaseException:
+        disk.set_due(builder.layout.family, lock_number(name.oid))  # frees the slot
+        raise
+    builder.publish(former)
+
+
+class _Builder:
+    def __init__(self, disk: PackDisk, name: Name, layout: Layout, relatives: Relatives) -> None:
+        self._disk = disk
+        self._name = name
+        self.layout = layout
+        self._relatives = relatives
+        self._layer_of: dict[int, int] = {}  # by slot, for the shared ones
+
+    def _own_layer(self) -> int:
+        layout = self.layout
+        if not layout.private:
+            with self._disk.lock:
+                # A commit may record the slot before the layout exists, and a crash must not leak it.
+                self._disk.set_due(layout.family, lock_number(self._name.oid))
+                self._disk.new_slot(layout)
+        return min(layout.private)
+
+    def reserve(self) -> None:
+        layout = self.layout
+        self._disk.check_room(self._name, layout.size)
+        layout.reserved = True
+        layer = self._own_layer()
+        self._disk.files.reserve(layout.slots[layer], len(layout.layers) << 12)
+        layout.layers[:] = bytes([layer]) * len(layout.layers)
+
+    def add(self, offset: int, data: memoryview) -> None:
+        if data and (offset | len(data)) & INSIDE:
+            before = offset & INSIDE
+            aligned = 0 if before else len(data) & ~INSIDE
+            self.add(offset, data[:aligned])
+            padded = bytes(before) + data[aligned:] + bytes(-(offset + len(data)) & INSIDE)
+            offset, data = offset + aligned - before, memoryview(padded)
+        for at in range(0, len(data), PART_BYTES):
+            self._add_blocks((offset + at) >> 12, data[at : at + PART_BYTES])
+
+    def _add_blocks(self, first: int, data: memoryview) -> None:
+        if _ZERO_PART.startswith(data):
+            return
+        blocks = [data[at : at + BLOCK_BYTES] for at in range(0, len(data), BLOCK_BYTES)]
+        wanted = bytearray(not _ZERO_BLOCK.startswith(block) for block in blocks)
+        for _, relative in self._relatives:
+            self._share_equal(relative, first, blocks, wanted)
+        layout = self.layout
+        if not layout.reserved and (count := wanted.count(1)):
+            self._disk.check_room(self._name, count << 12)
+        for begin, end in marked_runs(wanted):
+            layer = self._own_layer()
+            self._disk.files.write(layout.slots[layer] + ((first + begin) << 12), data[begin << 12 : end << 12])
+            layout.layers[first + begin : first + end] = bytes([layer]) * (end - begin)
+
+    def _share_equal(self, relative: Layout, first: int, blocks: Sequence[memoryview], wanted: bytearray) -> None:
+        """Takes the wanted blocks that the relative has, and clears their marks."""
+        theirs = relative.layers[first : first + len(blocks)]
+        common = bytes(map(min, wanted, theirs))
+        for begin, end in marked_runs(common):
+            stored = bytearray((end - begin) << 12)
+            try:
+                transfers.read(self._disk, relative, memoryview(stored), (first + begin) << 12)
+            except BlocksLost:
+                continue
+            for block in range(begin, end):
+                if stored.startswith(blocks[block], (block - begin) << 12):
+                    layer = self._shared_layer(relative.slots[theirs[block]])
+                    if layer != HOLE:
+                        self.layout.layers[first + block] = layer
+                        self.layout.shared += 1
+                        wanted[block] = 0
+
+    def _shared_layer(self, slot: int) -> int:
+        """``HOLE`` if only the private layer still fits."""
+        if slot not in self._layer_of and len(self._layer_of) < LAYERS_MAX - 1:
+            self._layer_of[slot] = self.layout.add_layer(slot)
+        return self._layer_of.get(slot, HOLE)
+
+    def publish(self, former: Layout | None) -> None:
+        disk, layout = self._disk, self.layout
+        with disk.lock:
+            for name, relative in self._relatives:
+                if layers := frozenset(n for n in relative.private if relative.slots[n] in self._layer_of):
+                    _freeze(disk, name, relative, layers)
+            if self._relatives:
+                disk.set_due(layout.family, lock_number(self._name.oid))
+            elif layout.private:
+                disk.set_due(layout.family, None)
+            replace(disk, self._name, layout, former)

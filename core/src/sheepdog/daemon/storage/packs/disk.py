@@ -1,0 +1,260 @@
+"""The layouts of one disk: a cache of the index, the changes that are not committed yet, and the group commit.
+
+A change takes effect in memory at once. A commit flushes the packs that the pending changes name, and then writes all
+of them in one transaction. Until then a crash returns the shards to their previous layouts, whose blocks are intact.
+
+Everything that looks up or changes a layout holds the lock of its family (``lock_of``). Reads need no lock once the
+layout is cached.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TypeVar
+
+from sheepdog.daemon.storage.packs.files import SUFFIX, PackFiles
+from sheepdog.daemon.storage.packs.index import Changes, Index, Slot
+from sheepdog.daemon.storage.packs.layout import LIVE, Layout, Name
+from sheepdog.errors import StoreFull
+from sheepdog.model.ids import INDEX_MASK, TYPE_BITS
+from sheepdog.toolkit.filestore import io
+from sheepdog.toolkit.filestore.disk import DIRECTORY_MODE, PACKS, Disk
+
+CACHE_BYTES = 32 << 20
+"""For the layouts of one disk. That covers about 75 GiB of objects in use."""
+PENDING_MAX = 2048  # changed layouts; with more, the next change commits
+LOCKS = 256
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+def lock_number(oid: int) -> int:
+    """The same for all members of a family: they are data objects with one index, or versions of one other object."""
+    return (oid >> 32) + (oid & INDEX_MASK) if oid & TYPE_BITS else oid & INDEX_MASK
+
+
+def has_packs(disk: Disk) -> bool:
+    return os.path.isdir(os.path.join(disk.path, PACKS))
+
+
+class PackDisk:
+    """Thread-safe under the rule in the module's docstring."""
+
+    def __init__(self, disk: Disk, *, durable: bool, direct: bool) -> None:
+        """Opens or creates the packs of the disk.
+
+        :param durable: a commit survives a power loss. Otherwise it only survives the process, and flushes nothing.
+        :raises StoreError: the disk cannot be used.
+        """
+        self.disk = disk
+        self.durable = durable
+        self.directory = directory = os.path.join(disk.path, PACKS)
+        disk.check()
+        try:
+            os.makedirs(directory, DIRECTORY_MODE, exist_ok=True)
+            expected = any(name.endswith(SUFFIX) for name in os.listdir(directory))
+            self.index = Index(disk, directory, durable=durable, expected=expected)
+            io.sync_directory(directory)
+            io.sync_directory(disk.path)
+        except OSError as error:
+            raise disk.trouble(error, f"opening {directory}") from error
+        try:
+            end = self.index.end()
+            self.files = PackFiles(disk, directory, end, direct=direct)
+            self._remove_if_empty({end >> 32})
+        except BaseException:
+            self.index.close()
+            raise
+        self.index.reserve.fill()
+        self.cache: dict[tuple[int, int, int], Layout] = {}
+        """By name. A plain tuple is an equal key, and cheaper to make."""
+        self.reclaims = 0
+        """Grows before blocks are freed or become writable. Readers check it."""
+        self.refuses_when_full = True
+        self._cache_bytes = 0
+        self._family_locks = tuple(threading.Lock() for _ in range(LOCKS))
+        self.lock = threading.RLock()
+        """Held for moments, while a layout changes in memory."""
+        # A value is wrapped in a new tuple by each change, so that a commit can tell whether it has the last one.
+        self._shards: dict[Name, tuple[Layout | None]] = {}
+        self._slots: dict[int, tuple[Slot | None]] = {}
+        self._due: dict[int, tuple[int | None]] = {}
+        self._packs: set[int] = set()  # to be flushed before the next commit
+        self._changed = self._committed = 0
+        self._committing = threading.Lock()
+        self._serial = 0
+
+    def lock_of(self, number: int) -> threading.Lock:
+        """:param number: from ``lock_number``."""
+        return self._family_locks[number % LOCKS]
+
+    def close(self) -> None:
+        """Drops what is not committed."""
+        with self._committing:
+            self.files.close()
+            self.index.close()
+            self.cache.clear()
+
+    # ---- lookups
+
+    def find(self, name: Name) -> Layout | None:
+        """With the family's lock."""
+        layout = self.cache.get(name)
+        if layout is None:
+            pending = self._shards.get(name)
+            if pending is not None:
+                layout = pending[0]
+            elif (row := self.index.row(name)) is not None:
+                layout = Layout.of(row)
+            if layout is not None:
+                with self.lock:
+                    self._remember(name, layout)
+        return layout
+
+    def _remember(self, name: Name, layout: Layout | None) -> None:
+        if self.cache.get(name) is layout:
+            return
+        if layout is None:
+            del self.cache[name]
+            return
+        self.cache[name] = layout
+        self._cache_bytes += layout.memory_bytes
+        if self._cache_bytes > CACHE_BYTES:
+            # The oldest quarter goes at once, which keeps the cost for each layout constant.
+            self._cache_bytes = sum(kept.memory_bytes for kept in self.cache.values())
+            for oldest in list(self.cache)[:-1]:
+                if self._cache_bytes <= CACHE_BYTES * 3 // 4:
+                    break
+                self._cache_bytes -= self.cache.pop(oldest).memory_bytes
+
+    def pending(self) -> dict[Name, Layout | None]:
+        """The changes that are not committed. Call it before a query of the index, so that none is missed."""
+        with self.lock:
+            return {name: layout for name, (layout,) in self._shards.items()}
+
+    def pending_slots(self, family: int) -> dict[int, Slot | None]:
+        with self.lock:
+            return {at: slot for at, (slot,) in self._slots.items() if slot is None or slot.family == family}
+
+    def names(self, *, live: bool) -> Iterator[Name]:
+        """The live shards, or all other versions."""
+        pending = self.pending()
+        for name in self.index.names() if live else self.index.names_not_live():
+            if name not in pending and (name.epoch == LIVE) == live:
+                yield name
+        yield from (name for name, layout in pending.items() if layout is not None and (name.epoch == LIVE) == live)
+
+    # ---- changes, each with the family's lock
+
+    def new_serial(self) -> int:
+        with self.lock:
+            self._serial = max(self._serial + 1, time.time_ns())
+            return self._serial
+
+    def new_slot(self, layout: Layout) -> int:
+        """Adds a private layer to the layout, and returns its number."""
+        with self.lock:  # a commit must know every slot below the end that it records
+            slot = self.files.allocate(layout.size)
+            self.note_slot(slot, Slot(layout.family, len(layout.layers) << 12, layout.reserved))
+            layer = layout.add_layer(slot)
+            layout.private |= {layer}
+        return layer
+
+    def check_room(self, name: Name, length: int) -> None:
+        """:raises StoreFull: the disk is too full for so many new bytes of a guest's data."""
+        if self.refuses_when_full and not name.oid & TYPE_BITS and not self.files.has_room(length):
+            raise StoreFull(f"no space on {self.disk.path} for {length} bytes more")
+
+    def put(self, name: Name, layout: Layout | None, flush: Iterable[int] = ()) -> None:
+        """The name has this layout, or none, which may have been changed in place.
+
+        :param flush: slots whose data must be durable before the layout is.
+        """
+        with self.lock:
+            if layout is not None:
+                layout.changes += 1
+            self._shards[name] = (layout,)
+            self._remember(name, layout)
+            self._packs.update(slot >> 32 for slot in flush)
+            self._changed += 1
+
+    def note_slot(self, at: int, slot: Slot | None) -> None:
+        with self.lock:
+            self._slots[at] = (slot,)
+            self._packs.add(at >> 32)
+            self._changed += 1
+
+    def set_due(self, family: int, lock: int | None) -> None:
+        """The family needs a reclaim pass under the lock with that number; with ``None`` it has had one."""
+        with self.lock:
+            self._due[family] = (lock,)
+            self._changed += 1
+
+    # ---- commits
+
+    @property
+    def backlog(self) -> bool:
+        """A commit is due, whether or not anybody waits for one."""
+        return len(self._shards) >= PENDING_MAX
+
+    def sync(self, shards: Mapping[Name, Layout | None]) -> None:
+        """The data and the layouts of these shards are durable."""
+        with self.lock:
+            packs = {one.slots[layer] >> 32 for one in shards.values() if one is not None for layer in one.private}
+            pending = any(name in self._shards for name in shards)
+            if pending:
+                self._packs |= packs
+                self._changed += 1
+        if pending:
+            self.commit()
+        else:
+            self.files.flush(packs)
+
+    def commit(self) -> None:
+        """All changes so far are committed. Callers that come during a commit share the next one."""
+        wanted = self._changed
+        if self._committed >= wanted:
+            return
+        with self._committing:
+            if self._committed >= wanted:
+                return
+            with self.lock:
+                changed, end = self._changed, self.files.end
+                shards, slots, due, packs = dict(self._shards), dict(self._slots), dict(self._due), self._packs
+                rows = {name: None if layout is None else layout.row() for name, (layout,) in shards.items()}
+                self._packs = set()
+            try:
+                self.disk.check()
+                if self.durable:
+                    self.files.flush(packs)
+                self.index.commit(Changes(rows, _unwrapped(slots), _unwrapped(due), end))
+            except BaseException:
+                with self.lock:
+                    self._packs |= packs
+                raise
+            with self.lock:
+                _drop_committed(self._shards, shards)
+                _drop_committed(self._slots, slots)
+                _drop_committed(self._due, due)
+                self._committed = changed
+            self._remove_if_empty({at >> 32 for at, (slot,) in slots.items() if slot is None and at >> 32 < end >> 32})
+
+    def _remove_if_empty(self, packs: set[int]) -> None:
+        """:param packs: that get no more slots."""
+        for pack in sorted(packs):
+            if not self.index.pack_in_use(pack):
+                self.files.remove(pack)
+
+
+def _unwrapped(changes: Mapping[K, tuple[V]]) -> dict[K, V]:
+    return {key: value for key, (value,) in changes.items()}
+
+
+def _drop_committed(pending: dict[K, V], committed: Mapping[K, V]) -> None:
+    for key, value in committed.items():
+        if pending.get(key) is value:
+            del pending[key]

@@ -1,0 +1,188 @@
+"""The packs on all disks of a node: which disk has a shard, and which one should."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import NamedTuple, Protocol
+
+from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.storage.packs import building
+from sheepdog.daemon.storage.packs.disk import PackDisk, has_packs, lock_number
+from sheepdog.daemon.storage.packs.layout import Layout, Name
+from sheepdog.daemon.storage.packs.reclaim import Reclaimer
+from sheepdog.errors import ConfigError, StoreBusy, StoreError
+from sheepdog.toolkit.filestore.store import FileStore
+
+logger = logging.getLogger(__name__)
+
+
+class Lineage(Protocol):
+    """What the store needs to know of the cluster. Called from any thread."""
+
+    @property
+    def thin(self) -> bool:
+        """Whether the cluster is thin."""
+
+    def placement_oid(self, oid: int) -> int:
+        """The id by which the object is placed. It is the same for an object and its successors."""
+
+    def relatives(self, vid: int) -> Mapping[int, int]:
+        """The volume and those related to it by snapshots and clones, each with its distance."""
+
+
+class NoLineage:
+    """Until the node knows its cluster."""
+
+    def __init__(self, *, thin: bool = False) -> None:
+        self.thin = thin
+
+    def placement_oid(self, oid: int) -> int:
+        return oid
+
+    def relatives(self, vid: int) -> Mapping[int, int]:
+        return {vid: 0}
+
+
+class Found(NamedTuple):
+    """A version of a shard."""
+
+    disk: PackDisk
+    layout: Layout
+
+
+class PackDisks:
+    """Thread-safe. The file store owns the disks, and this class follows it."""
+
+    def __init__(self, files: FileStore, *, durable: bool, direct: bool) -> None:
+        """Opens the packs that exist. A disk with unusable packs is dropped from the file store.
+
+        :raises ConfigError: no disk is left.
+        """
+        self._files = files
+        self._durable = durable
+        self._direct = direct
+        self._lock = threading.Lock()
+        self._reclaimers: dict[PackDisk, Reclaimer] = {}
+        self.lineage: Lineage = NoLineage()
+        self.open = tuple[PackDisk, ...]()
+        self.moves = 0
+        """Grows before a shard disappears from one place after it has appeared in another."""
+        for disk in files.paths.disks:
+            try:
+                if has_packs(disk):
+                    self._add(PackDisk(disk, durable=durable, direct=direct))
+            except StoreError as error:
+                if len(files.paths.disks) == 1:
+                    raise ConfigError(str(error)) from error
+                logger.error("%s", error)
+                files.remove_disk(disk.path)
+        if len(self.open) > 1:
+            self._drop_doubles()
+
+    def _add(self, disk: PackDisk) -> PackDisk:
+        self._reclaimers[disk] = Reclaimer(disk)
+        self.open += (disk,)
+        return disk
+
+    def _drop_doubles(self) -> None:
+        """A crash during a move leaves a shard on two disks, and so does a disk that returns. The newer one stays."""
+        seen: set[Name] = set()
+        doubles: set[Name] = set()
+        for disk in self.open:
+            for name in disk.names(live=True):
+                (doubles if name in seen else seen).add(name)
+        for name in sorted(doubles):
+            serials = {disk: row.serial for disk in self.open if (row := disk.index.row(name)) is not None}
+            logger.warning("oid=%016x is on several disks; keeping the newest", name.oid)
+            self.remove(name, keep=max(serials, key=serials.__getitem__))
+
+    def close(self, path: str | None = None) -> None:
+        """Closes one disk, or all, without a commit."""
+        with self._lock:
+            closing = [disk for disk in self.open if path in (None, disk.disk.path)]
+            self.open = tuple(disk for disk in self.open if disk not in closing)
+        for disk in closing:
+            self._reclaimers.pop(disk, None)
+            disk.close()
+
+    def reclaimer(self, disk: PackDisk) -> Reclaimer:
+        found = self._reclaimers.get(disk)
+        if found is None:
+            raise StoreBusy(f"{disk.disk.path} is no longer in use")
+        return found
+
+    # ---- where a shard belongs
+
+    def home_path(self, oid: int) -> str:
+        return self._files.paths.disk_of(ShardKey(self.lineage.placement_oid(oid))).path
+
+    def home(self, oid: int) -> PackDisk:
+        """The disk for a new shard. Its packs are created when they are first needed."""
+        disk = self._files.paths.disk_of(ShardKey(self.lineage.placement_oid(oid)))
+        for opened in self.open:
+            if opened.disk is disk:
+                return opened
+        with self._lock:
+            if disk not in self._files.paths.disks:
+                raise StoreBusy(f"{disk.path} is no longer in use")
+            found = next((opened for opened in self.open if opened.disk is disk), None)
+            return found or self._add(PackDisk(disk, durable=self._durable, direct=self._direct))
+
+    # ---- where it is
+
+    def cached(self, name: tuple[int, int, int]) -> tuple[PackDisk, Layout] | None:
+        """Never waits. ``None`` proves nothing."""
+        for disk in self.open:
+            layout = disk.cache.get(name)
+            if layout is not None:
+                return disk, layout
+        return None
+
+    @contextmanager
+    def locked(self, name: Name) -> Iterator[Found | None]:
+        """The version, if there is one, with the lock of its family."""
+        while True:
+            moves, cached = self.moves, self.cached(name)
+            for disk in self.open if cached is None else (cached[0], *self.open):
+                with disk.lock_of(lock_number(name.oid)):
+                    layout = disk.find(name)
+                    if layout is not None:
+                        yield Found(disk, layout)
+                        return
+            if moves == self.moves:
+                yield None
+                return
+
+    def find(self, name: Name) -> Found | None:
+        if (cached := self.cached(name)) is not None:
+            return Found(*cached)
+        with self.locked(name) as found:
+            return found
+
+    def remove(self, name: Name, *, keep: PackDisk | None = None) -> bool:
+        """The version is durably gone from all disks but one, and its space is free. Returns whether there was any."""
+        removed = False
+        for disk in self.open:
+            if disk is not keep and (family := self.drop(disk, name, before=keep)) is not None:
+                self.reclaimer(disk).run([family])
+                removed = True
+        return removed
+
+    def drop(self, disk: PackDisk, name: Name, *, before: PackDisk | None = None) -> tuple[int, int] | None:
+        """Removes the version from one disk, without a commit. Returns its family and lock number, if it was there.
+
+        :param before: has the successor of this version, and commits it first.
+        """
+        number = lock_number(name.oid)
+        with disk.lock_of(number):
+            layout = disk.find(name)
+            if layout is None:
+                return None
+            if before is not None:
+                before.commit()
+                self.moves += 1
+            building.replace(disk, name, None, layout)
+            return layout.family, number

@@ -1,0 +1,131 @@
+"""Frees the blocks that no shard refers to any more.
+
+There are no reference counts, which a crash could leave wrong. A *pass* reads all layouts of one family and derives
+from them which blocks are in use. It counts both the committed layouts and those in memory, so that it frees nothing
+that a crash could bring back into use. The same pass finds the slots that have become private again, and counts each
+shard's shared blocks.
+
+A removal is followed by its pass at once. A family whose shards have only dropped single blocks waits for ``run_due``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from sheepdog.daemon.storage.block_sums import block_count
+from sheepdog.daemon.storage.packs.disk import PackDisk
+from sheepdog.daemon.storage.packs.index import Slot
+from sheepdog.daemon.storage.packs.layout import HOLE, Layout, Name, marked_runs
+
+WORK_MAX = 200_000  # layers for each call of ``run_due``, which is about a second of CPU time
+FAMILY_WORK = 50  # what a pass costs besides, in the same unit
+
+
+@dataclass(slots=True)
+class _Use:
+    """Of one slot. The masks are those of ``Layout.mask``."""
+
+    once: int = 0
+    twice: int = 0
+    names: set[Name] = field(default_factory=set)
+
+
+class Reclaimer:
+    """Of one disk. Thread-safe."""
+
+    def __init__(self, disk: PackDisk) -> None:
+        self._disk = disk
+        self._after = 0  # the last family that ``run_due`` reached
+
+    def run(self, families: Iterable[tuple[int, int]]) -> None:
+        """Commits, and then makes a pass over each family, which is given with the number of its lock."""
+        self._disk.commit()
+        for family, lock in families:
+            self._pass(family, lock)
+
+    def run_due(self) -> None:
+        """Goes on with the families that wait for a pass, for a bounded time."""
+        disk, work = self._disk, 0
+        disk.commit()
+        for family, lock in dict(disk.index.due(self._after) + disk.index.due(0)).items():
+            work += FAMILY_WORK + self._pass(family, lock)
+            self._after = family
+            if work >= WORK_MAX:
+                break
+        disk.commit()
+
+    def _pass(self, family: int, lock: int) -> int:
+        """Returns the number of layers that it has looked at."""
+        disk = self._disk
+        with disk.lock_of(lock):
+            pending, pending_slots = disk.pending(), disk.pending_slots(family)
+            committed = {name: Layout.of(row) for name, row in disk.index.members(family)}
+            changed = {name: layout for name, layout in pending.items() if layout and layout.family == family}
+            slots = disk.index.slots(family) | pending_slots
+            # A name in both maps counts once: the blocks of its two layouts are joined.
+            masks: dict[Name, dict[int, int]] = {}
+            listed: set[int] = set()
+            for name, layout in (*committed.items(), *changed.items()):
+                own = masks.setdefault(name, {})
+                for layer in set(layout.layers) - {HOLE}:
+                    own[layout.slots[layer]] = own.get(layout.slots[layer], 0) | layout.mask(layer)
+                listed.update(layout.slots[layer] for layer in layout.private)
+            uses = _uses(masks)
+            disk.reclaims += 1
+            for at, slot in slots.items():
+                if slot is not None and at not in listed:
+                    self._trim(at, slot, uses.get(at))
+            settled = not changed and pending.keys().isdisjoint(committed)
+            if settled:
+                for name, layout in committed.items():
+                    self._update(name, layout, masks[name], uses)
+                disk.set_due(family, None)
+            return sum(map(len, masks.values()))
+
+    def _trim(self, at: int, slot: Slot, use: _Use | None) -> None:
+        """Frees what is unused of a slot that is nobody's private one."""
+        disk = self._disk
+        if use is None:
+            disk.files.punch(at, slot.size)
+            disk.note_slot(at, None)
+            return
+        held = use.once.bit_count()
+        if held != slot.held:
+            blocks = slot.size >> 12
+            unused = (use.once ^ int.from_bytes(b"\1" * blocks, "little")).to_bytes(blocks, "little")
+            stored = bytearray(blocks)
+            for begin, end in disk.files.stored(at, slot.size):
+                stored[begin >> 12 : block_count(end)] = b"\1" * (block_count(end) - (begin >> 12))
+            for first, end in marked_runs(unused):
+                if slot.reserved or any(stored[first:end]):  # a file system shows reserved space as a hole
+                    disk.files.punch(at + (first << 12), (end - first) << 12)
+        # A slot that is about to become private will gain blocks, and its count would mislead a later pass.
+        held = -1 if len(use.names) == 1 else held
+        if held != slot.held:
+            disk.note_slot(at, slot._replace(held=held))
+
+    def _update(self, name: Name, stored: Layout, masks: dict[int, int], uses: dict[int, _Use]) -> None:
+        """The layout knows its shared blocks, and owns the slots that no other shard uses."""
+        shared = sum((mask & uses[slot].twice).bit_count() for slot, mask in masks.items())
+        private = stored.private | {
+            layer for layer, slot in enumerate(stored.slots) if slot in masks and len(uses[slot].names) == 1
+        }
+        if (shared, private) != (stored.shared, stored.private):
+            layout = self._disk.cache.get(name, stored)
+            with self._disk.lock:
+                layout.shared, layout.private = shared, private
+                self._disk.put(name, layout)
+
+
+def _uses(masks: dict[Name, dict[int, int]]) -> dict[int, _Use]:
+    uses: dict[int, _Use] = {}
+    for name, own in masks.items():
+        for slot, mask in own.items():
+            use = uses.get(slot)
+            if use is None:
+                use = uses[slot] = _Use()
+            use.twice |= use.once & mask
+            use.once |= mask
+            use.names.add(name)
+    return uses

@@ -1,0 +1,581 @@
+"""The object store contract over packs and files together.
+
+Core puts this store in front of every plain file store. In a classic cluster it passes everything on. In a thin cluster
+it creates all shards in packs, and serves the files that are left from before a conversion until ``relocate`` has moved
+them. If a crash leaves a shard in both forms, the one in the packs is the newer one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import chain, islice
+from typing import TypeVar
+
+from sheepdog.contracts.incoming import Incoming
+from sheepdog.contracts.store import Allocation, Buffer, ObjectStore, ShardKey, Staged
+from sheepdog.daemon.storage.held import held
+from sheepdog.daemon.storage.packs import building, transfers
+from sheepdog.daemon.storage.packs.disk import PackDisk, lock_number
+from sheepdog.daemon.storage.packs.disks import Found, Lineage, PackDisks
+from sheepdog.daemon.storage.packs.exchanges import Exchanges
+from sheepdog.daemon.storage.packs.files import OFFSET_MASK, BlocksLost
+from sheepdog.daemon.storage.packs.incoming import IncomingShard, Pieces
+from sheepdog.daemon.storage.packs.layout import HOLE, LIVE, Layout, Name, byte_ranges, marked_runs
+from sheepdog.daemon.storage.store_wrapper import StoreWrapper
+from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreBusy, StoreError, StoreFull
+from sheepdog.model.ids import is_data, vid_of
+from sheepdog.model.ordering import in_order
+from sheepdog.toolkit.filestore.disk import file_name, without_slashes
+from sheepdog.toolkit.filestore.open_files import CLOSED, Handle, Ticket
+from sheepdog.toolkit.filestore.store import FileStore
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+PURGED_AT_ONCE = 256
+
+
+class PackedStore(StoreWrapper):
+    """See the module's docstring."""
+
+    inner: FileStore
+
+    def __init__(self, inner: FileStore, *, durable: bool, direct: bool = False) -> None:
+        """
+        :param durable: the caller flushes what must last. Otherwise every change is committed at once, without a flush,
+            and so survives the end of the process.
+        :raises ConfigError: the packs of the only disk cannot be used.
+        """
+        super().__init__(inner)
+        self._disks = PackDisks(inner, durable=durable, direct=direct)
+        self._exchanges = Exchanges(self._disks)
+        self._has_files = not self._disks.open or any(chain(inner.keys(), inner.stale_keys()))
+        if self._disks.open and self._has_files:
+            for key in inner.keys():  # noqa: SIM118  a store is no mapping
+                if self._disks.find(Name(*key)) is not None:
+                    self._remove_file(key)
+
+    def follow(self, lineage: Lineage) -> None:
+        """Tells the store about its cluster."""
+        self._disks.lineage = lineage
+
+    @contextmanager
+    def replaying(self) -> Iterator[None]:
+        """Inside, writes may use the last space of a disk, because they have been acknowledged."""
+        for disk in self._disks.open:
+            disk.refuses_when_full = False
+        try:
+            yield
+        finally:
+            for disk in self._disks.open:
+                disk.refuses_when_full = True
+
+    @property
+    def _thin(self) -> bool:
+        return bool(self._disks.open) or self._disks.lineage.thin
+
+    @property
+    def flushes_apart(self) -> bool:
+        return self._has_files or len(self._disks.open) > 1
+
+    # ---- finding a shard
+
+    def _use(self, name: Name, packed: Callable[[Found], T], file: Callable[[], T], *, locked: bool = False) -> T:
+        """The result of ``packed`` or of ``file``, according to where the version is."""
+        disks = self._disks
+        while True:
+            moves = disks.moves
+            try:
+                if locked and disks.open:
+                    with disks.locked(name) as found:
+                        if found is not None:
+                            return packed(found)
+                elif disks.open and (found := disks.find(name)) is not None:
+                    return packed(found)
+            except BlocksLost as error:
+                epoch = None if name.epoch == LIVE else name.epoch
+                raise ShardCorrupt(name.oid, name.shard, str(error), epoch=epoch) from error
+            try:
+                if self._has_files:
+                    return file()
+                for disk in self.inner.paths.disks:
+                    disk.check()
+                raise ObjectNotFound(f"no object {file_name(name.key)}")
+            except ObjectNotFound:
+                if moves == disks.moves:
+                    raise
+
+    def _changed(self, disk: PackDisk, name: Name, durable: bool) -> None:
+        """Called after a change, without the family's lock."""
+        if durable:
+            disk.sync({name: self._layout_on(disk, name)})
+        elif not disk.durable or disk.backlog:
+            disk.commit()
+
+    @staticmethod
+    def _layout_on(disk: PackDisk, name: Name) -> Layout | None:
+        if (layout := disk.cache.get(name)) is not None:
+            return layout
+        with disk.lock_of(lock_number(name.oid)):
+            return disk.find(name)
+
+    def exists(self, key: ShardKey) -> bool:
+        try:
+            self.size(key)
+        except ObjectNotFound:
+            return False
+        return True
+
+    def size(self, key: ShardKey) -> int:
+        def packed(found: Found) -> int:
+            found.disk.disk.check()
+            return found.layout.size
+
+        return self._use(Name(*key), packed, partial(self.inner.size, key))
+
+    def stale_size(self, key: ShardKey, epoch: int) -> int:
+        return self._use(Name(*key, epoch), lambda found: found.layout.size, partial(self.inner.stale_size, key, epoch))
+
+    def modified_ns(self, key: ShardKey, *, epoch: int | None = None) -> int | None:
+        return self._use(_name(key, epoch), lambda _: None, partial(self.inner.modified_ns, key, epoch=epoch))
+
+    def keys(self) -> Iterator[ShardKey]:
+        if not self._disks.open:
+            return self.inner.keys()
+        moves = self._disks.moves
+        found = set(self.inner.keys()) if self._has_files else set()
+        # A shard that moves between two disks can be missed on both, but it moves only once.
+        for _ in range(2):
+            found.update(name.key for disk in self._disks.open for name in disk.names(live=True))
+            if moves == self._disks.moves:
+                break
+        return in_order(found)
+
+    def stale_keys(self) -> Iterator[tuple[ShardKey, int]]:
+        found = set(self.inner.stale_keys()) if self._has_files else set()
+        found.update((name.key, name.epoch) for _, name in self._stale_names())
+        return in_order(found)
+
+    def _stale_names(self) -> Iterator[tuple[PackDisk, Name]]:
+        return ((disk, name) for disk in self._disks.open for name in disk.names(live=False) if name.epoch > LIVE)
+
+    # ---- new shards
+
+    def create(
+        self, key: ShardKey, data: Buffer, *, offset_bytes: int, size_bytes: int, sparse: bool, durable: bool
+    ) -> None:
+        if not self._thin:
+            self._has_files = True
+            self.inner.create(
+                key, data, offset_bytes=offset_bytes, size_bytes=size_bytes, sparse=sparse, durable=durable
+            )
+            return
+        assert 0 <= offset_bytes <= offset_bytes + len(data) <= size_bytes, (key, offset_bytes, len(data), size_bytes)
+        pieces = partial(iter, [(offset_bytes, memoryview(data))])
+        self._create(key, size_bytes, pieces, durable, reserve=not sparse, compare=len(data) == size_bytes)
+
+    def receive(self, key: ShardKey, size_bytes: int, *, sparse: bool) -> Incoming:
+        if not self._thin:
+            self._has_files = True
+            return self.inner.receive(key, size_bytes, sparse=sparse)
+        return self._receive(key, size_bytes, reserve=not sparse)
+
+    def _receive(self, key: ShardKey, size_bytes: int, *, reserve: bool) -> IncomingShard:
+        disks = self._disks
+
+        def can_share(source: ShardKey) -> bool:
+            found, home = disks.find(Name(*source)), disks.home_path(key.oid)
+            related = lock_number(source.oid) == lock_number(key.oid) and source != key
+            return found is not None and related and home in (found.disk.disk.path, disks.home_path(source.oid))
+
+        def create(content: ShardKey | Pieces, durable: bool) -> None:
+            if isinstance(content, ShardKey):
+                self._share(key, content, durable)
+            else:
+                self._create(key, size_bytes, content, durable, reserve=reserve, compare=True)
+
+        return IncomingShard(self, self.inner.paths.disk_of(key), size_bytes, can_share=can_share, create=create)
+
+    def _create(self, key: ShardKey, size: int, pieces: Pieces, durable: bool, *, reserve: bool, compare: bool) -> None:
+        name, disk = Name(*key), self._disks.home(key.oid)
+        with disk.lock_of(lock_number(key.oid)):
+            former = disk.find(name)
+            relatives = self._relatives(disk, name) if compare and not reserve else ()
+            building.build(disk, name, size, pieces(), reserve=reserve, relatives=relatives, former=former)
+        self._created(disk, name, former, durable)
+
+    def _relatives(self, disk: PackDisk, name: Name) -> building.Relatives:
+        if not is_data(name.oid):
+            return ()
+        return building.relatives_of(disk, name, self._disks.lineage.relatives(vid_of(name.oid)))
+
+    def _share(self, key: ShardKey, source: ShardKey, durable: bool) -> None:
+        name = Name(*key)
+        with self._disks.locked(Name(*source)) as found:
+            if found is None:
+                raise StoreBusy(f"{file_name(source)} was removed while it was copied")
+            former = found.disk.find(name)
+            building.share(found.disk, name, Name(*source), found.layout, former)
+        self._created(found.disk, name, former, durable)
+
+    def _created(self, disk: PackDisk, name: Name, former: Layout | None, durable: bool) -> None:
+        """Removes what the new shard replaces."""
+        if former is not None:
+            self._disks.reclaimer(disk).run([(former.family, lock_number(name.oid))])
+        self._disks.remove(name, keep=disk)
+        if self._has_files and self.inner.exists(name.key):
+            disk.commit()
+            self._remove_file(name.key)
+        self._changed(disk, name, durable)
+
+    def _remove_file(self, key: ShardKey) -> None:
+        self._disks.moves += 1
+        self.inner.remove(key)
+        self.inner.sync([key])
+
+    # ---- changes
+
+    def write(self, key: ShardKey, data: Buffer, *, offset_bytes: int, durable: bool) -> None:
+        name = Name(*key)
+        self._change(
+            name,
+            lambda found: transfers.write(found.disk, name, found.layout, memoryview(data), offset_bytes),
+            partial(self.inner.write, key, data, offset_bytes=offset_bytes, durable=durable),
+            durable,
+        )
+
+    def discard(self, key: ShardKey, *, offset_bytes: int, length_bytes: int, durable: bool) -> None:
+        name = Name(*key)
+        self._change(
+            name,
+            lambda found: transfers.discard(found.disk, name, found.layout, offset_bytes, length_bytes),
+            partial(self.inner.discard, key, offset_bytes=offset_bytes, length_bytes=length_bytes, durable=durable),
+            durable,
+        )
+
+    def _change(self, name: Name, packed: Callable[[Found], None], file: Callable[[], None], durable: bool) -> None:
+        def change(found: Found) -> PackDisk:
+            packed(found)
+            return found.disk
+
+        disk: PackDisk | None = self._use(name, change, file, locked=True)
+        if disk is not None:
+            self._changed(disk, name, durable)
+
+    def ready(self, key: ShardKey) -> bool:
+        if not self._disks.open:
+            return self.inner.ready(key)
+        cached = self._disks.cached((*key, LIVE))
+        if cached is None:
+            return False
+        disk = cached[0]
+        return disk.durable and not (disk.backlog or disk.files.punching or disk.lock_of(lock_number(key[0])).locked())
+
+    def try_write(self, key: ShardKey, data: Buffer, *, offset_bytes: int) -> bool:
+        if not self._disks.open:
+            return self.inner.try_write(key, data, offset_bytes=offset_bytes)
+        name = (key[0], key[1], LIVE)
+        cached = self._disks.cached(name)
+        if cached is None:
+            return self.is_file(key) and self.inner.try_write(key, data, offset_bytes=offset_bytes)
+        disk, layout = cached
+        lock = disk.lock_of(lock_number(key[0]))
+        if disk.files.punching or not lock.acquire(blocking=False):
+            return False
+        try:
+            if disk.cache.get(name) is not layout:
+                return False
+            if transfers.write_in_place(disk, layout, memoryview(data), offset_bytes):
+                return True
+            if not disk.durable or disk.backlog:
+                return False
+            transfers.write(disk, Name(*name), layout, memoryview(data), offset_bytes)
+            return True
+        except BlocksLost as error:
+            raise ShardCorrupt(key[0], key[1], str(error)) from error
+        finally:
+            lock.release()
+
+    def is_file(self, key: ShardKey) -> bool:
+        """Whether the live shard may be used as a file of the store behind this one. Does not wait for the index."""
+        return not self._disks.open or (self._has_files and self.inner.at_home(key))
+
+    def open_file(self, key: ShardKey, *, writing: bool) -> Handle:
+        """As ``FileStore.open_file``. A shard in the packs has no file of its own."""
+        return self.inner.open_file(key, writing=writing) if self._has_files else CLOSED
+
+    def remove(self, key: ShardKey) -> None:
+        if not self._disks.remove(Name(*key)):
+            self._use(Name(*key), lambda _: None, partial(self.inner.remove, key))
+
+    def sync(self, keys: Iterable[ShardKey]) -> None:
+        keys = tuple(keys)
+        packed: set[ShardKey] = set()
+        for disk in self._disks.open:
+            here = {Name(*key): self._layout_on(disk, Name(*key)) for key in keys if key not in packed}
+            packed.update(name.key for name, layout in here.items() if layout is not None)
+            disk.sync(here)
+        if self._has_files:
+            self.inner.sync(key for key in keys if key not in packed)
+
+    # ---- reads
+
+    def read_into(self, key: ShardKey, buffer: memoryview, *, offset_bytes: int) -> int:
+        file = partial(self.inner.read_into, key, buffer, offset_bytes=offset_bytes)
+        return self._read(Name(*key), buffer, offset_bytes, file)
+
+    def read_stale_into(self, key: ShardKey, epoch: int, buffer: memoryview, *, offset_bytes: int) -> int:
+        file = partial(self.inner.read_stale_into, key, epoch, buffer, offset_bytes=offset_bytes)
+        return self._read(Name(*key, epoch), buffer, offset_bytes, file)
+
+    def _read(self, name: Name, buffer: memoryview, offset: int, file: Callable[[], int]) -> int:
+        count = self._use(name, partial(_read_unlocked, name, buffer, offset, True), file)
+        if count is None:
+            count = self._use(name, lambda found: transfers.read(*found, buffer, offset), file, locked=True)
+        assert count is not None, "a read that waits under the lock cannot be in vain"
+        return count
+
+    def try_read_into(self, key: ShardKey, buffer: memoryview, *, offset_bytes: int) -> int | None:
+        name = (key[0], key[1], LIVE)
+        cached = self._disks.cached(name)
+        try:
+            if cached is not None:
+                return _read_unlocked(name, buffer, offset_bytes, False, cached)
+            return self.inner.try_read_into(key, buffer, offset_bytes=offset_bytes) if self._has_files else None
+        except (ObjectNotFound, BlocksLost):
+            if self._disks.open:
+                return None  # the index may have it, or a read that waits says what is wrong
+            raise
+
+    def place_of(self, key: ShardKey, offset: int, length: int) -> tuple[Ticket, int] | None:
+        """An open pack and an offset in it, if the range is known to lie there in one piece."""
+        cached = self._disks.cached((key[0], key[1], LIVE))
+        if cached is None:
+            return None
+        disk, layout = cached
+        layers = layout.layers[offset >> 12 : ((offset + length - 1) >> 12) + 1]
+        if not layers or layers[0] == HOLE or layers.count(layers[0]) < len(layers):
+            return None
+        slot = layout.slots[layers[0]]
+        try:
+            return disk.files.ticket(slot >> 32), (slot & OFFSET_MASK) + offset
+        except StoreError:
+            return None
+
+    def blank(self, key: ShardKey) -> bool:
+        return self._use(Name(*key), lambda _: not any(held(self, key)), partial(self.inner.blank, key))
+
+    def extents(self, key: ShardKey, *, epoch: int | None = None) -> Sequence[tuple[int, int]]:
+        def packed(found: Found) -> Sequence[tuple[int, int]]:
+            return byte_ranges(marked_runs(bytes(found.layout.layers)), found.layout.size)
+
+        return self._use(_name(key, epoch), packed, partial(self.inner.extents, key, epoch=epoch))
+
+    def digest(self, key: ShardKey, *, epoch: int | None = None, cache: bool = False) -> bytes:
+        read = partial(self.read_into, key) if epoch is None else partial(self.read_stale_into, key, epoch)
+
+        def packed(found: Found) -> bytes:
+            sha1 = hashlib.sha1(usedforsecurity=False)
+            buffer = memoryview(bytearray(min(found.layout.size, building.PART_BYTES)))
+            at = 0
+            while count := read(buffer, offset_bytes=at):
+                sha1.update(buffer[:count])
+                at += count
+            return sha1.digest()
+
+        return self._use(_name(key, epoch), packed, partial(self.inner.digest, key, epoch=epoch, cache=cache))
+
+    # The file store keeps no checksums, and its defaults for these would look for files.
+    verify = ObjectStore.verify
+    stored_digest = ObjectStore.stored_digest
+    accept = ObjectStore.accept
+
+    # ---- shared blocks
+
+    def reserved(self, key: ShardKey) -> bool:
+        found = self._disks.find(Name(*key))
+        return found is not None and found.layout.reserved
+
+    def unshared(self, key: ShardKey, other: ShardKey) -> Sequence[tuple[int, int]]:
+        with self._disks.locked(Name(*key)) as found:
+            if found is not None and lock_number(key.oid) == lock_number(other.oid):
+                theirs = found.disk.find(Name(*other))
+                if theirs is not None and theirs.size == found.layout.size:
+                    return byte_ranges(found.layout.unshared(theirs), theirs.size)
+        return ObjectStore.unshared(self, key, other)
+
+    def closest(self, key: ShardKey) -> ShardKey | None:
+        if not self._disks.open:
+            return None
+        disk = self._disks.home(key.oid)
+        with disk.lock_of(lock_number(key.oid)):
+            names = [name for name, _ in self._relatives(disk, Name(*key))]
+        return next((name.key for name in names if name.epoch == LIVE and name.key != key), None)
+
+    def allocations(self) -> Iterator[Allocation]:
+        if self._has_files:
+            yield from self.inner.allocations()
+        for disk in self._disks.open:
+            disk.commit()
+            for name, used, shared in disk.index.sizes():
+                yield Allocation(name.key, used << 12, (used - shared) << 12)
+
+    # ---- the stale area
+
+    def retire(self, key: ShardKey, epoch: int) -> None:
+        live, stale = Name(*key), Name(*key, epoch)
+
+        def packed(found: Found) -> PackDisk:
+            disk, former = found.disk, found.disk.find(stale)
+            with disk.lock:
+                building.replace(disk, stale, found.layout, former)
+                building.replace(disk, live, None, None)
+            return disk
+
+        disk: PackDisk | None = self._use(live, packed, partial(self.inner.retire, key, epoch), locked=True)
+        self._disks.remove(stale, keep=disk)
+        if disk is not None:
+            if self._has_files:
+                self.inner.drop_stale(key, epoch)
+            self._changed(disk, stale, False)
+
+    def sync_stale(self) -> None:
+        for disk in self._disks.open:
+            disk.commit()
+        self.inner.sync_stale()
+
+    def revive(self, key: ShardKey, epoch: int) -> None:
+        live, stale = Name(*key), Name(*key, epoch)
+
+        def packed(found: Found) -> PackDisk:
+            building.share(found.disk, live, stale, found.layout, None, reserved=found.layout.reserved)
+            return found.disk
+
+        if self._disks.open and self.exists(key):
+            self.stale_size(key, epoch)
+        elif (disk := self._use(stale, packed, partial(self.inner.revive, key, epoch), locked=True)) is not None:
+            disk.commit()
+
+    def drop_stale(self, key: ShardKey, epoch: int) -> None:
+        self._disks.remove(Name(*key, epoch))
+        if self._has_files:
+            self.inner.drop_stale(key, epoch)
+
+    def purge_stale(self) -> None:
+        for disk in self._disks.open:
+            names = iter([name for name in disk.names(live=False) if name.epoch > LIVE])
+            while some := list(islice(names, PURGED_AT_ONCE)):
+                families = {self._disks.drop(disk, name) for name in some}
+                self._disks.reclaimer(disk).run(sorted(family for family in families if family is not None))
+            disk.commit()
+        self.inner.purge_stale()
+
+    # ---- whole contents
+
+    def stage(self, key: ShardKey, data: Buffer, *, durable: bool) -> Staged | None:
+        if self._thin:  # a file that awaits its conversion is written in place
+            return self._exchanges.stage(key, data, durable=durable)
+        return self.inner.stage(key, data, durable=durable)
+
+    def unstage(self, staged: Staged) -> None:
+        self._exchanges.unstage(staged)
+        self.inner.unstage(staged)
+
+    def exchange(self, staged: Staged) -> None:
+        if self.is_file(staged.key):
+            self.inner.exchange(staged)
+        else:
+            self._changed(self._exchanges.exchange(staged), Name(*staged.key), False)
+
+    def put_back(self, key: ShardKey, old: int, *, durable: bool) -> bool:
+        file = partial(self.inner.put_back, key, old, durable=durable)
+        return self._use(Name(*key), lambda _: self._exchanges.put_back(key, old), file)
+
+    def release(self, versions: Iterable[tuple[ShardKey, int]] | None = None) -> None:
+        versions = None if versions is None else list(versions)
+        self._exchanges.release(versions)
+        self.inner.release(versions)
+
+    def finish_exchanges(self, exchanges: Sequence[Staged], kept: Iterable[tuple[ShardKey, int]]) -> list[ShardKey]:
+        kept = list(kept)
+        return sorted({*self._exchanges.finish(exchanges, kept), *self.inner.finish_exchanges(exchanges, kept)})
+
+    # ---- disks
+
+    def misplaced(self) -> Iterable[ShardKey]:
+        if not self._thin:
+            return self.inner.misplaced()
+        found = set(self.inner.keys()) if self._has_files else set()
+        if len(self.inner.paths.disks) > 1:
+            for disk in self._disks.open:
+                path = disk.disk.path
+                found.update(name.key for name in disk.names(live=True) if self._disks.home_path(name.oid) != path)
+        return sorted(found)
+
+    def relocate(self, key: ShardKey) -> None:
+        if not self._thin:
+            self.inner.relocate(key)
+            return
+        found = self._disks.find(Name(*key))
+        if found is not None and found.disk.disk.path == self._disks.home_path(key.oid):
+            return
+        with suppress(ObjectNotFound):
+            incoming = self._receive(key, self.size(key), reserve=found is not None and found.layout.reserved)
+            try:
+                incoming.copy(key)
+                incoming.finish(durable=True)
+            except (StoreFull, ShardCorrupt) as error:
+                logger.warning("%s stays where it is: %s", file_name(key), error)
+            finally:
+                incoming.discard()
+
+    def remove_disk(self, path: str) -> None:
+        self.inner.remove_disk(path)
+        self._disks.close(without_slashes(path))
+
+    def wipe(self) -> None:
+        self._disks.close()
+        self.inner.wipe()
+        self._exchanges = Exchanges(self._disks)
+        self._has_files = not self._thin
+
+    def upkeep(self) -> None:
+        self._exchanges.upkeep()
+        for disk in self._disks.open:
+            disk.files.flush(disk.files.unflushed())  # a failed writeback is noticed even if nobody asks
+            self._disks.reclaimer(disk).run_due()
+            disk.files.close_idle()
+            disk.index.reserve.fill()
+        self.inner.upkeep()
+
+    def close(self) -> None:
+        for disk in self._disks.open:
+            try:
+                disk.commit()
+            except StoreError as error:
+                logger.error("%s", error)
+        self._disks.close()
+        self.inner.close()
+
+
+def _name(key: ShardKey, epoch: int | None) -> Name:
+    return Name(*key, LIVE if epoch is None else epoch)
+
+
+def _read_unlocked(
+    name: tuple[int, int, int], buffer: memoryview, offset: int, wait: bool, found: tuple[PackDisk, Layout]
+) -> int | None:
+    """``None`` also if blocks of the layout may have been freed during the read."""
+    disk, layout = found
+    reclaims, changes = disk.reclaims, layout.changes
+    if disk.cache.get(name) is not layout:
+        return None
+    count = transfers.read(disk, layout, buffer, offset, wait=wait)
+    if disk.reclaims != reclaims and (layout.changes != changes or disk.cache.get(name) is not layout):
+        return None
+    return count

@@ -1,0 +1,57 @@
+"""The anchor of a volume: the vid by which its data objects are placed.
+
+Each snapshot gives the working volume a new vid, and the classic placement would scatter the generations of an object
+over the cluster. In a thin cluster the new vid inherits the anchor of its parent, so that they meet on the same nodes
+and disks, and can share blocks. A new volume and a clone are their own anchors, as is every volume that is older than
+the conversion of its cluster. The anchor of a vid never changes.
+
+The inode records it together with a checksum over the cluster's identity, so that an inode which is copied to another
+cluster has no anchor there.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping
+from struct import Struct
+
+from sheepdog.model.ids import INDEX_MASK, VID_MASK, VID_SHIFT
+
+Buffer = bytes | bytearray | memoryview
+
+_RECORD = Struct("<II")  # anchor, checksum
+_CHECKED = Struct("<QII")  # ctime, vid, anchor
+RECORD_OFFSET = 616  # in the inode
+RECORD_END = RECORD_OFFSET + _RECORD.size
+
+
+def placement_oid(oid: int, anchors: Mapping[int, int]) -> int:
+    """The id that is hashed to place the object.
+
+    :param anchors: by vid, of the volumes that are not their own.
+    """
+    anchor = anchors.get(oid >> VID_SHIFT)  # only data objects have no bits above the vid
+    return oid if anchor is None else anchor << VID_SHIFT | oid & INDEX_MASK
+
+
+def pack_record(ctime: int, vid: int, anchor: int) -> bytes:
+    """Zeros if ``anchor`` is 0."""
+    return _RECORD.pack(anchor, zlib.crc32(_CHECKED.pack(ctime, vid, anchor)) if anchor else 0)
+
+
+def recorded_anchor(inode: Buffer, ctime: int, vid: int) -> int:
+    """What the beginning of an inode says; 0 if the volume is its own anchor."""
+    record = bytes(inode[RECORD_OFFSET:RECORD_END])
+    anchor = int.from_bytes(record[:4], "little")
+    return anchor if anchor <= VID_MASK and record == pack_record(ctime, vid, anchor) else 0
+
+
+def with_record(data: Buffer, offset: int, record: bytes) -> Buffer:
+    """``data``, which is for that offset of an inode, with the record wherever it covers the record's place."""
+    begin, end = max(offset, RECORD_OFFSET), min(offset + len(data), RECORD_END)
+    part = record[begin - RECORD_OFFSET : end - RECORD_OFFSET]
+    if begin >= end or data[begin - offset : end - offset] == part:
+        return data
+    patched = bytearray(data)
+    patched[begin - offset : end - offset] = part
+    return patched

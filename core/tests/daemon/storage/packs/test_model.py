@@ -1,0 +1,350 @@
+"""Random operations on a thin store, with power losses in the middle of them, against a model.
+
+A power loss keeps the last commit of the index, and each block of a pack that was changed since its flush is old or new
+by chance. The model allows for each shard every state since its last durable one, block by block.
+"""
+
+import os
+import random
+import shutil
+from pathlib import Path
+
+import pytest
+
+from sheepdog.daemon.storage.packs import building, disk, files, reclaim, transfers
+from sheepdog.daemon.storage.packs.files import OFFSET_MASK, PackFiles
+from sheepdog.daemon.storage.packs.index import Index
+from sheepdog.daemon.storage.packs.layout import Name
+from sheepdog.errors import ObjectNotFound, ShardCorrupt
+from sheepdog.testing.kits.store import get, get_stale
+from sheepdog.toolkit.filestore import io
+
+from .helpers import BLOCK, OneLine, create, key, packs, snapshot, stored_blocks, thin_store
+
+SIZE = 11 * BLOCK + 100
+KEYS = [key(vid, index) for vid in range(1, 6) for index in range(2)]
+EPOCH = 3
+
+
+class Cache:
+    """Remembers what the packs had at their last flush, and calls ``moment`` wherever the power can fail."""
+
+    def __init__(self, monkeypatch, moment):
+        self.unflushed = {}  # (path, offset) -> the block on the disk
+        self.unnamed = set()  # packs whose directory was not flushed since they were created
+        self._named = set()
+        self._moment = moment
+        self._wrap(monkeypatch, PackFiles, "write", lambda pack, at, data: self._changing(pack, at, len(data)))
+        self._wrap(monkeypatch, PackFiles, "punch", self._changing)
+        self._wrap(monkeypatch, PackFiles, "remove")
+        self._wrap(monkeypatch, PackFiles, "_flush", after=self._flushed)
+        self._wrap(monkeypatch, Index, "commit")
+        self._wrap(monkeypatch, io, "sync_directory", after=lambda path: self._named.update(Path(path).iterdir()))
+        monkeypatch.setattr(os, "fdatasync", lambda fd: None)  # the images stand for the disk
+
+    def _wrap(self, monkeypatch, owner, name, before=None, after=None):
+        real = getattr(owner, name)
+
+        def call(*arguments):
+            if before:
+                before(*arguments)
+            real(*arguments)
+            if after:
+                after(*arguments)
+            self._moment()
+
+        monkeypatch.setattr(owner, name, call)
+
+    def _changing(self, pack_files, address, length):
+        path, offset = Path(pack_files.path(address >> 32)), address & OFFSET_MASK
+        with open(path, "rb") as file:
+            for at in range(offset - offset % BLOCK, offset + length, BLOCK):
+                self.unflushed.setdefault((path, at), os.pread(file.fileno(), BLOCK, at))
+
+    def _flushed(self, pack_files, pack):
+        path = Path(pack_files.path(pack))
+        self.unflushed = {place: block for place, block in self.unflushed.items() if place[0] != path}
+
+    def image(self, root, target, chance):
+        shutil.copytree(root, target, ignore=shutil.ignore_patterns("*-shm", "reserve"))
+        for (path, at), block in sorted(self.unflushed.items()):
+            if path.is_relative_to(root) and path.exists() and chance.random() < 0.5:
+                with open(target / path.relative_to(root), "r+b") as file:
+                    os.pwrite(file.fileno(), block, at)
+        for path in packs(*root.iterdir()):
+            if path not in self._named and chance.random() < 0.5:
+                (target / path.relative_to(root)).unlink()
+
+
+class World:
+    def __init__(self, tmp_path, monkeypatch, seed, *, disks=1, loss_chance=0.0, thin=True):
+        monkeypatch.setattr(files, "PACK_BYTES", 48 * BLOCK)
+        monkeypatch.setattr(files, "GROWTH_BYTES", 12 * BLOCK)
+        monkeypatch.setattr(disk, "CACHE_BYTES", 5000)
+        for module in (building, transfers):
+            monkeypatch.setattr(module, "LAYERS_MAX", 4)
+        self.chance = random.Random(seed)
+        self._tmp_path = tmp_path
+        self._disks = disks
+        self._loss_chance = loss_chance
+        self._images = 0
+        self._image = None
+        self._armed = False
+        self.lineage = OneLine(thin)
+        self.cache = Cache(monkeypatch, self._moment)
+        self.states = {(one, epoch): [None] for one in KEYS for epoch in (None, EPOCH)}  # the last one is current
+        self.root = tmp_path / "0"
+        self.root.mkdir()
+        self.store = thin_store(self.paths, lineage=self.lineage)
+
+    @property
+    def paths(self):
+        return [self.root / f"disk{number}" for number in range(self._disks)]
+
+    def _moment(self):
+        if self._armed and self._image is None and self.chance.random() < self._loss_chance:
+            self._images += 1
+            self._image = self._tmp_path / str(self._images)
+            self.cache.image(self.root, self._image, self.chance)
+
+    def read(self, name):
+        try:
+            return get(self.store, name[0]) if name[1] is None else get_stale(self.store, *name)
+        except ObjectNotFound:
+            return None
+
+    def _restart_from_image(self):
+        self.store.close()
+        self.root, self._image = self._image, None
+        self.store = thin_store(self.paths, lineage=self.lineage)
+        for name, allowed in self.states.items():
+            found = self.read(name)
+            assert (found is None and None in allowed) or (
+                found is not None
+                and all(
+                    any(state and state[at : at + BLOCK] == found[at : at + BLOCK] for state in allowed)
+                    for at in range(0, SIZE, BLOCK)
+                )
+            ), f"{name} is in no state that it has had since it was durable"
+            self.states[name] = [found]
+
+    def step(self):
+        operation = self.chance.choices(
+            [self.create, self.write, self.discard, self.snapshot, self.receive, self.remove, self.retire, self.revive,
+             self.purge, self.exchange, self.sync, self.upkeep, self.relocate],
+            [2, 14, 3, 6, 3, 2, 1, 1, 1, 1, 2, 2, 2],
+        )[0]  # fmt: skip
+        self._armed = True
+        durable = operation(self.chance.choice(KEYS), self.chance.random() < 0.3) or ()
+        self._armed = False
+        if self._image is not None:
+            self._restart_from_image()
+            return
+        for name in durable:
+            del self.states[name][:-1]
+        for name, states in self.states.items():
+            assert self.read(name) == states[-1], name
+
+    def now(self, one, epoch=None):
+        return self.states[one, epoch][-1]
+
+    def becomes(self, one, state, epoch=None):
+        self.states[one, epoch].append(None if state is None else bytes(state))
+
+    def span(self):
+        unit = self.chance.choice([1, BLOCK])
+        offset = self.chance.randrange(0, SIZE, unit)
+        return offset, min(SIZE - offset, self.chance.randrange(unit, 3 * BLOCK, unit))
+
+    # Each operation returns the names that are durable afterwards.
+
+    def create(self, one, durable):
+        offset, length = self.span()
+        data = self.chance.randbytes(length)
+        self.becomes(one, (bytes(offset) + data).ljust(SIZE, b"\0"))
+        create(self.store, one, data, SIZE, offset=offset, sparse=self.chance.random() < 0.8, durable=durable)
+        return [(one, None)] * durable
+
+    def write(self, one, durable, zeros=False):
+        if self.now(one) is None:
+            return None
+        offset, length = self.span()
+        data = bytes(length) if zeros else self.chance.randbytes(length)
+        self.becomes(one, self.now(one)[:offset] + data + self.now(one)[offset + length :])
+        if zeros:
+            self.store.discard(one, offset_bytes=offset, length_bytes=length, durable=durable)
+        elif durable or not self.store.try_write(one, data, offset_bytes=offset):
+            self.store.write(one, data, offset_bytes=offset, durable=durable)
+        return [(one, None)] * durable
+
+    def discard(self, one, durable):
+        return self.write(one, durable, zeros=True)
+
+    def _sibling(self, one):
+        others = [other for other in KEYS if other != one and (other.oid ^ one.oid) & 1 == 0 and self.now(other)]
+        return self.chance.choice(others) if others else None
+
+    def snapshot(self, one, durable):
+        if source := self._sibling(one):
+            self.becomes(one, self.now(source))
+            snapshot(self.store, source, one, durable=durable)
+            return [(one, None)] * durable
+        return None
+
+    def receive(self, one, durable):
+        source = self._sibling(one)
+        content = bytearray(self.now(source) if source else self.chance.randbytes(SIZE))
+        content[BLOCK : BLOCK + 10] = self.chance.randbytes(10)
+        self.becomes(one, content)
+        incoming = self.store.receive(one, SIZE, sparse=True)
+        for at in (4 * BLOCK, 0, 8 * BLOCK):
+            incoming.write(content[at : at + 4 * BLOCK], offset_bytes=at)
+        incoming.finish(durable=durable)
+        return [(one, None)] * durable
+
+    def remove(self, one, durable):
+        if self.now(one) is not None:
+            self.becomes(one, None)
+            self.store.remove(one)
+        return self.sync(one, durable)
+
+    def retire(self, one, durable):
+        if self.now(one) is None:
+            return None
+        self.becomes(one, self.now(one), EPOCH)
+        self.becomes(one, None)
+        self.store.retire(one, EPOCH)
+        if durable:
+            self.store.sync_stale()
+        return [(one, None), (one, EPOCH)] * durable
+
+    def revive(self, one, durable):
+        if self.now(one, EPOCH) is not None and self.now(one) is None:
+            self.becomes(one, self.now(one, EPOCH))
+            self.store.revive(one, EPOCH)
+            if not self.lineage.thin or self.store.is_file(one):  # the two files are one, and change together
+                self.purge(one, durable)
+
+    def purge(self, one, durable):
+        for other in KEYS:
+            self.becomes(other, None, EPOCH)
+        self.store.purge_stale()
+
+    def exchange(self, one, durable):
+        before, content = self.now(one), self.chance.randbytes(SIZE)
+        if staged := before and self.store.stage(one, content, durable=True):
+            self.becomes(one, content)
+            self.store.exchange(staged)
+            if durable:
+                self.becomes(one, before)
+                assert self.store.put_back(one, staged.old, durable=True)
+            self.store.release()
+
+    def sync(self, one, durable):
+        self.store.sync([one])
+        return [(one, None)]
+
+    def upkeep(self, one, durable):
+        self.store.upkeep()
+
+    def relocate(self, one, durable):
+        self.store.relocate(one)
+
+    def empty(self):
+        for one in KEYS:
+            self.remove(one, True)
+        self.purge(None, True)
+        self.store.upkeep()
+        self.store.upkeep()
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_only_referenced_blocks_take_space(tmp_path, monkeypatch, seed):
+    """After the background pass, the packs hold each block that a shard names once, and nothing else."""
+    world = World(tmp_path, monkeypatch, seed)
+    for _ in range(6):
+        for _ in range(50):
+            world.step()
+        world.purge(None, True)
+        world.store.upkeep()
+        found = {one: world.store._disks.find(Name(*one)) for one in world.store.keys()}  # noqa: SIM118
+        places = {
+            one: {(layout.slots[layer], block) for block, layer in enumerate(layout.layers) if layer}
+            for one, (_, layout) in found.items()
+        }
+
+        assert stored_blocks(*world.paths) <= len(set().union(*places.values()))
+        for one, used, exclusive in world.store.allocations():
+            others = set().union(*(theirs for other, theirs in places.items() if other != one))
+            assert (used, exclusive) == (BLOCK * len(places[one]), BLOCK * len(places[one] - others))
+    world.empty()
+    assert stored_blocks(*world.paths) == 0 and len(packs(*world.paths)) <= 1
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_conversion(tmp_path, monkeypatch, seed):
+    """A store with files becomes thin while it is used, and ends without any."""
+    world = World(tmp_path, monkeypatch, seed, disks=1 + seed % 2, thin=False)
+    for step in range(160):
+        world.lineage.thin = step >= 80
+        world.step()
+    for one in world.store.misplaced():
+        world.store.relocate(one)
+
+    assert not list(world.store.inner.keys()) and not list(world.store.misplaced())
+    assert all(world.read(name) == states[-1] for name, states in world.states.items())
+
+
+def lose_power(tmp_path, monkeypatch, seed, steps=250):
+    world = World(tmp_path, monkeypatch, seed, disks=1 + seed % 2, loss_chance=0.04)
+    for _ in range(steps):
+        world.step()
+    world.empty()
+    assert not list(world.store.keys())
+    world.store.close()
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_power_loss(tmp_path, monkeypatch, seed):
+    """Whatever was durable stays, and no block shows bytes that it never had. Each restart moves shards as well."""
+    lose_power(tmp_path, monkeypatch, seed)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(100, 120))
+def test_power_loss_with_more_seeds(tmp_path, monkeypatch, seed):
+    lose_power(tmp_path, monkeypatch, seed, steps=500)
+
+
+def commit_without_flush(monkeypatch):
+    put = disk.PackDisk.put
+    monkeypatch.setattr(disk.PackDisk, "put", lambda self, name, layout, flush=(): put(self, name, layout))
+
+
+def share_without_freezing(monkeypatch):
+    monkeypatch.setattr(building, "_freeze", lambda *_: None)
+
+
+def reclaim_before_the_commit(monkeypatch):
+    members = Index.members
+
+    def run(self, families):
+        with monkeypatch.context() as patch:
+            pending = self._disk.pending()
+            patch.setattr(Index, "members", lambda *asked: [row for row in members(*asked) if row[0] not in pending])
+            for family in families:
+                self._pass(*family)
+        self._disk.commit()
+
+    monkeypatch.setattr(reclaim.Reclaimer, "run", run)
+
+
+@pytest.mark.parametrize("plant", [commit_without_flush, share_without_freezing, reclaim_before_the_commit])
+def test_the_model_finds_a_broken_rule(tmp_path, monkeypatch, plant):
+    """Each of the three rules of the package is needed, and the model notices when it is broken."""
+    plant(monkeypatch)
+    with pytest.raises((AssertionError, ShardCorrupt)):
+        for seed in range(0, 40, 2):
+            (tmp_path / f"seed{seed}").mkdir()
+            with monkeypatch.context() as patch:
+                lose_power(tmp_path / f"seed{seed}", patch, seed)
