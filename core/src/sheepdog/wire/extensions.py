@@ -66,6 +66,8 @@ START_REFUSED = 0xF5  # from a sheep that refuses its directories; body: a CBOR 
 ACCESS = 0xF6  # asked by dog, of any sheep in any status; CBOR maps (daemon/admin/access.py)
 CACHE_FLUSH = 0xF7  # a node makes its cached writes durable (daemon/objects/flushes.py)
 THIN = 0xF8  # the variant begins with a ThinOrder; answer: a CBOR map (daemon/admin/conversion.py)
+CHANGED_RANGES = 0xF9  # where two data objects may differ (daemon/objects/changed_ranges.py)
+VOLUME_SPACE = 0xFA  # the space that volumes really take (daemon/admin/space.py)
 DRIVER_STATUS = 0xD2  # asked by dog, of any sheep in any status; answer: a CBOR map, see daemon/session.py
 
 # variant of GET_OBJ_LIST between sheep: the first object that is wanted, and whether a part will do. Of its answer: the

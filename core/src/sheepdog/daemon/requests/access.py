@@ -64,7 +64,7 @@ LEAST: dict[int, Least] = {
             # 'dog vdi check' looks at single copies, and mends them
             Op.READ_PEER, Op.CREATE_AND_WRITE_PEER, own.COMPARE, own.SETTLE,
             own.SCRUB, own.VOLUME_ORDER, own.VOLUMES_AWAY, own.VOLUME_HEADERS, own.DRIVER_REPLACE, own.DRIVER_STATUS,
-            own.HEALTH, own.ACCESS, own.THIN, OPEN_VOLUME,
+            own.HEALTH, own.ACCESS, own.THIN, own.CHANGED_RANGES, own.VOLUME_SPACE, OPEN_VOLUME,
         ),
         Least.ADMINISTRATOR,
     ),
