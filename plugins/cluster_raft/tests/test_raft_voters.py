@@ -201,8 +201,9 @@ async def test_no_two_majorities(herd):
 
 
 @pytest.mark.anyio
-async def test_cannot_replace(herd):
+async def test_cannot_replace(herd, monkeypatch):
     """What cannot be is refused before anything is changed, in words that say what to do."""
+    monkeypatch.setattr("sheepdog_cluster_raft.replacing.ROLE_S", 0.3)  # the sheep that is waited for never starts
     async with herd(3, voters=1) as sheep:
         await sheep.start(0)
         await sheep.start(1)

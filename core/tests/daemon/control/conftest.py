@@ -1,4 +1,7 @@
-"""Every test of this directory runs on asyncio and on trio, the latter with a clock that jumps over waits."""
+"""Every test of this directory runs on asyncio and on trio, the latter with a clock that jumps over waits.
+
+A test that waits for seconds asks for that clock alone, with ``virtual_time`` of ``world.py``.
+"""
 
 import pytest
 import trio.testing

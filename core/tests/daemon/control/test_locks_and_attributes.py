@@ -13,7 +13,7 @@ from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.payloads import CheckpointRequest, CoherenceRequest, VdiRequest, VdiResponse
 from sheepdog.wire.results import Result
 
-from .world import AUTO, machines
+from .world import AUTO, machines, virtual_time
 
 pytestmark = pytest.mark.anyio
 LOCKS = AUTO | ClusterFlag.USE_LOCK
@@ -191,6 +191,7 @@ async def test_everybody_loses_the_session():
         assert owners == {b"test": sheep[0].node.id, b"other": sheep[2].node.id}
 
 
+@virtual_time
 async def test_closed_without_a_session():
     """A volume that is closed while its sheep is no member is not locked again when the sheep is back; nor does closing
     release what somebody else has locked by then."""

@@ -11,7 +11,7 @@ from sheepdog.wire.opcodes import Op
 from sheepdog.wire.payloads import ClusterRequest
 from sheepdog.wire.results import Result
 
-from .world import machines
+from .world import machines, virtual_time
 
 pytestmark = pytest.mark.anyio
 
@@ -129,6 +129,7 @@ async def test_format_again():
         assert (sheep.state.epoch, sheep.state.ctime) == (1, 2)
 
 
+@virtual_time
 async def test_format_fails_on_a_sheep():
     """A sheep whose disks cannot be formatted leaves with an error; the others are formatted."""
     async with machines() as world:

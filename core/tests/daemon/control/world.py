@@ -10,6 +10,7 @@ import random
 from contextlib import asynccontextmanager
 
 import anyio
+import pytest
 
 from sheepdog.builtin.copies import CopiesFactory
 from sheepdog.contracts.services import Services
@@ -36,6 +37,9 @@ from sheepdog.wire.results import Result
 GiB = 1 << 30
 PAGE = 4096
 AUTO = 0x04
+
+virtual_time = pytest.mark.parametrize("anyio_backend", ["trio"], indirect=True)
+"""For tests that mostly wait for timers, which takes real seconds on asyncio."""
 
 
 class Clock:
