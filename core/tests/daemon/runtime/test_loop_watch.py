@@ -18,7 +18,7 @@ from sheepdog.daemon.runtime.loop_watch import HOLD_S, LASTING_S, LoopWatch, War
 from sheepdog.testing.kits.transport import ASYNCIO, UVLOOP, until
 
 
-def alone(test):
+def alone(test, backends=(ASYNCIO, UVLOOP)):
     """The test runs in a process without other threads, as a sheep is when its watch begins: one that does not block
     the signal can take it from the watch."""
 
@@ -45,7 +45,12 @@ def alone(test):
     own = inspect.signature(test).parameters.values()
     run.__signature__ = inspect.Signature([inspect.Parameter("backend", inspect.Parameter.POSITIONAL_OR_KEYWORD), *own])
     run.__name__, run.__doc__ = test.__name__, test.__doc__
-    return pytest.mark.parametrize("backend", [ASYNCIO, UVLOOP])(run)
+    return pytest.mark.parametrize("backend", backends)(run)
+
+
+def alone_on_uvloop(test):
+    """As ``alone``, for what the watch decides without regard to the kind of loop."""
+    return alone(test, [UVLOOP])
 
 
 def compute(seconds):
@@ -82,7 +87,7 @@ async def test_computing_is_named():
     assert "daemon/runtime/test_loop_watch.py:" in str(hold)
 
 
-@alone
+@alone_on_uvloop
 async def test_one_long_call_in_c_is_named():
     """The interpreter is not to be had while it lasts, and its caller is named all the same."""
     numbers = os.urandom(1 << 16)
@@ -131,7 +136,7 @@ async def test_many_short_callbacks_are_nobodys_fault():
     assert found == []
 
 
-@alone
+@alone_on_uvloop
 async def test_short_callbacks_are_not_taken_for_one():
     """Another thread takes the signals, so the watch looks rarely, and cannot know what was in between.
 
@@ -246,7 +251,7 @@ async def test_a_loop_that_hangs_is_named_meanwhile(monkeypatch):
     assert [hold.lasts for hold in found] == [True, False]
 
 
-@alone
+@alone_on_uvloop
 async def test_warnings_do_not_repeat_themselves(caplog):
     """One callback is warned of once a minute, each other one too."""
 

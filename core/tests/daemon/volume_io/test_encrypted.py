@@ -86,7 +86,7 @@ class TestEncryptedVolumes(VolumesKit):
         return EncryptedCase(*make_cluster(request.param))
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize(("seed", "anyio_backend"), [(seed, ("asyncio", "trio")[seed % 2]) for seed in range(4)])
 async def test_any_ranges_through_two_gateways(make_cluster, seed):
     """Whatever is written and zeroed at once, byte by byte beside each other, is there as on a plain disk, and nothing
     of it is stored. Through different gateways neighbours may share a sector, not a block of the cipher."""

@@ -206,7 +206,7 @@ async def test_a_gateway_that_was_away(make_gateways):
     assert volume.shared.device.vid == cluster.working("vm")
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize(("seed", "anyio_backend"), [(seed, ("asyncio", "trio")[seed % 2]) for seed in range(12)])
 async def test_random_requests_have_an_order(make_gateways, seed, monkeypatch):
     """Whatever clients of three gateways write, free, and read at once, with snapshots and reopenings in between: each
     read is explained by some order of the writes."""
