@@ -42,7 +42,7 @@ def imports(path, *, type_checking=True):
     found = []
 
     def visit(node):
-        if isinstance(node, ast.If) and "TYPE_CHECKING" in ast.dump(node.test) and not type_checking:
+        if isinstance(node, ast.If) and not type_checking and "TYPE_CHECKING" in ast.dump(node.test):
             for child in node.orelse:
                 visit(child)
             return
@@ -52,7 +52,8 @@ def imports(path, *, type_checking=True):
             found.append((node.lineno, node.module))
             found.extend((node.lineno, f"{node.module}.{name.name}") for name in node.names)
         for child in ast.iter_child_nodes(node):
-            visit(child)
+            if not isinstance(child, ast.expr):  # an expression holds no statement
+                visit(child)
 
     visit(parse(path))
     return found
@@ -203,8 +204,10 @@ def test_forbidden_words():
     """No stub, no postponed piece, no machine's own path, no test that cannot fail."""
     found = []
     for path in files(".py", ".md", ".toml", ".ini", ".cfg", ".sh", ".yml", ".txt"):
-        for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), start=1):
-            for what, pattern in FORBIDDEN.items():
+        text = path.read_text(encoding="utf-8")
+        present = {what: pattern for what, pattern in FORBIDDEN.items() if re.search(pattern, text)}
+        for number, line in enumerate(text.splitlines(), start=1):
+            for what, pattern in present.items():
                 if re.search(pattern, line):
                     found.append(f"{path.relative_to(CHECKOUT)}:{number}: {what}: {line.strip()[:80]}")
 

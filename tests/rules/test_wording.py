@@ -32,6 +32,7 @@ BANNED = {
     r"makes? no sense": "is invalid",
     r"anew": "again",
 }
+ANY_BANNED = re.compile(rf"\b({'|'.join(BANNED)})\b", re.IGNORECASE)
 
 # Programs or scripts match these strings, so they keep their wording.
 FIXED = (
@@ -52,12 +53,12 @@ def product_files(*suffixes: str) -> list[Path]:
 
 def phrases(source: str) -> Iterator[tuple[int, str]]:
     """Line and text of each string of several words that is neither a docstring nor the message of an assert."""
-    tree = ast.parse(source)
-    internal = {node.value for node in ast.walk(tree) if isinstance(node, ast.Expr)}
-    for node in ast.walk(tree):
+    nodes = list(ast.walk(ast.parse(source)))
+    internal = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    for node in nodes:
         if isinstance(node, ast.Assert):
             internal.update(ast.walk(node))
-    for node in ast.walk(tree):
+    for node in nodes:
         if not isinstance(node, ast.Constant) or not isinstance(node.value, str) or node in internal:
             continue
         if " " in node.value and not any(fixed in node.value for fixed in FIXED):
@@ -66,6 +67,8 @@ def phrases(source: str) -> Iterator[tuple[int, str]]:
 
 def faults(text: str) -> list[str]:
     """The banned words in the text, each with its replacement."""
+    if not ANY_BANNED.search(text):
+        return []
     found = ((re.search(rf"\b({pattern})\b", text, re.IGNORECASE), better) for pattern, better in BANNED.items())
     return [f"{match[0]!r}: write {better}" for match, better in found if match]
 
