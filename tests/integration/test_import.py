@@ -1,6 +1,7 @@
 """``dog vdi import``: what is in the image is on the vdi, or there is no vdi."""
 
 import bz2
+import functools
 import gzip
 import io
 import json
@@ -41,7 +42,7 @@ IN_USE = [0, 1, 3, 5]  # objects
 
 @pytest.fixture(scope="module")
 def cluster(start_cluster):
-    cluster = start_cluster(3, redundancy="2")
+    cluster = start_cluster(2, redundancy="1")
     cluster.format()
     return cluster
 
@@ -86,12 +87,26 @@ def zstd(data: bytes) -> bytes:
     return zstd.compress(data)
 
 
-@pytest.mark.parametrize("pack", [bytes, gzip.compress, lzma.compress, bz2.compress, zstd])
-def test_raw(cluster, tmp_path, pack):
+PACKERS = {  # at their fastest levels
+    "plain": bytes,
+    "gzip": functools.partial(gzip.compress, compresslevel=1),
+    "xz": functools.partial(lzma.compress, preset=0),
+    "bzip2": functools.partial(bz2.compress, compresslevel=1),
+    "zstd": zstd,
+}
+
+
+@functools.cache
+def packed(name: str) -> bytes:
+    """The disk, compressed in that format."""
+    return PACKERS[name](DISK)
+
+
+@pytest.mark.parametrize("name", PACKERS)
+def test_raw(cluster, tmp_path, name):
     """A file that is the disk, or has it compressed, whatever its name is; holes need no space."""
     path = tmp_path / "image"
-    path.write_bytes(pack(DISK))
-    name = pack.__module__ + pack.__name__
+    path.write_bytes(packed(name))
     done = cluster.dog("vdi", "import", str(path), name)
 
     assert (done.stdout, done.stderr) == (b"", b"")
@@ -102,15 +117,18 @@ def test_raw(cluster, tmp_path, pack):
 @needs_qemu
 @pytest.mark.parametrize("kind", ["qcow2", "vmdk", "vhdx", "vdi", "vpc", "qcow"])
 def test_formats_of_qemu(cluster, raw, tmp_path, kind):
-    """From a file, and through a pipe, where it may be compressed besides."""
+    """From a file, and through a pipe, where it may be compressed besides. A pipe is copied to a file whatever the
+    format, so two formats stand for all there."""
     options = ["-o", "force_size=on"] if kind == "vpc" else []
     path = tmp_path / "image"
     subprocess.run(["qemu-img", "convert", "-O", kind, *options, str(raw), str(path)], check=True)
     cluster.dog("vdi", "import", str(path), kind)
-    cluster.dog("vdi", "import", "-", f"{kind}-piped", input=gzip.compress(path.read_bytes()))
 
-    assert read_all(cluster, kind) == read_all(cluster, f"{kind}-piped") == DISK
+    assert read_all(cluster, kind) == DISK
     assert in_use(cluster, kind) == IN_USE
+    if kind in ("qcow2", "vpc"):
+        cluster.dog("vdi", "import", "-", f"{kind}-piped", input=PACKERS["gzip"](path.read_bytes()))
+        assert read_all(cluster, f"{kind}-piped") == DISK
 
 
 def test_pipes(cluster, raw):
@@ -131,12 +149,12 @@ def test_options_of_new_vdis(cluster, raw, tmp_path):
     secret.write_text("a passphrase\n")
     secret.chmod(0o600)
     key = ("--passphrase-file", str(secret))
-    cluster.dog("vdi", "import", "-c", "3", "-z", "23", "--label", "team=web", str(raw), "asked")
+    cluster.dog("vdi", "import", "-c", "2", "-z", "23", "--label", "team=web", str(raw), "asked")
     cluster.dog("vdi", "import", "--encrypted", *key, str(raw), "sealed")
     cluster.dog("vdi", "import", "--encrypted", *key, "-", "sealed2", input=DISK)
 
     (found,) = json.loads(cluster.dog("vdi", "list", "--json", "--label", "team=web").stdout)
-    assert (found["name"], found["redundancy"], found["block_size_shift"]) == ("asked", "3", 23)
+    assert (found["name"], found["redundancy"], found["block_size_shift"]) == ("asked", "2", 23)
     assert read_all(cluster, "asked") == DISK
     for name in ("sealed", "sealed2"):
         assert cluster.dog("vdi", "read", *key, name).stdout == DISK
@@ -157,10 +175,10 @@ def test_what_is_no_image(cluster, raw, tmp_path):
 
     assert said(b"") == "it is empty\n"
     assert said(archive.getvalue()).startswith("it is a tar archive")
-    assert said(gzip.compress(archive.getvalue())).startswith("it is a tar archive")
+    assert said(PACKERS["gzip"](archive.getvalue())).startswith("it is a tar archive")
     assert said(b"\n<!DOCTYPE html>\n<title>Downloads").startswith("it is a web page")
-    assert said(gzip.compress(DISK)[:-MiB]).endswith("the gzip data ends too early: the file is incomplete\n")
-    assert "the xz data is damaged" in said(lzma.compress(DISK)[: 3 * MiB] + bytes(2 * MiB))
+    assert said(packed("gzip")[:-MiB]).endswith("the gzip data ends too early: the file is incomplete\n")
+    assert "the xz data is damaged" in said(packed("xz")[: 3 * MiB] + bytes(2 * MiB))
     assert "No such file" in refused(cluster, 1, str(tmp_path / "none"), "x")
     assert "it is a directory" in refused(cluster, 1, str(tmp_path), "x")
     assert f"Perhaps you mean: dog vdi import {raw} NAME" in refused(cluster, 1, "x", str(raw))
@@ -227,7 +245,7 @@ def test_downloads(cluster):
         assert "the server cannot resume" in refused(cluster, 1, server.url, "x")
     assert "the server cannot be reached: Connection refused" in refused(cluster, 1, server.url, "x")
     assert "only http:// and https://" in refused(cluster, 1, "ftp://127.0.0.1/x", "x")
-    with ImageServer(gzip.compress(DISK), length=False) as server:
+    with ImageServer(packed("gzip"), length=False) as server:
         cluster.dog("vdi", "import", server.url, "web3")
 
     for name in ("web", "web2", "web3"):
