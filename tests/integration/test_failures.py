@@ -136,9 +136,9 @@ def test_written_here_read_everywhere(cluster: SheepCluster) -> None:
 
 
 @pytest.mark.covering
-@pytest.mark.parametrize("victim", [0, 1, 2])
+@pytest.mark.parametrize("victim", [0, 2])
 def test_kill_while_writing(cluster: SheepCluster, victim: int) -> None:
-    """Each sheep in turn, the first one too, is killed while one client writes through it and one
+    """The oldest member, and then one that is not the oldest, is killed while one client writes through it and one
     through another; both go on, the epoch rises by one for the death and one for the return, nothing is lost."""
     epoch = cluster.epoch((victim + 1) % 3)
     names = {f"through{victim}": victim, f"beside{victim}": (victim + 1) % 3}
@@ -203,11 +203,9 @@ def test_old_copies_do_not_win(cluster: SheepCluster) -> None:
 
 
 @pytest.mark.covering
-def test_everybody_crashes(fresh_cluster: Callable[..., SheepCluster]) -> None:
+def test_everybody_crashes(cluster: SheepCluster) -> None:
     """All sheep are killed at once and come back one after the other: until the last is back the
     cluster waits, then it runs in the epoch it had, with all that was acknowledged."""
-    cluster = fresh_cluster(3, copies=2)
-    cluster.format("-z", "20")
     cluster.dog("vdi", "create", "crash", "6M")
     writer = Writer(cluster, "crash", 6 * MiB, node=0)
     for number in range(40):

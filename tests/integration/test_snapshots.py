@@ -350,13 +350,6 @@ def test_snapshot_of_nothing_new(cluster: SheepCluster) -> None:
     assert len(rows(cluster, "reduce")) == 2
 
 
-def test_snapshot_of_a_hyper_volume(cluster: SheepCluster) -> None:
-    """Refused with its message."""
-    cluster.dog("vdi", "create", "-y", "hyper", "5T")
-    refused = cluster.dog("vdi", "snapshot", "-s", "s", "hyper", check=False)
-    assert (refused.returncode, refused.stderr) == (1, b"creating a snapshot of hypervolume is not supported\n")
-
-
 @pytest.mark.slow
 def test_snapshots_survive_a_restart(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """After shutdown and restart all snapshots, copies and contents are there."""

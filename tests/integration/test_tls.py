@@ -24,12 +24,30 @@ pytestmark = [pytest.mark.processes]
 MiB = 1 << 20
 
 
-@pytest.fixture
-def wires() -> Iterator[network.Network]:
+def three_hosts() -> network.Network:
     if (lacking := network.why_not()) is not None:
         missing_service(lacking)
-    with network.Network(3) as made:
+    return network.Network(3)
+
+
+@pytest.fixture
+def wires() -> Iterator[network.Network]:
+    with three_hosts() as made:
         yield made
+
+
+@pytest.fixture(scope="module")
+def shared_wires() -> Iterator[network.Network]:
+    with three_hosts() as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def cluster(shared_wires: network.Network, start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
+    """Three sheep on hosts of their own."""
+    cluster = start_cluster(3, network=shared_wires, transport="tls")
+    cluster.format()
+    return cluster
 
 
 def issue(path: Path, authority: Authority, identity: Identity, days: int = 365) -> str:
@@ -52,16 +70,14 @@ class Elsewhere:
         return done.returncode, (done.stdout + done.stderr).decode(errors="replace")
 
 
-def test_who_may_do_what(fresh_cluster: Callable[..., SheepCluster], wires: network.Network, tmp_path: Path) -> None:
+def test_who_may_do_what(cluster: SheepCluster, shared_wires: network.Network, tmp_path: Path) -> None:
     """Over the network nobody is served without a certificate, an administrator may do everything, and a client reads
     and writes his volume. Who refuses says why, in words that old tools have where the tool may be old."""
-    cluster = fresh_cluster(3, network=wires, transport="tls")
-    cluster.format()
     authority = Authority.read(str(cluster.base / "authority.pem"))
     client = issue(tmp_path / "c.pem", authority, Identity(Role.CLIENT, "c", frozenset({b"web"})))
     foreign = issue(tmp_path / "f.pem", Authority.new(), Identity(Role.ADMINISTRATOR, "f"))
     administrator = cluster.certificate(Role.ADMINISTRATOR)
-    from_afar = Elsewhere(cluster, wires)
+    from_afar = Elsewhere(cluster, shared_wires)
 
     for name in ("web", "other"):
         assert from_afar.dog("vdi", "create", name, "8M", certificate=administrator) == (0, "")
@@ -85,11 +101,9 @@ def test_who_may_do_what(fresh_cluster: Callable[..., SheepCluster], wires: netw
     assert "(client c) is refused op=" in log
 
 
-def test_who_may_join(fresh_cluster: Callable[..., SheepCluster], wires: network.Network, tmp_path: Path) -> None:
+def test_who_may_join(cluster: SheepCluster, tmp_path: Path) -> None:
     """A sheep whose certificate is of another authority, or that has none, is sent away before it gets any data. One
     with a certificate that ran out, or that is not for sheep, does not start, and says what to do."""
-    cluster = fresh_cluster(3, network=wires, transport="tls")
-    cluster.format()
     cluster.stop(2)
     cluster.wait_members()
     epoch, usual = cluster.epoch(0), cluster.options
