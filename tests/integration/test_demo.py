@@ -54,7 +54,10 @@ def processes_below(directory):
 
 @pytest.mark.parametrize(
     "with_qemu",
-    [pytest.param(True, id="qemu-img", marks=pytest.mark.covering), pytest.param(False, id="own-client")],
+    [
+        pytest.param(True, id="qemu-img", marks=pytest.mark.covering),
+        pytest.param(False, id="own-client", marks=pytest.mark.slow),
+    ],
 )
 def test_main_job(place, image, tmp_path, with_qemu):
     """Import, snapshot, clone, change, kill -9: everything reads back identical, and nothing is left behind."""

@@ -371,6 +371,7 @@ def test_strict(fresh_cluster):
     assert read(cluster, "alpha", 0, MiB, node=2) == pattern(61, 1000) + pattern(60, MiB)[1000:]
 
 
+@pytest.mark.slow
 def test_killed_at_once(fresh_cluster):
     """All nodes die after partial writes and start again: all that was acknowledged is there, also by parity."""
     cluster = fresh_cluster(3, store="plain", redundancy="2:1")
