@@ -43,7 +43,7 @@ from sheepdog.contracts.measurements import (
 )
 from sheepdog.contracts.orders import Orders
 from sheepdog.contracts.outside import OutsideContext, RemoteVolume, RemoteVolumes, VolumeSummary
-from sheepdog.contracts.overview import ClusterState, EpochState, JobState, MemberState, Overview
+from sheepdog.contracts.overview import ClusterState, EpochState, JobState, MemberState, Overview, VolumeSpace
 from sheepdog.contracts.redundancy import (
     RedundancyFactory,
     RedundancyScheme,
@@ -354,6 +354,7 @@ __all__ = [
     "Vid",
     "Volume",
     "VolumeInfo",
+    "VolumeSpace",
     "VolumeSummary",
     "Volumes",
     "always_replicated",

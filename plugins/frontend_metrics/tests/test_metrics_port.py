@@ -20,6 +20,7 @@ from sheepdog.api import (
     Problem,
     ProtocolCounters,
     TransportError,
+    VolumeSpace,
 )  # fmt: skip
 from sheepdog.testing.fakes.orders import MemoryOverview
 from sheepdog.testing.fakes.volumes import MemoryVolumes
@@ -215,6 +216,24 @@ async def test_failing_measurements(caplog):
         head, _ = await ask(address)
 
     assert " 200 " in head
+
+
+async def test_space():
+    """Volumes and snapshots have their real and exclusive bytes. The unknown and the smallest are left out."""
+    overview = MemoryOverview(HEALTHY)
+    overview.spaces = {number: VolumeSpace("disk", number, 1 << 30, number) for number in range(1, 1003)}
+    overview.spaces |= {2000: VolumeSpace("disk", 0, 8192, 4096), 2001: VolumeSpace("odd\udcff", 0, 12288, None)}
+
+    async with serving(front_end(), MemoryVolumes(), overview=overview) as (address,):
+        found = samples((await ask(address))[1])
+
+    disk, odd = ("volume", "disk"), ("volume", "odd\\xff")
+    assert (found["sheepdog_volume_real_bytes", disk], found["sheepdog_volume_exclusive_bytes", disk]) == (8192, 4096)
+    assert found["sheepdog_volume_real_bytes", odd] == 12288
+    assert ("sheepdog_volume_exclusive_bytes", odd) not in found
+    assert found["sheepdog_snapshot_real_bytes", ("snapshot", "3"), disk] == 1 << 30
+    exclusive = [value for (name, *_), value in found.items() if name == "sheepdog_snapshot_exclusive_bytes"]
+    assert sorted(exclusive) == list(range(3, 1003))
 
 
 async def test_looks_only_for_scrapers():

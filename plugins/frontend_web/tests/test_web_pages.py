@@ -5,7 +5,7 @@ from dataclasses import replace
 import anyio
 import pytest
 
-from sheepdog.api import ClusterState, DiskUse, JobState, MemberState, Problem, RecoveryProgress
+from sheepdog.api import ClusterState, DiskUse, JobState, MemberState, Problem, RecoveryProgress, VolumeSpace
 from sheepdog.testing.fakes.orders import MemoryOverview
 from sheepdog_frontend_web import watch
 
@@ -69,6 +69,29 @@ async def test_encrypted_volumes(site, volumes, monkeypatch):
     async with site(token=False) as browser:
         assert "secret encrypted" in (await browser.get("/")).text
         assert "encrypted, this sheep has no key" in (await browser.get("/volume?name=secret")).text
+
+
+async def test_space(site, volumes):
+    """Only a thin cluster shows real and exclusive bytes, with a question mark for what is unknown."""
+    volumes.create("web01", 20 * GiB)
+    volumes.snapshot("web01", "daily")
+    volumes.snapshot("web01", "hourly")
+    vids = {info.tag: info.vid for info in await volumes.list()}
+    thin = cluster()
+    thin.spaces = {
+        vids[""]: VolumeSpace("web01", 0, 7 * GiB, 3 * GiB),
+        vids["daily"]: VolumeSpace("web01", 1, 6 * GiB, None),
+    }
+    async with site(token=False, overview=thin) as browser:
+        overview, volume = await browser.get("/"), await browser.get("/volume?name=web01")
+    async with site(token=False, overview=cluster()) as browser:
+        classic = (await browser.get("/")).text + (await browser.get("/volume?name=web01")).text
+
+    for words in ("RealExclusive", "7.0 GB3.0 GB", "6.0 GB?", "??"):
+        assert words in overview.text, words
+    for words in ("Real7.0 GB Exclusive3.0 GB", "RealExclusive", "6.0 GB?", "??"):
+        assert words in volume.text, words
+    assert "Exclusive" not in classic
 
 
 async def test_many_volumes(site, volumes, monkeypatch):

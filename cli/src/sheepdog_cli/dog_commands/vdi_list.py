@@ -21,6 +21,7 @@ from sheepdog_cli.dog_commands.common import flag_of
 from sheepdog_cli.dog_commands.encrypted_vdis import with_payloads
 from sheepdog_cli.dog_commands.labels import known, wanted
 from sheepdog_cli.dog_commands.vdi_cache import write_back_volumes
+from sheepdog_cli.dog_commands.vdi_space import add_space
 from sheepdog_cli.dog_commands.vdi_walk import WalkedVdi, absent, walk
 from sheepdog_cli.output import print_json
 from sheepdog_cli.session import EXIT_FAILURE, Quit, Session, complain, name_bytes, name_text, pad
@@ -69,6 +70,7 @@ def run(session: Session) -> None:
             if vdi.away:
                 complain(f"{name_text(vdi.name)} (vid={vdi.vid:x}) is on nodes that are down: {', '.join(vdi.away)}")
     if options.json:
+        add_space(session, documents)
         print_json(documents)
 
 

@@ -78,6 +78,19 @@ class ClusterState:
     """The jobs of external programs that ``dog cluster jobs`` lists, the oldest first."""
 
 
+@dataclass(frozen=True, slots=True)
+class VolumeSpace:
+    """The space of a volume or snapshot in a thin cluster, for one copy and without parity (since API 1.2)."""
+
+    name: str
+    snap_id: int
+    """0 for a working volume."""
+    real_bytes: int
+    """The stored blocks that it refers to, including those that it shares with other volumes and snapshots."""
+    exclusive_bytes: int | None = None
+    """What deleting only this volume or snapshot would free; ``None`` if that is unknown."""
+
+
 class Overview:
     """Reports the state of the cluster. This base class has no cluster; core passes a working subclass."""
 
@@ -91,3 +104,13 @@ class Overview:
     async def history(self, count: int) -> Sequence[EpochState]:
         """Returns up to ``count`` epochs, the newest first; fewer if no node has the older ones."""
         return ()
+
+    async def space(self, *, wait_s: float) -> Mapping[int, VolumeSpace]:
+        """Returns the space of the volumes and snapshots by vid, without those for which it is unknown (since API 1.2).
+
+        The result is empty in a classic cluster. It is cached, and a call starts a new measurement when one is due.
+
+        :param wait_s: how long to wait for that measurement, at most 10 s. After that the call returns the previous
+            result, unless it is several minutes out of date. An unresponsive node adds up to 2 s.
+        """
+        return {}

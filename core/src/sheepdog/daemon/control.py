@@ -16,6 +16,7 @@ from sheepdog.daemon.admin.health import Health, HealthSources
 from sheepdog.daemon.admin.info import Info
 from sheepdog.daemon.admin.jobs import Jobs
 from sheepdog.daemon.admin.overview import ClusterOverview
+from sheepdog.daemon.admin.space import Space
 from sheepdog.daemon.catalog.attributes import Attributes
 from sheepdog.daemon.catalog.cache_modes import CacheModes
 from sheepdog.daemon.catalog.commands import Commands, How, Which
@@ -60,6 +61,7 @@ from sheepdog.wire.extensions import (
     VOLUME_HEADERS,
     VOLUME_HEADERS_HERE,
     VOLUME_ORDER,
+    VOLUME_SPACE,
     VOLUME_USERS,
     VOLUMES_AWAY,
 )
@@ -131,9 +133,11 @@ class Control:
         self.headers = VolumeHeaders(state, backend, peers)
         sources = replace(health or HealthSources(), freed=self.vdis.deletions.freed, jobs=self.jobs.told)
         self.health = Health(state, self.membership, backend, clock, version, services.transport, sources)
+        self.space = Space(state, backend, objects, peers, clock, spawn)
         self.overview = ClusterOverview(
-            state, self.membership, backend, peers, clock, self.health, self.headers, self.vdis, self.absence
-        )
+            state, self.membership, backend, peers, clock, self.health, self.headers, self.vdis, self.absence,
+            self.space,
+        )  # fmt: skip
         self.front_end_orders = FrontEndCommands(self.vdis, self.commands, self.header_writes)
         self.disks = DiskOperations(backend)
         self.tracers = Tracers(dispatcher, clock)
@@ -200,6 +204,7 @@ class Control:
         dispatcher.task(VOLUMES_AWAY, self.absence.volumes_away)
         dispatcher.task(VOLUME_HEADERS, self.headers.serve)
         dispatcher.task(VOLUME_HEADERS_HERE, self.headers.serve_here, unlimited=True)
+        dispatcher.task(VOLUME_SPACE, self.space.serve, unlimited=True)
         # A sheep that waits for members, or has just been accepted, needs these from others in the same state.
         dispatcher.task(Op.GET_EPOCH, info.get_epoch, force=True)
         dispatcher.task(DRIVER_STATUS, info.driver_status, force=True)

@@ -67,7 +67,8 @@ ACCESS = 0xF6  # asked by dog, of any sheep in any status; CBOR maps (daemon/adm
 CACHE_FLUSH = 0xF7  # a node makes its cached writes durable (daemon/objects/flushes.py)
 THIN = 0xF8  # the variant begins with a ThinOrder; answer: a CBOR map (daemon/admin/conversion.py)
 CHANGED_RANGES = 0xF9  # where two data objects may differ (daemon/objects/changed_ranges.py)
-VOLUME_SPACE = 0xFA  # the space that volumes really take (daemon/admin/space.py)
+VOLUME_SPACE = 0xFA  # the space that volumes really take; variant: SPACE_VARIANT (daemon/admin/space.py)
+SPACE_VARIANT = Struct("<B3xI")  # a SpaceOrder and its number
 DRIVER_STATUS = 0xD2  # asked by dog, of any sheep in any status; answer: a CBOR map, see daemon/session.py
 
 # variant of GET_OBJ_LIST between sheep: the first object that is wanted, and whether a part will do. Of its answer: the
@@ -106,6 +107,14 @@ STRIP_DECIDE = 0xEC  # the change cow_oid of oid stays (tgt_epoch 1) or is taken
 STRIP_WRITE = 0xEE  # as WRITE_PEER, several pieces of one strip at once (daemon/striped.py)
 STRIP_HELLO = 0xEF  # changes of strips with the upper half of the number cow_oid will come; tail: as LOW_WATER
 FORWARD_READ = 0xED  # a gateway asks the object's primary for bytes that must be computed from strips
+
+
+class SpaceOrder(IntEnum):
+    """What a VOLUME_SPACE request asks for."""
+
+    VOLUMES = 0  # the figures of all volumes; the number says how many milliseconds to wait for new ones
+    VOLUMES_HERE = 1  # the same between sheep: the receiver measures, and does not forward the request
+    SHARDS = 2  # the sizes of the receiver's shards; the number is the epoch
 
 
 class ThinOrder(IntEnum):

@@ -6,7 +6,8 @@ are many volumes. So the loop serves others between two pieces.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from itertools import chain
 from typing import Final
 
 import anyio.lowlevel
@@ -14,8 +15,8 @@ from prometheus_client import ProcessCollector, generate_latest
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from sheepdog.api import ClusterState, Measurements
-from sheepdog_frontend_metrics.families import families
+from sheepdog.api import ClusterState, Measurements, VolumeSpace
+from sheepdog_frontend_metrics.families import families, space_families
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -30,15 +31,18 @@ class _One(Collector):
         yield self._metric
 
 
-async def write(now: Measurements, cluster: ClusterState | None, process: ProcessCollector) -> list[bytes]:
+async def write(
+    now: Measurements, cluster: ClusterState | None, process: ProcessCollector, space: Mapping[int, VolumeSpace]
+) -> list[bytes]:
     """The lines of an answer, in order.
 
     :param cluster: as for ``families``.
     :param process: tells memory, CPU time and open files of this process.
+    :param space: what ``Overview.space`` has returned.
     """
     pieces: list[bytes] = []
     last = ""
-    for metric in (*process.collect(), *families(now, cluster)):
+    for metric in chain(process.collect(), families(now, cluster), space_families(space)):
         piece = generate_latest(_One(metric))
         if metric.name == last:  # goes on: HELP and TYPE may stand there once
             piece = piece.split(b"\n", 2)[2]

@@ -13,11 +13,12 @@ from typing import Final, TypeAlias, TypeVar
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.metrics_core import Metric
 
-from sheepdog.api import ClusterState, Durations, Load, Measurements
+from sheepdog.api import ClusterState, Durations, Load, Measurements, VolumeSpace
 
 FINE: Final = tuple(range(5, 27))  # powers of two of a microsecond: 32 us to 67 s
 COARSE: Final = tuple(range(6, 26, 2))  # for each volume: 64 us to 17 s, a bucket for each factor of four
 LINES_AT_ONCE: Final = 200  # in one piece of the answer: about 2 ms of work
+SPACES_MAX: Final = 1000  # volumes whose space is exported, and as many snapshots
 
 T = TypeVar("T")
 VolumeLoad: TypeAlias = tuple[str, str, Load]
@@ -221,6 +222,26 @@ def labelled(volumes: Mapping[str, T]) -> dict[str, T]:
             label += "\\"
         found[label] = volumes[name]
     return found
+
+
+def space_families(space: Mapping[int, VolumeSpace]) -> Iterator[Metric]:
+    """The space of the largest volumes, and of the snapshots with the most exclusive bytes. Unknown is left out."""
+    labels = {name: label for label, name in labelled({one.name: one.name for one in space.values()}).items()}
+    # By label: a volume that is being replaced may appear under its old and its new vid.
+    unique = {(one.name, one.snap_id): one for one in space.values()}.values()
+    volumes = sorted((one for one in unique if not one.snap_id), key=lambda one: -one.real_bytes)
+    snapshots = sorted((one for one in unique if one.snap_id), key=lambda one: -(one.exclusive_bytes or 0))
+    for kind, names, found in (("volume", ["volume"], volumes), ("snapshot", ["volume", "snapshot"], snapshots)):
+        for field, description in (
+            ("real_bytes", f"Stored bytes that a {kind} refers to, for one copy."),
+            ("exclusive_bytes", f"Bytes that deleting only this {kind} would free, for one copy."),
+        ):
+            for some in _pieces(found[:SPACES_MAX], LINES_AT_ONCE):
+                family = GaugeMetricFamily(f"sheepdog_{kind}_{field}", description, labels=names)
+                for one in some:
+                    if (value := getattr(one, field)) is not None:
+                        family.add_metric([labels[one.name], str(one.snap_id)][: len(names)], value)
+                yield family
 
 
 def _volume_durations(volumes: Sequence[VolumeLoad]) -> HistogramMetricFamily:

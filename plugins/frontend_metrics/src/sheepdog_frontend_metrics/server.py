@@ -22,6 +22,7 @@ logger = logging.getLogger(__name__)
 Message: TypeAlias = MutableMapping[str, Any]  # Any: as ASGI defines scopes and messages
 
 LIMITS: Final = HttpLimits(connections_max=16, head_bytes_max=16 * 1024)
+SPACE_WAIT_S: Final = 0.25  # the result of a longer measurement goes into the next scrape
 PLAIN: Final = "text/plain; charset=utf-8"
 FRONT_PAGE: Final = b"Metrics of a sheep, for Prometheus: /metrics\n"
 
@@ -81,7 +82,8 @@ class _Page:
         if path != b"/metrics":
             return 404, PLAIN, b"There is only /metrics.\n"
         try:
-            pieces = await write(await self._context.measure(), self._health.state(), self._process)
+            space = await self._context.overview.space(wait_s=SPACE_WAIT_S)
+            pieces = await write(await self._context.measure(), self._health.state(), self._process, space)
         except Exception:
             logger.exception("cannot collect the metrics")
             return 500, PLAIN, b"The metrics cannot be collected. See the log of the sheep for details.\n"

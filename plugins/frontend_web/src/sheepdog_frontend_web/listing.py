@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from sheepdog.api import VolumeInfo
+from sheepdog.api import VolumeInfo, VolumeSpace
 
 PAGE_VOLUMES: Final = 25
 FOUND_MAX: Final = 32  # searches that are remembered
@@ -64,6 +64,8 @@ class Listing:
     def __init__(self, volumes: Iterable[VolumeInfo] = ()) -> None:
         self.families: dict[str, Family] = {}
         self.clones: dict[int, list[str]] = {}  # number of a snapshot -> volumes that began with it
+        self.space: Mapping[int, VolumeSpace] = {}
+        """By vid. It is empty in a classic cluster."""
         self.snapshots = 0
         self.volumes = 0
         """How many there are, without snapshots."""

@@ -12,7 +12,7 @@ from typing import Any, Final
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
-from sheepdog.api import format_size, plural
+from sheepdog.api import VolumeSpace, format_size, plural
 from sheepdog_frontend_web.http import quoted
 from sheepdog_frontend_web.names import shown
 
@@ -37,7 +37,7 @@ class Renderer:
         )  # fmt: skip
         self._environment.filters |= {
             "shown": shown, "quoted": quoted, "size": format_size, "moment": moment, "ago": ago, "rate": rate,
-            "percent": percent, "used": used, "plural": partial(plural, grouped=True),
+            "percent": percent, "used": used, "figure": figure, "plural": partial(plural, grouped=True),
         }  # fmt: skip
         self._environment.globals |= {"asset": self._asset, "line": line}
         macros: Any = self._environment.get_template("macros.html").module  # Any: has the macros as attributes
@@ -57,6 +57,12 @@ class Renderer:
 def used(size: int) -> str:
     """A size that may well be nothing."""
     return format_size(size) if size else "0"
+
+
+def figure(space: VolumeSpace | None, field: str) -> str:
+    """One of the two sizes of a volume, or a question mark if it is unknown."""
+    size = None if space is None else getattr(space, field)
+    return "?" if size is None else used(size)
 
 
 def moment(seconds: float) -> str:

@@ -111,6 +111,7 @@ class Views:
         return {
             "family": family,
             "clones": listing.clones,
+            "space": listing.space,
             "users": users,
             "unsure": unsure,
             "snapshots_page": SNAPSHOTS_PAGE,

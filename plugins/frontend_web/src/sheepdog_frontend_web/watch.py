@@ -26,6 +26,7 @@ SAMPLES: Final = 60
 LISTING_S_MIN: Final = 3.0
 REST: Final = 30  # times as long as a list took
 PATIENCE_S: Final = 2.0  # of a page that waits for a new list
+SPACE_WAIT_S: Final = 0.5  # the result of a longer measurement goes into the next list
 
 
 Loads: TypeAlias = Mapping[str, Mapping[str, Load]]  # by member and kind
@@ -77,6 +78,8 @@ class Watch:
         try:
             volumes = await self._context.volumes.list()
             listing = await self._context.services.executor.run(lambda: Listing(volumes))
+            took_s = self._clock.monotonic() - began
+            listing.space = await self._context.overview.space(wait_s=SPACE_WAIT_S)
         except SheepdogError as error:
             self.trouble = str(error)
         except Exception:  # what ends here would end the sheep
@@ -85,8 +88,7 @@ class Watch:
         else:
             self._listing, self.trouble = listing, ""
             if self._listed_until:  # nothing has changed meanwhile
-                ended = self._clock.monotonic()
-                self._listed_until = ended + max(LISTING_S_MIN, REST * (ended - began))
+                self._listed_until = self._clock.monotonic() + max(LISTING_S_MIN, REST * took_s)
         finally:
             self._listing_now = None
             listed.set()

@@ -8,7 +8,7 @@ changed, and else after ten times as long as it took.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any
@@ -17,11 +17,12 @@ import anyio
 import cbor2
 
 from sheepdog.contracts.measurements import DiskUse, RecoveryProgress
-from sheepdog.contracts.overview import ClusterState, EpochState, JobState, MemberState, Overview
+from sheepdog.contracts.overview import ClusterState, EpochState, JobState, MemberState, Overview, VolumeSpace
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.admin.headers import VolumeHeaders
 from sheepdog.daemon.admin.health import MORE, Health, unpack_load
 from sheepdog.daemon.admin.measuring import zones_needed
+from sheepdog.daemon.admin.space import Space
 from sheepdog.daemon.catalog.unavailable_volumes import Absence
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.cluster.membership import Membership
@@ -70,6 +71,7 @@ class ClusterOverview(Overview):
         headers: VolumeHeaders,
         vdis: Vdis,
         absence: Absence,
+        space: Space,
     ) -> None:
         self._state = state
         self._membership = membership
@@ -80,6 +82,7 @@ class ClusterOverview(Overview):
         self._headers = headers
         self._vdis = vdis
         self._absence = absence
+        self._space = space
         self._looking = anyio.Lock()
         self._last = ClusterState()
         self._asked = -FRESH_S
@@ -103,6 +106,9 @@ class ClusterOverview(Overview):
                 break
             found.append(EpochState(epoch, record.time, tuple(node.id.text for node in record.nodes)))
         return found
+
+    async def space(self, *, wait_s: float) -> Mapping[int, VolumeSpace]:
+        return await self._space.figures(wait_s)
 
     async def _epoch(self, epoch: int) -> EpochRecord | None:
         storedir = self._backend.storedir

@@ -7,14 +7,14 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 
 import anyio.lowlevel
 import pytest
 
 from sheepdog.contracts.orders import Orders
-from sheepdog.contracts.overview import ClusterState, EpochState, Overview
+from sheepdog.contracts.overview import ClusterState, EpochState, Overview, VolumeSpace
 from sheepdog.contracts.services import VolumeInfo
 from sheepdog.errors import InvalidParameters, RequestError, TagNotFound, VdiExists, VdiLocked, VdiNotFound
 from sheepdog.testing.fakes.volumes import MemoryVolumes
@@ -24,11 +24,12 @@ SIZE_BYTES_MAX = 4 << 40  # of a volume with objects of 4 MiB
 
 
 class MemoryOverview(Overview):
-    """Tells what ``state`` and ``epochs`` are, and counts how often it was asked."""
+    """Tells what ``state``, ``epochs`` and ``spaces`` are, and counts how often it was asked."""
 
     def __init__(self, state: ClusterState | None = None, epochs: Sequence[EpochState] = ()) -> None:
         self.state = state or ClusterState()
         self.epochs = epochs
+        self.spaces: dict[int, VolumeSpace] = {}
         self.looks = 0
 
     async def look(self) -> ClusterState:
@@ -38,6 +39,9 @@ class MemoryOverview(Overview):
 
     async def history(self, count: int) -> Sequence[EpochState]:
         return self.epochs[:count]
+
+    async def space(self, *, wait_s: float) -> Mapping[int, VolumeSpace]:
+        return self.spaces
 
 
 class MemoryOrders(Orders):
