@@ -10,11 +10,13 @@ import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 from shlex import quote
 
 from sheepdog.client import admin, orders, volume
 from sheepdog.client.absence import absent_vdis
 from sheepdog.client.attributes import attribute_objects, read_attributes
+from sheepdog.client.changed_ranges import changed_ranges
 from sheepdog.client.claims import Claim, new_note
 from sheepdog.client.connection import open_socket
 from sheepdog.client.encryption_record import read_record
@@ -326,6 +328,21 @@ class VolumeStates:
         :raises ObjectReadError: nobody has it.
         """
         return volume.read_object(self.call, data_oid(owner, index), length, offset=offset)
+
+    def changes(self, owner: int, before: int, index: int, object_bytes: int) -> Sequence[tuple[int, int]]:
+        """The (offset, length) of the ranges outside which two objects of frozen states are equal, in ascending order.
+
+        Only a thin cluster can tell. For any other, this is the whole object.
+
+        :param before: the owner of the object to compare with, or 0 for zeros.
+        """
+        if not self._thin:
+            return [(0, object_bytes)]
+        return changed_ranges(self.call, data_oid(owner, index), data_oid(before, index) if before else 0, object_bytes)
+
+    @cached_property
+    def _thin(self) -> bool:
+        return bool(admin.cluster_info(self.call).flags & admin.FLAG_THIN)
 
     def roll_back(self, name: str, tag: str) -> int:
         """The volume is as it was in that snapshot, whoever has it open. Returns its number.

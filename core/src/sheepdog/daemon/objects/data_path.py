@@ -8,6 +8,7 @@ from functools import partial
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.objects.access import ObjectAccess
 from sheepdog.daemon.objects.batch_decoder import BatchDecoder
+from sheepdog.daemon.objects.changed_ranges import ChangedRanges
 from sheepdog.daemon.objects.changes import Changes
 from sheepdog.daemon.objects.copying import Copying
 from sheepdog.daemon.objects.discards import Discards
@@ -78,6 +79,7 @@ class DataPath:
         self.settler = Settler(state, unsettled, primary, placer, peers, outbox, logs)
         replica = None if shards is None or cache is None else Replica(state, shards, cache, unsettled, recovery)
         PeerRequests(dispatcher, self.gateway, replica, copying, stats, outbox)
+        ChangedRanges(dispatcher, placer, primary, peers, shards)
         dispatcher.cut_short(BatchDecoder(dispatcher, self.gateway, replica, stats).decode)
 
     def tick(self, now: float) -> None:
