@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, CancelledError, Future, ThreadPoolExecutor, wait
 
+from sheepdog.client.changed_ranges import in_parts
 from sheepdog.client.connection import Buffer
 from sheepdog.client.states import Filling, VolumeState, VolumeStates
 from sheepdog.errors import TagNotFound
@@ -92,11 +93,15 @@ class Transfers:
 
     def _parts(self, filling: Filling, index: int, owner: int, before: int) -> Iterator[tuple[int, Buffer]]:
         """What differs from what the copy has there."""
-        for offset in range(0, filling.object_bytes, PART_BYTES):
-            length = min(PART_BYTES, filling.object_bytes - offset)
+        below = filling.below(index)
+        if below and not before:  # the content of the copy's object is unknown
+            ranges: Sequence[tuple[int, int]] = [(0, filling.object_bytes)]
+        else:
+            ranges = self._source.changes(owner, before if below else 0, index, filling.object_bytes)
+        for offset, length in in_parts(ranges, PART_BYTES):
             data = self._source.read(owner, index, offset, length)
             first, count = 0, length
-            if not filling.below(index):
+            if not below:
                 if data == ZEROS[:length]:
                     continue
             elif before:
