@@ -10,6 +10,7 @@ import boto3
 import pytest
 from scenes import MiB, out, pattern, read, read_all, refused, write
 
+from sheepdog.client import admin
 from sheepdog.client.states import VolumeStates
 from sheepdog.testing.processes.cluster import run_python, wait_until
 
@@ -47,7 +48,9 @@ def test_there_and_back(cluster, tmp_path):
     assert first["saved"] == ["db", "web-a", "web-b"]
     write(cluster, "web-a", 40 * MiB, pattern(9, 512))
     second = json.loads(out(cluster, "backup", "run", place, "web-a", "--json"))
-    assert (second["read"], second["sent"] < 4.3 * MiB) == (4 * MiB, True)
+    with cluster.connect() as connection:
+        changed = 4096 if admin.cluster_info(connection.request).flags & admin.FLAG_THIN else 4 * MiB
+    assert (second["read"], second["sent"] < 1.1 * changed) == (changed, True)
 
     out(cluster, "backup", "restore", place, "web-a", "--as", "copy")
     assert read_all(cluster, "copy") == read_all(cluster, "web-a")

@@ -11,7 +11,8 @@ from sheepdog_backup.history import Ambiguous
 from sheepdog_backup.listing import find, find_all, newest, of_volume
 from sheepdog_backup.manifests import Backup, Snapshot, known, time_of
 from sheepdog_backup.places import NoRepository, Place, PlaceError, open_place
-from sheepdog_backup.restoring import Lost, Range, Restoration, not_later
+from sheepdog_backup.ranges import Range
+from sheepdog_backup.restoring import Lost, Restoration, not_later
 from sheepdog_backup.saving import Details, Saved, Saving
 from sheepdog_backup.vault import Damaged, Locked, Vault, change_passphrase, open_vault
 from sheepdog_backup.visits import Busy

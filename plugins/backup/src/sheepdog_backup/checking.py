@@ -7,14 +7,15 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from sheepdog_backup.blocks import Block, unpack_list
 from sheepdog_backup.forgetting import pieces
 from sheepdog_backup.listing import files_of
-from sheepdog_backup.manifests import AT_ONCE, GROUP, UNFINISHED, Backup, read_many, unpack_list
+from sheepdog_backup.manifests import AT_ONCE, GROUP, UNFINISHED, Backup, read_many
 from sheepdog_backup.names import Names
 from sheepdog_backup.places import Missing
+from sheepdog_backup.ranges import Range, joined
 from sheepdog_backup.repairs import note_repair
-from sheepdog_backup.restoring import Range, joined
-from sheepdog_backup.vault import HOLE, PIECES, Damaged, Vault, piece_name
+from sheepdog_backup.vault import PIECES, Damaged, Vault, piece_name
 from sheepdog_backup.visits import alone
 
 Progress = Callable[[int, int], None]
@@ -70,11 +71,11 @@ def check(vault: Vault, *, read_all: bool = False, progress: Progress = lambda d
         else:
             lists.update(backup.all_lists())
     bad: set[bytes] = set()
-    for name, names in _lists(vault, lists):
-        if names is None:
+    for name, blocks in _lists(vault, lists):
+        if blocks is None:
             bad.add(name)
             continue
-        bad.update(piece for piece in names if piece not in there and piece != HOLE)
+        bad.update(piece for block in blocks for piece in block.chunks if piece not in there)
     damaged = _damaged(vault, found.stored_bytes, progress) if read_all else set()
     if bad or damaged:
         damaged |= _find_costs(vault, found, files, lists, bad | damaged)
@@ -84,9 +85,10 @@ def check(vault: Vault, *, read_all: bool = False, progress: Progress = lambda d
 
 def _find_costs(vault: Vault, found: Findings, files: Sequence[str], lists: set[bytes], bad: set[bytes]) -> set[bytes]:
     """The findings have what the bad pieces cost. Returns those that backups need which are not forgotten by now."""
-    lost: dict[bytes, dict[int, bytes] | None] = {}  # of each list: its bad pieces by block; None if it is lost itself
-    for name, names in _lists(vault, lists):
-        lost[name] = None if names is None else {number: piece for number, piece in enumerate(names) if piece in bad}
+    lost: dict[bytes, dict[int, set[bytes]] | None] = {}  # of each list: its bad pieces by block; None if it is lost
+    for name, listed in _lists(vault, lists):
+        missing = {number: chunks for number, block in enumerate(listed or ()) if (chunks := bad & {*block.chunks})}
+        lost[name] = None if listed is None else missing
     damaged: set[bytes] = set()
     for _, backup in read_many(vault, files):
         if isinstance(backup, Damaged):
@@ -95,7 +97,7 @@ def _find_costs(vault: Vault, found: Findings, files: Sequence[str], lists: set[
             blocks: list[tuple[int, int]] = []
             for group, name in one.lists.items():
                 its = lost.get(name, {})
-                damaged.update([name] if its is None else its.values())
+                damaged.update(*([{name}] if its is None else its.values()))
                 if its is None:
                     found.lost_lists.add(name)
                     blocks.append((group * GROUP, (group + 1) * GROUP))
@@ -135,10 +137,10 @@ def remove_damaged(vault: Vault, found: Findings) -> None:
         visit.remove(still)
 
 
-def _lists(vault: Vault, names: Iterable[bytes]) -> Iterable[tuple[bytes, list[bytes] | None]]:
-    """Each list with the names in it, ``None`` for one that is lost."""
+def _lists(vault: Vault, names: Iterable[bytes]) -> Iterable[tuple[bytes, list[Block] | None]]:
+    """Each list with the blocks in it, ``None`` for one that is lost."""
 
-    def load(name: bytes) -> list[bytes] | None:
+    def load(name: bytes) -> list[Block] | None:
         try:
             return list(unpack_list(vault.load(name)))
         except Damaged:

@@ -75,6 +75,17 @@ class SourceOfEncryption(Protocol):
         """The record; empty if there is none."""
 
 
+@runtime_checkable
+class SourceOfChanges(Protocol):
+    """A ``Source`` that can tell which parts of an object have changed, so that the others need not be read."""
+
+    def changes(self, owner: int, before: int, index: int, object_bytes: int) -> Sequence[tuple[int, int]]:
+        """The (offset, length) of the ranges outside which two objects of frozen states are equal, in ascending order.
+
+        :param before: the owner of the object to compare with, or 0 for zeros.
+        """
+
+
 def encryption_records(source: Source, states: Iterable[State]) -> dict[str, str]:
     """The records of those states that have one, by their ids."""
     if not isinstance(source, SourceOfEncryption):

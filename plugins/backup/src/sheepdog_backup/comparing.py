@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 
 from sheepdog.api import TagNotFound
+from sheepdog_backup.blocks import EMPTY, Block, load_block, unpack_list
 from sheepdog_backup.cluster import Source, State, exists, span, state_id
-from sheepdog_backup.manifests import GROUP, Backup, unpack_list
-from sheepdog_backup.restoring import Range, joined
+from sheepdog_backup.manifests import GROUP, Backup
+from sheepdog_backup.ranges import Range, joined
 from sheepdog_backup.saving import TRANSFERS, tag_of
 from sheepdog_backup.storing import is_hole
 from sheepdog_backup.vault import HOLE, Vault
@@ -25,10 +26,10 @@ def snapshot_of(vault: Vault, backup: Backup, states: Iterable[State]) -> State 
 def compare(
     vault: Vault, source: Source, backup: Backup, state: State, advance: Callable[[int], None] = lambda amount: None
 ) -> list[Range]:
-    """Where the backup differs from the snapshot. Whether its pieces are sound is for ``check`` to say.
+    """Where the backup differs from the snapshot. Only the chunks of patched blocks are read; ``check`` reads all.
 
     :param advance: is told of the bytes that were read.
-    :raises Damaged: a list of the backup is damaged.
+    :raises Damaged: a list of the backup is damaged, or a chunk of a patched block.
     :raises RequestError: the snapshot cannot be read, or was deleted meanwhile.
     """
     if (backup.size_bytes, backup.object_bytes) != (state.size_bytes, state.object_bytes):
@@ -36,23 +37,26 @@ def compare(
     owners = memoryview(source.owners(state.vid, span(state))).cast("I")
     size, blocks = backup.block_bytes, backup.object_bytes // backup.block_bytes
 
-    def name_of(number: int) -> bytes:
+    def matches(number: int, stored: Block) -> bool:
         index, block = divmod(number, blocks)
         data = source.read(owners[index], index, block * size, size)
-        return HOLE if is_hole(data) else vault.digest(data)
+        if stored.patches:
+            return load_block(vault, stored) == data
+        return stored.base == (HOLE if is_hole(data) else vault.digest(data))
 
     differing: list[int] = []
     with ThreadPoolExecutor(TRANSFERS, "transfer") as pool:
         for group in sorted({*range(-(-len(owners) * blocks // GROUP)), *backup.lists}):
-            names = unpack_list(vault.load(backup.lists[group])) if group in backup.lists else ()
-            stored = dict(enumerate(names, group * GROUP))
+            listed = unpack_list(vault.load(backup.lists[group])) if group in backup.lists else ()
+            stored = dict(enumerate(listed, group * GROUP))
             numbers = range(group * GROUP, min((group + 1) * GROUP, len(owners) * blocks))
             used = [number for number in numbers if owners[number // blocks]]
-            for number, name in zip(used, pool.map(name_of, used), strict=True):
+            expected = [stored.pop(number, EMPTY) for number in used]
+            for number, equal in zip(used, pool.map(matches, used, expected), strict=True):
                 advance(size)
-                if stored.pop(number, HOLE) != name:
+                if not equal:
                     differing.append(number)
-            differing += [number for number, name in stored.items() if name != HOLE]
+            differing += [number for number, block in stored.items() if block != EMPTY]
     if not exists(source, state):
         raise TagNotFound("its snapshot was deleted while it was read")
     return joined(Range(number * size, (number + 1) * size) for number in differing)

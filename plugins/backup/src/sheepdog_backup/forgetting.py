@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
+from sheepdog_backup.blocks import unpack_list
 from sheepdog_backup.history import Entry, by_cluster, histories, history, indexed, of_cluster
 from sheepdog_backup.listing import files_of
 from sheepdog_backup.manifests import (
@@ -20,11 +21,10 @@ from sheepdog_backup.manifests import (
     Backup,
     read_many,
     time_of,
-    unpack_list,
 )
 from sheepdog_backup.names import Names
 from sheepdog_backup.repairs import lost_lists
-from sheepdog_backup.vault import HOLE, NAME_BYTES, PIECES, Damaged, Vault
+from sheepdog_backup.vault import NAME_BYTES, PIECES, Damaged, Vault
 from sheepdog_backup.visits import Busy, alone
 
 Kept = Callable[[Iterable[float]], Collection[float]]
@@ -140,7 +140,7 @@ def _needed(vault: Vault) -> Names:
             some = waiting[start : start + AHEAD]
             for name, data in zip(some, pool.map(load, some), strict=True):
                 needed.add(name)
-                for piece in unpack_list(data):
-                    if piece != HOLE:
+                for block in unpack_list(data):
+                    for piece in block.chunks:
                         needed.add(piece)
     return needed.settle()

@@ -1,8 +1,7 @@
 """What a place knows of each backup: a small file that says what the volume is and names the lists of its pieces.
 
-A volume is cut into blocks of at most 4 MiB, and its blocks into groups of ``GROUP``. The *list* of a group has the
-name of the piece for each block, ``vault.HOLE`` for zeros, and is a piece itself: groups that did not change, of
-whichever backup, have one list.
+A volume is cut into blocks of at most 4 MiB, and its blocks into groups of ``GROUP``. The *list* of a group names the
+chunks of each block (``blocks``), and is a chunk itself. Groups that did not change share one list among all backups.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from sheepdog_backup.places import Missing
-from sheepdog_backup.vault import HOLE, NAME_BYTES, Damaged, Vault
+from sheepdog_backup.vault import Damaged, Vault
 
 BACKUPS = "backups"
 UNFINISHED = "unfinished"  # as far as an interrupted run has come; of the same form
@@ -248,16 +247,3 @@ def is_run(text: str) -> bool:
     except ValueError:
         return False
     return True
-
-
-def unpack_list(data: bytes) -> Iterator[bytes]:
-    """The names in a list."""
-    return (data[at : at + NAME_BYTES] for at in range(0, len(data), NAME_BYTES))
-
-
-def pack_list(names: list[bytes]) -> bytes:
-    """Without the holes behind the last piece."""
-    end = len(names)
-    while end and names[end - 1] == HOLE:
-        end -= 1
-    return b"".join(names[:end])

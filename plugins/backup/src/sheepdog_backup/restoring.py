@@ -5,25 +5,19 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
-from typing import NamedTuple
 
 from sheepdog.api import ConfigError
+from sheepdog_backup.blocks import EMPTY, Block, load_block, unpack_list
 from sheepdog_backup.cluster import Made, MadeInFull, Target
-from sheepdog_backup.manifests import GROUP, Backup, time_of, unpack_list
+from sheepdog_backup.manifests import GROUP, Backup, time_of
 from sheepdog_backup.places import PlaceError
-from sheepdog_backup.vault import HOLE, Damaged, Vault
+from sheepdog_backup.ranges import Range, joined
+from sheepdog_backup.vault import Damaged, Vault
 
 TRANSFERS = 8  # at once
 AHEAD = 4  # objects for each of them that are waiting for their turn
 
 Progress = Callable[[int, int], None]
-
-
-class Range(NamedTuple):
-    """Bytes of a volume, ``end`` excluded."""
-
-    begin: int
-    end: int
 
 
 class Lost(PlaceError):
@@ -99,14 +93,14 @@ class Restoration:
         with ThreadPoolExecutor(self._transfers, "transfer") as pool:
             waiting: set[Future[None]] = set()
             try:
-                for index, names in self._objects(backup, before):
+                for index, blocks in self._objects(backup, before):
                     if index >= len(present):
                         continue  # release 1.1 kept blocks behind the end of a volume that a rollback made smaller
                     # An object of several blocks may be there with zeros for a damaged one, which has to be told.
-                    if present[index] and len(names) == 1:
+                    if present[index] and len(blocks) == 1:
                         self._advance(backup)
                         continue
-                    waiting.add(pool.submit(self._restore, backup, made, index, names))
+                    waiting.add(pool.submit(self._restore, backup, made, index, blocks))
                     if len(waiting) >= AHEAD * self._transfers:
                         ended, waiting = wait(waiting, return_when=FIRST_COMPLETED)
                         _raise(ended)
@@ -114,40 +108,40 @@ class Restoration:
             finally:
                 pool.shutdown(cancel_futures=True)
 
-    def _objects(self, backup: Backup, before: Backup | None) -> Iterable[tuple[int, Sequence[bytes]]]:
-        """Number and pieces of each object that differs from ``before``, or that has data if there is none."""
-        blocks = backup.object_bytes // backup.block_bytes
+    def _objects(self, backup: Backup, before: Backup | None) -> Iterable[tuple[int, Sequence[Block]]]:
+        """Number and blocks of each object that differs from ``before``, or that has data if there is none."""
+        count = backup.object_bytes // backup.block_bytes
         earlier = before.lists if before else {}
         for group in sorted({*backup.lists, *earlier}):
             if backup.lists.get(group) == earlier.get(group):
                 continue
-            names, old = self._list(backup, group), self._list(before, group)
-            for at in range(0, GROUP, blocks):
-                if names[at : at + blocks] != old[at : at + blocks]:
-                    yield (group * GROUP + at) // blocks, names[at : at + blocks]
+            blocks, old = self._list(backup, group), self._list(before, group)
+            for at in range(0, GROUP, count):
+                if blocks[at : at + count] != old[at : at + count]:
+                    yield (group * GROUP + at) // count, blocks[at : at + count]
 
-    def _list(self, backup: Backup | None, group: int) -> list[bytes]:
-        """All names of the group, holes included."""
-        names: list[bytes] = []
+    def _list(self, backup: Backup | None, group: int) -> list[Block]:
+        """All blocks of the group, holes included."""
+        blocks: list[Block] = []
         if backup is not None and group in backup.lists:
             try:
-                names += unpack_list(self._vault.load(backup.lists[group]))
+                blocks += unpack_list(self._vault.load(backup.lists[group]))
             except Damaged as error:
                 begin = group * GROUP * backup.block_bytes
                 self._lose(backup, Range(begin, begin + GROUP * backup.block_bytes), error)
-        return names + [HOLE] * (GROUP - len(names))
+        return blocks + [EMPTY] * (GROUP - len(blocks))
 
-    def _restore(self, backup: Backup, made: Made, index: int, names: Sequence[bytes]) -> None:
-        made.write(index, self._parts(backup, index, names))
+    def _restore(self, backup: Backup, made: Made, index: int, blocks: Sequence[Block]) -> None:
+        made.write(index, self._parts(backup, index, blocks))
         self._advance(backup)
 
-    def _parts(self, backup: Backup, index: int, names: Sequence[bytes]) -> Iterator[tuple[int, bytes]]:
-        for number, name in enumerate(names):
-            if name == HOLE:
+    def _parts(self, backup: Backup, index: int, blocks: Sequence[Block]) -> Iterator[tuple[int, bytes]]:
+        for number, block in enumerate(blocks):
+            if block == EMPTY:
                 continue
             offset = number * backup.block_bytes
             try:
-                yield offset, self._vault.load(name)
+                yield offset, load_block(self._vault, block)
             except Damaged as error:
                 begin = index * backup.object_bytes + offset
                 self._lose(backup, Range(begin, begin + backup.block_bytes), error)
@@ -169,14 +163,3 @@ def _raise(ended: Iterable[Future[None]]) -> None:
     """:raises Exception: what one of them ended with."""
     for future in ended:
         future.result()
-
-
-def joined(ranges: Iterable[Range]) -> list[Range]:
-    """In order; what lies side by side is one."""
-    found: list[Range] = []
-    for one in sorted(ranges):
-        if found and one.begin <= found[-1].end:
-            found[-1] = Range(found[-1].begin, max(found[-1].end, one.end))
-        else:
-            found.append(one)
-    return found

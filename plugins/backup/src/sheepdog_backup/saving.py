@@ -24,7 +24,7 @@ from sheepdog_backup.manifests import UNFINISHED, Backup, Snapshot, file_name, n
 from sheepdog_backup.places import Missing, PlaceError
 from sheepdog_backup.repairs import repairs
 from sheepdog_backup.storing import Base, Progress, Storing
-from sheepdog_backup.vault import VERSION_SNAPSHOTS, Damaged, Vault, require_version
+from sheepdog_backup.vault import VERSION_EXTENDED, Damaged, Vault, require_version
 from sheepdog_backup.visits import Visit, living, wait_for_freeing
 
 logger = logging.getLogger(__name__)
@@ -96,7 +96,7 @@ class Saving:
         self._vault = vault
         self._source = source
         self._read_all = read_all
-        self._storing = Storing(vault, source, progress, transfers)
+        self._storing = Storing(vault, source, progress, transfers, read_all=read_all)
         self._lock = threading.Lock()
         self._living: dict[str, str | None] = {}
         self._cluster = self._repairs = ""
@@ -318,7 +318,7 @@ class Saving:
         self._vault.place.sync()
         visit.check()
         if backup.snapshots:
-            require_version(self._vault, VERSION_SNAPSHOTS)
+            require_version(self._vault, VERSION_EXTENDED)
         try:
             self._vault.place.write(entry.index_file, b"")
             backup.write(self._vault)

@@ -1,6 +1,7 @@
 """Stores the blocks of one frozen state, and reads only those in which it differs from a state that is stored.
 
-An object with the same owner in two states has the same content.
+An object with the same owner in two states has the same content. Of any other object, a thin cluster can tell which
+ranges have changed. Only these are read, and they are stored as a patch to the earlier block (``blocks``).
 """
 
 from __future__ import annotations
@@ -12,9 +13,20 @@ from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from typing import NamedTuple
 
 from sheepdog.api import TagNotFound
-from sheepdog_backup.cluster import Source, State, exists, span
-from sheepdog_backup.manifests import BLOCK_BYTES_MAX, GROUP, Backup, pack_list, unpack_list
-from sheepdog_backup.vault import HOLE, Damaged, Vault
+from sheepdog_backup.blocks import (
+    EMPTY,
+    Block,
+    Patch,
+    apply_patch,
+    pack_list,
+    pack_patch,
+    patches_to_keep,
+    unpack_list,
+)
+from sheepdog_backup.cluster import Source, SourceOfChanges, State, exists, span
+from sheepdog_backup.manifests import BLOCK_BYTES_MAX, GROUP, Backup
+from sheepdog_backup.ranges import Range, joined
+from sheepdog_backup.vault import VERSION_EXTENDED, Damaged, Vault, require_version
 
 logger = logging.getLogger(__name__)
 
@@ -37,12 +49,26 @@ class _Map(NamedTuple):
     owners: bytes
 
 
+class _Change(NamedTuple):
+    """A block that has to be stored. It equals ``old`` outside ``ranges``, which count from the start of the block."""
+
+    owner: int
+    object_index: int
+    offset: int  # in the object
+    length: int
+    old: Block
+    ranges: Sequence[Range]
+
+
 class Storing:
     """Of one run. Threads may store different states at once."""
 
-    def __init__(self, vault: Vault, source: Source, progress: Progress, transfers: int) -> None:
+    def __init__(self, vault: Vault, source: Source, progress: Progress, transfers: int, *, read_all: bool) -> None:
+        """:param read_all: objects are read and stored as a whole, whatever the source says of their changes."""
         self._vault = vault
         self._source = source
+        self._changes = source.changes if isinstance(source, SourceOfChanges) and not read_all else None
+        self._extended = False  # the repository has the version that patches need
         self._progress = progress
         self._blocks = ThreadPoolExecutor(transfers, "transfer")
         self._lock = threading.Lock()
@@ -96,43 +122,95 @@ class Storing:
             if known == owners.ljust(length, b"\0"):
                 return before.backup.lists.get(group)
             try:
-                old = self._names(before.backup.lists.get(group))
+                old = self._listed(before.backup.lists.get(group))
             except Damaged as error:
                 logger.warning("%s: all chunks that it lists will be stored again", error)
                 known, damaged = b"", True
-        old += [HOLE] * (GROUP - len(old))
-        names = [HOLE] * GROUP
+        old += [EMPTY] * (GROUP - len(old))
+        blocks = [EMPTY] * GROUP
         block_bytes = min(state.object_bytes, BLOCK_BYTES_MAX)
-        blocks = state.object_bytes // block_bytes
-        waiting: dict[int, Future[bytes]] = {}
+        count = state.object_bytes // block_bytes  # of one object
+        now, earlier = _numbers(owners), _numbers(known.ljust(len(owners), b"\0"))
+        asked: dict[int, Future[Sequence[tuple[int, int]]]] = {}
+        waiting: dict[int, Future[Block]] = {}
         try:
-            for index, at in enumerate(range(0, len(owners), OWNER_BYTES)):
-                owner = owners[at : at + OWNER_BYTES]
-                for number in range(index * blocks, (index + 1) * blocks) if any(owner) else ():
-                    if owner == known[at : at + OWNER_BYTES]:
-                        names[number] = old[number]
-                    else:
-                        vid, offset = int.from_bytes(owner, "little"), number % blocks * block_bytes
-                        waiting[number] = self._blocks.submit(self._store, vid, first + index, offset, block_bytes)
-            for number, future in waiting.items():
-                names[number] = future.result()
+            for at, owner in enumerate(now):
+                if owner and owner == earlier[at]:
+                    blocks[at * count : (at + 1) * count] = old[at * count : (at + 1) * count]
+                elif owner:
+                    asked[at] = self._blocks.submit(self._ask, owner, earlier[at], first + at, state.object_bytes)
+            for at, answer in asked.items():
+                for number in range(at * count, (at + 1) * count):
+                    offset = number % count * block_bytes
+                    ranges = _within(answer.result(), offset, block_bytes)
+                    base = old[number] if earlier[at] else EMPTY
+                    change = _Change(now[at], first + at, offset, block_bytes, base, ranges)
+                    waiting[number] = self._blocks.submit(self._store, change)
+            for number, stored in waiting.items():
+                blocks[number] = stored.result()
         finally:
-            for future in waiting.values():
-                future.cancel()
-        packed = pack_list(names)
+            for answer in asked.values():
+                answer.cancel()
+            for stored in waiting.values():
+                stored.cancel()
+        packed = pack_list(blocks)
         return self._stored(packed, again=damaged) if packed else None
 
-    def _names(self, name: bytes | None) -> list[bytes]:
+    def _listed(self, name: bytes | None) -> list[Block]:
         return [] if name is None else list(unpack_list(self._vault.load(name)))
 
-    def _store(self, owner: int, index: int, offset: int, length: int) -> bytes:
-        """The name of the piece that a block is."""
+    def _ask(self, owner: int, before: int, index: int, object_bytes: int) -> Sequence[tuple[int, int]]:
         if self.stopped:
             raise CancelledError
-        data = self._source.read(owner, index, offset, length)
+        return self._changes(owner, before, index, object_bytes) if self._changes else [(0, object_bytes)]
+
+    def _store(self, change: _Change) -> Block:
+        """The entry of the block, whose chunks are in the repository now."""
+        if self.stopped:
+            raise CancelledError
+        if not change.ranges:
+            return change.old
+        if change.old == EMPTY and _size(change.ranges) <= change.length // 2:
+            data: bytes | bytearray | memoryview = self._read_ranges(change, bytearray(change.length))
+        elif (patched := self._patch(change)) is not None:
+            return patched
+        else:
+            data = self._read(change, Range(0, change.length))
+        return EMPTY if is_hole(data) else Block(self._stored(data))
+
+    def _patch(self, change: _Change) -> Block | None:
+        """The old block with a new patch; ``None`` if the block is better stored as a whole."""
+        patches, new_bytes = change.old.patches, _size(change.ranges)
+        if new_bytes + sum(patch.size_bytes for patch in patches) > change.length // 2:
+            return None
+        keep = patches_to_keep(patches, new_bytes)
+        content, ranges = bytearray(change.length), list(change.ranges)
+        try:
+            for patch in patches[keep:]:
+                ranges += apply_patch(content, self._vault.load(patch.name))
+        except Damaged as error:
+            logger.warning("%s: its block will be stored as a whole", error)
+            return None
+        self._read_ranges(change, content)
+        with self._lock:
+            if not self._extended:
+                require_version(self._vault, VERSION_EXTENDED)
+                self._extended = True
+        ranges = joined(ranges)
+        return Block(
+            change.old.base, (*patches[:keep], Patch(self._stored(pack_patch(content, ranges)), _size(ranges)))
+        )
+
+    def _read_ranges(self, change: _Change, content: bytearray) -> bytearray:
+        for part in change.ranges:
+            content[part.begin : part.end] = self._read(change, part)
+        return content
+
+    def _read(self, change: _Change, part: Range) -> bytes | bytearray | memoryview:
+        data = self._source.read(change.owner, change.object_index, change.offset + part.begin, part.end - part.begin)
         with self._lock:
             self.read_bytes += len(data)
-        return HOLE if is_hole(data) else self._stored(data)
+        return data
 
     def _stored(self, data: bytes | bytearray | memoryview, *, again: bool = False) -> bytes:
         name, sent = self._vault.store(data, again=again)
@@ -154,5 +232,19 @@ def is_hole(block: bytes | bytearray | memoryview) -> bool:
 
 def _count(owners: bytes) -> int:
     """So many objects have data."""
-    numbers = memoryview(owners).cast("I").tolist()
+    numbers = _numbers(owners)
     return len(numbers) - numbers.count(0)
+
+
+def _numbers(owners: bytes) -> list[int]:
+    return memoryview(owners).cast("I").tolist()
+
+
+def _within(ranges: Sequence[tuple[int, int]], offset: int, length: int) -> list[Range]:
+    """The parts of an object's ranges that lie in the block at ``offset``, counted from the start of the block."""
+    parts = (Range(max(at - offset, 0), min(at + size - offset, length)) for at, size in ranges)
+    return [part for part in parts if part.begin < part.end]
+
+
+def _size(ranges: Sequence[Range]) -> int:
+    return sum(end - begin for begin, end in ranges)

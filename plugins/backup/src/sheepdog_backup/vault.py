@@ -26,7 +26,7 @@ from sheepdog_backup.places import Missing, NoRepository, Place, PlaceError
 
 FORMAT = "sheepdog-backup"
 VERSION = 1
-VERSION_SNAPSHOTS = 2  # release 1.1 would free the pieces of saved snapshots, so it must not open such a place
+VERSION_EXTENDED = 2  # with saved snapshots or patches, whose chunks release 1.1 would free
 CONFIG = "config"
 KEYS = "keys"
 PIECES = "pieces"
@@ -180,7 +180,7 @@ def open_vault(place: Place, ask: Ask | None, *, create: bool = False) -> Vault:
         raise ConfigError(
             f"{place.shown} is not a backup repository: its file {CONFIG!r} is damaged or belongs to another program"
         )
-    if config.get("version") not in (VERSION, VERSION_SNAPSHOTS):
+    if config.get("version") not in (VERSION, VERSION_EXTENDED):
         raise ConfigError(
             f"{place.shown} was written by another release (format {config.get('version')}); use that release"
         )
