@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 
-from recovery_scenes import in_place, shards
+from recovery_scenes import content_of, in_place, shards
 from scenes import live_inodes
 
 from sheepdog.client import admin
@@ -26,7 +26,7 @@ def identical(cluster: SheepCluster) -> None:
     versions: dict[tuple[int, int], dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
     for sheep in cluster.live:
         for key, path in shards(cluster, sheep.index).items():
-            versions[key][hashlib.blake2b(Path(path).read_bytes()).hexdigest()].append(path)
+            versions[key][hashlib.blake2b(content_of(path)).hexdigest()].append(f"sheep {sheep.index}")
     different = {f"{oid:016x}": sorted(found.values()) for (oid, _), found in versions.items() if len(found) > 1}
     assert versions, "nothing is stored"
     assert not different, f"copies differ: {different}"

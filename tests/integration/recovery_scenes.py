@@ -5,17 +5,20 @@ from __future__ import annotations
 import re
 import shutil
 from collections.abc import Iterable
+from pathlib import Path
 
 from scenes import KiB, MiB, pattern, read_all, wait_stored, write
 
 from sheepdog.client import admin
 from sheepdog.client.volume import find_vdi
 from sheepdog.errors import SheepdogError
+from sheepdog.model.anchors import placement_oid, recorded_anchor
 from sheepdog.model.ids import inode_oid, is_data, is_inode, vid_of
 from sheepdog.model.inode import HEADER_BYTES, InodeHeader
 from sheepdog.model.node import Node
 from sheepdog.model.ring import Ring
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.packs import PackedShard
 
 __all__ = ["KiB", "MiB", "wait_stored"]
 _SHARD = re.compile(r"([0-9a-f]{16})(_\d+)?")
@@ -65,10 +68,18 @@ def all_agree(cluster: SheepCluster) -> None:
     wait_until(lambda: len({info(cluster, index) for index in live}) == 1, "all to agree")
 
 
-def shards(cluster: SheepCluster, index: int) -> dict[tuple[int, int], str]:
-    """(oid, strip or -1) -> path, of everything live on the sheep's disks, plugged ones included."""
-    found: dict[tuple[int, int], str] = {}
-    for base in (cluster.sheep[index].directory, *cluster.base.glob(f"disk{index}*")):
+def _bases(cluster: SheepCluster, index: int) -> tuple[Path, ...]:
+    return cluster.sheep[index].directory, *cluster.base.glob(f"disk{index}*")
+
+
+def _packed(cluster: SheepCluster, index: int) -> list[PackedShard]:
+    return cluster.packed(index, [path.parent for base in _bases(cluster, index) for path in base.rglob("packs")])
+
+
+def shards(cluster: SheepCluster, index: int) -> dict[tuple[int, int], str | PackedShard]:
+    """(oid, strip or -1) -> path or place in the packs, of everything live on the sheep's disks, plugged ones too."""
+    found: dict[tuple[int, int], str | PackedShard] = {one.name.key: one for one in _packed(cluster, index) if one.live}
+    for base in _bases(cluster, index):
         for path in base.rglob("*"):
             match = _SHARD.fullmatch(path.name)
             if match and ".stale" not in path.parts and path.is_file():
@@ -76,19 +87,22 @@ def shards(cluster: SheepCluster, index: int) -> dict[tuple[int, int], str]:
     return found
 
 
-def _head(path: str) -> bytes:
-    """The header of an inode's file, empty when the file has gone meanwhile."""
+def content_of(shard: str | PackedShard, length: int | None = None) -> bytes:
+    """The bytes on the disk, or the first ones. Empty if the shard has gone meanwhile."""
     try:
-        with open(path, "rb") as file:
-            return file.read(HEADER_BYTES)
+        if isinstance(shard, PackedShard):
+            return shard.read_bytes(length)
+        with open(shard, "rb") as file:
+            return file.read(length)
     except FileNotFoundError:
         return b""
 
 
 def stale(cluster: SheepCluster, index: int) -> list[str]:
     """Names of everything set aside on one sheep, but for files that wait beside it to become strips."""
-    bases = (cluster.sheep[index].directory, *cluster.base.glob(f"disk{index}*"))
-    return [path.name for base in bases for path in base.rglob(".stale/*") if not path.name.startswith("spare.")]
+    files = [path.name for base in _bases(cluster, index) for path in base.rglob(".stale/*")]
+    packed = [f"{one.name.oid:016x}.{one.name.epoch}" for one in _packed(cluster, index) if one.name.epoch >= 0]
+    return packed + [name for name in files if not name.startswith("spare.")]
 
 
 def in_place(cluster: SheepCluster, copies: int) -> None:
@@ -100,22 +114,28 @@ def in_place(cluster: SheepCluster, copies: int) -> None:
     cluster.wait_recovered()
     live = [sheep.index for sheep in cluster.live]
     ring = Ring(nodes(cluster, live[0]))
+    with cluster.connect(live[0]) as connection:
+        ctime = admin.cluster_info(connection.request).ctime
     ports = {cluster.sheep[index].port: index for index in live}
 
     def wrong() -> list[str]:
         have: dict[int, list[tuple[int, int]]] = {}  # oid -> (strip or -1, sheep)
         inodes: dict[int, InodeHeader] = {}
+        anchors: dict[int, int] = {}
         for index in live:
             for (oid, strip), path in shards(cluster, index).items():
                 if is_data(oid) or is_inode(oid):
                     have.setdefault(oid, []).append((strip, index))
-                if is_inode(oid) and (header := _head(path)):
+                if is_inode(oid) and (header := content_of(path, HEADER_BYTES)):
                     inodes[vid_of(oid)] = InodeHeader.unpack(header)
+                    if anchor := recorded_anchor(header, ctime, vid_of(oid)):
+                        anchors[vid_of(oid)] = anchor
         complaints = []
         for oid in sorted(have):
             inode = inodes.get(vid_of(oid))
             striped = inode is not None and inode.copy_policy != 0 and is_data(oid)
-            holders = [ports[node.id.port] for node in ring.holders(oid, inode.nr_copies if inode else copies)]
+            placed = ring.holders(placement_oid(oid, anchors), inode.nr_copies if inode else copies)
+            holders = [ports[node.id.port] for node in placed]
             wanted = sorted((strip if striped else -1, index) for strip, index in enumerate(holders))
             if sorted(have[oid]) != wanted:
                 complaints.append(f"{oid:016x} is on (strip, sheep) {sorted(have[oid])}, not on {wanted}")

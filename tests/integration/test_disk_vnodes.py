@@ -19,6 +19,7 @@ from sheepdog.model.ring import Ring
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog.wire.opcodes import Op
 
+OBJECT_FILES = True
 pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 
 Start = Callable[..., SheepCluster]

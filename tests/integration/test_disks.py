@@ -18,6 +18,7 @@ from sheepdog.model.ring import DiskRing
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog.toolkit.filestore.disk import parse_file_name
 
+OBJECT_FILES = True
 pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 
 Start = Callable[..., SheepCluster]

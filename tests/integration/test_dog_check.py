@@ -13,6 +13,7 @@ from scenes import Background, KiB, MiB, pattern, read, read_all, rows, vid_of_n
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.testing.processes.cluster import SheepCluster
 
+OBJECT_FILES = True
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 NODES = 7

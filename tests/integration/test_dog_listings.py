@@ -20,6 +20,7 @@ from scenes import MiB, out, pattern, read, rows, vid_of_name, write
 from sheepdog.client.volume import create_vdi
 from sheepdog.testing.processes.cluster import SheepCluster, run_python, wait_until
 
+OBJECT_FILES = True
 pytestmark = [pytest.mark.processes]
 
 SIZE = r"\d+(?:\.\d)? [MGTP]B"

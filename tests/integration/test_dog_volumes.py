@@ -27,6 +27,7 @@ from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.ids import data_oid, inode_oid, is_btree, is_inode, is_ledger
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
+OBJECT_FILES = True
 pytestmark = [pytest.mark.processes]
 
 PiB = 1 << 50

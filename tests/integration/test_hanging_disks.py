@@ -16,6 +16,7 @@ from system_faults import HANG, SystemFaults
 
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
+OBJECT_FILES = True
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 Start = Callable[..., SheepCluster]

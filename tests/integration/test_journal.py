@@ -20,6 +20,7 @@ from sheepdog.model.node import NodeId
 from sheepdog.testing.processes.cluster import SheepCluster, reserve_port, run_python, wait_until
 from sheepdog.testing.vectors import store_facts, unpack_store
 
+OBJECT_FILES = True
 pytestmark = [pytest.mark.processes]
 
 JOURNAL = ("-j", "size=64M")

@@ -28,6 +28,7 @@ from sheepdog.testing.vectors import (
 )
 from sheepdog.testing.vectors import pattern as recorded_pattern
 
+OBJECT_FILES = True
 pytestmark = [pytest.mark.processes]
 
 ARCHIVES = (

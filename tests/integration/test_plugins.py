@@ -19,6 +19,7 @@ import pytest
 
 from sheepdog.testing.processes.cluster import HOST, SheepCluster, reserve_port, run_python, wait_until
 
+OBJECT_FILES = True
 RELEASED = Path(__file__).parents[1] / "compat" / "plugins_0_1_0"  # one of each kind, and a store in a database
 EMPTY = "SHEEPDOG_API = (1, 0)\n"
 BOMB = "raise SystemExit('imported')\n"

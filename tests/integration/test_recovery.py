@@ -26,6 +26,7 @@ from sheepdog.client import admin
 from sheepdog.model.ids import index_of, is_data
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
+OBJECT_FILES = True
 pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 
 Start = Callable[..., SheepCluster]

@@ -13,6 +13,7 @@ from scenes import MiB, vid_of_name
 from sheepdog.model.ids import data_oid
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
+OBJECT_FILES = True
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 COUNT = 20  # so that the first sheep is the first holder of some
 

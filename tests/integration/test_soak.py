@@ -26,6 +26,7 @@ from soak import Soak
 from sheepdog.client.volume import create_vdi
 from sheepdog.testing.processes.cluster import Sheep, SheepCluster
 
+OBJECT_FILES = True
 MINUTES = float(os.environ.get("SHEEPDOG_SOAK_MINUTES", "30"))
 SEED = int(os.environ.get("SHEEPDOG_SOAK_SEED", "0")) or random.SystemRandom().randrange(1, 1 << 31)
 OPTIONS = tuple(shlex.split(os.environ.get("SHEEPDOG_SOAK_OPTIONS", "")))

@@ -18,6 +18,7 @@ from sheepdog.client.nbd import NbdClient
 from sheepdog.model.ids import is_data
 from sheepdog.testing.processes.cluster import SheepCluster, run_python, wait_until
 
+OBJECT_FILES = True
 pytestmark = [pytest.mark.processes]
 
 

@@ -12,6 +12,7 @@ from scenes import MiB, kinds, pattern, read, read_all, vid_of_name, write
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
+OBJECT_FILES = True
 pytestmark = [pytest.mark.processes]
 
 

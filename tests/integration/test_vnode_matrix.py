@@ -11,6 +11,7 @@ from recovery_scenes import MiB, exited, fill, nodes, same_everywhere, wait_stat
 
 from sheepdog.testing.processes.cluster import SheepCluster
 
+OBJECT_FILES = True
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 Start = Callable[..., SheepCluster]

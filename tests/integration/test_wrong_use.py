@@ -22,6 +22,7 @@ from sheepdog.wire.extensions import CACHE_FLUSH, OWN_OPCODES
 from sheepdog.wire.opcodes import OP_TABLE, Op
 from sheepdog.wire.results import Result
 
+OBJECT_FILES = True
 pytestmark = [pytest.mark.processes]
 
 CONTENT = pattern(1, MiB)

@@ -12,6 +12,7 @@ from scenes import most_may_die, read_all, write
 from sheepdog.model.ids import is_data
 from sheepdog.testing.processes.cluster import SheepCluster
 
+OBJECT_FILES = True
 pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 
 Start = Callable[..., SheepCluster]

@@ -599,5 +599,4 @@ class Lifecycle(RuleBasedStateMachine):
 
 
 def stored_objects(site):
-    files = (file.name for sheep in site.cluster.sheep for file in (sheep.directory / "obj").glob("[0-9a-f]" * 16))
-    return [name for name in files if is_data(int(name, 16))]
+    return [f"{oid:016x}" for oid, _ in site.cluster.census() if is_data(oid)]

@@ -57,6 +57,7 @@ class JournalKind(IntEnum):
     DONE = 8  # ours: the strip is as after the change with the number in ``offset``
     STRIPS = 6  # ours: which changes of strips are complete
     DROPPED = 7  # ours: the change of the strip that is on record cannot be taken back any more
+    SHARE = 9  # ours, in thin clusters: a new replica shares the blocks of the object whose id is in ``offset``
 
 
 _KINDS = frozenset(JournalKind)

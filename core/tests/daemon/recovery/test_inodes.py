@@ -9,7 +9,7 @@ from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.model.ids import inode_oid, vid_of
 from sheepdog.model.inode import INODE_BYTES, InodeHeader
 from sheepdog.model.vdi_state import VdiState
-from sheepdog.wire.extensions import WITHOUT_ZEROS
+from sheepdog.wire.extensions import BLOCK_HASHES, WITHOUT_ZEROS
 from sheepdog.wire.opcodes import Op
 
 from ..data_plane import random_bytes
@@ -65,7 +65,7 @@ def released(plane):
         handler = plane.dispatcher._handlers[opcode]
 
         def without_flag(connection, request, _handler=handler):
-            request.flags &= ~WITHOUT_ZEROS
+            request.flags &= ~(WITHOUT_ZEROS | BLOCK_HASHES)
             _handler(connection, request)
 
         plane.dispatcher._handlers[opcode] = without_flag
@@ -149,16 +149,16 @@ async def test_settled(make_store, monkeypatch, old):
         pushed = []
         change = w.sheep[0].recovery.mender._change
 
-        async def counting(opcode, node, key, offset, data, placement):
+        async def counting(opcode, node, key, offset, data, placement, **how):
             pushed.append(len(data))
-            return await change(opcode, node, key, offset, data, placement)
+            return await change(opcode, node, key, offset, data, placement, **how)
 
         monkeypatch.setattr(w.sheep[0].recovery.mender, "_change", counting)
         w.sheep[other].unsettled.oids[oid] = None
         await until(lambda: not w.sheep[other].unsettled.oids)
 
         assert [w.content(number, oid, length=INODE_BYTES) == EXPECTED for number in range(3)] == [True] * 3
-        assert len(pushed) == 2
+        assert len(pushed) == (2 if old else 3)
         assert sum(pushed) < 8 * 4096
 
 

@@ -254,8 +254,8 @@ async def test_settled_copies_replace_nothing_newer(make_store):
         pushed = []
         settled = mender.push_copy
 
-        async def push(*arguments):
-            pushed.append(await settled(*arguments))
+        async def push(*arguments, **how):
+            pushed.append(await settled(*arguments, **how))
             return pushed[-1]
 
         mender.push_copy = push

@@ -43,7 +43,7 @@ async def content_after(monkeypatch, reached, *absences):
                 change = (ShardKey(oid, index), ((0, strip),), number, 0, sequence, placement.holders)
                 assert await result_of(plane.outbox, partial(plane.gateway.striped.undo.write, *change)) == 0
 
-        async def too_slow(*_):
+        async def too_slow(*_, **__):
             return Result.NETWORK_ERROR
 
         with monkeypatch.context() as patch:

@@ -11,6 +11,7 @@ import logging
 
 import cbor2
 
+from sheepdog.contracts.store import ObjectStore
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.membership import Membership
@@ -71,9 +72,11 @@ class Conversion:
         return Response(body=body) if len(body) <= request.data_length else Response(Result.BUFFER_SMALL)
 
     async def _status(self) -> Fields:
-        backend = self._backend
-        left = 0 if backend.store is None else await backend.use(lambda store: sum(1 for _ in store.misplaced()))
-        return {"thin": self._state.thin, "left": left}
+        def count(store: ObjectStore) -> int:
+            store.sync_stale()  # commits the index, so that the answer still holds after a crash
+            return sum(1 for _ in store.misplaced())
+
+        return {"thin": self._state.thin, "left": 0 if self._backend.store is None else await self._backend.use(count)}
 
     async def _convert(self) -> Fields:
         async with self._sections.exclusive() as section:  # no snapshot is half done
@@ -87,5 +90,5 @@ class Conversion:
     async def _apply(self, fields: Fields, sender: NodeId) -> None:
         if messages.integer(fields, "epoch") != self._state.epoch:
             raise RequestError("the members have changed since they were asked", result=Result.AGAIN)
-        await self._membership.become_thin()
+        await self._membership.log.become_thin()
         self._backend.recovery.disks_changed()

@@ -11,21 +11,20 @@ from dataclasses import replace
 
 from sheepdog.daemon.interfaces import Objects
 from sheepdog.errors import StoreFull
-from sheepdog.model.anchors import RECORD_END, RECORD_OFFSET, with_record
+from sheepdog.model.anchors import with_record
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import VDI_SIZE_OFFSET, InodeHeader
 
 _WIPED_BYTES = VDI_SIZE_OFFSET + 8
 
 
-async def leave_header(objects: Objects, vid: int, header: InodeHeader) -> None:
+async def leave_header(objects: Objects, vid: int, header: InodeHeader, anchor_record: bytes) -> None:
     """The inode says that the volume is deleted: no name, no size, an empty map; the disks hold its header alone.
 
     In one step, so that there is never a name without a size or the reverse. What the map named was released before.
     The anchor stays, because later generations may still refer to the volume's objects.
     """
-    anchor = bytes(await objects.read(inode_oid(vid), RECORD_OFFSET, RECORD_END - RECORD_OFFSET))
-    fields = with_record(replace(header, name=b"", vdi_size=0).pack(), 0, anchor)
+    fields = with_record(replace(header, name=b"", vdi_size=0).pack(), 0, anchor_record)
     try:
         await objects.create(inode_oid(vid), 0, fields, copies=header.nr_copies, policy=header.copy_policy)
     except StoreFull:

@@ -121,7 +121,7 @@ class Vdis:
         self.snapshot_names = SnapshotNames()
         self.children = ChildMaker(state, objects, clock)
         self.half_done = PendingChildren(state, membership, sections, objects, self.children, spawn, self._retire)
-        self._reclaimer = Reclaimer(objects)
+        self._reclaimer = Reclaimer(objects, state.anchor_record)
         self.deletions = Deletions(state, membership, sections, barrier, objects, self._reclaimer, spawn)
         self.tags = SentTags(clock)
         self.users = Users(state, membership, peers, lambda vid: self.opened.users(vid))

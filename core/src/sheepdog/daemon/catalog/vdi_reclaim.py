@@ -41,7 +41,8 @@ VMSTATE_OBJECTS_MAX = 1 << 20
 class Reclaimer:
     """Frees what volumes hold."""
 
-    def __init__(self, objects: Objects) -> None:
+    def __init__(self, objects: Objects, anchor_record: Callable[[int], bytes]) -> None:
+        self._anchor_record = anchor_record
         self._objects = objects
         self.progress: dict[int, tuple[int, int]] = {}
         """By the numbers of volumes with a flat map that are being freed: map entries cleared, of how many."""
@@ -157,7 +158,7 @@ class Reclaimer:
 
         The map was cleared by ``reclaim`` or the client, and its references with it.
         """
-        await leave_header(self._objects, vid, header)
+        await leave_header(self._objects, vid, header, self._anchor_record(vid))
 
 
 def forget_locally(store: ObjectStore, vids: frozenset[int]) -> None:

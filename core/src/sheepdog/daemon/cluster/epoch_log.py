@@ -14,7 +14,7 @@ from typing import Any
 from sheepdog.daemon.interfaces import Backend, PeerCaller
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ProtocolError, TransportError
-from sheepdog.model.clusterinfo import DiskConfig
+from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus, DiskConfig
 from sheepdog.model.epochs import EpochRecord
 from sheepdog.model.node import Node, NodeId, VnodeMode
 from sheepdog.model.ring import Ring
@@ -92,6 +92,14 @@ class EpochLog:
 
         await self._backend.executor.run(write)
         self.own_ctime = state.ctime
+
+    async def become_thin(self) -> None:
+        """The cluster is thin for good."""
+        state = self._state
+        if not state.thin:
+            state.flags |= ClusterFlag.THIN
+            if state.status is ClusterStatus.OK:  # otherwise the config is written when the sheep begins to serve
+                await self.write_config()
 
     async def write(self, epoch: int, nodes: tuple[Node, ...], time: int) -> None:
         """``epoch`` is logged; this sheep takes part in it."""

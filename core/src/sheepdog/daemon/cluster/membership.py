@@ -475,7 +475,7 @@ class Membership(SessionKeeper):
             self.merge_unfinished(greeting.unfinished)
         if greeting.ctime == state.ctime:
             if greeting.flags & ClusterFlag.THIN:
-                await self.become_thin()  # a crash may have ended the others before they noted the conversion
+                await self.log.become_thin()  # a crash may have ended the others before they noted the conversion
             for policy, coding in greeting.codings.items():
                 state.codings.setdefault(policy, coding)
             for hook in self._returned_hooks:
@@ -646,13 +646,6 @@ class Membership(SessionKeeper):
             self._backend.recovery.membership_changed(ring, False)
         self.log.clean = False
         self._fetch_epochs()
-
-    async def become_thin(self) -> None:
-        """The cluster is thin for good."""
-        if not self.state.thin:
-            self.state.flags |= ClusterFlag.THIN
-            if self._serving:
-                await self.log.write_config()
 
     async def formatted(self, time: int) -> None:
         """After a format: epoch 1 of the present members, nothing to recover."""

@@ -192,6 +192,7 @@ class Copying:
             shards, key, source_key, placement.shard_bytes, summary, node == self._state.me.id,
             partial(self._read, node, source_key, of_source), lambda: wanted() and self._state.epoch == epoch,
             sparse=self._state.sparse(oid),
+            shares=shards.creates_in_groups and placement.placed_as == of_source.placed_as,
         )  # fmt: skip
         shards.created(key)
         shards.occupy(key, copy.start, done)
@@ -237,9 +238,11 @@ class _Copy:
         wanted: Callable[[], bool],
         *,
         sparse: bool,
+        shares: bool,
     ) -> None:
         """
         :param summary: that a shard of ours must have to be taken; 0: ``ours`` says whether it is the one that counts.
+        :param shares: a copy of our shard shares its blocks, which is quick.
         """
         self._shards = shards
         self._key = key
@@ -250,6 +253,7 @@ class _Copy:
         self._read = read
         self._wanted = wanted
         self._sparse = sparse
+        self._shares = shares
         self._incoming: Incoming | None = None
         self._asked = 0  # up to here
         self._under_way = 0
@@ -258,12 +262,14 @@ class _Copy:
 
     def start(self, finish: Answer) -> None:
         self._finish = finish
-        if self._summary or self._ours:
-            self._shards.submit(self._take, self._taken)
-        else:
+        if not (self._summary or self._ours):
             self._fetch()
+        elif self._shares:
+            self._shards.create_in_group(self._key, partial(self._take, durable=False), self._taken)
+        else:
+            self._shards.submit(partial(self._take, durable=self._shards.durable), self._taken)
 
-    def _take(self) -> bool:
+    def _take(self, *, durable: bool) -> bool:
         """On a worker thread: the shard is made of ours, if that is right."""
         store = self._shards.store
         try:
@@ -273,21 +279,21 @@ class _Copy:
             try:
                 if not incoming.take(self._source):
                     return False
-                self._keep(store, incoming)
+                self._keep(store, incoming, durable)
             finally:
                 incoming.discard()
         except (ObjectNotFound, ShardCorrupt):
             return False
         return True
 
-    def _keep(self, store: ObjectStore, incoming: Incoming) -> None:
+    def _keep(self, store: ObjectStore, incoming: Incoming, durable: bool) -> None:
         """On a worker thread: what came is the shard.
 
         :raises RequestError: EIO, it is not what the summary says: the source was settled or repaired meanwhile.
         """
-        if self._shards.durable:
+        if durable:
             self._shards.before_flush()
-        incoming.finish(durable=self._shards.durable)
+        incoming.finish(durable=durable)
         if self._summary and store.summary(self._key) != self._summary:
             raise RequestError(f"oid={self._source.oid:016x} changed while it was copied", result=Result.EIO)
 
@@ -339,4 +345,4 @@ class _Copy:
             self._shards.submit(incoming.discard, lambda _, __: self._finish(result, None))
         else:
             store = self._shards.store
-            self._shards.submit(lambda: self._keep(store, incoming), self._finish)
+            self._shards.submit(lambda: self._keep(store, incoming, self._shards.durable), self._finish)

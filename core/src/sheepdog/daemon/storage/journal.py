@@ -29,6 +29,7 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import chain
 
 from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.storage.journal_files import JOURNAL, JournalFile, Left, file_paths
@@ -40,7 +41,7 @@ logger = logging.getLogger(__name__)
 
 RETRY_S = 0.1  # after a disk refused to flush
 DEFAULT_SHIFT = 22  # of object sizes
-_UNFLUSHED = frozenset({JournalKind.STORE, JournalKind.REMOVE, JournalKind.UNDO})
+_UNFLUSHED = frozenset({JournalKind.STORE, JournalKind.REMOVE, JournalKind.UNDO, JournalKind.SHARE})
 _CHANGES = _UNFLUSHED | {JournalKind.FORGET}
 _key_of = tuple.__new__  # a third of what the generated constructor takes
 _META_BYTES = 4096  # above what a record has besides the old bytes
@@ -73,6 +74,7 @@ class Journal:
         self._lock = threading.RLock()  # of what follows; held for moments
         self._news = threading.Condition(self._lock)  # is waited for only while a file is full
         self._pending: list[JournalEntry] = []
+        self._writing: list[JournalEntry] = []  # taken from the pending ones, and perhaps in no file's keys yet
         self._applying: set[int] = set()  # entries whose change is not made yet
         self._full: JournalFile | None = None  # waits to be emptied
         self._cleaner: threading.Thread | None = None  # as long as it looks for full files
@@ -224,7 +226,8 @@ class Journal:
         """Whether a replay would touch the shard."""
         with self._lock:
             return any(key in file.keys for file in self._files) or any(
-                (entry.oid, entry.index) == key and entry.kind in _CHANGES for entry in self._pending
+                (entry.oid, entry.index) == key and entry.kind in _CHANGES
+                for entry in chain(self._writing, self._pending)
             )
 
     @property
@@ -256,6 +259,7 @@ class Journal:
                     return True
                 with self._lock:
                     batch, self._pending = self._pending, []
+                    self._writing = batch
                 try:
                     if self._broken is not None:
                         raise self._broken
@@ -264,6 +268,8 @@ class Journal:
                 except OSError as error:
                     self._fail(error, batch)
                     return False
+                finally:
+                    self._writing = []
             # Not under the lock of writing: others need it to learn that they may make changes the full file waits for.
             with self._lock, suppress(OSError):  # who writes next takes a broken journal out of use
                 try:

@@ -20,6 +20,8 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 
 from sheepdog.contracts.store import ObjectStore, ShardKey, Staged
+from sheepdog.daemon.storage.packs.store import PackedStore
+from sheepdog.daemon.storage.store_wrapper import layer_of
 from sheepdog.daemon.storage.strip_memory import StripChange, StripMemory
 from sheepdog.errors import (
     ConfigError,
@@ -310,7 +312,7 @@ def _in_use(placed: Sequence[PlacedEntry]) -> list[JournalEntry]:
 
 
 _REPLACED = frozenset({JournalKind.FORGET, JournalKind.REMOVE})
-_REPLAYED = frozenset({JournalKind.STORE, JournalKind.REMOVE, JournalKind.UNDO})
+_REPLAYED = frozenset({JournalKind.STORE, JournalKind.REMOVE, JournalKind.UNDO, JournalKind.SHARE})
 
 
 class _Replay:
@@ -321,6 +323,8 @@ class _Replay:
         self._shift = block_size_shift
         self._strips: dict[int, int] = {}
         self._missing = 0
+        packs = layer_of(store, PackedStore)
+        self._thin = packs is not None and packs.thin
 
     def run(self, entries: Sequence[JournalEntry], kept: Iterable[tuple[ShardKey, int]] = ()) -> int:
         """:param kept: contents that may be put back later."""
@@ -408,13 +412,24 @@ class _Replay:
         elif entry.kind is JournalKind.UNDO:
             for offset, data in StripChange.unpack(key, entry.data).pieces:
                 store.write(key, data, offset_bytes=offset, durable=False)
+        elif entry.kind is JournalKind.SHARE:
+            self._share(key, ShardKey(entry.offset))
         elif not entry.create:
             store.write(key, entry.data, offset_bytes=entry.offset, durable=False)
         else:
             size = max(self._size(key, entry), entry.offset + len(entry.data))
-            store.create(
-                key, entry.data, offset_bytes=entry.offset, size_bytes=size, sparse=is_sparse(key.oid), durable=False
-            )
+            sparse = self._thin or is_sparse(key.oid)
+            store.create(key, entry.data, offset_bytes=entry.offset, size_bytes=size, sparse=sparse, durable=False)
+
+    def _share(self, key: ShardKey, source: ShardKey) -> None:
+        """A disk commits its changes in order. Unless it has the new replica, the source is still as it was then."""
+        if not self._store.exists(key):
+            incoming = self._store.receive(key, self._store.size(source), sparse=True)
+            try:
+                if incoming.take(source):
+                    incoming.finish(durable=False)
+            finally:
+                incoming.discard()
 
     def _size(self, key: ShardKey, entry: JournalEntry) -> int:
         if entry.checked:

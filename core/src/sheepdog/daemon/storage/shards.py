@@ -85,6 +85,7 @@ class Shards:
         self._written: dict[ShardKey, None] = {}  # what the next flush is for
         self._written_for: list[Done] = []  # who waits for it
         self._written_count = 0
+        self._creations: list[tuple[_Work, Done]] = []  # that the thread of the next flush makes first
         self._uncommitted: set[ShardKey] = set()  # between ``try_write`` and the call that has to follow it
         self._commits = Gathering(self._start_commit, outbox, clock, spawn)
         self._strips: deque[tuple[StripChange, Done]] = deque()
@@ -103,8 +104,9 @@ class Shards:
     def replace(self, store: ObjectStore) -> None:
         """Another store takes over (format). Work under way still ends on the old one."""
         self.store = store
-        if self._lineage is not None and (packs := layer_of(store, PackedStore)) is not None:
-            packs.follow(self._lineage)
+        self._packs = layer_of(store, PackedStore)
+        if self._lineage is not None and self._packs is not None:
+            self._packs.follow(self._lineage)
         self._write_copy = direct_way(store)
         self._checked = checked_reads_of(store)
         self._journaled = store if isinstance(store, JournaledStore) else None
@@ -274,13 +276,32 @@ class Shards:
             return
         store, durable, before_flush = self.store, self.durable, self.before_flush
         self.created(key)
+        create = partial(store.create, key, data, offset_bytes=offset, size_bytes=size, sparse=sparse)
 
         def work() -> None:
             if durable:
                 before_flush()
-            store.create(key, data, offset_bytes=offset, size_bytes=size, sparse=sparse, durable=durable)
+            create(durable=durable)
 
-        self._change(key, work, done)
+        if self.creates_in_groups and sparse and len(data) <= INLINE_BYTES_MAX:
+            self.occupy(key, partial(self.create_in_group, key, partial(create, durable=False)), done)
+        else:
+            self._change(key, work, done)
+
+    @property
+    def creates_in_groups(self) -> bool:
+        """Whether ``create_in_group`` may be used: a new shard is atomic even before it is flushed."""
+        return self.durable and self._packs is not None and self._packs.thin
+
+    def create_in_group(self, key: ShardKey, work: _Work, done: Done) -> None:
+        """``work()`` creates the shard, quickly and without a flush. It shares the next group commit and its thread.
+
+        The caller has the shard's lane.
+        """
+        self._creations.append((work, done))
+        self._written[key] = None
+        self._written_count += 1
+        self._commits.add()
 
     def remove(self, key: ShardKey, done: Done) -> None:
         """The shard is gone; NO_OBJ if there was none."""
@@ -541,6 +562,8 @@ class Shards:
         written, self._written = self._written, {}
         waiting, self._written_for = self._written_for, []
         group, self._written_count = self._written_count, 0
+        creations, self._creations = self._creations, []
+        created: list[tuple[Exception | None, Any]] = []  # Any: whatever the work returns
         keys = tuple(written)
         store, before_flush = self.store, self.before_flush
         # A few threads: their flushes of different files ride on the same commit of the file system.
@@ -556,11 +579,21 @@ class Shards:
                 result = next((result for result in results if result), 0)
                 for done in waiting:
                     done(result, None)
+                for (_, done), (failure, value) in zip(creations, created, strict=True):
+                    done(result if failure is None else self._failed(failure), value)
             forgotten, self._uncommitted = self._uncommitted, set()
             assert not forgotten, f"no commit has followed try_write of {sorted(forgotten)}"
 
-        def flush() -> None:
+        def prepare() -> None:
+            for work, _ in creations:
+                try:
+                    created.append((None, work()))
+                except Exception as error:
+                    created.append((error, None))
             before_flush()
+
+        def flush() -> None:
+            prepare()
             store.sync(keys)
 
         def prepared(error: Exception | None, _: object) -> None:
@@ -574,7 +607,7 @@ class Shards:
         if count == 1:
             self._executor.submit(flush, finished)
         else:
-            self._executor.submit(before_flush, prepared)
+            self._executor.submit(prepare, prepared)
         return group
 
     def _failed(self, error: Exception) -> int:

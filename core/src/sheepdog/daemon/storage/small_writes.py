@@ -10,6 +10,9 @@ flush for all that are waiting, instead of one for each object. With ``-n`` copi
 *past* the log: the copy itself is flushed. Where the log has changes of the copy that a replay would make again, the
 log is told to forget them when the copy has them.
 
+*New replicas in a thin cluster.* One with little data is logged like a write, and one that shares the blocks of a
+snapshot is logged with the id of its source. Neither flushes a pack or commits the index.
+
 The files (``strip_log0`` and ``strip_log1`` in the base directory, a name older than their second use) are made with
 the first such change, and gone after a clean end. Whatever else happens to a shard (it is made anew, removed, set
 aside) sees to it that nothing logged of it is replayed later.
@@ -30,6 +33,8 @@ from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.daemon.storage.journal import DEFAULT_SHIFT, Journal
 from sheepdog.daemon.storage.journal_files import SMALL_WRITES, Left, file_paths, left_journal
 from sheepdog.daemon.storage.journaled_store import JournaledStore
+from sheepdog.daemon.storage.packs.store import PackedStore
+from sheepdog.daemon.storage.store_wrapper import layer_of
 from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemory
 from sheepdog.daemon.storage.summed_incoming import WrappedIncoming
 from sheepdog.errors import ConfigError, StoreError
@@ -153,6 +158,7 @@ class SmallWriteStore(JournaledStore):
         self._past_log: dict[ShardKey, object] = {}
         """Whole copies changed past the log since they were flushed, with what tells one change from the next."""
         self._log = log
+        self._packs = layer_of(inner, PackedStore)
 
     def _void(self, key: ShardKey, *, gone: bool = False) -> None:
         """Nothing journaled of the shard is replayed over what comes now.
@@ -177,14 +183,48 @@ class SmallWriteStore(JournaledStore):
         self, key: ShardKey, data: Buffer, *, offset_bytes: int, size_bytes: int, sparse: bool, durable: bool
     ) -> None:
         make = partial(self.inner.create, key, data, offset_bytes=offset_bytes, size_bytes=size_bytes, sparse=sparse)
-        self._make_anew(key, make, durable=durable)
+        journal = self._journal_for_new(key) if sparse and len(data) <= COPY_BYTES_MAX else None
+        if journal is None:
+            self._make_anew(key, make, durable=durable)
+            return
+        self._void(key)
+        make(durable=False)
+        entry = journal.add(
+            JournalKind.STORE, key, bytes(data), offset=offset_bytes, create=True, size_bytes=size_bytes
+        )
+        self._logged(key, entry, durable=durable)
+
+    def _journal_for_new(self, key: ShardKey) -> Journal | None:
+        """The log, if it can make the creation of this shard durable."""
+        return self._log.get(for_copies=True) if self._thin and self._log.of_copies and key.index == REPLICA else None
+
+    @property
+    def _thin(self) -> bool:
+        return self._packs is not None and self._packs.thin
+
+    def _logged(self, key: ShardKey, entry: int, *, durable: bool) -> None:
+        """:param entry: the number of the change in the log, 0 if that has failed."""
+        if not entry:
+            self._note_past(key)
+        if durable:
+            self.sync((key,))
 
     def receive(self, key: ShardKey, size_bytes: int, *, sparse: bool) -> Incoming:
-        inner = self.inner.receive(key, size_bytes, sparse=sparse)
-        return WrappedIncoming(inner, partial(self._make_anew, key, inner.finish))
+        def finish(*, durable: bool) -> None:
+            source, packs = incoming.source, self._packs
+            journal = None if source is None or source in self._past_log else self._journal_for_new(key)
+            if journal is None or source is None or not (packs and packs.can_share(key, source) and packs.is_new(key)):
+                self._make_anew(key, incoming.inner.finish, durable=durable)
+                return
+            self._void(key)
+            incoming.inner.finish(durable=False)
+            self._logged(key, journal.add(JournalKind.SHARE, key, offset=source.oid), durable=durable)
+
+        incoming = WrappedIncoming(self.inner.receive(key, size_bytes, sparse=sparse), finish)
+        return incoming
 
     def _make_anew(self, key: ShardKey, make: Callable[..., None], *, durable: bool) -> None:
-        if key.index != REPLICA:
+        if key.index != REPLICA or self._thin:  # the commit of another shard can make a thin one durable at any moment
             self._void(key, gone=True)
         make(durable=durable)
         if key.index == REPLICA and not durable:
@@ -217,10 +257,7 @@ class SmallWriteStore(JournaledStore):
         if journal is not None and len(data) <= (REDO_BYTES_MAX if logged else COPY_BYTES_MAX):
             # Past the log, what follows logged changes costs a flush of the copy and a note that the log forgets it.
             self.inner.write(key, data, offset_bytes=offset_bytes, durable=False)
-            if not journal.add(JournalKind.STORE, key, bytes(data), offset=offset_bytes):  # lent
-                self._note_past(key)
-            if durable:
-                self.sync((key,))
+            self._logged(key, journal.add(JournalKind.STORE, key, bytes(data), offset=offset_bytes), durable=durable)
             return
         self.inner.write(key, data, offset_bytes=offset_bytes, durable=durable and not logged)
         self._changed_past(key, logged=logged, durable=durable)

@@ -68,12 +68,15 @@ class WrappedIncoming(Incoming):
     def __init__(self, inner: Incoming, finish: Callable[..., None]) -> None:
         self.inner = inner
         self._finish = finish
+        self.source: ShardKey | None = None
+        """The shard whose content it has taken."""
 
     def write(self, data: Buffer, *, offset_bytes: int) -> None:
         self.inner.write(data, offset_bytes=offset_bytes)
 
     def take(self, source: ShardKey) -> bool:
-        return self.inner.take(source)
+        self.source = source if self.inner.take(source) else None
+        return self.source is not None
 
     def finish(self, *, durable: bool) -> None:
         self._finish(durable=durable)

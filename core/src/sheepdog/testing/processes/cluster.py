@@ -29,7 +29,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
 from types import TracebackType
 
@@ -39,6 +39,7 @@ from sheepdog.client.tls import secure
 from sheepdog.errors import SheepdogError
 from sheepdog.model.identity import Identity, Role
 from sheepdog.testing.processes.network import Network
+from sheepdog.testing.processes.packs import PackedShard, packed_shards
 from sheepdog.testing.processes.raft_hosts import RaftHosts
 from sheepdog.testing.processes.sheep import HOST as HOST
 from sheepdog.testing.processes.sheep import LOG_TAIL_BYTES as LOG_TAIL_BYTES
@@ -47,8 +48,10 @@ from sheepdog.testing.processes.sheep import ClusterFailure as ClusterFailure
 from sheepdog.testing.processes.sheep import Sheep as Sheep
 from sheepdog.testing.processes.sheep import reserve_port as reserve_port
 from sheepdog.testing.processes.sheep import run_python as run_python
+from sheepdog.toolkit.filestore.disk import PACKS
 from sheepdog.toolkit.pki.credentials import Credentials
 from sheepdog.toolkit.textfiles import write_text
+from sheepdog.wire.extensions import THIN, ThinOrder
 
 logger = logging.getLogger(__name__)
 
@@ -56,6 +59,7 @@ POLL_S = 0.05
 SETUPS = {"classic": ("local", "tcp"), "init": ("raft", "tls")}
 """The default driver and transport of each setup."""
 
+COMMIT_S = 10.0
 _SHARD_NAME = re.compile(r"([0-9a-f]{16})(?:_(\d+))?")
 
 
@@ -85,6 +89,7 @@ class SheepCluster:
     :param nbd: each sheep serves NBD too; always so with the setup ``init``.
     :param sync: writes are durable; always so with the setup ``init``.
     :param options: further words of each sheep's command line.
+    :param thin: ``format`` makes a thin cluster. By default SHEEPDOG_TEST_KIND decides, or else the setup.
     :param disks: further directories of each sheep's PATH; as many as SHEEPDOG_TEST_DISKS says by default.
     :param ports: of each sheep, where stored data was made with them; free ones by default.
     :param transport: ``tcp``, or ``tls`` with certificates that are made here.
@@ -114,9 +119,12 @@ class SheepCluster:
         network: Network | None = None,
         start_s: float = START_S,
         setup: str | None = None,
+        thin: bool | None = None,
     ) -> None:
         """:raises OSError: somebody else has one of ``ports``."""
         self.setup = setup or os.environ.get("SHEEPDOG_TEST_SETUP", "classic")
+        kind = os.environ.get("SHEEPDOG_TEST_KIND", "thin" if self.setup == "init" else "classic")
+        self.thin = kind == "thin" if thin is None else thin
         default_driver, default_transport = SETUPS[self.setup]
         self.driver = driver or os.environ.get("SHEEPDOG_TEST_CLUSTER", default_driver)
         transport = transport or os.environ.get("SHEEPDOG_TEST_TRANSPORT")
@@ -312,7 +320,8 @@ class SheepCluster:
         """
         alone = bool(self._newcomers)
         consent = b"yes\n" if alone else None  # dog asks before it formats with more copies than zones
-        self.dog("cluster", "format", "-b", self.store, "-c", self.redundancy, *arguments, input=consent)
+        kind = ("--thin",) if self.thin else ()
+        self.dog("cluster", "format", "-b", self.store, "-c", self.redundancy, *kind, *arguments, input=consent)
         if alone:
             self.grow()
             self.wait_recovered()
@@ -499,7 +508,22 @@ class SheepCluster:
                 if match is not None and ".stale" not in path.parts and path.is_file():
                     key = (int(match[1], 16), int(match[2]) if match[2] is not None else -1)
                     found.setdefault(key, []).append(sheep.index)
+            for shard in self.packed(sheep.index):
+                if shard.live:
+                    found.setdefault(shard.name.key, []).append(sheep.index)
         return found
+
+    def packed(self, index: int, disks: Iterable[Path] | None = None) -> list[PackedShard]:
+        """What the packs of a sheep hold. If it runs and answers, it commits its index first.
+
+        :param disks: by default those that it was started with.
+        """
+        sheep = self.sheep[index]
+        places = [place for place in disks or sheep.object_directories if (place / PACKS).is_dir()]
+        if places and sheep.running:
+            with suppress(SheepdogError, OSError), self.connect(index, timeout_s=COMMIT_S) as connection:
+                connection.request(THIN, variant=bytes([ThinOrder.STATUS]), data_length=1024)
+        return [shard for place in places for shard in packed_shards(place)]
 
     def logs(self) -> str:
         """The ends of all logs."""

@@ -405,6 +405,7 @@ class Simulation:
     :param redundancies: what the sheep know besides copies.
     :param setup: ``classic``, or ``init`` for what ``sheep init`` makes: durable writes, a driver as slow as Raft, and
         a first sheep that is formatted before the others join. SHEEPDOG_TEST_SETUP, else ``classic``, by default.
+    :param thin: ``format`` makes a thin cluster; by default it does with the setup ``init``.
     """
 
     def __init__(
@@ -420,8 +421,10 @@ class Simulation:
         mode: VnodeMode = VnodeMode.NODE,
         redundancies: Sequence[RedundancyFactory] = (),
         setup: str | None = None,
+        thin: bool | None = None,
     ) -> None:
         self.setup = setup or os.environ.get("SHEEPDOG_TEST_SETUP", "classic")
+        self.thin = self.setup == "init" if thin is None else thin
         self._formatted = False
         self.seed = seed
         self.redundancies = {"copies": sheepdog_redundancy()}
@@ -613,6 +616,7 @@ class Simulation:
         :param policy: of objects in strips, of which there are ``copies`` then; 0 for whole copies.
         """
         ctime = int(START_TIME) << 32
+        flags |= ClusterFlag.THIN if self.thin else 0
         variant = _CLUSTER_VARIANT.pack(ctime, copies, policy, flags, 0, 0, shift)
         request = Request(Op.MAKE_FS, variant=variant, flags=FLAG_WRITE, body=b"plain\0")
         await self.client("admin").succeed(request)

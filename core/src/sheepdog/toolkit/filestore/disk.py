@@ -379,6 +379,24 @@ class Paths(dict[ShardKey, str]):
         home = self.disk_of(key)
         return (home, *(disk for disk in self.disks if disk is not home))
 
+    def drop_doubles(self) -> None:
+        """Of a shard that lies on several disks only the file that changed last is left; the right place wins a tie.
+
+        Doubles come from a crash in the middle of a move, and from a disk that returns after the sheep ran without it.
+        """
+        seen: set[ShardKey] = set()
+        doubles: set[ShardKey] = set()
+        for disk in self.disks:
+            for key in disk.live():
+                (doubles if key in seen else seen).add(key)
+        for key in sorted(doubles):
+            places = [path for path in (self.on(disk, key) for disk in self.disks_for(key)) if os.path.exists(path)]
+            newest = max(places, key=lambda path: os.stat(path).st_mtime_ns)  # the first one of equals
+            for path in places:
+                if path != newest:
+                    logger.warning("removing %s, which %s replaced", path, newest)
+                    os.unlink(path)
+
     def on(self, disk: Disk, key: ShardKey) -> str:
         """Path of the live file, were it on this disk."""
         directory = self._layout.directory(key[0])

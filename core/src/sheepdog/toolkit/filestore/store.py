@@ -24,7 +24,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from sheepdog.contracts.incoming import Incoming
-from sheepdog.contracts.store import Allocation, Buffer, DiskInfo, ObjectStore, ShardKey, Staged, StoreOptions, Usage
+from sheepdog.contracts.store import Buffer, DiskInfo, ObjectStore, ShardKey, Staged, StoreOptions, Usage
 from sheepdog.errors import ConfigError, ObjectNotFound, StoreBusy, StoreDeviceError, StoreError, StoreFull
 from sheepdog.model.ids import SPARSE_BITS, is_data, is_sparse
 from sheepdog.model.ordering import in_order
@@ -106,7 +106,7 @@ class FileStore(ObjectStore):
             self._spares.take_up(disk)
         if len(disks) > 1:
             try:
-                self._drop_doubles()
+                self._paths.drop_doubles()
             except (OSError, StoreError) as error:  # the first request that meets the failing disk reports it
                 logger.error("searching for duplicate files: %s", error)
 
@@ -125,25 +125,6 @@ class FileStore(ObjectStore):
             positions = -(-disk.weight_bytes // (_RING_POSITION_BYTES if self._node is None else _VNODE_BYTES))
             logger.info("%s, vdisk nr %d, total disk %d", disk.path, positions, len(ordered))
         return Paths(ordered, self._layout, self._node)
-
-    def _drop_doubles(self) -> None:
-        """Of a shard that lies on several disks only the file that changed last is left; the right place wins a tie.
-
-        Doubles come from a crash in the middle of a move, and from a disk that returns after the sheep ran without it.
-        """
-        paths = self._paths
-        seen: set[ShardKey] = set()
-        doubles: set[ShardKey] = set()
-        for disk in paths.disks:
-            for key in disk.live():
-                (doubles if key in seen else seen).add(key)
-        for key in sorted(doubles):
-            places = [path for path in (paths.on(disk, key) for disk in paths.disks_for(key)) if os.path.exists(path)]
-            newest = max(places, key=lambda path: os.stat(path).st_mtime_ns)  # the first one of equals
-            for path in places:
-                if path != newest:
-                    logger.warning("removing %s, which %s replaced", path, newest)
-                    os.unlink(path)
 
     # ---- create and write
 
@@ -380,10 +361,6 @@ class FileStore(ObjectStore):
         handle = (self._written if writing else self._reading).handle(paths[key])
         return handle if self._paths is paths else CLOSED
 
-    def at_home(self, key: ShardKey) -> bool:
-        """Whether the live file is on the disk where it belongs. Moves nothing. For core only."""
-        return os.path.exists(self._paths[key])
-
     def file_range(self, key: ShardKey, offset: int, length: int) -> FileRange | None:
         """Returns a file range that can replace ``read_into``, unless direct I/O is used. For core only."""
         return None if self._direct else self._anywhere(key, lambda path: cached_range(path, offset, length))
@@ -488,12 +465,6 @@ class FileStore(ObjectStore):
         for disk in self._paths.disks:
             found.update(disk.stale())
         return in_order(found)
-
-    def allocations(self) -> Iterator[Allocation]:
-        for key in self.keys():
-            with suppress(ObjectNotFound):
-                used = self._anywhere(key, os.stat).st_blocks * io.SECTOR_BYTES
-                yield Allocation(key, used, used)
 
     # ---- digest
 

@@ -7,10 +7,17 @@ from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.storage.packs.store import PackedStore
 from sheepdog.model.ids import data_oid
 from sheepdog.toolkit.filestore import io
-from sheepdog.toolkit.filestore.store import FileStore
-from sheepdog_store_plain import PlainLayout
+from sheepdog.toolkit.filestore.store import FileStore, Layout
 
 BLOCK = 4096
+
+
+class Flat(Layout):
+    def directory(self, oid):
+        return ""
+
+    def directories(self):
+        return ("",)
 
 
 class OneLine:
@@ -29,7 +36,7 @@ class OneLine:
 def thin_store(options, *, durable=True, lineage=None):
     if not isinstance(options, StoreOptions):
         options = StoreOptions(tuple(map(str, options if isinstance(options, list) else [options])))
-    store = PackedStore(FileStore(options, PlainLayout()), durable=durable, direct=options.direct_io)
+    store = PackedStore(FileStore(options, Flat()), durable=durable, direct=options.direct_io)
     store.follow(lineage or OneLine())
     return store
 

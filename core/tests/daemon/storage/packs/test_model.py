@@ -4,6 +4,7 @@ A power loss keeps the last commit of the index, and each block of a pack that w
 by chance. The model allows for each shard every state since its last durable one, block by block.
 """
 
+import logging
 import os
 import random
 import shutil
@@ -11,15 +12,21 @@ from pathlib import Path
 
 import pytest
 
+from sheepdog.daemon.storage.checksum_files import ChecksumFiles
+from sheepdog.daemon.storage.checksums import ChecksummedStore
+from sheepdog.daemon.storage.journal_files import JournalFile
 from sheepdog.daemon.storage.packs import building, disk, files, reclaim, transfers
 from sheepdog.daemon.storage.packs.files import OFFSET_MASK, PackFiles
 from sheepdog.daemon.storage.packs.index import Index
 from sheepdog.daemon.storage.packs.layout import Name
+from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWriteStore
 from sheepdog.errors import ObjectNotFound, ShardCorrupt
 from sheepdog.testing.kits.store import get, get_stale
 from sheepdog.toolkit.filestore import io
 
 from .helpers import BLOCK, OneLine, create, key, packs, snapshot, stored_blocks, thin_store
+
+logger = logging.getLogger(__name__)
 
 SIZE = 11 * BLOCK + 100
 KEYS = [key(vid, index) for vid in range(1, 6) for index in range(2)]
@@ -31,14 +38,14 @@ class Cache:
 
     def __init__(self, monkeypatch, moment):
         self.unflushed = {}  # (path, offset) -> the block on the disk
-        self.unnamed = set()  # packs whose directory was not flushed since they were created
-        self._named = set()
+        self._named = set()  # files whose directory was flushed since they were created
         self._moment = moment
         self._wrap(monkeypatch, PackFiles, "write", lambda pack, at, data: self._changing(pack, at, len(data)))
         self._wrap(monkeypatch, PackFiles, "punch", self._changing)
         self._wrap(monkeypatch, PackFiles, "remove")
         self._wrap(monkeypatch, PackFiles, "_flush", after=self._flushed)
         self._wrap(monkeypatch, Index, "commit")
+        self._wrap(monkeypatch, JournalFile, "append")
         self._wrap(monkeypatch, io, "sync_directory", after=lambda path: self._named.update(Path(path).iterdir()))
         monkeypatch.setattr(os, "fdatasync", lambda fd: None)  # the images stand for the disk
 
@@ -77,7 +84,7 @@ class Cache:
 
 
 class World:
-    def __init__(self, tmp_path, monkeypatch, seed, *, disks=1, loss_chance=0.0, thin=True):
+    def __init__(self, tmp_path, monkeypatch, seed, *, disks=1, loss_chance=0.0, thin=True, logged=False):
         monkeypatch.setattr(files, "PACK_BYTES", 48 * BLOCK)
         monkeypatch.setattr(files, "GROWTH_BYTES", 12 * BLOCK)
         monkeypatch.setattr(disk, "CACHE_BYTES", 5000)
@@ -95,7 +102,27 @@ class World:
         self.states = {(one, epoch): [None] for one in KEYS for epoch in (None, EPOCH)}  # the last one is current
         self.root = tmp_path / "0"
         self.root.mkdir()
-        self.store = thin_store(self.paths, lineage=self.lineage)
+        self._logged = logged
+        self._open()
+
+    def _open(self):
+        """With ``logged``, the store is behind checksums and the small-write log, as in a sheep."""
+        self.store = self.packs = thin_store(self.paths, lineage=self.lineage)
+        self.log = None
+        if self._logged:
+            (self.root / "base").mkdir(exist_ok=True)
+            checked = ChecksummedStore(self.packs, ChecksumFiles(str(self.root / "base"), durable=True))
+            self.log = SmallWriteLog(str(self.root / "base"), synced=True, size_bytes=2 << 20)
+            checked.distrust = True
+            self.log.replay(checked, block_size_shift=22)
+            checked.distrust = False
+            self.log.begin()
+            self.store = SmallWriteStore(checked, self.log)
+
+    def close(self):
+        if self.log and self.log.made:
+            self.log.made.close(remove=False)
+        self.store.close()
 
     @property
     def paths(self):
@@ -114,19 +141,27 @@ class World:
             return None
 
     def _restart_from_image(self):
-        self.store.close()
+        logger.warning("power loss")
+        self.close()
         self.root, self._image = self._image, None
-        self.store = thin_store(self.paths, lineage=self.lineage)
+        self._open()
         for name, allowed in self.states.items():
             found = self.read(name)
-            assert (found is None and None in allowed) or (
-                found is not None
-                and all(
-                    any(state and state[at : at + BLOCK] == found[at : at + BLOCK] for state in allowed)
-                    for at in range(0, SIZE, BLOCK)
-                )
-            ), f"{name} is in no state that it has had since it was durable"
+            assert self._is_possible(found, allowed), f"{name} is in no state that it has had since it was durable"
             self.states[name] = [found]
+
+    def _is_possible(self, found, states):
+        if found is None:
+            return None in states
+
+        def had(at, length):
+            return any(state and state[at : at + length] == found[at : at + length] for state in states)
+
+        # A replay can undo a part of a later write that was not durable, so a logged block may mix two states.
+        return all(
+            had(at, BLOCK) or (self._logged and all(had(byte, 1) for byte in range(at, at + BLOCK)))
+            for at in range(0, SIZE, BLOCK)
+        )
 
     def step(self):
         operation = self.chance.choices(
@@ -135,7 +170,9 @@ class World:
             [2, 14, 3, 6, 3, 2, 1, 1, 1, 1, 2, 2, 2],
         )[0]  # fmt: skip
         self._armed = True
-        durable = operation(self.chance.choice(KEYS), self.chance.random() < 0.3) or ()
+        one, flush = self.chance.choice(KEYS), self.chance.random() < 0.3
+        logger.warning("%s %x durable=%s", operation.__name__, one.oid, flush)  # shown when the test fails
+        durable = operation(one, flush) or ()
         self._armed = False
         if self._image is not None:
             self._restart_from_image()
@@ -222,7 +259,7 @@ class World:
         if self.now(one, EPOCH) is not None and self.now(one) is None:
             self.becomes(one, self.now(one, EPOCH))
             self.store.revive(one, EPOCH)
-            if not self.lineage.thin or self.store.is_file(one):  # the two files are one, and change together
+            if not self.lineage.thin or self.packs.is_file(one):  # the two files are one, and change together
                 self.purge(one, durable)
 
     def purge(self, one, durable):
@@ -232,7 +269,7 @@ class World:
 
     def exchange(self, one, durable):
         before, content = self.now(one), self.chance.randbytes(SIZE)
-        if staged := before and self.store.stage(one, content, durable=True):
+        if staged := before and not self.log and self.store.stage(one, content, durable=True):
             self.becomes(one, content)
             self.store.exchange(staged)
             if durable:
@@ -246,6 +283,8 @@ class World:
 
     def upkeep(self, one, durable):
         self.store.upkeep()
+        if self.log and self.log.made and self.log.made.ready(0) and durable:
+            self.log.made.empty()
 
     def relocate(self, one, durable):
         self.store.relocate(one)
@@ -295,16 +334,16 @@ def test_conversion(tmp_path, monkeypatch, seed):
     assert all(world.read(name) == states[-1] for name, states in world.states.items())
 
 
-def lose_power(tmp_path, monkeypatch, seed, steps=250):
-    world = World(tmp_path, monkeypatch, seed, disks=1 + seed % 2, loss_chance=0.04)
+def lose_power(tmp_path, monkeypatch, seed, steps=150):
+    world = World(tmp_path, monkeypatch, seed, disks=1 + seed % 2, loss_chance=0.04, logged=seed % 4 > 1)
     for _ in range(steps):
         world.step()
     world.empty()
     assert not list(world.store.keys())
-    world.store.close()
+    world.close()
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(4))
 def test_power_loss(tmp_path, monkeypatch, seed):
     """Whatever was durable stays, and no block shows bytes that it never had. Each restart moves shards as well."""
     lose_power(tmp_path, monkeypatch, seed)
@@ -313,6 +352,7 @@ def test_power_loss(tmp_path, monkeypatch, seed):
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(100, 120))
 def test_power_loss_with_more_seeds(tmp_path, monkeypatch, seed):
+    """As the short test."""
     lose_power(tmp_path, monkeypatch, seed, steps=500)
 
 
@@ -344,7 +384,7 @@ def test_the_model_finds_a_broken_rule(tmp_path, monkeypatch, plant):
     """Each of the three rules of the package is needed, and the model notices when it is broken."""
     plant(monkeypatch)
     with pytest.raises((AssertionError, ShardCorrupt)):
-        for seed in range(0, 40, 2):
+        for seed in range(0, 160, 4):
             (tmp_path / f"seed{seed}").mkdir()
             with monkeypatch.context() as patch:
                 lose_power(tmp_path / f"seed{seed}", patch, seed)

@@ -201,6 +201,9 @@ class PackDisk:
         """A commit is due, whether or not anybody waits for one."""
         return len(self._shards) >= PENDING_MAX
 
+    def is_pending(self, name: Name) -> bool:
+        return name in self._shards
+
     def sync(self, shards: Mapping[Name, Layout | None]) -> None:
         """The data and the layouts of these shards are durable."""
         with self.lock:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -76,7 +77,8 @@ class PackedStore(StoreWrapper):
                 disk.refuses_when_full = True
 
     @property
-    def _thin(self) -> bool:
+    def thin(self) -> bool:
+        """New shards go to packs. Their creation is then atomic even if it is not durable."""
         return bool(self._disks.open) or self._disks.lineage.thin
 
     @property
@@ -169,7 +171,7 @@ class PackedStore(StoreWrapper):
     def create(
         self, key: ShardKey, data: Buffer, *, offset_bytes: int, size_bytes: int, sparse: bool, durable: bool
     ) -> None:
-        if not self._thin:
+        if not self.thin:
             self._has_files = True
             self.inner.create(
                 key, data, offset_bytes=offset_bytes, size_bytes=size_bytes, sparse=sparse, durable=durable
@@ -180,34 +182,44 @@ class PackedStore(StoreWrapper):
         self._create(key, size_bytes, pieces, durable, reserve=not sparse, compare=len(data) == size_bytes)
 
     def receive(self, key: ShardKey, size_bytes: int, *, sparse: bool) -> Incoming:
-        if not self._thin:
+        if not self.thin:
             self._has_files = True
             return self.inner.receive(key, size_bytes, sparse=sparse)
         return self._receive(key, size_bytes, reserve=not sparse)
 
     def _receive(self, key: ShardKey, size_bytes: int, *, reserve: bool) -> IncomingShard:
-        disks = self._disks
-
-        def can_share(source: ShardKey) -> bool:
-            found, home = disks.find(Name(*source)), disks.home_path(key.oid)
-            related = lock_number(source.oid) == lock_number(key.oid) and source != key
-            return found is not None and related and home in (found.disk.disk.path, disks.home_path(source.oid))
-
         def create(content: ShardKey | Pieces, durable: bool) -> None:
             if isinstance(content, ShardKey):
                 self._share(key, content, durable)
             else:
                 self._create(key, size_bytes, content, durable, reserve=reserve, compare=True)
 
-        return IncomingShard(self, self.inner.paths.disk_of(key), size_bytes, can_share=can_share, create=create)
+        disk = self.inner.paths.disk_of(key)
+        return IncomingShard(self, disk, size_bytes, can_share=partial(self.can_share, key), create=create)
+
+    def can_share(self, key: ShardKey, source: ShardKey) -> bool:
+        """Whether a copy of ``source`` under ``key`` would share its blocks, and so be on the same disk."""
+        found, home = self._disks.find(Name(*source)), self._disks.home_path
+        related = lock_number(source.oid) == lock_number(key.oid) and source != key
+        return found is not None and related and home(key.oid) in (found.disk.disk.path, home(source.oid))
+
+    def is_new(self, key: ShardKey) -> bool:
+        """Whether there is no live shard, and none that a crash could bring back."""
+        return not any(disk.is_pending(Name(*key)) for disk in self._disks.open) and not self.exists(key)
 
     def _create(self, key: ShardKey, size: int, pieces: Pieces, durable: bool, *, reserve: bool, compare: bool) -> None:
         name, disk = Name(*key), self._disks.home(key.oid)
+        self._commit_elsewhere(name, disk)
         with disk.lock_of(lock_number(key.oid)):
             former = disk.find(name)
             relatives = self._relatives(disk, name) if compare and not reserve else ()
             building.build(disk, name, size, pieces(), reserve=reserve, relatives=relatives, former=former)
         self._created(disk, name, former, durable)
+
+    def _commit_elsewhere(self, name: Name, disk: PackDisk) -> None:
+        """Before a shard moves to ``disk``: what shares its former blocks must not depend on the log any more."""
+        if len(self._disks.open) > 1 and (found := self._disks.find(name)) is not None and found.disk is not disk:
+            found.disk.commit()
 
     def _relatives(self, disk: PackDisk, name: Name) -> building.Relatives:
         if not is_data(name.oid):
@@ -216,6 +228,8 @@ class PackedStore(StoreWrapper):
 
     def _share(self, key: ShardKey, source: ShardKey, durable: bool) -> None:
         name = Name(*key)
+        if (found := self._disks.find(Name(*source))) is not None:
+            self._commit_elsewhere(name, found.disk)
         with self._disks.locked(Name(*source)) as found:
             if found is None:
                 raise StoreBusy(f"{file_name(source)} was removed while it was copied")
@@ -303,7 +317,7 @@ class PackedStore(StoreWrapper):
 
     def is_file(self, key: ShardKey) -> bool:
         """Whether the live shard may be used as a file of the store behind this one. Does not wait for the index."""
-        return not self._disks.open or (self._has_files and self.inner.at_home(key))
+        return not self._disks.open or (self._has_files and os.path.exists(self.inner.paths[key]))
 
     def open_file(self, key: ShardKey, *, writing: bool) -> Handle:
         """As ``FileStore.open_file``. A shard in the packs has no file of its own."""
@@ -478,7 +492,7 @@ class PackedStore(StoreWrapper):
     # ---- whole contents
 
     def stage(self, key: ShardKey, data: Buffer, *, durable: bool) -> Staged | None:
-        if self._thin:  # a file that awaits its conversion is written in place
+        if self.thin:  # a file that awaits its conversion is written in place
             return self._exchanges.stage(key, data, durable=durable)
         return self.inner.stage(key, data, durable=durable)
 
@@ -508,7 +522,7 @@ class PackedStore(StoreWrapper):
     # ---- disks
 
     def misplaced(self) -> Iterable[ShardKey]:
-        if not self._thin:
+        if not self.thin:
             return self.inner.misplaced()
         found = set(self.inner.keys()) if self._has_files else set()
         if len(self.inner.paths.disks) > 1:
@@ -518,7 +532,7 @@ class PackedStore(StoreWrapper):
         return sorted(found)
 
     def relocate(self, key: ShardKey) -> None:
-        if not self._thin:
+        if not self.thin:
             self.inner.relocate(key)
             return
         found = self._disks.find(Name(*key))
@@ -542,7 +556,7 @@ class PackedStore(StoreWrapper):
         self._disks.close()
         self.inner.wipe()
         self._exchanges = Exchanges(self._disks)
-        self._has_files = not self._thin
+        self._has_files = not self.thin
 
     def upkeep(self) -> None:
         self._exchanges.upkeep()
