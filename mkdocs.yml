@@ -36,6 +36,7 @@ nav:
           - Run a node: sheep.md
           - Choose a cluster driver: cluster-drivers.md
           - Manage disks: disks.md
+          - Use a thin cluster: thin.md
           - Monitor a cluster: monitoring.md
           - Use the web page: web.md
           - Troubleshoot: troubleshooting.md
@@ -87,6 +88,7 @@ nav:
       - NBD front end: internals/nbd-front-end.md
       - Object service: internals/object-service.md
       - Write logs and flushing: internals/write-log.md
+      - The thin store: internals/thin-store.md
       - Erasure coding: internals/erasure-coding.md
       - Resync and fencing: internals/consistency.md
       - Recovery: internals/recovery.md
