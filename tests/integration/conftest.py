@@ -4,8 +4,8 @@ A cluster is shared by the tests of a module, which keep out of each other's way
 a test does, no sheep may answer it with a traceback in its log: that is checked after every test.
 
 Clusters are set up as ``sheep init`` and ``sheep join`` do it, unless a test or SHEEPDOG_TEST_SETUP says ``classic``.
-They are thin, except in modules that set ``OBJECT_FILES``: these look at the object files of a classic cluster, or damage
-them. ``test_thin`` does the same with packs.
+They are thin, except in modules that set ``OBJECT_FILES``: these look at the object files of a classic cluster, or
+damage them. ``test_thin`` does the same with packs.
 """
 
 from __future__ import annotations

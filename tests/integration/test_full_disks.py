@@ -12,10 +12,12 @@ import pytest
 from load import Load
 from loop_disk import ThinDisk, why_not
 from recovery_scenes import fill, same_everywhere
-from scenes import MiB, pattern
+from scenes import MiB, pattern, write
 
+from sheepdog.client.volume import ObjectWriteError
 from sheepdog.model.ids import is_data
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
+from sheepdog.wire.results import Result
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -103,6 +105,34 @@ def test_filled_by_volumes(fresh_cluster: Start, small_disks: Path) -> None:
     cluster.restart(1)
     cluster.wait_recovered()
     same_everywhere(cluster, contents)
+
+
+def test_a_thin_write_finds_the_cluster_full(fresh_cluster: Start, small_disks: Path) -> None:
+    """Writes that need a new block get ENOSPC. A preallocated volume is still written, and a crash loses nothing."""
+    cluster = fresh_cluster(3, copies=2, redundancy="2", disks=(), base=small_disks, thin=True)
+    cluster.format()
+    contents = {"a": fill(cluster, "a", 1, size=8 * MiB), "reserved": pattern(2, 8 * MiB)}
+    cluster.dog("vdi", "create", "-P", "reserved", "8M")
+    cluster.dog("vdi", "snapshot", "a")
+    contents["a"] = b"x" * 4096 + contents["a"][4096:]
+    write(cluster, "a", 0, contents["a"][:4096])
+    eaters = [eat(sheep.directory) for sheep in cluster.sheep]
+
+    for offset in (MiB, 5 * MiB):  # in an object of the volume, and in one of the snapshot
+        with pytest.raises(ObjectWriteError) as refused:
+            write(cluster, "a", offset, b"y" * 4096)
+        assert refused.value.result == Result.NO_SPACE
+    write(cluster, "reserved", 0, contents["reserved"])
+    for index in range(3):
+        cluster.kill(index)
+    for eater in eaters:
+        eater.unlink()
+    for index in range(3):
+        cluster.restart(index, wait=False)
+    cluster.wait_recovered()
+
+    same_everywhere(cluster, contents)
+    write(cluster, "a", MiB, b"y" * 4096)
 
 
 @pytest.fixture

@@ -18,6 +18,7 @@ from sheepdog.model.settings import DETAILS
 from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.common import create_like, failing_with, open_inode
+from sheepdog_cli.dog_commands.placing import is_thin
 from sheepdog_cli.dog_commands.vdi_delete import NotOpened, delete
 from sheepdog_cli.output import Progress
 from sheepdog_cli.session import Quit, Session, complain, describe, fail, misuse, name_bytes, name_text
@@ -130,12 +131,27 @@ def _fill(session: Session, source: volume.Inode, vid: int, *, holes: bool) -> N
     size = source.header.vdi_size
     progress = Progress(size)
     indexes = range(source.header.objects) if holes else (index for index, _ in source.map.items())
+    reserve = holes and is_thin(session)
     for index in indexes:
         owner = source.map.get(index)
         if owner:
             data = volume.read_object(session.call, data_oid(owner, index), source.object_bytes)
-            disk.write_piece(volume.Piece(index, 0, len(data)), data)
+            if reserve:
+                _write_reserved(target, index, data)
+            else:
+                disk.write_piece(volume.Piece(index, 0, len(data)), data)
         else:
             disk.write_piece(volume.Piece(index, 0, 0), b"")
         progress.set(min((index + 1) * source.object_bytes, size))
     progress.set(size)
+
+
+def _write_reserved(target: volume.Inode, index: int, data: bytearray) -> None:
+    """A thin cluster reserves an object's space only if it is created empty. The map names it once it is whole."""
+    header = target.header
+    for body in (b"", data):
+        volume.write_object(
+            target.call, data_oid(target.vid, index), body, copies=header.nr_copies, policy=header.copy_policy,
+            create=not body, flags=Flag.DIRECT,
+        )  # fmt: skip
+    target.map.store(index, target.vid, flags=Flag.DIRECT)

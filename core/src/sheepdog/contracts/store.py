@@ -303,8 +303,8 @@ class ObjectStore(ABC):
 
     # ---- thin shards, and blocks that shards share; ``Incoming.take`` is where a store can start to share them
 
-    def reserved(self, key: ShardKey) -> bool:
-        """Whether the live shard has space for all its blocks although the store could do without.
+    def reserved(self, key: ShardKey, *, epoch: int | None = None) -> bool:
+        """Whether the live shard, or its stale version of ``epoch``, has space for blocks that were never written.
 
         Recovery in a thin cluster then reserves the space for the new replica as well.
         """

@@ -158,7 +158,7 @@ async def test_settled(make_store, monkeypatch, old):
         await until(lambda: not w.sheep[other].unsettled.oids)
 
         assert [w.content(number, oid, length=INODE_BYTES) == EXPECTED for number in range(3)] == [True] * 3
-        assert len(pushed) == (2 if old else 3)
+        assert len(pushed) == 2
         assert sum(pushed) < 8 * 4096
 
 

@@ -128,8 +128,8 @@ class VersionReader:
         return self._of_version(key, epoch, lambda version: differences.list_blocks(store, key, version))
 
     def reserved(self, key: ShardKey, version: int) -> bool:
-        """Whether the version is live and has all its space in a thin store."""
-        return version == LIVE and self._store().reserved(key)
+        """Whether the version has all its space in a thin store."""
+        return self._store().reserved(key, epoch=None if version == LIVE else version)
 
     def _held(self, key: ShardKey, epoch: int | None, offset: int, length: int) -> Held:
         store = self._store()

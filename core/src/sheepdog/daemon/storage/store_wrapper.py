@@ -103,8 +103,8 @@ class StoreWrapper(ObjectStore):
     def sync_stale(self) -> None:
         self.inner.sync_stale()
 
-    def reserved(self, key: ShardKey) -> bool:
-        return self.inner.reserved(key)
+    def reserved(self, key: ShardKey, *, epoch: int | None = None) -> bool:
+        return self.inner.reserved(key, epoch=epoch)
 
     def unshared(self, key: ShardKey, other: ShardKey) -> Sequence[tuple[int, int]]:
         return self.inner.unshared(key, other)

@@ -30,6 +30,7 @@ from sheepdog.model.ids import data_oid
 from sheepdog.testing.kits.store_disk_checks import DiskChecks
 from sheepdog.testing.kits.store_exchange_checks import ExchangeChecks
 from sheepdog.testing.kits.store_incoming_checks import IncomingChecks
+from sheepdog.testing.kits.store_sharing_checks import SharingChecks
 from sheepdog.testing.kits.store_tools import (
     ASSORTED,
     INODE,
@@ -48,7 +49,7 @@ from sheepdog.testing.kits.store_tools import (
 __all__ = ["StoreKit", "content", "get", "get_stale", "put"]
 
 
-class StoreKit(DiskChecks, ExchangeChecks, IncomingChecks):
+class StoreKit(DiskChecks, ExchangeChecks, IncomingChecks, SharingChecks):
     """Subclass it and supply ``store_factory``."""
 
     @pytest.fixture

@@ -411,8 +411,8 @@ class PackedStore(StoreWrapper):
 
     # ---- shared blocks
 
-    def reserved(self, key: ShardKey) -> bool:
-        found = self._disks.find(Name(*key))
+    def reserved(self, key: ShardKey, *, epoch: int | None = None) -> bool:
+        found = self._disks.find(_name(key, epoch))
         return found is not None and found.layout.reserved
 
     def unshared(self, key: ShardKey, other: ShardKey) -> Sequence[tuple[int, int]]:
