@@ -15,7 +15,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from . import ceph, recovery
+from . import ceph, recovery, space
 from .classic import classic_cluster
 from .fio import Volume
 from .product import Sheepdog
@@ -84,6 +84,21 @@ class Bench:
         cluster = self.sheepdog(Checkout(), host_count=recovery.HOSTS)
         return recovery.measure_recovery(cluster, self.size_bytes, self.plan.seconds)
 
+    def snapshots(self) -> str:
+        """reads of a volume with 100 snapshots, relative to one without any"""
+        cluster = self.sheepdog(Checkout())
+        flat, layered = (Volume(cluster, name, self.size_bytes) for name in ("flat", "layered"))
+        space.add_snapshots(cluster, layered)
+        return relative(take_turns({"default": flat, f"{space.SNAPSHOTS} snapshots": layered}, self.plan))
+
+    def space(self) -> str:
+        """the disk space and the resync traffic of scattered writes"""
+        return space.measure_space(self.sheepdog(Checkout()), self.size_bytes, self.directory())
+
+    def memory(self) -> str:
+        """the resident size of a sheep as the number of its objects grows"""
+        return space.measure_memory(self.sheepdog(Checkout()), self.size_bytes)
+
     def classic(self) -> str:
         """sheep -n with the classic protocol and cached data, also for two checkouts"""
         clusters = {
@@ -93,7 +108,7 @@ class Bench:
         return side_by_side(take_turns(clusters, self.plan))
 
     def s3(self) -> str:
-        """small S3 objects in the classic configuration, also for two checkouts"""
+        """small S3 objects on sheep -n, also for two checkouts"""
         buckets = {
             name: self.stack.enter_context(s3_bucket(self.directory(), checkout))
             for name, checkout in self.named_checkouts().items()
@@ -118,10 +133,13 @@ SUBCOMMANDS = {
     "product": Subcommand(Bench.product, FIO_ROWS, 1024, takes_checkouts=True),
     "options": Subcommand(Bench.options, FIO_ROWS, 512, 1, default_rows="w1,w16,r16,w1m,r1m"),
     "recovery": Subcommand(Bench.recovery, (), 1024),
+    "snapshots": Subcommand(Bench.snapshots, FIO_ROWS, 512, default_rows="r1,r16,r1m"),
+    "space": Subcommand(Bench.space, (), 1024),
+    "memory": Subcommand(Bench.memory, (), 1000 * 1024),
     "classic": Subcommand(Bench.classic, CLASSIC_ROWS, 256, 1, takes_checkouts=True),
     "s3": Subcommand(Bench.s3, S3_ROWS, 0, 1, takes_checkouts=True),
 }
-PUBLISHED = ("ceph", "options", "recovery", "classic", "s3")
+PUBLISHED = ("ceph", "options", "recovery", "snapshots", "space", "memory", "classic", "s3")
 
 
 def positive(kind: Callable[[str], float]) -> Callable[[str], float]:

@@ -43,8 +43,13 @@ class Formatted:
 
 
 @contextmanager
-def formatted_cluster(directory: Path, checkout: Checkout, *first_options: str) -> Iterator[Formatted]:
-    """:param first_options: more options for the first sheep."""
+def formatted_cluster(
+    directory: Path, checkout: Checkout, *first_options: str, thin: bool = False
+) -> Iterator[Formatted]:
+    """
+    :param first_options: more options for the first sheep.
+    :param thin: the cluster is thin, unless the checkout is too old for that.
+    """
     ports = [free_port() for _ in range(SHEEP)]
 
     def dog(*words: object) -> str:
@@ -72,7 +77,8 @@ def formatted_cluster(directory: Path, checkout: Checkout, *first_options: str) 
             if time.monotonic() > deadline or any(process.poll() is not None for process in processes):
                 raise BenchmarkError(f"the sheep did not start:\n{(directory / 'output').read_text()[-1000:]}")
             time.sleep(0.2)
-        dog("cluster", "format", "-c", SHEEP)
+        kind = ["--thin"] if thin and "--thin" in dog("cluster", "format", "--help") else []
+        dog("cluster", "format", "-c", SHEEP, *kind)
         yield Formatted(ports[0], [process.pid for process in processes], dog)
 
 

@@ -38,6 +38,11 @@ class Sheepdog(Cluster):
             environment=self.checkout.environment,
         )  # fmt: skip
 
+    def restart(self, index: int) -> None:
+        """Starts the sheep of a host again."""
+        command = self.network.command(index)
+        run(*command, self.checkout.sheep, "--config", self._config(index), environment=self.checkout.environment)
+
     def dog(self, *words: object) -> str:
         environment = self.checkout.environment | {"SHEEPDOG_CONFIG": str(self._config(0))}
         return run(*self.network.command(0), self.checkout.dog, *words, environment=environment)

@@ -9,13 +9,14 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from sheepdog.testing.processes.network import Network, why_not
 
 TIMEOUT_S = 300
+POLL_S = 0.05
 _clock_of_process = ctypes.CDLL(None).clock_getcpuclockid
 
 
@@ -35,6 +36,14 @@ def run(*words: object, environment: Mapping[str, str] | None = None) -> str:
     if done.returncode:
         raise BenchmarkError(f"{shlex.join(command)[:300]} failed:\n{done.stdout[-500:]}{done.stderr[-500:]}")
     return done.stdout
+
+
+def wait_for(condition: Callable[[], bool], failure: str) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
+        if time.monotonic() > deadline:
+            raise BenchmarkError(f"{failure} within {TIMEOUT_S} s")
+        time.sleep(POLL_S)
 
 
 class Checkout:

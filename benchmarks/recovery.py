@@ -7,20 +7,21 @@ it is not part of the result.
 
 from __future__ import annotations
 
-import os
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
+
+from sheepdog.model.ids import is_data
+from sheepdog.testing.processes.packs import packed_shards
 
 from .fio import Volume, parse_report
 from .product import Sheepdog
-from .programs import TIMEOUT_S, BenchmarkError, kill_host, run
+from .programs import TIMEOUT_S, kill_host, run, wait_for
 from .rows import FIO_ROWS, OBJECT_BYTES, markdown, significant
 
 HOSTS, COPIES = 5, 3
 GUEST = FIO_ROWS[0]
-POLL_S = 0.05
 
 
 def measure_recovery(cluster: Sheepdog, size_bytes: int, seconds: float) -> str:
@@ -52,12 +53,13 @@ def _fail(cluster: Sheepdog, host: int) -> None:
     """The last live host is dead, and the others have noticed."""
     cluster.dog("cluster", "recover", "disable")
     kill_host(cluster.network, host)
-    _wait(lambda: len(cluster.dog("node", "list", "-r").splitlines()) == host, "the failure was not noticed")
+    wait_for(lambda: len(cluster.dog("node", "list", "-r").splitlines()) == host, "the failure was not noticed")
 
 
 def _replicas(cluster: Sheepdog, hosts: Iterable[int]) -> int:
     """The number of data objects in the directories of these hosts."""
-    return sum(name.startswith("00") for host in hosts for name in os.listdir(cluster.data_directory(host) / "obj"))
+    shards = (shard for host in hosts for shard in packed_shards(cluster.data_directory(host) / "obj"))
+    return sum(shard.live and is_data(shard.name.oid) for shard in shards)
 
 
 def _rebuild(cluster: Sheepdog, failed_host: int, size_bytes: int) -> str:
@@ -65,15 +67,7 @@ def _rebuild(cluster: Sheepdog, failed_host: int, size_bytes: int) -> str:
     expected = COPIES * size_bytes // OBJECT_BYTES
     cluster.dog("cluster", "recover", "enable")
     start = time.perf_counter()
-    _wait(lambda: _replicas(cluster, range(failed_host)) >= expected, "the replicas were not rebuilt")
+    wait_for(lambda: _replicas(cluster, range(failed_host)) >= expected, "the replicas were not rebuilt")
     seconds = time.perf_counter() - start
-    _wait(lambda: not cluster.dog("node", "recovery", "info", "-r").strip(), "recovery did not end")
+    wait_for(lambda: not cluster.dog("node", "recovery", "info", "-r").strip(), "recovery did not end")
     return f"{_replicas(cluster, [failed_host]) * OBJECT_BYTES / seconds / 1e6:,.0f}"
-
-
-def _wait(condition: Callable[[], bool], failure: str) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        if time.monotonic() > deadline:
-            raise BenchmarkError(f"{failure} within {TIMEOUT_S} s")
-        time.sleep(POLL_S)

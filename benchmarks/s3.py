@@ -1,4 +1,4 @@
-"""Small S3 objects in the classic configuration. Clients are threads that send unsigned requests to one sheep."""
+"""Small S3 objects on a thin cluster of ``sheep -n``. Clients are threads that send unsigned requests to one sheep."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ KEYS = 4  # of each client, which it replaces and reads in turn
 def s3_bucket(directory: Path, checkout: Checkout) -> Iterator[Bucket]:
     """A formatted cluster with a bucket that has the objects for every row."""
     port = free_port()
-    with formatted_cluster(directory, checkout, "-r", f"host=127.0.0.1,port={port},s3,anonymous") as cluster:
+    service = f"host=127.0.0.1,port={port},s3,anonymous"
+    with formatted_cluster(directory, checkout, "-r", service, thin=True) as cluster:
         yield Bucket(port, cluster.pids)
 
 
@@ -40,6 +41,13 @@ class Bucket:
 
     def _connect(self) -> closing[HTTPConnection]:
         return closing(HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT_S))
+
+    def put_new(self, count: int, size_bytes: int) -> int:
+        """Stores objects under new keys, and returns their bytes."""
+        with self._connect() as connection:
+            for number in itertools.islice(self._new_keys, count):
+                _request(connection, "PUT", f"/bench/new-{number}", random.randbytes(size_bytes))
+        return count * size_bytes
 
     def measure(self, row: Row, plan: Plan) -> Sample:
         def load() -> list[float]:

@@ -22,7 +22,7 @@ def benchmarks(*words):
 
 def table(*words):
     """The numbers of each line, by its first cell."""
-    done = benchmarks(*words, *SHORT)
+    done = benchmarks(words[0], *SHORT, *words[1:])
     assert done.returncode == 0, done.stderr
     lines = [line.strip("| ").split(" | ") for line in done.stdout.splitlines() if line.startswith("|")][2:]
     numbers = re.compile(r"[\d,.() ]+")
@@ -59,6 +59,9 @@ def test_classic_checkouts(tmp_path):
         ("product --rows mix16,thin,snap", 3),
         ("options --rows w16", 3),
         ("recovery", 3),
+        ("space", 4),
+        ("memory --size 400", 4),
+        pytest.param("snapshots", 1, marks=pytest.mark.soak),
         ("s3 --rows put1,new16,get16", 3),
         pytest.param("ceph --rows w16,snap", 2, marks=pytest.mark.soak),
     ],
