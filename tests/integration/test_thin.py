@@ -94,6 +94,7 @@ def test_space_follows_the_writes(cluster, redundancy, stored_per_block):
 
 
 def test_deleting_a_snapshot_frees_its_own_blocks(cluster):
+    """Its neighbors keep theirs."""
     content = fill(cluster, "middle", 1, size=8 * MiB)
     contents = {}
     for number, tag in enumerate(("old", "middle", "new")):
@@ -112,6 +113,7 @@ def test_deleting_a_snapshot_frees_its_own_blocks(cluster):
 
 @pytest.mark.parametrize("words", [("-P",), ("-P", "-n")], ids=["clone", "copy"])
 def test_a_preallocated_clone_has_all_its_space(cluster, words):
+    """This includes the unwritten blocks of objects that it copies."""
     name = f"sparse{len(words)}"
     cluster.dog("vdi", "create", name, "8M")
     content = scatter(cluster, name, bytes(8 * MiB), 1, 1)
@@ -174,6 +176,7 @@ def test_the_scrub_repairs_a_shared_block(cluster):
 
 
 def test_a_returning_host_fetches_only_the_changes(fresh_cluster):
+    """This includes objects that a snapshot has created meanwhile."""
     cluster = fresh_cluster(3, redundancy="3", thin=True)
     cluster.format()
     content = fill(cluster, "disk", 1, size=32 * MiB)
@@ -216,6 +219,7 @@ def test_a_replaced_disk_needs_no_more_space(fresh_cluster, redundancy):
 
 
 def test_sharing_survives_a_move_between_disks(fresh_cluster):
+    """All generations of an object move to the same disk."""
     cluster = fresh_cluster(1, thin=True, disks=())
     cluster.format()
     contents = history(cluster, "disk", 32 * MiB, 2)
@@ -264,6 +268,7 @@ def test_conversion(fresh_cluster, redundancy):
 
 
 def test_conversion_needs_recovery(fresh_cluster):
+    """The command would otherwise wait for ever."""
     cluster = fresh_cluster(1, setup="classic", thin=False)
     cluster.format()
     cluster.dog("cluster", "recover", "disable")

@@ -13,6 +13,7 @@ from .outages import Scene, survive_ends
 
 @pytest.mark.parametrize("thin", [True, False])
 def test_an_old_sheep_joins_only_a_classic_cluster(monkeypatch, thin):
+    """It would drop the anchors, and look for objects on the wrong nodes."""
     refusals, greeting = survive_ends(monkeypatch), Membership._greeting
 
     def old_greeting(*arguments, **options):

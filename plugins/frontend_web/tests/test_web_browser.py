@@ -167,13 +167,13 @@ def test_without_script(cluster, open_page):
 def test_a_host_dies_and_returns(cluster, open_page):
     """An open page tells of a host that is lost, of recovery, and of its return; nobody touches it."""
     page = open_page(address(cluster.sheep[0]))
-    page.get_by_text("The cluster is healthy.").wait_for()
+    page.get_by_role("region", name="Health").get_by_text("The cluster is healthy.").wait_for()
     cluster.kill(2)
     page.get_by_text("The cluster is degraded.").or_(page.get_by_text("2 sheep · epoch 2")).first.wait_for()
     page.get_by_text("2 sheep").wait_for()
     cluster.restart(2)
     page.get_by_text("3 sheep").wait_for()
-    page.get_by_text("The cluster is healthy.").wait_for()
+    page.get_by_role("region", name="Health").get_by_text("The cluster is healthy.").wait_for()
 
     assert page.title() == "Healthy · Sheepdog"
 

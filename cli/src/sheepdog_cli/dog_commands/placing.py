@@ -8,6 +8,7 @@ from functools import partial
 from sheepdog.client import admin
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.anchors import placement_oid
+from sheepdog.wire.results import Result
 from sheepdog_cli.session import EXIT_SYSTEM, Session, fail
 
 
@@ -16,6 +17,8 @@ def is_thin(session: Session) -> bool:
     try:
         return bool(admin.cluster_info(session.call).flags & admin.FLAG_THIN)
     except (RequestError, ProtocolError, TransportError) as error:
+        if isinstance(error, RequestError) and error.result == Result.INVALID_PARMS:
+            return False  # every sheep of a thin cluster knows the request
         fail(f"Failed to get cluster information: {error}", EXIT_SYSTEM)
 
 

@@ -53,11 +53,13 @@ class SharingChecks:
         assert thin.key == OTHER and 4 * KiB <= thin.exclusive_bytes == thin.used_bytes <= SIZE_BYTES
 
     def test_a_sparse_shard_is_not_reserved(self, store: ObjectStore) -> None:
+        """Recovery would otherwise allocate all blocks of its new replicas."""
         store.create(KEY, content(1, 4 * KiB), offset_bytes=0, size_bytes=SIZE_BYTES, sparse=True, durable=False)
 
         assert not store.reserved(KEY)
 
     def test_relocate_and_sync_stale_keep_the_content(self, store: ObjectStore) -> None:
+        """Both accept shards that are in place, stale or missing."""
         put(store, KEY, content(1, SIZE_BYTES))
         put(store, NEXT, content(2, SIZE_BYTES))
         store.retire(NEXT, 1)
