@@ -68,7 +68,7 @@ def decode(buffer: Buffer) -> Ledger:
     view = memoryview(buffer)
     end = len(view)
     zeros = bytes(_SCAN_BYTES)
-    while end >= _SCAN_BYTES and view[end - _SCAN_BYTES : end] == zeros:
+    while end >= _SCAN_BYTES and view[end - _SCAN_BYTES : end].tobytes() == zeros:
         end -= _SCAN_BYTES
     counters = view[:end].cast("i").tolist()
     while counters and counters[-1] == 0:

@@ -27,6 +27,7 @@ from sheepdog.daemon.objects.primary import Primary
 from sheepdog.daemon.objects.queues import Done
 from sheepdog.daemon.requests.retries import RETRYABLE, collect
 from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, block_count
 from sheepdog.errors import InvalidParameters, ObjectNotFound
 from sheepdog.model.ids import data_oid, is_inode, ledger_oid, ledger_subject, vid_of
 from sheepdog.model.inode import MAP_OFFSET, REFS_OFFSET, STORE_POLICY_OFFSET
@@ -280,8 +281,10 @@ class References:
         store = shards.store
 
         def load() -> Ledger | None:
-            buffer = bytearray(LEDGER_BYTES)
             try:
+                # The first block is always read, so that its checksum reveals a file that has lost its content.
+                end = max((offset + length for offset, length in store.extents(key)), default=1)
+                buffer = bytearray(min(block_count(end) * BLOCK_BYTES, LEDGER_BYTES))
                 store.read_into(key, memoryview(buffer), offset_bytes=0)
             except ObjectNotFound:
                 return None
