@@ -13,12 +13,13 @@ from pathlib import Path
 
 from sheepdog.testing.processes.network import Network
 
-from .programs import BenchmarkError, attached, cpu_s, run
+from .programs import BenchmarkError, attached, cpu_s, run, wait_for
 from .rows import GiB, MiB, Plan, Row, Sample
 
 FILL = Row("fill", "fills a volume", "write", 4 * MiB, 4)
 NEW_VOLUME_BYTES = 20 * GiB
 CLEANUP_S = 3  # servers free deleted data in the background, which must not overlap the next load
+IDLE_CORES = 0.2
 
 
 class Cluster(ABC):
@@ -46,6 +47,13 @@ class Cluster(ABC):
     def pids(self) -> list[int]:
         """The server processes, host by host. Call it while no client runs."""
         return [pid for index in range(self.network.count) for pid in self.network.pids(index)]
+
+    def idle(self) -> bool:
+        """Watches the servers for half a second."""
+        pids = self.pids()
+        before_s = cpu_s(pids)
+        time.sleep(0.5)
+        return cpu_s(pids) - before_s < IDLE_CORES * 0.5
 
     def drop_cache(self) -> None:
         """None of the cluster's files is in the page cache, as with disks that are much larger than memory."""
@@ -111,3 +119,4 @@ class Volume:
             with self.cluster.snapshot(self.name, unique):
                 yield self.name, self.size_bytes
         time.sleep(CLEANUP_S)
+        wait_for(self.cluster.idle, "the servers did not become idle")
