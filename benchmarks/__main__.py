@@ -135,7 +135,7 @@ SUBCOMMANDS = {
     "recovery": Subcommand(Bench.recovery, (), 1024),
     "snapshots": Subcommand(Bench.snapshots, FIO_ROWS, 512, default_rows="r1,r16,r1m"),
     "space": Subcommand(Bench.space, (), 1024),
-    "memory": Subcommand(Bench.memory, (), 1000 * 1024),
+    "memory": Subcommand(Bench.memory, (), 400 * 1024),
     "classic": Subcommand(Bench.classic, CLASSIC_ROWS, 256, 1, takes_checkouts=True),
     "s3": Subcommand(Bench.s3, S3_ROWS, 0, 1, takes_checkouts=True),
 }
