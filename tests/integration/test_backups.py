@@ -211,7 +211,8 @@ def test_s3_and_a_killed_sheep(start_cluster, monkeypatch):
     assert json.loads(told)["saved"] == ["v"]
 
     write(cluster, "v", 0, pattern(2, MiB), node=1)
-    assert json.loads(out(cluster, "backup", "run", *place, "--last", "1", "--json"))["read"] == 4 * MiB
+    changed = MiB if cluster.thin else 4 * MiB
+    assert json.loads(out(cluster, "backup", "run", *place, "--last", "1", "--json"))["read"] == changed
     out(cluster, "backup", "restore", *place, "v", "--as", "w")
     assert read_all(cluster, "w", node=1) == read_all(cluster, "v", node=1)
     assert "25 chunks: intact" in out(cluster, "backup", "check", *place, "--read-all")
