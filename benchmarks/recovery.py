@@ -12,13 +12,10 @@ import subprocess
 import time
 from collections.abc import Iterable
 
-from sheepdog.model.ids import is_data
-from sheepdog.testing.processes.packs import packed_shards
-
 from .fio import Volume, parse_report
 from .product import Sheepdog
 from .programs import TIMEOUT_S, kill_host, run, wait_for
-from .rows import FIO_ROWS, OBJECT_BYTES, markdown, significant
+from .rows import FIO_ROWS, markdown, significant
 
 HOSTS, COPIES = 5, 3
 GUEST = FIO_ROWS[0]
@@ -56,18 +53,17 @@ def _fail(cluster: Sheepdog, host: int) -> None:
     wait_for(lambda: len(cluster.dog("node", "list", "-r").splitlines()) == host, "the failure was not noticed")
 
 
-def _replicas(cluster: Sheepdog, hosts: Iterable[int]) -> int:
-    """The number of data objects in the directories of these hosts."""
-    shards = (shard for host in hosts for shard in packed_shards(cluster.data_directory(host) / "obj"))
-    return sum(shard.live and is_data(shard.name.oid) for shard in shards)
+def _stored(cluster: Sheepdog, hosts: Iterable[int]) -> int:
+    """The bytes in the packs of these hosts."""
+    packs = (pack for host in hosts for pack in cluster.data_directory(host).glob("obj/packs/*.pack"))
+    return sum(pack.stat().st_blocks * 512 for pack in packs)
 
 
 def _rebuild(cluster: Sheepdog, failed_host: int, size_bytes: int) -> str:
     """Lets the cluster recover. Returns the MB that the failed host had, divided by the seconds that this took."""
-    expected = COPIES * size_bytes // OBJECT_BYTES
     cluster.dog("cluster", "recover", "enable")
     start = time.perf_counter()
-    wait_for(lambda: _replicas(cluster, range(failed_host)) >= expected, "the replicas were not rebuilt")
+    wait_for(lambda: _stored(cluster, range(failed_host)) >= COPIES * size_bytes, "the replicas were not rebuilt")
     seconds = time.perf_counter() - start
     wait_for(lambda: not cluster.dog("node", "recovery", "info", "-r").strip(), "recovery did not end")
-    return f"{_replicas(cluster, [failed_host]) * OBJECT_BYTES / seconds / 1e6:,.0f}"
+    return f"{_stored(cluster, [failed_host]) / seconds / 1e6:,.0f}"
