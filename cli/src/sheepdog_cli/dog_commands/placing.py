@@ -8,6 +8,7 @@ from functools import partial
 from sheepdog.client import admin
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.anchors import placement_oid
+from sheepdog.wire.extensions import THIN, ThinOrder
 from sheepdog.wire.results import Result
 from sheepdog_cli.session import EXIT_SYSTEM, Session, fail
 
@@ -15,10 +16,10 @@ from sheepdog_cli.session import EXIT_SYSTEM, Session, fail
 def is_thin(session: Session) -> bool:
     """:raises Quit: the sheep does not say; the reason is on stderr."""
     try:
+        if session.call(THIN, variant=bytes([ThinOrder.PROBE])).result == Result.INVALID_PARMS:
+            return False  # the original, or a release before thin clusters
         return bool(admin.cluster_info(session.call).flags & admin.FLAG_THIN)
     except (RequestError, ProtocolError, TransportError) as error:
-        if isinstance(error, RequestError) and error.result == Result.INVALID_PARMS:
-            return False  # every sheep of a thin cluster knows the request
         fail(f"Failed to get cluster information: {error}", EXIT_SYSTEM)
 
 
