@@ -215,7 +215,8 @@ def test_s3_and_a_killed_sheep(start_cluster, monkeypatch):
     assert json.loads(out(cluster, "backup", "run", *place, "--last", "1", "--json"))["read"] == changed
     out(cluster, "backup", "restore", *place, "v", "--as", "w")
     assert read_all(cluster, "w", node=1) == read_all(cluster, "v", node=1)
-    assert "25 chunks: intact" in out(cluster, "backup", "check", *place, "--read-all")
+    chunks = 26 if cluster.thin else 25  # a patch keeps the chunk that it changes
+    assert f"{chunks} chunks: intact" in out(cluster, "backup", "check", *place, "--read-all")
 
 
 @pytest.mark.slow
