@@ -223,7 +223,7 @@ class Mender:
     async def store_own(self, key: ShardKey, content: Buffer, size: int, *, reserved: bool) -> int:
         """Our shard is replaced."""
         sparse = self._state.sparse(key.oid, reserve=reserved)
-        return await self._keep.store(key, content, size, sparse=sparse, replace=True)
+        return await self._keep.store(key, content, max(size, len(content)), sparse=sparse, replace=True)
 
     async def push_copy(
         self, node: NodeId, key: ShardKey, content: Buffer, placement: Placement, *, reserved: bool, mark: bool = True
