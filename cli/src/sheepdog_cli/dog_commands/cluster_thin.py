@@ -22,7 +22,8 @@ AGAIN = "run 'dog cluster thin convert' again to continue"
 
 
 def run(session: Session) -> None:
-    if session.nested[:1] == ["convert"]:
+    converts = session.nested[:1] == ["convert"]
+    if converts:
         _convert(session)
     thin = _ask(session, ThinOrder.STATUS)["thin"]
     left = {node.id.text: _ask(session, ThinOrder.STATUS, node)["left"] if thin else 0 for node in session.nodes}
@@ -35,7 +36,7 @@ def run(session: Session) -> None:
         for name, count in left.items():
             if count:
                 sys.stdout.write(f"{name} has {plural(count, 'object')} left to move.\n")
-    if session.nested[:1] == ["convert"] and any(left.values()):
+    if converts and any(left.values()):
         fail(f"The conversion is not complete. See 'dog cluster health' and the logs of these nodes, then {AGAIN}")
 
 

@@ -7,8 +7,6 @@ returns continues by itself.
 
 from __future__ import annotations
 
-import logging
-
 import cbor2
 
 from sheepdog.contracts.store import ObjectStore
@@ -25,8 +23,6 @@ from sheepdog.wire.extensions import THIN, ThinOrder
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER
 from sheepdog.wire.results import Result
-
-logger = logging.getLogger(__name__)
 
 CONVERT = "cluster.thin"
 

@@ -22,14 +22,13 @@ from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.retries import collect
+from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.model.ids import is_data
 from sheepdog.wire.changed_ranges import QUESTION, RANGE, RANGES_MAX, WHOLE_OBJECT, Ranges, pack_ranges, unpack_ranges
 from sheepdog.wire.extensions import CHANGED_RANGES
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result
-
-BLOCK_BYTES = 4096  # the ranges of an object are aligned to this
 
 Found: TypeAlias = Callable[[Ranges | None], None]  # None: unknown
 

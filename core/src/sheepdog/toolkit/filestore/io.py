@@ -142,9 +142,8 @@ def nonzero_runs(data: memoryview, offset: int) -> Iterator[tuple[int, int]]:
     position = 0
     while position < total:
         length = BLOCK_BYTES - (offset + position) % BLOCK_BYTES
-        zero = _ZERO_BLOCK.startswith(
-            data[position : position + length]
-        )  # compares in place, up to the first difference
+        # startswith compares in place, up to the first difference.
+        zero = _ZERO_BLOCK.startswith(data[position : position + length])
         if zero and length == BLOCK_BYTES and _ZERO_COARSE.startswith(data[position : position + _COARSE_BYTES]):
             length = _COARSE_BYTES
         if zero and run_start >= 0:
