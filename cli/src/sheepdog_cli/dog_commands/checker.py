@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from struct import Struct
 from typing import TYPE_CHECKING, Any
@@ -25,7 +25,6 @@ from sheepdog.model.ring import Ring
 from sheepdog.wire.extensions import COMPARE, REPAIR_NEEDLESS, SETTLE
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
-from sheepdog_cli.dog_commands.placing import placement_oids
 from sheepdog_cli.output import Progress
 from sheepdog_cli.session import EXIT_FAILURE, Quit, Session, complain, describe, fail
 
@@ -54,7 +53,13 @@ class Checker:
     """Checks the objects of one vdi. ``wrong``: how many objects were found that are not as they should be."""
 
     def __init__(
-        self, session: Session, header: InodeHeader, progress: Progress | None = None, *, dry_run: bool = False
+        self,
+        session: Session,
+        header: InodeHeader,
+        placed_as: Callable[[int], int],
+        progress: Progress | None = None,
+        *,
+        dry_run: bool = False,
     ) -> None:
         """:param dry_run: say what is wrong and change nothing.
 
@@ -65,7 +70,7 @@ class Checker:
         self._session = session
         self._header = header
         self._ring = Ring(session.nodes)
-        self._placed_as = placement_oids(session)
+        self._placed_as = placed_as
         self._scheme: RedundancyScheme | None = None
         self._progress = progress
         self._lock = threading.Lock()

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import sys
 
+from sheepdog_cli.dog_commands.placing import placement_oids
 from sheepdog_cli.dog_commands.vdi_check import check_objects, objects_of
 from sheepdog_cli.dog_commands.vdi_walk import walk
 from sheepdog_cli.session import EXIT_FAILURE, Quit, Session, name_text
 
 
 def run(session: Session) -> None:
-    wrong = 0
+    wrong, placed_as = 0, None
     for walked in walk(session, maps=True, entries=True):
         header = walked.header
         name = name_text(header.name)
@@ -19,7 +20,8 @@ def run(session: Session) -> None:
         else:
             sys.stdout.write(f"fix vdi {name}\n")
         try:
-            wrong += check_objects(session, header, list(objects_of(walked.inode())))
+            placed_as = placed_as or placement_oids(session)  # after the walk has listed the volumes, so it has all
+            wrong += check_objects(session, header, list(objects_of(walked.inode())), placed_as)
         except Quit:
             wrong += 1
             continue  # said already; the other vdis are checked all the same

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 from sheepdog.errors import TransportError
@@ -33,7 +33,7 @@ def run(session: Session) -> None:
     if "exist" in session.options:
         _check_existence(session, shown, inode.header, oids)
         return
-    if check_objects(session, inode.header, oids) and "dry-run" in session.options:
+    if check_objects(session, inode.header, oids, placement_oids(session)) and "dry-run" in session.options:
         raise Quit(EXIT_FAILURE)
 
 
@@ -49,16 +49,17 @@ def objects_of(inode: volume.Inode) -> Iterator[int]:
             yield vmstate_oid(header.vdi_id, number)
 
 
-def check_objects(session: Session, header: InodeHeader, oids: list[int]) -> int:
+def check_objects(session: Session, header: InodeHeader, oids: list[int], placed_as: Callable[[int], int]) -> int:
     """The objects were compared and repaired, and that was said; with --dry-run only compared.
 
     Returns how many were not as they should be.
 
+    :param placed_as: from ``placement_oids``.
     :raises Quit: one could not be looked at; said on stderr.
     """
     dry_run = "dry-run" in session.options
     progress = Progress(sum(object_bytes(oid, header.block_size_shift) for oid in oids))
-    checker = Checker(session, header, progress, dry_run=dry_run)
+    checker = Checker(session, header, placed_as, progress, dry_run=dry_run)
     checker.check(oids)
     sys.stdout.write(f"finish check{'' if dry_run else '&repair'} {name_text(header.name)}\n")
     return checker.wrong
