@@ -253,7 +253,8 @@ def test_conversion(fresh_cluster, redundancy):
         cluster.dog("vdi", "snapshot", "guest0")
         load.progress()
         cluster.restart(3)
-        cluster.dog("cluster", "thin", "convert")
+        cluster.wait_members()
+        cluster.wait_recovered()
         load.progress()
 
     load.verify()

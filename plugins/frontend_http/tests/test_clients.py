@@ -309,14 +309,14 @@ def test_the_manual(service, home):
 def test_space_comes_back(service):
     """What was deleted takes no space soon afterwards, whichever sheep has served it."""
     service.s3(0).create_bucket(Bucket="space")
-    before = len(service.cluster.census())
+    before = set(service.cluster.census())  # may include objects of other buckets that are being freed
     for index in (0, 1):
         service.s3(index).put_object(Bucket="space", Key=f"of-{index}", Body=bytes(10 * MiB))
-    assert len(service.cluster.census()) >= before + 8
+    assert len(set(service.cluster.census()) - before) >= 8
     for index in (0, 1):
         service.s3(1 - index).delete_object(Bucket="space", Key=f"of-{index}")
 
-    wait_until(lambda: len(service.cluster.census()) <= before, "the space to be free", timeout_s=40)
+    wait_until(lambda: set(service.cluster.census()) <= before, "the space to be free", timeout_s=40)
     service.s3(0).delete_bucket(Bucket="space")
 
 

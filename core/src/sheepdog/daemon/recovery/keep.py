@@ -127,6 +127,20 @@ class Keeper:
 
         return await self.in_lane(key, work)
 
+    async def revive(self, key: ShardKey, epoch: int) -> int:
+        """Makes a stale version live, and moves it to where a new shard would be stored.
+
+        The version may lie on another disk, or in a file from before a conversion. The running recovery has already
+        listed the misplaced shards, so nothing else would move it.
+        """
+        store = self.shards.store
+
+        def work() -> None:
+            store.revive(key, epoch)
+            store.relocate(key)
+
+        return await self.in_lane(key, work)
+
     async def in_lane(self, key: ShardKey, work: Callable[[], Any]) -> int:  # Any: not looked at
         """The result of ``work()`` as a change of the shard."""
         shards = self.shards

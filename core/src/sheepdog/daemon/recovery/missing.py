@@ -227,7 +227,7 @@ class Missing:
         if self._standing.removed_here(key.oid):
             return Result.NO_OBJ
         if found.own:
-            return await self._keep.in_lane(key, partial(self._keep.shards.store.revive, key, found.own))
+            return await self._keep.revive(key, found.own)
         if found.incoming is not None:
             incoming, found.incoming = found.incoming, None
             return await self._keep.finish(key, incoming, vouched=found.vouched)
@@ -268,7 +268,7 @@ class Missing:
                 return False
             if ours != theirs.digest or self._standing.generation != generation or self._standing.removed_here(key.oid):
                 return False
-            return not await self._keep.in_lane(key, lambda: store.revive(key, newest))
+            return not await self._keep.revive(key, newest)
         return False
 
 
