@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
+import select
 
 import pytest
 
 from sheepdog.testing.processes.services import free_ports
-from sheepdog_cluster_raft.log import ReplicatedLog, beat_entry
+from sheepdog_cluster_raft.log import TICK_S, ReplicatedLog, beat_entry
 from sheepdog_cluster_raft.options import RaftOptions
 
 
@@ -99,3 +100,26 @@ def test_answer_of_another_term(log):
     log._SyncObj__onMessageReceived(node, {**answer, "term": 3})
 
     assert (old, log._SyncObj__raftMatchIndex[node]) == (0, 1)
+
+
+def test_only_an_idle_server_waits_long(log, monkeypatch):
+    """Without a leader, or with entries to replicate, the next tick comes soon."""
+    waits = []
+    monkeypatch.setattr(log._poller, "poll", waits.append)
+    log.tick(TICK_S)
+    hear(log, 1, log._SyncObj__raftLog[0][1:])
+    log.tick(TICK_S)
+    log._SyncObj__onBecomeLeader()
+    log.tick(TICK_S)
+
+    assert waits == [TICK_S, pytest.approx(0.08), TICK_S]
+
+
+def test_waking_ends_the_wait(log):
+    """A new command does not wait for the end of a long tick. The test hangs otherwise."""
+    log.wake()
+    assert select.select([log.bell], [], [], 0)[0]
+
+    log.tick(3600)
+
+    assert not select.select([log.bell], [], [], 0)[0]

@@ -11,6 +11,7 @@ a private name that is used here disappears or takes other arguments.
 from __future__ import annotations
 
 import contextlib
+import socket
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Protocol, TypeAlias
 
@@ -21,6 +22,7 @@ from pysyncobj.config import SERIALIZER_STATE
 from pysyncobj.encryptor import getEncryptor
 from pysyncobj.journal import MemoryJournal
 from pysyncobj.node import TCPNode
+from pysyncobj.poller import POLL_EVENT_TYPE
 from pysyncobj.tcp_connection import CONNECTION_STATE
 from pysyncobj.tcp_server import SERVER_STATE, TcpServer
 from pysyncobj.transport import TCPTransport
@@ -149,6 +151,18 @@ class LibraryServer(SyncObj):  # type: ignore[misc]  # the library is not typed
         self._SyncObj__serializer = _Serializer(snapshots)
         if snapshots.stored_snapshot() is not None:
             self._SyncObj__loadDumpFile(clearJournal=False)
+        self.bell, self.bell_push = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        self._poller.subscribe(self.bell.fileno(), lambda *_: self.bell.recv(4096), POLL_EVENT_TYPE.READ)
+
+    def wake(self) -> None:
+        """Ends the wait of the present tick, or of the next one. Callable from any thread."""
+        with contextlib.suppress(OSError):  # it has been woken already, or destroyed
+            self.bell_push.send(b"\0")
+
+    def destroy(self) -> None:
+        self.bell_push.close()
+        self.bell.close()
+        super().destroy()
 
     # -- state --------------------------------------------------------------------------------------------------
 
@@ -195,6 +209,10 @@ class LibraryServer(SyncObj):  # type: ignore[misc]  # the library is not typed
     def is_taking_over(self) -> bool:
         """The leader has asked this server to succeed it."""
         return bool(self._SyncObj__transferInProgress)
+
+    def has_waiting_commands(self) -> bool:
+        """Whether the next tick will append or forward a command."""
+        return bool(self._SyncObj__commandsQueue._FastQueue__queue)
 
     def has_unsent_entries(self) -> bool:
         """Whether the leader has entries that it has not sent to every connected server."""

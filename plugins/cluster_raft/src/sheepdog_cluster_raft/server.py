@@ -184,6 +184,7 @@ class Server:
         if self._log is None or self._stopping:
             raise ClusterUnavailable("the raft server is not running")
         self._log.put(entry, callback=lambda member, reason: done(reason == FAIL_REASON.SUCCESS, bool(member)))
+        self._log.wake()
 
     def propose(self, voters: tuple[str, ...], instead_of: Voters) -> None:
         """The leader is asked to go by these voters from now on. It refuses until the list before is agreed upon."""

@@ -68,7 +68,15 @@ class VotingLog(LibraryServer):
             self._admit(frozenset())
         elif not self._is_led:
             self._look_for_leader()
-        super().tick(wait_s)
+        super().tick(max(wait_s, self.conf.raftMinTimeout / HEARTBEATS) if self._is_quiet else wait_s)
+
+    @property
+    def _is_quiet(self) -> bool:
+        """Only a message or a new command, which both end a tick's wait, can bring work before the next heartbeat."""
+        if not self.is_leader:
+            return self._is_led
+        told = self._sent[1] == self.entries[-1][1]  # all entries are committed, and the followers have heard that
+        return told and not self.has_waiting_commands() and not self.has_unsent_entries()
 
     # -- elections ----------------------------------------------------------------------------------------------
 
