@@ -353,6 +353,10 @@ class Control:
         self.vdis.opened = opened
         self.vdis.map_leases.listeners[Party.OPEN_VOLUMES] = opened
 
+    def thin(self) -> bool:
+        """Whether the cluster is thin."""
+        return self.state.thin
+
     def readonly(self, vid: int) -> bool:
         """Whether this sheep knows by now that the volume is a snapshot."""
         return self.state.vdis.readonly(vid)

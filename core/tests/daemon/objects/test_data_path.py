@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from array import array
+
 import anyio
 import pytest
 
@@ -10,6 +12,7 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.errors import ObjectNotFound, ReadOnlyObject
 from sheepdog.model.ids import data_oid, inode_oid, ledger_oid
 from sheepdog.model.inode import MAP_OFFSET, REFS_OFFSET
+from sheepdog.model.map_writes import KEEP
 from sheepdog.model.vdi_state import VdiState
 
 from ..data_plane import planes, random_bytes
@@ -252,3 +255,25 @@ async def test_unchanged_entries_keep_their_references(make_store):
 
         assert [refs_of(plane, 0xB, 0) for plane in sheep] == [(0, 0)] * 3
         assert [refs_of(plane, 0xB, 1) for plane in sheep] == [(1, 0)] * 3
+
+
+async def test_a_map_write_with_gaps(make_store):
+    """The entries in the gaps keep their values, their counts and their objects, at every replica."""
+    async with planes(3, make_store, sheepdog_transport) as sheep:
+        await make_inode(sheep[0], 0xB, {0: 0xA, 1: 0xA, 2: 0xB, 4: 0xA}, {0: (1, 0), 1: (1, 2), 4: (1, 0)})
+        await sheep[0].objects.create(data_oid(0xB, 2), 0, b"own")
+
+        await sheep[1].objects.write(inode_oid(0xB), MAP_OFFSET, array("I", [0xB, KEEP, KEEP, KEEP, 0xB]).tobytes())
+        await wait_for(lambda: all(plane.references.idle for plane in sheep))
+
+        for plane in sheep:
+            entries = bytearray(20)
+            plane.store.read_into(ShardKey(inode_oid(0xB)), memoryview(entries), offset_bytes=MAP_OFFSET)
+            assert array("I", entries).tolist() == [0xB, 0xA, 0xB, 0, 0xB]
+            assert [refs_of(plane, 0xB, index) for index in (0, 1, 4)] == [(0, 0), (1, 2), (0, 0)]
+            assert plane.store.exists(ShardKey(data_oid(0xB, 2)))
+            assert [plane.store.exists(ShardKey(ledger_oid(data_oid(0xA, i)))) for i in (0, 1, 4)] == [
+                True,
+                False,
+                True,
+            ]

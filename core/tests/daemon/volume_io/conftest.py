@@ -15,6 +15,7 @@ from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes
 from sheepdog.errors import TagNotFound, VdiLocked, VdiNotFound
 from sheepdog.model.ids import index_of, inode_oid, is_data, is_inode, vid_of
 from sheepdog.model.inode import MAP_OFFSET, SHORT_INODE_BYTES, InodeHeader, allocated, map_offset, map_view
+from sheepdog.model.map_writes import KEEP
 from sheepdog.wire.results import Result
 
 MiB = 1024 * 1024
@@ -28,6 +29,7 @@ class FakeCluster:
 
     def __init__(self, seed=None, *, locks=False, shift=22):
         self.objects: dict[int, bytearray] = {}
+        self.thin = seed is not None and seed % 2 == 1
         self.snapshots: set[int] = set()
         self.vids: list[int] = []
         self.shift = shift
@@ -102,6 +104,7 @@ class FakeCluster:
                 return Result.NO_OBJ, None
             if is_inode(oid) and MAP_OFFSET <= offset < SHORT_INODE_BYTES:
                 self._map_write(oid, offset, data)
+                return 0, None
             assert offset + len(data) <= len(self.objects[oid]), "a write beyond the object"
             self.objects[oid][offset : offset + len(data)] = data
             return 0, None
@@ -110,13 +113,17 @@ class FakeCluster:
 
     def _map_write(self, oid, offset, data):
         if InodeHeader.unpack(self.objects[oid]).is_hypervolume:
+            self.objects[oid][offset : offset + len(data)] = data
             return
         first = (offset - MAP_OFFSET) // 4
         old = map_view(self.objects[oid])
         for i, new in enumerate(memoryview(bytes(data)).cast("I"), first):
+            if new == KEEP and self.thin:
+                continue
             assert old[i] != new or not new, f"a map write covers entry {i}, which does not change"
             if old[i] and old[i] != new and old[i] == vid_of(oid):
                 self.objects.pop(old[i] << 32 | i, None)
+            self.objects[oid][map_offset(i) : map_offset(i) + 4] = new.to_bytes(4, "little")
 
     def submit_create(self, oid, offset, data, done, *, cow_oid=0, copies=0, policy=0, client=None):
         def action():
@@ -348,6 +355,9 @@ class Control:
 
     def now(self):
         return anyio.current_time()
+
+    def thin(self):
+        return self.cluster.thin
 
     def serving(self):
         return self.member

@@ -97,6 +97,24 @@ async def test_neighbouring_map_entries_share_a_write(make_cluster):
     assert cluster.content("disk")[: 16 * MiB] == b"x" * 16 * MiB
 
 
+@pytest.mark.parametrize(("thin", "writes"), [(False, 3), (True, 2)])
+async def test_a_thin_cluster_bridges_gaps_in_the_map(make_cluster, thin, writes):
+    """One write changes entries that are close to each other. Old sheep of a classic cluster would store its gaps."""
+    cluster, volumes = make_cluster()
+    cluster.thin = thin
+    cluster.create_vdi("disk", 20 << 30)
+    volume = await volumes.open("disk")
+    await write(volume, 4 * MiB, b"x")
+    device, results = volume.shared.device, {}
+    cluster.log.clear()
+
+    device.map.store(dict.fromkeys((0, 2, 5000), device.vid), results.update)
+    await device.refresh()
+
+    assert (kinds(cluster).count("map"), results) == (writes, {0: 0, 2: 0, 5000: 0})
+    assert [index for index, _ in device.map.allocated(0, 5120)] == [0, 1, 2, 5000]
+
+
 async def test_copy_on_write_names_its_source(make_cluster):
     """A write to an inherited object creates our own from it; one that covers the object needs no source."""
     cluster, volumes = make_cluster()

@@ -68,6 +68,9 @@ class VdiControl(Protocol):
     def readonly(self, vid: int) -> bool:
         """Whether this sheep knows by now that the VDI is a snapshot."""
 
+    def thin(self) -> bool:
+        """Whether the cluster is thin."""
+
     def serving(self) -> bool:
         """Whether this sheep is certainly a member: what it knows of volumes holds."""
 

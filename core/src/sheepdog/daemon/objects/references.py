@@ -32,6 +32,7 @@ from sheepdog.errors import InvalidParameters, ObjectNotFound
 from sheepdog.model.ids import data_oid, is_inode, ledger_oid, ledger_subject, vid_of
 from sheepdog.model.inode import MAP_OFFSET, REFS_OFFSET, STORE_POLICY_OFFSET
 from sheepdog.model.ledger import LEDGER_BYTES, UNSHARED, Ledger, decode, drop, encode
+from sheepdog.model.map_writes import SPAN_ENTRIES, given, spans
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -183,24 +184,22 @@ class References:
         by = vid_of(oid)
         epoch = self._gateway.state.epoch
         old = memoryview(old_map).cast("I")
-        new = memoryview(bytes(data)).cast("I")
+        asked = bytes(data)
+        new = memoryview(asked).cast("I")
         pairs = memoryview(old_refs).cast("i")
-        writes: list[tuple[int, Buffer]] = [(offset, data)]
         drops: list[Drop] = []
-        run_start = -1
-        count = len(old)
-        for i in range(count):
-            changed = old[i] != new[i]
-            if changed and old[i]:
-                drops.append(Drop(data_oid(old[i], first + i), pairs[2 * i], pairs[2 * i + 1], by, epoch))
-            stale = changed and (pairs[2 * i] or pairs[2 * i + 1])
-            if stale and run_start < 0:
-                run_start = i
-            elif not stale and run_start >= 0:
-                writes.append((REFS_OFFSET + 8 * (first + run_start), bytes(8 * (i - run_start))))
-                run_start = -1
-        if run_start >= 0:
-            writes.append((REFS_OFFSET + 8 * (first + run_start), bytes(8 * (count - run_start))))
+        counted: list[int] = []
+        for i in given(asked):
+            if old[i] != new[i]:
+                if old[i]:
+                    drops.append(Drop(data_oid(old[i], first + i), pairs[2 * i], pairs[2 * i + 1], by, epoch))
+                if pairs[2 * i] or pairs[2 * i + 1]:
+                    counted.append(i)
+                old[i], pairs[2 * i], pairs[2 * i + 1] = new[i], 0, 0
+        # Both buffers now have the new values, and between them what is stored: nothing else changes this range.
+        writes: list[tuple[int, Buffer]] = [(offset, old_map)]
+        for span in spans(counted, SPAN_ENTRIES // 2):
+            writes.append((REFS_OFFSET + 8 * (first + span[0]), old_refs[8 * span[0] : 8 * span[-1] + 8]))
 
         def all_written(worst: int) -> None:
             if worst or not drops:

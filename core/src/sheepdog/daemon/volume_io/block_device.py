@@ -608,7 +608,7 @@ class BlockDevice:
         self._touched = {}
         try:
             header = await read_header(self.io, vid)
-            map_ = await load_map(self.io, header)
+            map_ = await load_map(self.io, header, thin=self._control.thin())
             # no await from here on
             if generation != self.generation:
                 return  # something has happened that makes this wrong

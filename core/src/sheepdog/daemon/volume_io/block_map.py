@@ -4,15 +4,16 @@
 object index to its owner's vid, or to 0 for a hole. ``store`` writes changes to the inode and leaves ``owners`` alone:
 the block device updates it once it knows that the change counts.
 
-``FlatMap`` sends one write for each run of neighbouring changed entries. A write that spanned an unchanged entry would
-reset that entry's reference count.
+``FlatMap`` sends one write for each run of neighbouring changed entries. In a thin cluster, one write also covers changes
+that are close to each other, and names the entries between them as ``KEEP``. It cannot repeat their values, because an
+object's primary may clear an entry at any time.
 """
 
 from __future__ import annotations
 
 import sys
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -23,6 +24,7 @@ from sheepdog.errors import ProtocolError, SheepdogError
 from sheepdog.model.btree import INNER_DEPTH, LEAF_DEPTH, BtreeNode, insert
 from sheepdog.model.ids import Oid, inode_oid
 from sheepdog.model.inode import BTREE_COUNTER_OFFSET, MAP_ENTRIES, MAP_OFFSET, InodeHeader, map_offset
+from sheepdog.model.map_writes import KEEP, SPAN_ENTRIES, spans
 from sheepdog.wire.results import Result
 
 assert sys.byteorder == "little", "map entries are kept in the order of the wire"
@@ -51,14 +53,16 @@ class FlatMap:
 
     frees = True  # clearing an entry gives up the object that it named, on the server
 
-    def __init__(self, io: ObjectIO, header: InodeHeader, entries: array[int]) -> None:
+    def __init__(self, io: ObjectIO, header: InodeHeader, entries: array[int], *, thin: bool) -> None:
+        """:param thin: the cluster is thin, so all its nodes understand ``KEEP``."""
         self._io = io
+        self._span_entries = SPAN_ENTRIES if thin else 0
         self._inode = inode_oid(header.vdi_id)
         self._copies = header.nr_copies
         self.owners: Owners = entries
 
     @classmethod
-    async def load(cls, io: ObjectIO, header: InodeHeader) -> FlatMap:
+    async def load(cls, io: ObjectIO, header: InodeHeader, *, thin: bool) -> FlatMap:
         """The map as it is stored now."""
         count = min(header.objects, MAP_ENTRIES)
         entries = array("I")
@@ -66,7 +70,7 @@ class FlatMap:
         inode = inode_oid(header.vdi_id)
         for start in range(0, count * 4, READ_BYTES):
             entries.frombytes(await read_object(io, inode, MAP_OFFSET + start, min(READ_BYTES, count * 4 - start)))
-        return cls(io, header, entries)
+        return cls(io, header, entries, thin=thin)
 
     def allocated(self, first: int, last: int) -> Iterator[tuple[int, int]]:
         """(index, owner) of what is not a hole, ``first`` <= index < ``last``, ascending."""
@@ -76,36 +80,25 @@ class FlatMap:
     def store(self, changes: Mapping[int, int], done: Stored, client: Client | None = None) -> None:
         """The entries in the inode are the new ones. One call at a time."""
         results: dict[int, int] = {}
-        runs = list(_runs(sorted(changes)))
-        left = len(runs)
+        groups = list(spans(sorted(changes), self._span_entries))
+        left = len(groups)
 
-        def written(first: int, last: int, result: int, _: object) -> None:
+        def written(indexes: list[int], result: int, _: object) -> None:
             nonlocal left
-            for index in range(first, last):
-                results[index] = result
+            results.update(dict.fromkeys(indexes, result))
             left -= 1
             if not left:
                 done(results)
 
-        for first, last in runs:
-            data = array("I", [changes[index] for index in range(first, last)]).tobytes()
+        for indexes in groups:
+            first = indexes[0]
+            entries = array("I", [KEEP]) * (indexes[-1] + 1 - first)
+            for index in indexes:
+                entries[index - first] = changes[index]
             self._io.submit_write(
-                self._inode, map_offset(first), data, partial(written, first, last), copies=self._copies, client=client
-            )
-
-
-def _runs(indexes: Iterable[int]) -> Iterator[tuple[int, int]]:
-    """Neighbouring indexes as half-open ranges."""
-    first = last = -1
-    for index in indexes:
-        if index == last:
-            last += 1
-            continue
-        if first >= 0:
-            yield first, last
-        first, last = index, index + 1
-    if first >= 0:
-        yield first, last
+                self._inode, map_offset(first), entries.tobytes(), partial(written, indexes), copies=self._copies,
+                client=client,
+            )  # fmt: skip
 
 
 class TreeMap:
@@ -229,11 +222,11 @@ async def _read_node(io: ObjectIO, oid: int, offset: int, *, root: bool) -> Buff
     return head + bytes(await read_object(io, oid, offset + _HEAD_BYTES, length)) if length else head
 
 
-async def load_map(io: ObjectIO, header: InodeHeader) -> FlatMap | TreeMap:
+async def load_map(io: ObjectIO, header: InodeHeader, *, thin: bool = False) -> FlatMap | TreeMap:
     """The map of the volume that the header describes.
 
     :raises SheepdogError: the map cannot be read.
     """
     if header.is_hypervolume:
         return await TreeMap.load(io, header)
-    return await FlatMap.load(io, header)
+    return await FlatMap.load(io, header, thin=thin)

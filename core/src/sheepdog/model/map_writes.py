@@ -1,0 +1,30 @@
+"""Writes to a flat block map that change several entries with one request (docs/reference/wire-protocol.md)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+
+KEEP = 0xFFFFFFFF
+"""In place of an entry: it stays as it is. A vid has only 24 bits."""
+SPAN_ENTRIES = 4096
+"""Of a write with gaps. Its 16 KiB are the most that the small-write log takes."""
+
+_NOT_FULL = re.compile(rb"[^\xff]")
+
+
+def spans(indexes: Iterable[int], length_max: int) -> Iterator[list[int]]:
+    """Cuts ascending indexes into groups. Neighbours stay together; a gap is bridged within ``length_max`` entries."""
+    group: list[int] = []
+    for index in indexes:
+        if group and index != group[-1] + 1 and index - group[0] >= length_max:
+            yield group
+            group = []
+        group.append(index)
+    if group:
+        yield group
+
+
+def given(entries: bytes) -> list[int]:
+    """The positions of the entries that are not ``KEEP``, ascending."""
+    return sorted({found.start() for byte in range(4) for found in _NOT_FULL.finditer(entries[byte::4])})
