@@ -108,7 +108,7 @@ class Bench:
         return side_by_side(take_turns(clusters, self.plan))
 
     def s3(self) -> str:
-        """small S3 objects on sheep -n, also for two checkouts"""
+        """small S3 objects, also for two checkouts"""
         buckets = {
             name: self.stack.enter_context(s3_bucket(self.directory(), checkout))
             for name, checkout in self.named_checkouts().items()

@@ -44,11 +44,12 @@ class Formatted:
 
 @contextmanager
 def formatted_cluster(
-    directory: Path, checkout: Checkout, *first_options: str, thin: bool = False
+    directory: Path, checkout: Checkout, *first_options: str, thin: bool = False, durable: bool = False
 ) -> Iterator[Formatted]:
     """
     :param first_options: more options for the first sheep.
     :param thin: the cluster is thin, unless the checkout is too old for that.
+    :param durable: the sheep run without ``-n``.
     """
     ports = [free_port() for _ in range(SHEEP)]
 
@@ -64,8 +65,8 @@ def formatted_cluster(
         processes = []
         for zone, port in enumerate(ports):
             command = [
-                str(checkout.sheep), "-f", "-n", "-c", f"local:{directory}/cluster", "-b", "127.0.0.1",
-                "-y", "127.0.0.1", "-p", str(port), "-z", str(zone), *(() if zone else first_options),
+                str(checkout.sheep), "-f", *(() if durable else ("-n",)), "-c", f"local:{directory}/cluster",
+                "-b", "127.0.0.1", "-y", "127.0.0.1", "-p", str(port), "-z", str(zone), *(() if zone else first_options),
                 str(directory / f"sheep{zone}"),
             ]  # fmt: skip
             with (directory / "output").open("ab") as output:

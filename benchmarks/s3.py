@@ -1,4 +1,4 @@
-"""Small S3 objects on a thin cluster of ``sheep -n``. Clients are threads that send unsigned requests to one sheep."""
+"""Small S3 objects on a thin cluster with durable writes. Threads send unsigned requests to one sheep."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def s3_bucket(directory: Path, checkout: Checkout) -> Iterator[Bucket]:
     """A formatted cluster with a bucket that has the objects for every row."""
     port = free_port()
     service = f"host=127.0.0.1,port={port},s3,anonymous"
-    with formatted_cluster(directory, checkout, "-r", service, thin=True) as cluster:
+    with formatted_cluster(directory, checkout, "-r", service, thin=True, durable=True) as cluster:
         yield Bucket(port, cluster.pids)
 
 

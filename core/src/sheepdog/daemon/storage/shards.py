@@ -579,18 +579,19 @@ class Shards:
                 result = next((result for result in results if result), 0)
                 for done in waiting:
                     done(result, None)
+                created.extend([(None, None)] * (len(creations) - len(created)))  # not begun: ``result`` says why
                 for (_, done), (failure, value) in zip(creations, created, strict=True):
                     done(result if failure is None else self._failed(failure), value)
             forgotten, self._uncommitted = self._uncommitted, set()
             assert not forgotten, f"no commit has followed try_write of {sorted(forgotten)}"
 
         def prepare() -> None:
+            before_flush()  # a creation may flush, too
             for work, _ in creations:
                 try:
                     created.append((None, work()))
                 except Exception as error:
                     created.append((error, None))
-            before_flush()
 
         def flush() -> None:
             prepare()

@@ -11,7 +11,8 @@ flush for all that are waiting, instead of one for each object. With ``-n`` copi
 log is told to forget them when the copy has them.
 
 *New replicas in a thin cluster.* One with little data is logged like a write, and one that shares the blocks of a
-snapshot is logged with the id of its source. Neither flushes a pack or commits the index.
+snapshot is logged with the id of its source. Neither flushes a pack or commits the index. A replica that replaces
+one with logged changes is logged first, and made then.
 
 The files (``strip_log0`` and ``strip_log1`` in the base directory, a name older than their second use) are made with
 the first such change, and gone after a clean end. Whatever else happens to a shard (it is made anew, removed, set
@@ -187,11 +188,24 @@ class SmallWriteStore(JournaledStore):
         if journal is None:
             self._make_anew(key, make, durable=durable)
             return
-        self._void(key)
-        make(durable=False)
-        entry = journal.add(
-            JournalKind.STORE, key, bytes(data), offset=offset_bytes, create=True, size_bytes=size_bytes
+        add = partial(
+            journal.add, JournalKind.STORE, key, bytes(data), offset=offset_bytes, create=True, size_bytes=size_bytes
         )
+        if not journal.mentions(key):
+            make(durable=False)
+            self._logged(key, add(), durable=durable)
+            return
+        # Any commit of the index can make the new replica durable, and a replay must not end with older changes of it.
+        entry = add(applying=True)
+        try:
+            journal.commit()
+            make(durable=False)
+        except StoreError:
+            journal.applied(entry)
+            self._void(key)  # the entry must not take effect later
+            raise
+        finally:
+            journal.applied(entry)
         self._logged(key, entry, durable=durable)
 
     def _journal_for_new(self, key: ShardKey) -> Journal | None:

@@ -4,9 +4,9 @@
 object index to its owner's vid, or to 0 for a hole. ``store`` writes changes to the inode and leaves ``owners`` alone:
 the block device updates it once it knows that the change counts.
 
-``FlatMap`` sends one write for each run of neighbouring changed entries. In a thin cluster, one write also covers changes
-that are close to each other, and names the entries between them as ``KEEP``. It cannot repeat their values, because an
-object's primary may clear an entry at any time.
+``FlatMap`` sends one write for each run of neighbouring changed entries. In a thin cluster, one write also covers
+changes that are close to each other, and names the entries between them as ``KEEP``. It cannot repeat their values,
+because an object's primary may clear an entry at any time.
 """
 
 from __future__ import annotations

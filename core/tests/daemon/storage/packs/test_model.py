@@ -8,6 +8,7 @@ import logging
 import os
 import random
 import shutil
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -20,7 +21,7 @@ from sheepdog.daemon.storage.packs.files import OFFSET_MASK, PackFiles
 from sheepdog.daemon.storage.packs.index import Index
 from sheepdog.daemon.storage.packs.layout import Name
 from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWriteStore
-from sheepdog.errors import ObjectNotFound, ShardCorrupt
+from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreFull
 from sheepdog.testing.kits.store import get, get_stale
 from sheepdog.toolkit.filestore import io
 
@@ -388,3 +389,34 @@ def test_the_model_finds_a_broken_rule(tmp_path, monkeypatch, plant):
             (tmp_path / f"seed{seed}").mkdir()
             with monkeypatch.context() as patch:
                 lose_power(tmp_path / f"seed{seed}", patch, seed)
+
+
+@pytest.mark.parametrize("full", [False, True])
+def test_a_replacement_is_not_mixed_with_logged_writes(tmp_path, monkeypatch, full):
+    """The index commits a new replica, or fails to make it, and then the power fails while the log has older writes."""
+    world = World(tmp_path, monkeypatch, 0, logged=True)
+    one, old, new = KEYS[0], b"old", b"\0\0\0new"
+    create(world.store, one, b"", SIZE, durable=True)
+    world.log.made.empty()
+    world.store.write(one, old, offset_bytes=0, durable=True)
+
+    with monkeypatch.context() as patch, pytest.raises(StoreFull) if full else nullcontext():
+        patch.setattr(PackFiles, "has_room", lambda *_: not full)
+        create(world.store, one, new, SIZE)
+    world.packs.sync_stale()
+    world.cache.image(world.root, tmp_path / "image", world.chance)
+    world.close()
+    world.root = tmp_path / "image"
+    world._open()
+
+    assert world.read((one, None)) == (old if full else new).ljust(SIZE, b"\0")
+    world.close()
+
+
+def test_small_replacements_free_their_space_in_batches(tmp_path):
+    """Without any background pass, replaced shards keep a bounded amount of space."""
+    store = thin_store(tmp_path)
+    for _ in range(2 * reclaim.SOON_MAX + 1):
+        create(store, KEYS[0], b"data", SIZE)
+
+    assert stored_blocks(tmp_path) == 1

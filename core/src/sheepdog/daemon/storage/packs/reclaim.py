@@ -5,7 +5,8 @@ from them which blocks are in use. It counts both the committed layouts and thos
 that a crash could bring back into use. The same pass finds the slots that have become private again, and counts each
 shard's shared blocks.
 
-A removal is followed by its pass at once. A family whose shards have only dropped single blocks waits for ``run_due``.
+A removal is followed by its pass at once. The passes after small replacements share a commit (``run_soon``). A family
+whose shards have only dropped single blocks waits for ``run_due``.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from sheepdog.daemon.storage.packs.layout import HOLE, Layout, Name, marked_runs
 
 WORK_MAX = 200_000  # layers for each call of ``run_due``, which is about a second of CPU time
 FAMILY_WORK = 50  # what a pass costs besides, in the same unit
+SOON_MAX = 64  # families that wait for a shared commit
 
 
 @dataclass(slots=True)
@@ -37,12 +39,22 @@ class Reclaimer:
     def __init__(self, disk: PackDisk) -> None:
         self._disk = disk
         self._after = 0  # the last family that ``run_due`` reached
+        self._soon: list[tuple[int, int]] = []
 
     def run(self, families: Iterable[tuple[int, int]]) -> None:
         """Commits, and then makes a pass over each family, which is given with the number of its lock."""
         self._disk.commit()
         for family, lock in families:
             self._pass(family, lock)
+
+    def run_soon(self, family: int, lock: int) -> None:
+        """As ``run``, when enough families have collected. The family is due, so ``run_due`` may reach it first."""
+        with self._disk.lock:
+            self._soon.append((family, lock))
+            if len(self._soon) < SOON_MAX:
+                return
+            families, self._soon = self._soon, []
+        self.run(families)
 
     def run_due(self) -> None:
         """Goes on with the families that wait for a pass, for a bounded time."""

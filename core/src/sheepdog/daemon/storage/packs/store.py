@@ -39,6 +39,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 PURGED_AT_ONCE = 256
+SMALL_BLOCKS = 4  # of a replaced shard whose space can wait
 
 
 class PackedStore(StoreWrapper):
@@ -239,7 +240,9 @@ class PackedStore(StoreWrapper):
 
     def _created(self, disk: PackDisk, name: Name, former: Layout | None, durable: bool) -> None:
         """Removes what the new shard replaces."""
-        if former is not None:
+        if former is not None and former.used <= SMALL_BLOCKS and not former.reserved:
+            self._disks.reclaimer(disk).run_soon(former.family, lock_number(name.oid))
+        elif former is not None:
             self._disks.reclaimer(disk).run([(former.family, lock_number(name.oid))])
         self._disks.remove(name, keep=disk)
         if self._has_files and self.inner.exists(name.key):
