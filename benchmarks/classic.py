@@ -66,8 +66,8 @@ def formatted_cluster(
         for zone, port in enumerate(ports):
             command = [
                 str(checkout.sheep), "-f", *(() if durable else ("-n",)), "-c", f"local:{directory}/cluster",
-                "-b", "127.0.0.1", "-y", "127.0.0.1", "-p", str(port), "-z", str(zone), *(() if zone else first_options),
-                str(directory / f"sheep{zone}"),
+                "-b", "127.0.0.1", "-y", "127.0.0.1", "-p", str(port), "-z", str(zone),
+                *(() if zone else first_options), str(directory / f"sheep{zone}"),
             ]  # fmt: skip
             with (directory / "output").open("ab") as output:
                 process = subprocess.Popen(command, stdout=output, stderr=output, env=checkout.environment)
