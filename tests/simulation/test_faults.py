@@ -183,6 +183,7 @@ def test_client_that_went_unseen():
     simulate(126, lambda simulation: crowded(simulation, mixed), setup="classic")  # where this seed found the bug
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("eager")
 def test_order_given_back_too_early(monkeypatch):
     """The judge notices a gateway that gives an order back while changes of its own are under way."""
@@ -193,7 +194,7 @@ def test_order_given_back_too_early(monkeypatch):
 
     monkeypatch.setattr(leases.Leases, "release", hasty)
     with pytest.raises(SimulationFailed, match="differs"):
-        for seed in range(101, 400):  # about one seed in forty shows it, and this first one does
+        for seed in range(101, 400):  # about one seed in forty shows it
             simulate(seed, lambda simulation: crowded(simulation, calm), nosync=True)
 
 

@@ -25,6 +25,7 @@ from typing import TypeAlias
 from sheepdog.contracts.store import Buffer, DiskInfo, ObjectStore, ShardKey, StoreOptions, Usage
 from sheepdog.errors import ConfigError, ObjectNotFound, StoreBusy, StoreDeviceError, StoreError, StoreFull
 from sheepdog.model.hashing import hash_oid
+from sheepdog.testing.fakes.content import Content
 
 CAPACITY_BYTES = 1 << 40
 
@@ -36,8 +37,8 @@ class _Disk:
     """Shards by name: as they are, and as a power loss would leave them."""
 
     def __init__(self) -> None:
-        self.now: dict[_Name, bytearray] = {}
-        self.safe: dict[_Name, bytearray] = {}
+        self.now: dict[_Name, Content] = {}
+        self.safe: dict[_Name, Content] = {}
         self.weight_bytes = 0
         self.broken = False
         self.flush_fails = False
@@ -48,13 +49,13 @@ class _Disk:
 
     def flush(self, name: _Name) -> None:
         if name in self.now:
-            self.safe.setdefault(name, bytearray())[:] = self.now[name]  # in place: new memory is much slower
+            self.safe[name] = self.now[name].copy()
         else:
             self.safe.pop(name, None)
 
     def lose(self, name: _Name) -> None:
         if name in self.safe:
-            self.now[name] = bytearray(self.safe[name])
+            self.now[name] = self.safe[name].copy()
         else:
             self.now.pop(name, None)
 
@@ -112,12 +113,13 @@ class MemoryMedium:
         """One byte of the live shard has changed by itself, on the medium."""
         for disk in self._disks.values():
             if (key, _LIVE) in disk.now:
-                disk.now[key, _LIVE][offset_bytes] ^= 0xFF
+                content = disk.now[key, _LIVE]
+                content.write(offset_bytes, bytes([content.read(offset_bytes, 1)[0] ^ 0xFF]))
                 disk.flush((key, _LIVE))
 
 
 class MemoryStore(ObjectStore):
-    """Every shard in a bytearray. ``try_read_into`` always answers, unless ``cached`` is set to False."""
+    """Every shard in memory. ``try_read_into`` always answers, unless ``cached`` is set to False."""
 
     def __init__(self, options: StoreOptions, medium: MemoryMedium) -> None:
         if not options.disks:
@@ -185,8 +187,8 @@ class MemoryStore(ObjectStore):
         with self._medium.lock:
             disk = self._home(key)
             self._room(disk, size_bytes - len(disk.now.get((key, _LIVE), b"")))
-            fresh = bytearray(size_bytes)
-            fresh[offset_bytes : offset_bytes + len(data)] = data
+            fresh = Content(size_bytes)
+            fresh.write(offset_bytes, data)
             for path in self._paths:
                 self._medium.disk(path).now.pop((key, _LIVE), None)
             disk.now[key, _LIVE] = fresh
@@ -200,16 +202,13 @@ class MemoryStore(ObjectStore):
             end = offset_bytes + len(data)
             if end > len(target):
                 self._room(disk, end - len(target))
-                target.extend(bytes(end - len(target)))
-            target[offset_bytes:end] = data
+            target.write(offset_bytes, data)
             if durable:
                 self._flush(key)
 
     def _read(self, key: ShardKey, epoch: int, buffer: memoryview, offset_bytes: int) -> int:
         with self._medium.lock:
-            piece = self._holder(key, epoch).now[key, epoch][offset_bytes : offset_bytes + len(buffer)]
-            buffer[: len(piece)] = piece
-            return len(piece)
+            return self._holder(key, epoch).now[key, epoch].read_into(buffer, offset_bytes)
 
     def read_into(self, key: ShardKey, buffer: memoryview, *, offset_bytes: int) -> int:
         return self._read(key, _LIVE, buffer, offset_bytes)
@@ -246,7 +245,8 @@ class MemoryStore(ObjectStore):
     def digest(self, key: ShardKey, *, epoch: int | None = None, cache: bool = False) -> bytes:
         version = _LIVE if epoch is None else epoch
         with self._medium.lock:
-            return hashlib.sha1(self._holder(key, version).now[key, version], usedforsecurity=False).digest()
+            content = self._holder(key, version).now[key, version]
+            return hashlib.sha1(content.read(0, len(content)), usedforsecurity=False).digest()
 
     def retire(self, key: ShardKey, epoch: int) -> None:
         with self._medium.lock:
@@ -260,7 +260,7 @@ class MemoryStore(ObjectStore):
             disk = self._holder(key, epoch)
             if not self.exists(key):
                 self._room(disk, len(disk.now[key, epoch]))
-                disk.now[key, _LIVE] = bytearray(disk.now[key, epoch])
+                disk.now[key, _LIVE] = disk.now[key, epoch].copy()
                 self._flush(key)
 
     def read_stale_into(self, key: ShardKey, epoch: int, buffer: memoryview, *, offset_bytes: int) -> int:
