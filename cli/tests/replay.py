@@ -240,13 +240,17 @@ def show(header: bytes, data: bytes) -> str:
 
 
 @contextmanager
-def standard_streams(stdin: bytes):
-    """stdin, stdout and stderr of the process are in memory; yields the two outputs."""
+def standard_streams(stdin: bytes, *, terminal: bool = False):
+    """stdin, stdout and stderr of the process are in memory; yields the two outputs.
+
+    :param terminal: stderr says that it is one.
+    """
     kept = sys.stdin, sys.stdout, sys.stderr
     out, err = io.BytesIO(), io.BytesIO()
     sys.stdin = io.TextIOWrapper(io.BytesIO(stdin), encoding="utf-8", errors="surrogateescape")
     sys.stdout = io.TextIOWrapper(out, encoding="utf-8", errors="surrogateescape", write_through=True)
     sys.stderr = io.TextIOWrapper(err, encoding="utf-8", errors="surrogateescape", write_through=True)
+    sys.stderr.isatty = lambda: terminal
     streams = sys.stdout, sys.stderr
     try:
         yield out, err
@@ -262,9 +266,10 @@ def run_dog(
     *,
     stdin: bytes = b"",
     connect: Callable[[str], socket.socket] | None = None,
+    terminal: bool = False,
 ) -> Outcome:
     """What dog prints and returns for ``words`` (without the program's name)."""
-    with standard_streams(stdin) as (out, err):
+    with standard_streams(stdin, terminal=terminal) as (out, err):
         arguments = ["dog", *words]
         code = invocation.run(arguments) if connect is None else invocation.run(arguments, connect)
         sys.stdout.flush()

@@ -200,10 +200,14 @@ def test_doubtful_sizes(cluster: Cluster, size: str, proposals: tuple[str, ...])
 
 def test_comma_between_thousands() -> None:
     """1,500G is 1.5 TB to some and 1.5 GB to others."""
-    outcome = dog("vdi", "resize", "v", "1,500G")
+    words = ("vdi", "resize", "v", "1,500G")
+    script, person = dog(*words), run_dog(words, connect=no_sheep, terminal=True)
 
-    assert outcome.code == 64
-    assert outcome.stderr.endswith("\nA comma is a decimal separator (1,5T); thousands separators are not allowed.\n")
+    assert script.code == person.code == 64
+    assert (
+        person.stderr
+        == script.stderr + "A comma is a decimal separator (1,5T); thousands separators are not allowed.\n"
+    )
 
 
 @pytest.mark.parametrize(("words", "size"), [(["+1G"], GiB + 4 * MiB), (["+1", "GB"], GiB + 4 * MiB), (["1G"], GiB)])
@@ -216,9 +220,11 @@ def test_resize_by(cluster: Cluster, words: list[str], size: int) -> None:
 
 
 def test_doubtful_resize(cluster: Cluster) -> None:
-    """Who forgets the unit hears of it, not only that volumes do not shrink."""
-    smaller, more = cluster.dog("vdi", "resize", "v", "30"), cluster.dog("vdi", "resize", "v", "+30")
+    """Who forgets the unit hears of it, not only that volumes do not shrink. A script gets the original's line."""
+    smaller = run_dog(("vdi", "resize", "v", "30"), connect=cluster.sheep.connect, terminal=True)
+    script, more = cluster.dog("vdi", "resize", "v", "30"), cluster.dog("vdi", "resize", "v", "+30")
 
+    assert script.stderr == "Shrinking VDIs is not implemented\n"
     assert smaller.stderr.startswith("Shrinking VDIs is not implemented\n30 means 30 bytes. Type 30G ")
     assert more.stderr.startswith("+30 means 30 bytes. Type +30G ")
     assert smaller.code == more.code == 64

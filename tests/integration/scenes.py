@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import pty
 import random
 import re
+import subprocess
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from sheepdog.client import admin
@@ -264,3 +266,17 @@ def refused(cluster: SheepCluster, code: int, *words: str, **options: Any) -> st
     done = cluster.dog(*words, check=False, **options)
     assert done.returncode == code, done.stderr
     return done.stderr.decode()
+
+
+def stderr_on_terminal(command: Sequence[str], stdin: bytes = b"") -> str:
+    """What a command that succeeds prints on stderr, if that is a terminal."""
+    ours, its = pty.openpty()
+    shown = b""
+    with open(ours, "rb", buffering=0) as terminal:
+        with open(its, "wb") as stderr:
+            code = subprocess.run(command, input=stdin, stderr=stderr, timeout=120, check=False).returncode
+        with suppress(OSError):  # the other side is closed
+            while part := terminal.read(1 << 16):
+                shown += part
+    assert code == 0, shown
+    return shown.decode().replace("\r\n", "\n")

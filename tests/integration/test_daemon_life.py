@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from scenes import MiB
+from scenes import MiB, stderr_on_terminal
 
 from sheepdog import __version__
 from sheepdog.client.connection import Connection
@@ -153,7 +153,7 @@ def test_what_cannot_start_says_why(tmp_path: Path, options: tuple[str, ...], re
 
 
 def test_start_that_has_to_wait(tmp_path: Path) -> None:
-    """When the start ends the sheep is a member. Until the others of its cluster are back it says for whom it waits."""
+    """When the start ends the sheep is a member. If it waits for others, only a terminal is told for whom."""
     with reserve_port() as first_port, reserve_port() as second_port:
         both = [Daemon(tmp_path / f"store{port}", port) for port in (held(first_port), held(second_port))]
         for number, one in enumerate(both):
@@ -171,7 +171,12 @@ def test_start_that_has_to_wait(tmp_path: Path) -> None:
                 wait_until(lambda one=one: not alive(one.pid), "the end of the sheep")
             alone = both[0].start()
             both[0].read_pid()
-            assert (alone.returncode, alone.stderr.decode()) == (0, f"waiting for {HOST}:{both[1].port}\n")
+            assert (alone.returncode, alone.stderr) == (0, b"")
+            both[0].end(signal.SIGTERM)
+            assert f"waiting for {HOST}:{both[1].port}\n" in both[0].log()
+            shown = stderr_on_terminal(both[0].command)
+            both[0].read_pid()
+            assert shown == f"waiting for {HOST}:{both[1].port}\n"
             assert both[1].start().stderr == b""
             both[1].read_pid()
         finally:

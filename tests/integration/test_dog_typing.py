@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from scenes import MiB, pattern, read, rows, write
+from scenes import MiB, pattern, read, rows, stderr_on_terminal, write
 
 from sheepdog.client import volume
 from sheepdog.testing.processes.cluster import SheepCluster, run_python
@@ -89,17 +89,18 @@ def test_write_of_an_image(cluster: SheepCluster, tmp_path: Path) -> None:
 
 
 def test_restore_says_how_to_go_back(cluster: SheepCluster) -> None:
-    """The volume keeps its state; the command in the message brings it to the restored one."""
+    """The volume keeps its state; the command that a terminal shows brings it to the restored one."""
     cluster.dog("vdi", "create", "copy", "2M")
     for number in (1, 2):
         write(cluster, "copy", 0, pattern(number, 512))
         cluster.dog("vdi", "snapshot", "-s", f"b{number}", "copy")
     stream = cluster.dog("vdi", "backup", "-F", "b1", "-s", "b2", "copy").stdout
     write(cluster, "copy", 0, pattern(3, 512))
-    restored = cluster.dog("vdi", "restore", "-s", "b1", "copy", input=stream)
+    words = ("vdi", "restore", "-p", str(cluster.sheep[0].port), "-s", "b1", "copy")
+    shown = stderr_on_terminal(run_python("sheepdog_cli.dog", *words), stream)
 
     assert read(cluster, "copy", 0, 512) == pattern(3, 512)
-    command = restored.stderr.decode().splitlines()[-1].split()
-    assert command[:4] == ["dog", "vdi", "rollback", "-s"]
+    command = shown.splitlines()[-1].split()
+    assert command[:4] == ["dog", "vdi", "rollback", "-p"]
     cluster.dog(*command[1:], "-f")
     assert read(cluster, "copy", 0, 512) == pattern(2, 512)

@@ -7,6 +7,7 @@ import os
 from contextlib import closing
 
 import pytest
+from scenes import rows
 
 from sheepdog.client import volume
 from sheepdog.client.connection import Connection
@@ -89,8 +90,8 @@ def test_copies(cluster, start_cluster, forged, secret, tmp_path):
         cluster.dog("vdi", "rename", f"{name}-alone", f"{name}-renamed")
         cluster.dog("vdi", "rollback", "-f", "-s", "full", name)
         delta = cluster.dog("vdi", "backup", "-F", "empty", "-s", "full", name).stdout
-        said = cluster.dog("vdi", "restore", "-s", "empty", name, input=delta).stderr.decode()
-        restored = said.partition("is snapshot ")[2].split()[0]
+        cluster.dog("vdi", "restore", "-s", "empty", name, input=delta)
+        restored = max(int(row[2]) for row in rows(cluster, name) if row[0] == "s")
         for copy in (name, f"{name}@full", f"{name}@{restored}", f"{name}-clone", f"{name}-renamed"):
             assert seen(cluster, copy) == (8 * MiB, data), copy
     assert encrypted_names(cluster) == {"sealed", "sealed-clone", "sealed-renamed"}

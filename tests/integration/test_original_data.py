@@ -160,8 +160,7 @@ def test_recorded_backups(target: SheepCluster) -> None:
         target.dog("vdi", "snapshot", "-s", "base", name)
         stream = backup_stream(name)
         done = target.dog("vdi", "restore", "-s", "base", name, input=stream)
-        assert done.stdout == b""
-        assert done.stderr.startswith(f"The restored state is snapshot 2 of {name}.\n".encode())
+        assert (done.stdout, done.stderr) == (b"", b"")
         assert [(row[2], row[9]) for row in rows(target, name) if row[0] == "s"] == [("1", "base"), ("2", "")]
         assert sha256(read_all(target, name, tag="base")) == one["base_sha256"]
         assert sha256(read_all(target, name, snap_id=2)) == one["target_sha256"]

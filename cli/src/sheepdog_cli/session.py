@@ -65,15 +65,24 @@ def complain(text: str) -> None:
     sys.stderr.flush()
 
 
+def advise(*lines: str) -> None:
+    """Prints the lines on stderr if that is a terminal. Scripts compare the stderr of the original's commands."""
+    if sys.stderr.isatty():
+        for line in lines:
+            complain(line)
+
+
 def fail(text: str, code: int = EXIT_FAILURE) -> NoReturn:
     complain(text)
     raise Quit(code)
 
 
-def misuse(*lines: str) -> NoReturn:
-    """The lines on stderr, the usage on stdout, exit 64."""
+def misuse(*lines: str, advice: str | None = None) -> NoReturn:
+    """The lines on stderr, the usage on stdout, exit 64. Only a terminal gets the advice."""
     for line in lines:
         complain(line)
+    if advice:
+        advise(advice)
     raise Usage
 
 

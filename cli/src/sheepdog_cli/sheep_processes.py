@@ -60,7 +60,8 @@ def start(config: SheepConfig, *, foreground: bool) -> int:
         config = replace(config, log=replace(config.log, path=f"{place}/{LOG_NAME}"))
     if foreground:
         return Family(config, family, early, None).run()
-    return daemonise(config, lambda writer: Family(config, family, early, writer).run())
+    # The exit code does not show that only some of the processes have started, so scripts get the messages too.
+    return daemonise(config, lambda writer: Family(config, family, early, writer).run(), verbose=True)
 
 
 def _log_directory(config: SheepConfig, family: list[SheepConfig]) -> str | None:

@@ -85,10 +85,12 @@ def _log_lines(error: ConfigError) -> None:
         logger.error("%s", line)
 
 
-def daemonise(config: SheepConfig, work: Callable[[int], int]) -> int:
+def daemonise(config: SheepConfig, work: Callable[[int], int], *, verbose: bool = False) -> int:
     """``work(writer)`` is done in the background, by a process that ends with its result.
 
     Two forks; the parent waits for what ``Starter`` says over ``writer``.
+
+    :param verbose: stderr gets that even if it is no terminal.
     """
     reader, writer = os.pipe()
     sys.stdout.flush()
@@ -97,7 +99,7 @@ def daemonise(config: SheepConfig, work: Callable[[int], int]) -> int:
     if child:
         os.close(writer)
         os.waitpid(child, 0)
-        return _wait_for_start(reader, config)
+        return _wait_for_start(reader, config, terminal=verbose or sys.stderr.isatty())
     os.close(reader)
     os.setsid()
     if os.fork():
@@ -119,23 +121,37 @@ def end_with(work: Callable[[], int]) -> NoReturn:
         os._exit(code)
 
 
-def _wait_for_start(reader: int, config: SheepConfig) -> int:
-    """The exit code of a start in the background; what the sheep says until then is on stderr."""
+def _wait_for_start(reader: int, config: SheepConfig, *, terminal: bool) -> int:
+    """The exit code of a start in the background.
+
+    A terminal shows what the sheep says until then. Any other stderr gets it only if the start fails, because scripts
+    expect a successful start to be silent. The log has it in both cases.
+    """
+    withheld = b""
     end_s = time.monotonic() + JOIN_S
     while select.select([reader], [], [], max(0.0, end_s - time.monotonic()))[0]:
         said = os.read(reader, 1 << 16)
         words, ready, _ = said.partition(Starter.READY)
         if words:
-            sys.stderr.write(words.decode("utf-8", "replace"))
-            sys.stderr.flush()
+            if terminal:
+                _show(words)
+            else:
+                withheld += words
             end_s = min(end_s, time.monotonic() + TROUBLE_S)
         if ready:
             return 0
         if not said:
+            _show(withheld)
             return 1
-    log = config.log.path or "the system log"
-    sys.stderr.write(f"The sheep has not joined its cluster yet. It keeps trying in the background; see {log}.\n")
+    if terminal:
+        log = config.log.path or "the system log"
+        sys.stderr.write(f"The sheep has not joined its cluster yet. It keeps trying in the background; see {log}.\n")
     return 0
+
+
+def _show(words: bytes) -> None:
+    sys.stderr.write(words.decode("utf-8", "replace"))
+    sys.stderr.flush()
 
 
 class Starter(logging.Handler):

@@ -25,8 +25,7 @@ def volume_size(text: str) -> int:
     """
     size = parse_size(text)
     if size is None:
-        comma = [COMMA_HINT] if "," in text else []
-        misuse(f"Invalid size '{text}'", SUFFIX_HINT, *comma)
+        misuse(f"Invalid size '{text}'", SUFFIX_HINT, advice=COMMA_HINT if "," in text else None)
     return size
 
 

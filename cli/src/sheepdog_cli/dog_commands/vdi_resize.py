@@ -34,8 +34,7 @@ def run(session: Session) -> None:
     elif size > flat_bytes_max(header.block_size_shift):
         misuse(f"New VDI size is too large. This volume's max size is {flat_bytes_max(header.block_size_shift)}")
     if size < header.vdi_size:
-        reason = doubt(text, typed)  # "resize v 30", where 30G is meant
-        misuse("Shrinking VDIs is not implemented", *([reason] if reason else []))
+        misuse("Shrinking VDIs is not implemented", advice=doubt(text, typed))  # "resize v 30", where 30G is meant
     if size > header.vdi_size and not more:
         check_meant(text, typed)
     with failing_with("Failed to update an inode header"):
