@@ -16,6 +16,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 Start = Callable[..., SheepCluster]
 UNFORMATTED = "Waiting for cluster to be formatted"
+NEEDS_V = b"Need to specify the option of '-V', because there are vnode strategy of sheep is fixed in the cluster\n"
+FORBIDS_V = b"Can not apply the option of '-V', because there are vnode strategy of sheep is auto in the cluster\n"
 
 
 def store(directory: Path) -> dict[str, str]:
@@ -41,10 +43,9 @@ def test_format_and_restart_matrix(fresh_cluster: Start) -> None:
     cluster.options = ()
     cluster.restart(1, wait=False)
     cluster.wait_members()
-    for words in ((), ("-V",)):
+    for words, message in (((), NEEDS_V), (("-V",), FORBIDS_V)):
         refused = cluster.dog("cluster", "format", "-c", "1", *words, check=False)
-        assert refused.returncode != 0
-        assert refused.stdout + refused.stderr
+        assert (refused.returncode, refused.stdout, refused.stderr) == (1, b"", message)
         wait_status(cluster, 0, UNFORMATTED)
     cluster.stop(1)
     cluster.options = ("-V", "120")
@@ -53,7 +54,8 @@ def test_format_and_restart_matrix(fresh_cluster: Start) -> None:
     cluster.dog("cluster", "format", "-V", "-c", "2")
     assert counts(cluster) == [60, 120]
     contents = {"a": fill(cluster, "a", 1, size=4 * MiB)}
-    assert cluster.dog("cluster", "format", "-c", "2", "-f", check=False).returncode != 0
+    refused = cluster.dog("cluster", "format", "-c", "2", "-f", check=False)
+    assert (refused.returncode, refused.stdout, refused.stderr) == (1, b"", NEEDS_V)
     same_everywhere(cluster, contents)
     epoch = cluster.epoch(0)
 
@@ -84,3 +86,16 @@ def test_format_and_restart_matrix(fresh_cluster: Start) -> None:
     assert cluster.epoch(0) == epoch
     assert counts(cluster) == [60, 120]
     same_everywhere(cluster, contents)
+
+
+def test_format_asks_each_sheep(fresh_cluster: Start) -> None:
+    """The strategy of the oldest member does not hide that of a later one."""
+    cluster = fresh_cluster(2, setup="classic")
+    cluster.stop(1)
+    cluster.options = ("-V", "60")
+    cluster.restart(1, wait=False)
+    cluster.wait_members()
+
+    refused = cluster.dog("cluster", "format", "-c", "1", check=False)
+
+    assert (refused.returncode, refused.stdout, refused.stderr) == (1, b"", NEEDS_V)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -76,6 +77,41 @@ def test_sizes(fresh_cluster: Start, tmp_path: Path) -> None:
         assert vnodes(cluster, 1) == by_size(cluster)
         all_agree(cluster)
         same_everywhere(cluster, contents, through=(0, 1))
+        for sheep in cluster.live:
+            cluster.stop(sheep.index)
+
+
+def test_reserves_count_as_free(fresh_cluster: Start, tmp_path: Path) -> None:
+    """Sizes and weights are the free space before the first start, also after a reweight. A recorded weight stays."""
+    if "SHEEPDOG_TEST_JOURNAL" in os.environ:
+        pytest.skip("a journal takes its space from the node's size, as with the original")
+    if (lacking := loop_disk.why_not()) is not None:
+        missing_service(lacking)
+    with ExitStack() as disks:
+        free = []
+        for index, size in enumerate((64, 128, 128)):
+            status = os.statvfs(disks.enter_context(loop_disk.LoopDisk(tmp_path / f"sheep{index}", size * MiB)).place)
+            free.append(status.f_bavail * status.f_frsize)
+        recorded = 77 * MiB  # by an earlier release
+        (tmp_path / "sheep2/obj").mkdir()
+        os.setxattr(tmp_path / "sheep2/obj", "user.md.size", recorded.to_bytes(8, "little"))
+        cluster = fresh_cluster(3, base=tmp_path, copies=2, disks=[(), (), ()], thin=False)
+        cluster.format()
+
+        def weights() -> list[int]:
+            by_port = {node.id.port: node.space for node in nodes(cluster, 0)}
+            return [by_port[sheep.port] for sheep in cluster.sheep]
+
+        assert weights() == pytest.approx([*free[:2], recorded], abs=MiB)
+        rows = json.loads(cluster.dog("node", "info", "--json").stdout)["nodes"]
+        sizes = {row["port"]: row["size"] for row in rows}
+        assert [sizes[sheep.port] for sheep in cluster.sheep] == pytest.approx(free, abs=MiB)
+        size = cluster.dog("node", "md", "info", "-r").stdout.split()[2]
+        assert int(size) == pytest.approx(free[0], abs=MiB)
+
+        cluster.dog("cluster", "reweight")
+        wait_until(lambda: weights()[2] != recorded, "the new weight to be announced")
+        assert weights() == pytest.approx(free, abs=MiB)
         for sheep in cluster.live:
             cluster.stop(sheep.index)
 

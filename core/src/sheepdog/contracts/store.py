@@ -8,7 +8,7 @@ the call. A store keeps no file of an object open between calls.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple, TypeAlias
@@ -49,12 +49,15 @@ class StoreOptions:
         ``ConfigError`` before it changes anything.
     :param node: set if vnodes belong to disks. The store must then place objects by the ``DiskRing`` of this node, so
         that the loss of a disk moves only that disk's objects.
+    :param reserved_bytes: returns the space that the node holds for its own files on the file system of a disk. A store
+        should count it as free when it records the disk's weight (since API 1.2).
     """
 
     disks: tuple[str, ...]
     direct_io: bool = False
     replacing: bool = False
     node: NodeId | None = None
+    reserved_bytes: Callable[[str], int] | None = None
 
 
 class Verified(NamedTuple):

@@ -20,19 +20,19 @@ class DiskOperations:
         self._backend = backend
 
     async def md_info(self, request: Request) -> Response:
-        """MD_INFO; a gateway has no disks."""
+        """MD_INFO; a gateway has no disks. The space that the sheep reserves for itself counts as free."""
         if request.data_length < MD_INFO_BYTES:
             return Response(Result.BUFFER_SMALL)
         store = self._backend.store
-        disks = await self._backend.executor.run(store.disks) if store is not None else ()
-        return Response(
-            body=MdInfo(
-                tuple(
-                    MdDisk(index, disk.usage.free_bytes, disk.usage.used_bytes, disk.path)
-                    for index, disk in enumerate(disks)
-                )
-            ).pack()
-        )
+        reserved = self._backend.storedir.reserved_bytes
+
+        def measure() -> tuple[MdDisk, ...]:
+            return tuple(
+                MdDisk(index, disk.usage.free_bytes + reserved(disk.path), disk.usage.used_bytes, disk.path)
+                for index, disk in enumerate(store.disks() if store is not None else ())
+            )
+
+        return Response(body=MdInfo(await self._backend.executor.run(measure)).pack())
 
     async def md_plug(self, request: Request) -> Response:
         """MD_PLUG: SUCCESS when at least one of the directories was added."""

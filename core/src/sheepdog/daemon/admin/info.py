@@ -21,7 +21,7 @@ from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.held import digest
 from sheepdog.errors import InvalidParameters, ObjectNotFound
-from sheepdog.model.clusterinfo import ClusterInfo, ClusterStatus, cluster_info_bytes, mode_flag
+from sheepdog.model.clusterinfo import ClusterFlag, ClusterInfo, ClusterStatus, cluster_info_bytes, mode_flag
 from sheepdog.model.epochs import EpochLogEntry, EpochRecord, epoch_entry_bytes, pack_epoch_log
 from sheepdog.model.ids import always_replicated, vid_of
 from sheepdog.model.limits import VDI_BITMAP_BYTES
@@ -95,12 +95,16 @@ class Info:
         state = self._state
         if request.data_length < cluster_info_bytes(state.mode):
             return Response(Result.BUFFER_SMALL)
+        flags = state.flags
+        if not state.ctime:  # 'dog cluster format' asks every sheep how it was started, and they may differ until then
+            flags &= ~ClusterFlag.AUTO_VNODES
+            flags |= ClusterFlag.AUTO_VNODES if self._membership.auto_vnodes else ClusterFlag(0)
         return Response(
             body=ClusterInfo(
                 disable_recovery=state.recovery_disabled,
                 epoch=state.epoch,
                 ctime=state.ctime,
-                flags=state.flags | mode_flag(state.mode),  # it decides how long the records are
+                flags=flags | mode_flag(state.mode),  # it decides how long the records are
                 copies=state.copies,
                 copy_policy=state.copy_policy,
                 status=state.status,
@@ -193,13 +197,13 @@ class Info:
     # ---- this sheep
 
     async def stat_sheep(self, request: Request) -> Response:
-        """STAT_SHEEP: bytes of storage in all and free."""
+        """STAT_SHEEP: bytes of storage in all and free. The space that the sheep reserves for itself counts as free."""
         if self._backend.store is None:
             return Response(variant=NodeResponse().pack())
-        usage = await self._backend.use(lambda store: store.usage())
-        return Response(
-            variant=NodeResponse(store_size=usage.used_bytes + usage.free_bytes, store_free=usage.free_bytes).pack()
-        )
+        reserved = self._backend.storedir.reserved_bytes
+        usage, own = await self._backend.use(lambda store: (store.usage(), sum(map(reserved, store.weights()))))
+        free = usage.free_bytes + own
+        return Response(variant=NodeResponse(store_size=usage.used_bytes + free, store_free=free).pack())
 
     def store_list(self, request: Request) -> Response:
         """GET_STORE_LIST."""

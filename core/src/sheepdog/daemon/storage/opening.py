@@ -65,6 +65,7 @@ class LocalStores:
         self._direct_io = config.directio
         self._node = me if by_disk else None
         self._open_plugin = open_plugin
+        self._reserved_bytes = storedir.reserved_bytes
         self._durable = not config.nosync or config.journal is not None
         self._checksum_files = ChecksumFiles(
             config.base,
@@ -89,7 +90,7 @@ class LocalStores:
         self.first = self._in_front(inner)
 
     def _checksummed(self, name: str, *, replacing: bool) -> ChecksummedStore:
-        options = StoreOptions(self._disks, direct_io=self._direct_io, replacing=replacing, node=self._node)
+        options = StoreOptions(self._disks, self._direct_io, replacing, self._node, self._reserved_bytes)
         store = self._open_plugin(name, options)
         if type(store) is FileStore:  # a subclass may store other bytes than it is given
             store = PackedStore(store, durable=self._durable, direct=self._direct_io)

@@ -19,6 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from sheepdog.daemon.storage.identity_files import IDENTITY_FILE
+from sheepdog.daemon.storage.own_space import reserved_bytes
 from sheepdog.daemon.storage.reserve import Reserve
 from sheepdog.errors import ConfigError, ProtocolError
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig, mode_of_flags, pack_store_name, unpack_store_name
@@ -189,6 +190,10 @@ class StoreDirectory:
                     with suppress(OSError):
                         os.unlink(os.path.join(directory, name))
         self._reserve.fill()
+
+    def reserved_bytes(self, disk: str) -> int:
+        """The space that the sheep holds for its own files on the file system of that disk."""
+        return reserved_bytes(self.base, disk)
 
     # ---- config
 

@@ -186,6 +186,9 @@ class SimulatedStoreDirectory:
         self._epochs: dict[int, bytes] = {}
         self._known_volumes = self._codings = self._settings = b""
 
+    def reserved_bytes(self, disk: str) -> int:
+        return 0
+
     def read_config(self) -> DiskConfig | None:
         return DiskConfig.unpack(self._config) if self._config is not None else None
 

@@ -14,7 +14,7 @@ import re
 import shutil
 import stat
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from struct import Struct
 
 from sheepdog.contracts.store import REPLICA, DiskInfo, ShardKey, Usage
@@ -83,12 +83,16 @@ class Disk:
     :raises StoreError: it cannot be used; the message says why.
     """
 
-    def __init__(self, path: str, layout: Layout, *, empty: bool = False) -> None:
+    def __init__(
+        self, path: str, layout: Layout, *, empty: bool = False, reserved_bytes: Callable[[str], int] | None = None
+    ) -> None:
         """
         :param path: absolute, without trailing slashes.
         :param empty: whatever is in the directory goes (a disk plugged into a running sheep).
+        :param reserved_bytes: as in ``StoreOptions``.
         """
         self.path = path
+        self._reserved_bytes = reserved_bytes
         self._layout = layout
         try:
             if not os.path.isdir(path):
@@ -102,7 +106,7 @@ class Disk:
             status = os.stat(path)
             self._identity = (status.st_dev, status.st_ino)
             self._lost = ""  # why what was written here cannot be trusted to be on the disk
-            self.weight_bytes = self._recorded_weight() or self._record_weight(self.free_bytes())
+            self.weight_bytes = self._recorded_weight() or self._record_weight(self._weighed_free_bytes())
             self.make_directories()
             self._remove_unfinished()
         except OSError as error:
@@ -177,6 +181,9 @@ class Disk:
         status = os.statvfs(self.path)
         return status.f_frsize * status.f_bavail
 
+    def _weighed_free_bytes(self) -> int:
+        return self.free_bytes() + (self._reserved_bytes(self.path) if self._reserved_bytes else 0)
+
     def refuse_if_crowded(self, size_bytes: int) -> None:
         """A new file of that size leaves room for what cannot be refused: epochs, maps, the removal of other files.
 
@@ -222,7 +229,7 @@ class Disk:
     def reweigh(self) -> None:
         """The recorded weight is what the disk could hold now: its objects and the free space."""
         try:
-            self.weight_bytes = self._record_weight(self._used_bytes() + self.free_bytes())
+            self.weight_bytes = self._record_weight(self._used_bytes() + self._weighed_free_bytes())
         except OSError as error:
             raise self.trouble(error, "measuring") from error
 

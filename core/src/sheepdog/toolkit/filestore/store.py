@@ -75,6 +75,7 @@ class FileStore(ObjectStore):
         self._layout = layout
         self._direct = options.direct_io
         self._node = options.node
+        self._reserved_bytes = options.reserved_bytes
         self._nowait = True  # until a file system says that it cannot
         self._punch = True
         self._serial = itertools.count(1)
@@ -93,7 +94,7 @@ class FileStore(ObjectStore):
             if any(disk.path == path for disk in disks):
                 continue
             try:
-                disks.append(Disk(path, layout))
+                disks.append(Disk(path, layout, reserved_bytes=self._reserved_bytes))
             except StoreError as error:
                 logger.error("%s", error)
         if not disks:
@@ -577,7 +578,7 @@ class FileStore(ObjectStore):
                 raise StoreError(f"{path} contains, or lies in, another disk")
             if os.path.exists(f"{path}/config") and os.path.exists(f"{path}/epoch"):
                 raise StoreError(f"{path} is meta-store, abort")
-            disk = Disk(path, self._layout, empty=True)
+            disk = Disk(path, self._layout, empty=True, reserved_bytes=self._reserved_bytes)
             self._say_whether_direct(disk)
             self._place_anew(self._use((*self._paths.disks, disk)))
 

@@ -1,0 +1,30 @@
+"""Measures the space that a sheep allocates in advance for its own files, which the original does not have.
+
+The sizes that classic clients see, and the weights of disks, count this space as free. Otherwise small disks would
+get other vnode counts than with the original. Health reports and metrics show the space that is really free.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from sheepdog.toolkit.filestore.io import SECTOR_BYTES
+
+# Below the base directory: the emergency reserve, the notes of recovery, the small-write log and the Raft log.
+PATTERNS = ("reserve", "recovery.*", "strip_log[01]", "raft/*")
+
+
+def reserved_bytes(base: str, disk: str) -> int:
+    """The bytes that these files of the base directory take on the file system of ``disk``; 0 if that has failed."""
+    total = 0
+    with suppress(OSError):
+        device = os.stat(disk).st_dev
+        for pattern in PATTERNS:
+            for path in Path(base).glob(pattern):
+                with suppress(FileNotFoundError):
+                    status = path.stat()
+                    if status.st_dev == device:
+                        total += status.st_blocks * SECTOR_BYTES
+    return total
