@@ -85,5 +85,6 @@ _MEANT = {
     "lock": "s",
     "clone": "s",
     "backup": "Fs",
+    "diff": "Fs",
     "alter-copy": "c",
 }

@@ -5,12 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from sheepdog.client.admin import Call
-from sheepdog.wire.changed_ranges import QUESTION, RANGE, RANGES_MAX, WHOLE_OBJECT, Ranges, unpack_ranges
+from sheepdog.wire.changed_ranges import QUESTION, RANGE, WHOLE_OBJECT, Ranges, ranges_wanted, unpack_ranges
 from sheepdog.wire.extensions import CHANGED_RANGES
 from sheepdog.wire.results import Result
-
-# Each range costs the caller a request. So an object has at most one for every 64 KiB, and close ones are joined.
-BYTES_PER_RANGE = 64 << 10
 
 
 def changed_ranges(call: Call, oid: int, base: int, object_bytes: int) -> Ranges:
@@ -19,7 +16,7 @@ def changed_ranges(call: Call, oid: int, base: int, object_bytes: int) -> Ranges
     :param base: the object to compare with, or 0 for zeros.
     :raises TransportError: the node does not answer.
     """
-    room = min(max(object_bytes // BYTES_PER_RANGE, 1), RANGES_MAX) * RANGE.size
+    room = ranges_wanted(object_bytes) * RANGE.size
     response = call(CHANGED_RANGES, data_length=room, variant=QUESTION.pack(oid, base, WHOLE_OBJECT))
     ranges = unpack_ranges(response.body) if response.result == Result.SUCCESS else None
     return [(0, object_bytes)] if ranges is None or (ranges and sum(ranges[-1]) > object_bytes) else ranges

@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from sheepdog.contracts.changed_blocks import ChangedBlocks
 from sheepdog.contracts.hypervolumes import Hypervolumes
 from sheepdog.contracts.measurements import Measure, nothing_measured
 from sheepdog.contracts.orders import Orders
@@ -43,6 +44,8 @@ class FrontEndContext:
     batch: AbstractContextManager[None] = field(default_factory=nullcontext)
     """The requests to volumes that are made inside ``with batch`` share network sends and flushes. The block must not
     await (since API 1.2)."""
+    changed_blocks: ChangedBlocks | None = None
+    """Compares snapshots; always set inside a node (since API 1.2)."""
 
 
 class FrontEnd(ABC):

@@ -17,6 +17,13 @@ QUESTION = Struct("<QQB")
 WHOLE_OBJECT = 0
 RANGE = Struct("<II")  # offset and length; the response's body is a sequence of these
 RANGES_MAX = 1024  # in one response
+# Each range costs the caller a request. So an object has at most one for every 64 KiB, and close ones are joined.
+BYTES_PER_RANGE = 64 << 10
+
+
+def ranges_wanted(object_bytes: int) -> int:
+    """How many ranges a caller asks for."""
+    return min(max(object_bytes // BYTES_PER_RANGE, 1), RANGES_MAX)
 
 
 def pack_ranges(ranges: Ranges, count_max: int) -> bytes:

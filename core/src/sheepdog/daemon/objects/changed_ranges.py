@@ -1,4 +1,4 @@
-"""Tells backups and mirrors where two data objects of snapshots may differ, without reading either.
+"""Tells backups, mirrors and dirty bitmaps where two data objects of snapshots may differ, without reading them.
 
 In a thin cluster the generations of an object lie on the same nodes and share their unchanged blocks. The gateway asks
 the primary, and every other node whose shard a read would use, which blocks of its two shards are not shared. A range
@@ -15,6 +15,7 @@ from functools import partial
 from typing import TypeAlias
 
 from sheepdog.contracts.redundancy import ShardRange
+from sheepdog.contracts.services import Done, completed
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.primary import Primary
@@ -25,7 +26,16 @@ from sheepdog.daemon.requests.retries import collect
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.model.ids import is_data
-from sheepdog.wire.changed_ranges import QUESTION, RANGE, RANGES_MAX, WHOLE_OBJECT, Ranges, pack_ranges, unpack_ranges
+from sheepdog.wire.changed_ranges import (
+    QUESTION,
+    RANGE,
+    RANGES_MAX,
+    WHOLE_OBJECT,
+    Ranges,
+    pack_ranges,
+    ranges_wanted,
+    unpack_ranges,
+)
 from sheepdog.wire.extensions import CHANGED_RANGES
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result
@@ -46,6 +56,21 @@ class ChangedRanges:
         self._peers = peers
         self._shards = shards
         dispatcher.path(CHANGED_RANGES, self._serve)
+
+    async def find(self, oid: int, base: int) -> Ranges:
+        """What CHANGED_RANGES answers a client, for callers inside this sheep."""
+        placement = self._placer.placement(oid)
+        count_max = ranges_wanted(placement.object_bytes)
+
+        def start(done: Done) -> None:
+            with self._peers.outbox:
+                self._of_object(oid, base, placement, count_max, partial(done, None))
+
+        comparable = self._state.serving and self._comparable(oid, base, placement)
+        ranges: Ranges | None = await completed(start) if comparable else None
+        if ranges is None:
+            return [(0, placement.object_bytes)]
+        return list(RANGE.iter_unpack(pack_ranges(ranges, count_max)))
 
     def _serve(self, connection: ClientConnection, request: Request) -> None:
         oid, base, scope = QUESTION.unpack_from(request.variant or bytes(QUESTION.size))

@@ -79,7 +79,7 @@ class DataPath:
         self.settler = Settler(state, unsettled, primary, placer, peers, outbox, logs)
         replica = None if shards is None or cache is None else Replica(state, shards, cache, unsettled, recovery)
         PeerRequests(dispatcher, self.gateway, replica, copying, stats, outbox)
-        ChangedRanges(dispatcher, placer, primary, peers, shards)
+        self.changed_ranges = ChangedRanges(dispatcher, placer, primary, peers, shards)
         dispatcher.cut_short(BatchDecoder(dispatcher, self.gateway, replica, stats).decode)
 
     def tick(self, now: float) -> None:
