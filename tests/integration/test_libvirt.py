@@ -133,12 +133,13 @@ def test_a_guest_lives_as_documented(cluster: SheepCluster, hosts: list[Host]) -
     cluster.restart(0)
     here.io("read -P 1 0 64k")
 
-    for line in TEXT.split("## Grow a disk")[1].split("```bash\n")[1].split("```")[0].replace("\n  ", " ").splitlines():
-        words = shlex.split(line.replace("10809", str(here.sheep.nbd_port)).replace("40G", "40M"))
-        if words[0] == "dog":
-            cluster.dog(*words[1:])
-        else:
-            here.run(*words)
+    blocks = re.findall(r"```bash\n(.*?)```", TEXT.split("## Grow a disk")[1].replace("40G", "40M"), re.DOTALL)
+    (resize, blockresize), when_idle = ([shlex.split(line) for line in block.splitlines()] for block in blocks)
+    here.run("virsh", "suspend", "alice")  # the firmware reads the disk, too
+    cluster.dog(*resize[1:])
+    assert "Cannot grow NBD nodes" in here.run(*blockresize, check=False).stderr
+    here.run("virsh", "resume", "alice")
+    wait_until(lambda: not [here.run(*words, check=False) for words in when_idle][-1].returncode, "the new size")
     here.io("write -P 2 39M 64k")
 
     (command,) = re.findall(r"^    (virsh migrate .*) qemu\+ssh:", TEXT, re.MULTILINE)

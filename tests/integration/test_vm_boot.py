@@ -9,7 +9,8 @@ import time
 import pytest
 
 from sheepdog.testing.processes.boot_image import IMAGE_BYTES, NoBootImage, build_boot_image
-from sheepdog.testing.processes.virtual_machine import VirtualMachine, find_qemu
+from sheepdog.testing.processes.cluster import wait_until
+from sheepdog.testing.processes.virtual_machine import MachineFailure, VirtualMachine, find_qemu
 
 pytestmark = [pytest.mark.vm]
 
@@ -63,6 +64,34 @@ def test_image_boots(boot_image, secret, tmp_path):
     finally:
         server.kill()
         server.wait()
+
+
+@pytest.mark.processes
+def test_disk_of_a_working_guest_grows(boot_image, secret, sheep_cluster, tmp_path):
+    """``block_resize`` is the only command that QEMU needs, and the guest's file system sees no error."""
+    cluster = sheep_cluster(2, nbd=True)
+    cluster.format("-l")
+    cluster.dog("vdi", "import", str(boot_image), "boot")
+    drive = f"file={cluster.sheep[0].nbd_uri('boot+reconnect')},file.reconnect-delay=60,format=raw,node-name=disk"
+
+    with VirtualMachine(drive, tmp_path) as machine:
+        machine.wait_line(lambda line: line == f"vm booted, secret {secret}", BOOT_S)
+        for size in (2 * IMAGE_BYTES, 3 * IMAGE_BYTES):
+            cluster.dog("vdi", "resize", "boot", str(size), node=1)
+            wait_until(lambda size=size: resized(machine, size), "QEMU to learn the size")
+            machine.wait_rounds(machine.rounds() + 3)
+
+        assert [one["inserted"]["image"]["virtual-size"] for one in machine.monitor("query-block")] == [size]
+
+
+def resized(machine, size):
+    try:
+        machine.monitor("block_resize", node_name="disk", size=size)
+    except MachineFailure as error:
+        if "Cannot grow NBD nodes" not in str(error):
+            raise
+        return False
+    return True
 
 
 @pytest.mark.processes

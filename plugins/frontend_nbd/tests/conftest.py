@@ -93,7 +93,7 @@ class FakeChannel(Channel):
 class Wire:
     """A connection whose client is the test. Tasks of the negotiation run at once."""
 
-    def __init__(self, volumes, *, read_only=False, start_tls=None, tls_missing=False):
+    def __init__(self, volumes, *, read_only=False, start_tls=None, tls_missing=False, **more):
         self.volumes = volumes
         self.channel = FakeChannel()
         self.ended = []
@@ -106,6 +106,7 @@ class Wire:
             read_only=read_only,
             start_tls=start_tls,
             tls_missing=tls_missing,
+            **more,
         )
 
     async def settle(self):

@@ -1,8 +1,9 @@
 """One client: a receiver on a channel that answers requests to completion.
 
 Negotiation may have to wait (a volume is opened, exports are listed), so each option that waits is a task; meanwhile
-nothing more is read. After that there are no tasks: a request is checked, handed to the volume with a callback, and the
-callback queues the reply. Replies that are ready when a receive has been worked through leave in one write.
+nothing more is read. After that a request is checked and handed to the volume with a callback, and the callback queues
+the reply. Replies that are ready when a receive has been worked through leave in one write. Only a request for a dirty
+bitmap is a task.
 
 Bounds: requests in flight, bytes in flight (data of reads and writes) and what the channel has queued. Beyond any of
 them the connection is not read from until there is room again.
@@ -11,12 +12,24 @@ them the connection is not read from until there is room again.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Protocol
 
-from sheepdog.api import Buffer, Channel, InvalidParameters, ReadOnlyObject, SheepdogError, StoreFull, VdiLocked, Volume
+from sheepdog.api import (
+    Buffer,
+    Channel,
+    Comparison,
+    GrowingVolume,
+    InvalidParameters,
+    ReadOnlyObject,
+    SheepdogError,
+    StoreFull,
+    VdiLocked,
+    Volume,
+)
 from sheepdog_frontend_nbd import protocol
+from sheepdog_frontend_nbd.bitmaps import dirty_states
 from sheepdog_frontend_nbd.decoder import Decoder
 from sheepdog_frontend_nbd.protocol import (
     CHUNK_DONE,
@@ -44,6 +57,7 @@ REQUESTS_MAX = 256
 INFLIGHT_BYTES_MAX = 64 * MiB
 HOLE_BYTES_MIN = 32 * KiB  # shorter reads are not worth asking whether they are a hole
 EXTENTS_MAX = 16 * KiB  # descriptors in one block status reply
+_EXTENT_BYTES = 64  # of memory, while its reply is put together
 _LENGTH_MAX = (1 << 32) - 1
 _OFFSET_DATA = int(ChunkType.OFFSET_DATA)
 _RESULT_NO_MEM = 0x12
@@ -53,6 +67,8 @@ _REFUSALS = {  # not ENOTSUP, which a client that asks for fast zeroes expects
     Errno.EPERM: "the export is read-only",
     Errno.ENOSPC: "a change beyond the end of the export",
 }
+
+Spawn = Callable[[Callable[[], Coroutine[Any, Any, None]]], None]  # Any: the types of a coroutine that nobody uses
 
 
 def errno_of(error: Exception) -> Errno:
@@ -75,6 +91,7 @@ class Negotiates(Protocol):
     """Who answers what comes before the requests."""
 
     zeroes: bool
+    spawn: Spawn
 
     def client_flags(self, flags: int) -> None: ...
 
@@ -99,7 +116,8 @@ class Connection:
         self.negotiation: Negotiates  # sets itself
         self.decoder = Decoder(self, greeted=greeted)
         self.structured = False
-        self.block_status = False
+        self.block_status = False  # base:allocation was negotiated
+        self.bitmaps: dict[int, Comparison] = {}  # by context id; closed with the volume
         self.retired = False  # TLS took over the channel
         self._ended = ended
         self._size_bytes = 0
@@ -119,6 +137,10 @@ class Connection:
         self._gone = False  # the channel has ended
         self._told = False
         self._refusals: set[str] = set()
+        self._current_size: Callable[[], int] = lambda: self._size_bytes
+        self._grown: Callable[[], None] | None = None
+        self._seen_bytes = 0  # the size at which growth was last reported
+        self._held: Callable[[], None] | None = None  # starts the request that noticed it
 
     # ---- the receiver
 
@@ -286,12 +308,43 @@ class Connection:
         """From now on the client sends requests for ``volume``, which this connection closes when it ends."""
         self.volume = volume
         volume.watch(self.channel.is_there)
+        volume.identify_client(self.channel.remote, self.channel.local)
         self.structured = structured
         self.block_status = block_status
         self._size_bytes = volume.info.size_bytes
+        if isinstance(volume, GrowingVolume):
+            self._current_size = volume.current_size_bytes
         self._read_only = read_only
         self._read_flags = FLAG_FUA | protocol.FLAG_DF if structured else FLAG_FUA
         self.decoder.transmission = True
+
+    def watch_growth(self, grown: Callable[[], None]) -> None:
+        """The first request after the volume has grown is held back, nothing more is read, and ``grown`` is called.
+
+        ``resume_held`` or ``drop_held`` must follow.
+        """
+        self._grown = grown
+        self._seen_bytes = self._size_bytes
+
+    def resume_held(self) -> None:
+        """The request that was held back starts, and the connection goes on with the old size."""
+        held, self._held = self._held, None
+        self._negotiating = False
+        if held is not None and not self._closing:
+            held()
+        self.go_on()
+
+    def report_growth_again(self) -> None:
+        """The next request is held back again, because the client still has the old size."""
+        self._seen_bytes = self._size_bytes
+
+    def drop_held(self) -> bool:
+        """As ``finish``: the client sends what is unanswered again. Returns False if it was leaving anyway."""
+        self._held = None
+        staying = not self._closing and not self._finished
+        self.finish()
+        self.go_on()
+        return staying
 
     def _tell_ended(self) -> None:
         if self._gone and not self._inflight and not self._negotiating and not self._told:
@@ -303,6 +356,14 @@ class Connection:
     def request(
         self, flags: int, command: int, cookie: int, offset: int, length: int, payload: bytes | bytearray | None
     ) -> None:
+        if self._grown is not None and self._current_size() > self._seen_bytes and command != Command.DISC:
+            self._seen_bytes = self._current_size()
+            self._held = partial(self.request, flags, command, cookie, offset, length, payload)
+            self.hold()
+            self._grown()
+            return
+        if offset + length > self._size_bytes:
+            self._size_bytes = self._current_size()  # a kernel device grows without reconnecting
         if command == CMD_READ:
             if (
                 0 < length <= protocol.REQUEST_BYTES_MAX
@@ -479,13 +540,45 @@ class Connection:
 
     def _block_status(self, volume: Volume, flags: int, cookie: int, offset: int, length: int) -> None:
         allowed = protocol.FLAGS_OF[Command.BLOCK_STATUS]
-        if not self.block_status or flags & ~allowed or not length or offset + length > self._size_bytes:
+        negotiated = self.block_status or self.bitmaps
+        if not negotiated or flags & ~allowed or not length or offset + length > self._size_bytes:
             self._refuse_read(
-                cookie, Errno.EINVAL, "base:allocation was not negotiated, or the range is not inside the export"
+                cookie, Errno.EINVAL, "no metadata context was negotiated, or the range is not inside the export"
             )
             return
-        extents = volume.extents(offset, length)[: 1 if flags & FLAG_REQ_ONE else EXTENTS_MAX]
-        states = [
-            (count, 0 if allocated else protocol.STATE_HOLE | protocol.STATE_ZERO) for count, allocated in extents
-        ]
-        self._out.append(protocol.block_status_chunk(cookie, protocol.BASE_ALLOCATION_ID, states))
+        count_max = 1 if flags & FLAG_REQ_ONE else EXTENTS_MAX
+        contexts = {}
+        if self.block_status:
+            contexts[protocol.BASE_ALLOCATION_ID] = [
+                (count, 0 if allocated else protocol.STATE_HOLE | protocol.STATE_ZERO)
+                for count, allocated in volume.extents(offset, length)[:count_max]
+            ]
+        if self.bitmaps:
+            self._begin(len(self.bitmaps) * count_max * _EXTENT_BYTES)
+            self.negotiation.spawn(partial(self._dirty_status, cookie, offset, length, count_max, contexts))
+        else:
+            self._status_reply(cookie, contexts)
+
+    async def _dirty_status(
+        self, cookie: int, offset: int, length: int, count_max: int, contexts: dict[int, list[tuple[int, int]]]
+    ) -> None:
+        bitmaps = self.bitmaps
+        try:
+            for number, bitmap in bitmaps.items():
+                if not self._gone:
+                    contexts[number] = await dirty_states(bitmap, offset, length, count_max)
+            self._status_reply(cookie, contexts)
+        except SheepdogError as error:
+            if not self._unanswered(error):
+                self._refuse_read(cookie, errno_of(error), f"the dirty bitmap cannot be read: {error}")
+        except Exception:
+            logger.exception("nbd client %s: a dirty bitmap cannot be read", self.channel.remote)
+            self._read_error(cookie, Errno.EIO, "the dirty bitmap cannot be read")
+        finally:
+            self._inflight -= 1
+            self._inflight_bytes -= len(bitmaps) * count_max * _EXTENT_BYTES
+            self._completed()
+
+    def _status_reply(self, cookie: int, contexts: dict[int, list[tuple[int, int]]]) -> None:
+        for count, (number, states) in enumerate(contexts.items(), 1):
+            self._out.append(protocol.block_status_chunk(cookie, number, states, last=count == len(contexts)))

@@ -1,14 +1,17 @@
 """Export names: every volume by its name, every snapshot as ``name@tag`` or ``name@id``.
 
 A name that is a volume's is that volume, whatever at signs it has; otherwise what follows the last one names a
-snapshot. A decimal number is a snapshot id first and a tag second, as QEMU reads it.
+snapshot. A decimal number is a snapshot id first and a tag second, as QEMU reads it. A name that is neither may
+end with ``+reconnect`` (see ``reconnects``).
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sheepdog.api import Identity, TagNotFound, VdiNotFound, Volume, VolumeInfo, Volumes
+from sheepdog.api import Identity, InvalidParameters, TagNotFound, VdiNotFound, Volume, VolumeInfo, Volumes
+
+RECONNECT = "+reconnect"
 
 
 class OwnVolumes(Volumes):
@@ -45,10 +48,13 @@ def encode(name: str) -> bytes:
 
 def export_name(info: VolumeInfo) -> str:
     """The name under which a volume or snapshot is offered: one by which ``open_export`` finds it again."""
-    if not info.snapshot:
-        return info.name
+    return f"{info.name}@{snapshot_name(info)}" if info.snapshot else info.name
+
+
+def snapshot_name(info: VolumeInfo) -> str:
+    """The tag or the id by which ``open_snapshot`` finds the snapshot again."""
     clear = info.tag and "@" not in info.tag and not info.tag.isdecimal()  # else it reads as an id, or is cut elsewhere
-    return f"{info.name}@{info.tag if clear else info.snap_id}"
+    return info.tag if clear else str(info.snap_id)
 
 
 def describe(info: VolumeInfo) -> str:
@@ -64,6 +70,16 @@ async def list_exports(volumes: Volumes) -> Sequence[tuple[str, str]]:
     return [(export_name(info), describe(info)) for info in await volumes.list()]
 
 
+async def open_requested(volumes: Volumes, name: str, *, read_only: bool, user: str) -> tuple[Volume, bool]:
+    """As ``open_export``, and whether the name had the suffix by which a client promises to reconnect."""
+    try:
+        return await open_export(volumes, name, read_only=read_only, user=user), False
+    except (VdiNotFound, TagNotFound, InvalidParameters):  # the suffix may make a name too long
+        if not name.endswith(RECONNECT):
+            raise
+    return await open_export(volumes, name.removesuffix(RECONNECT), read_only=read_only, user=user), True
+
+
 async def open_export(volumes: Volumes, name: str, *, read_only: bool, user: str) -> Volume:
     """The volume or snapshot of that export name.
 
@@ -77,9 +93,14 @@ async def open_export(volumes: Volumes, name: str, *, read_only: bool, user: str
         base, at, snapshot = name.rpartition("@")
         if not at or not base or not snapshot:
             raise
+    return await open_snapshot(volumes, base, snapshot, user=user)
+
+
+async def open_snapshot(volumes: Volumes, name: str, snapshot: str, *, user: str) -> Volume:
+    """The snapshot with that id, or else with that tag. Errors are those of ``open_export``."""
     if snapshot.isascii() and snapshot.isdecimal() and 0 < int(snapshot) < 1 << 32:
         try:
-            return await volumes.open(base, snapshot=int(snapshot), user=user)
+            return await volumes.open(name, snapshot=int(snapshot), user=user)
         except (TagNotFound, VdiNotFound):
             pass  # then it may be a tag
-    return await volumes.open(base, snapshot=snapshot, user=user)
+    return await volumes.open(name, snapshot=snapshot, user=user)

@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Coroutine
+from contextlib import AsyncExitStack
+from functools import partial
 from typing import Any
 
 import anyio
 
 from sheepdog.api import (
+    ChangedBlocks,
     InvalidParameters,
     KeyMissing,
     SheepdogError,
@@ -24,8 +27,9 @@ from sheepdog.api import (
     Volumes,
 )
 from sheepdog_frontend_nbd import protocol
-from sheepdog_frontend_nbd.connection import Connection
-from sheepdog_frontend_nbd.exports import decode, describe, encode, export_name, list_exports, open_export
+from sheepdog_frontend_nbd.bitmaps import WILDCARDS, Bitmaps
+from sheepdog_frontend_nbd.connection import Connection, Spawn
+from sheepdog_frontend_nbd.exports import RECONNECT, decode, describe, encode, export_name, list_exports, open_requested
 from sheepdog_frontend_nbd.protocol import (
     BASE_ALLOCATION,
     BASE_ALLOCATION_ID,
@@ -39,12 +43,11 @@ from sheepdog_frontend_nbd.protocol import (
     option_error,
     option_reply,
 )
+from sheepdog_frontend_nbd.reconnects import Reconnects
 
 logger = logging.getLogger(__name__)
 
 OPTIONS_MAX = 1000  # of one connection
-
-Spawn = Callable[[Callable[[], Coroutine[Any, Any, None]]], None]  # Any: the types of a coroutine that nobody uses
 
 
 def export_flags(*, read_only: bool, structured: bool) -> ExportFlag:
@@ -82,6 +85,8 @@ class Negotiation:
     :param tls_active: the connection was upgraded.
     :param tls_missing: nothing but STARTTLS is answered.
     :param opened: called when the client has opened an export.
+    :param changed_blocks: without it, there are no dirty bitmaps.
+    :param reconnects: shared by all connections of a server.
     """
 
     def __init__(
@@ -96,19 +101,25 @@ class Negotiation:
         tls_active: bool = False,
         zeroes: bool = True,
         opened: Callable[[], None] = lambda: None,
+        changed_blocks: ChangedBlocks | None = None,
+        reconnects: Reconnects | None = None,
     ) -> None:
         self._opened = opened
         self._connection = connection
         connection.negotiation = self
         self._volumes = volumes
-        self._spawn = spawn
+        self.spawn = spawn
+        self._bitmaps = Bitmaps(volumes, changed_blocks)
+        self._reconnects = reconnects or Reconnects()
         self._read_only = read_only
         self._start_tls = start_tls
         self._tls_missing = tls_missing
         self._tls_active = tls_active
         self.zeroes = zeroes
         self._structured = False
-        self._block_status_of: bytes | None = None  # the export for which base:allocation was agreed on
+        self._contexts_of: bytes | None = None  # the export for which metadata contexts were agreed on
+        self._allocation = False  # base:allocation is one of them
+        self._bases: dict[int, VolumeInfo] = {}  # the dirty bitmaps among them, by context id
         self._options = 0
 
     def client_flags(self, flags: int) -> None:
@@ -155,7 +166,7 @@ class Negotiation:
         elif code in (Option.LIST_META_CONTEXT, Option.SET_META_CONTEXT):
             name, queries = protocol.parse_meta_context(data)
             if code == Option.SET_META_CONTEXT:
-                self._block_status_of = None
+                self._contexts_of = None
                 if not self._structured:
                     raise BadOption("meta contexts need structured replies")
             self._later(code, lambda: self._meta_context(code, name, queries))
@@ -204,21 +215,59 @@ class Negotiation:
             finally:
                 connection.go_on()
 
-        self._spawn(run)
+        self.spawn(run)
 
-    async def _open(self, name: bytes, *, look_only: bool = False) -> Volume:
+    @property
+    def _user(self) -> str:
         channel = self._connection.channel
-        user = f"nbd {channel.local if channel.remote == 'unix:' else channel.remote}"  # clients' sockets have no name
-        return await open_export(self._volumes, decode(name), read_only=self._read_only or look_only, user=user)
+        return f"nbd {channel.local if channel.remote == 'unix:' else channel.remote}"  # clients' sockets have no name
+
+    async def _open(self, name: bytes, *, look_only: bool = False) -> tuple[Volume, bool]:
+        read_only = self._read_only or look_only
+        return await open_requested(self._volumes, decode(name), read_only=read_only, user=self._user)
+
+    async def _serve(self, name: bytes) -> Volume:
+        """Opens the export and its bitmaps, and hands them to the connection. The caller replies without an await."""
+        volume, reconnects = await self._open(name)
+        has_contexts = self._structured and self._contexts_of == name
+        bitmaps = {}
+        opened = AsyncExitStack()
+        opened.push_async_callback(volume.aclose)
+        try:
+            for number, base in self._bases.items() if has_contexts else ():
+                bitmaps[number] = await self._bitmaps.open(volume.info, base, self._user)
+                opened.push_async_callback(bitmaps[number].aclose)
+        except BaseException:
+            with anyio.CancelScope(shield=True):
+                await opened.aclose()
+            raise
+        connection = self._connection
+        connection.bitmaps = bitmaps
+        connection.serve(
+            volume,
+            read_only=self._read_only or volume.read_only,
+            structured=self._structured,
+            block_status=has_contexts and self._allocation,
+        )
+        if reconnects:
+            connection.watch_growth(partial(self.spawn, partial(self._renew, name)))
+        self._reconnects.arrived(name)
+        return volume
+
+    async def _renew(self, name: bytes) -> None:
+        async def reopen() -> Volume:
+            return (await self._open(name))[0]
+
+        await self._reconnects.renew(self._connection, name, reopen)
 
     async def _look(self, name: bytes) -> VolumeInfo:
         """What there is to say of an export. One that only lacks its key is there, too: clients that list exports ask
         for each, and give up at the first error."""
         try:
-            volume = await self._open(name, look_only=True)
+            volume, _ = await self._open(name, look_only=True)
         except KeyMissing:
             for info in await self._volumes.list():
-                if info.encrypted and export_name(info) == decode(name):
+                if info.encrypted and decode(name) in (export_name(info), export_name(info) + RECONNECT):
                     return info
             raise
         with anyio.CancelScope(shield=True):
@@ -226,29 +275,19 @@ class Negotiation:
         return volume.info
 
     async def _export_name(self, name: bytes) -> None:
-        volume = await self._open(name)
-        # no await from here on: the connection owns the volume
-        read_only = volume.read_only
-        flags = export_flags(read_only=read_only, structured=self._structured)
-        connection = self._connection
-        connection.serve(volume, read_only=read_only, structured=self._structured, block_status=self._has_status(name))
-        connection.send(protocol.export_name_reply(volume.info.size_bytes, flags, zeroes=self.zeroes))
+        volume = await self._serve(name)
+        flags = export_flags(read_only=volume.read_only, structured=self._structured)
+        self._connection.send(protocol.export_name_reply(volume.info.size_bytes, flags, zeroes=self.zeroes))
         self._announce(volume)
 
     async def _info(self, code: int, name: bytes, kinds: list[int]) -> None:
         connection = self._connection
         if code == Option.INFO:
             info = await self._look(name)
-            read_only = self._read_only or info.snapshot
         else:
-            volume = await self._open(name)
+            volume = await self._serve(name)
             info = volume.info
-            read_only = self._read_only or info.snapshot
-            # no await from here on: the connection owns the volume
-            connection.serve(
-                volume, read_only=read_only, structured=self._structured, block_status=self._has_status(name)
-            )
-        flags = export_flags(read_only=read_only, structured=self._structured)
+        flags = export_flags(read_only=self._read_only or info.snapshot, structured=self._structured)
         replies = [protocol.export_info(code, info.size_bytes, flags), protocol.block_size_info(code)]
         if Info.NAME in kinds:
             replies.append(protocol.text_info(code, Info.NAME, encode(export_name(info))))
@@ -259,22 +298,26 @@ class Negotiation:
             self._announce(volume)
 
     async def _meta_context(self, code: int, name: bytes, queries: list[bytes]) -> None:
-        await self._look(name)
-        wanted = BASE_ALLOCATION.encode() in queries
+        export = await self._look(name)
+        allocation = BASE_ALLOCATION.encode() in queries
+        bases = await self._bitmaps.find(export, queries, self._user)
+        bitmaps = list(bases)
         if code == Option.LIST_META_CONTEXT:
-            wanted = wanted or not queries or b"base:" in queries
-        elif wanted:
-            self._block_status_of = name
-        reply = protocol.meta_context(code, BASE_ALLOCATION_ID, BASE_ALLOCATION) if wanted else b""
-        self._connection.send(reply + option_reply(code, Reply.ACK))
+            allocation = allocation or not queries or b"base:" in queries
+            if not queries or any(query in WILDCARDS for query in queries):
+                bitmaps += [bitmap for bitmap in await self._bitmaps.listed(export) if bitmap not in bases]
+        else:
+            self._contexts_of, self._allocation = name, allocation
+            self._bases = dict(enumerate(bases.values(), BASE_ALLOCATION_ID + 1))
+        contexts = [(BASE_ALLOCATION_ID, BASE_ALLOCATION.encode())] if allocation else []
+        contexts += enumerate(bitmaps, BASE_ALLOCATION_ID + 1)
+        replies = [protocol.meta_context(code, number, context) for number, context in contexts]
+        self._connection.send(b"".join(replies) + option_reply(code, Reply.ACK))
 
     async def _list(self) -> None:
         exports = await list_exports(self._volumes)
         replies = [protocol.server_reply(encode(name), encode(description)) for name, description in exports]
         self._connection.send(b"".join(replies) + option_reply(Option.LIST, Reply.ACK))
-
-    def _has_status(self, name: bytes) -> bool:
-        return self._structured and self._block_status_of == name
 
     def _announce(self, volume: Volume) -> None:
         self._opened()

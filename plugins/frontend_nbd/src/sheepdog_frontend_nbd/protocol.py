@@ -231,9 +231,9 @@ def text_info(option: int, kind: Info, text: bytes) -> bytes:
     return option_reply(option, Reply.INFO, kind.to_bytes(2, "big") + text[:NAME_BYTES_MAX])
 
 
-def meta_context(option: int, number: int, name: str) -> bytes:
+def meta_context(option: int, number: int, name: bytes) -> bytes:
     """One meta context in the answer to LIST_META_CONTEXT or SET_META_CONTEXT."""
-    return option_reply(option, Reply.META_CONTEXT, _U32.pack(number) + name.encode())
+    return option_reply(option, Reply.META_CONTEXT, _U32.pack(number) + name)
 
 
 def export_name_reply(size_bytes: int, flags: int, *, zeroes: bool) -> bytes:
@@ -315,9 +315,9 @@ def error_chunk(cookie: int, errno: int, message: str = "") -> bytes:
     return CHUNK.pack(CHUNK_MAGIC, CHUNK_DONE, ChunkType.ERROR, cookie, len(data)) + data
 
 
-def block_status_chunk(cookie: int, context: int, extents: Sequence[tuple[int, int]]) -> bytes:
-    """(length, state) of consecutive ranges."""
+def block_status_chunk(cookie: int, context: int, extents: Sequence[tuple[int, int]], *, last: bool = True) -> bytes:
+    """(length, state) of consecutive ranges. A reply has one such chunk for each context."""
     data = b"".join(
         [_U32.pack(context), *(length.to_bytes(4, "big") + state.to_bytes(4, "big") for length, state in extents)]
     )
-    return CHUNK.pack(CHUNK_MAGIC, CHUNK_DONE, ChunkType.BLOCK_STATUS, cookie, len(data)) + data
+    return CHUNK.pack(CHUNK_MAGIC, CHUNK_DONE if last else 0, ChunkType.BLOCK_STATUS, cookie, len(data)) + data

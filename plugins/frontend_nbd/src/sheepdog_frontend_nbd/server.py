@@ -17,6 +17,7 @@ from sheepdog_frontend_nbd.exports import OwnVolumes, encode
 from sheepdog_frontend_nbd.listening import Listening
 from sheepdog_frontend_nbd.negotiation import Negotiation
 from sheepdog_frontend_nbd.options import Options
+from sheepdog_frontend_nbd.reconnects import Reconnects
 
 if TYPE_CHECKING:
     from anyio.abc import TaskStatus
@@ -70,6 +71,8 @@ class _Server:
         self._policy = context.services.access
         self._handshakes = Handshakes(options.connections_max + 1, NEGOTIATION_S)
         self._volumes = context.volumes
+        self._changed_blocks = context.changed_blocks
+        self._reconnects = Reconnects()
         self.batch = context.batch
         if options.volume:
             self._volumes = OwnVolumes(
@@ -120,6 +123,8 @@ class _Server:
             tls_active=upgraded,
             zeroes=zeroes,
             opened=lambda: self._handshakes.end(client.channel),
+            changed_blocks=self._changed_blocks,
+            reconnects=self._reconnects,
         )
         return connection
 
@@ -162,7 +167,11 @@ class _Server:
     async def _close(self, client: _Client, volume: Volume) -> None:
         try:
             with anyio.CancelScope(shield=True):
-                await volume.aclose()
+                try:
+                    for bitmap in client.connection.bitmaps.values():
+                        await bitmap.aclose()
+                finally:
+                    await volume.aclose()
         except SheepdogError as error:
             logger.warning("cannot close %s: %s", volume.info.name, error)
         finally:
