@@ -53,9 +53,11 @@ CHAPTERS = {
     "Front ends": (
         "sheepdog.contracts.frontend",
         "sheepdog.contracts.overview",
+        "sheepdog.model.attachments",
         "sheepdog.contracts.orders",
         "sheepdog.contracts.measurements",
         "sheepdog.contracts.hypervolumes",
+        "sheepdog.contracts.changed_blocks",
         "sheepdog.contracts.outside",
         "sheepdog.contracts.traces",
         "sheepdog.toolkit.audit",

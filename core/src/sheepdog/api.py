@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from sheepdog.contracts.access import AccessPolicy
+from sheepdog.contracts.changed_blocks import ChangedBlocks, Comparison
 from sheepdog.contracts.cluster import (
     PAYLOAD_BYTES_MAX,
     ClusterDriver,
@@ -43,7 +44,15 @@ from sheepdog.contracts.measurements import (
 )
 from sheepdog.contracts.orders import Orders
 from sheepdog.contracts.outside import OutsideContext, RemoteVolume, RemoteVolumes, VolumeSummary
-from sheepdog.contracts.overview import ClusterState, EpochState, JobState, MemberState, Overview, VolumeSpace
+from sheepdog.contracts.overview import (
+    AbsentNode,
+    ClusterState,
+    EpochState,
+    JobState,
+    MemberState,
+    Overview,
+    VolumeSpace,
+)
 from sheepdog.contracts.redundancy import (
     RedundancyFactory,
     RedundancyScheme,
@@ -54,6 +63,7 @@ from sheepdog.contracts.services import (
     Clock,
     Done,
     Executor,
+    GrowingVolume,
     Services,
     Volume,
     VolumeInfo,
@@ -71,6 +81,7 @@ from sheepdog.errors import (
     InvalidParameters,
     JoinRefused,
     KeyMissing,
+    NotAttached,
     NotTrusted,
     ObjectExists,
     ObjectNotFound,
@@ -96,6 +107,7 @@ from sheepdog.errors import (
     VdiLocked,
     VdiNotFound,
 )
+from sheepdog.model.attachments import Attachments
 from sheepdog.model.hashing import fnv1a, hash_oid, next_hash, sd_hash
 from sheepdog.model.health import Problem
 from sheepdog.model.http_users import HttpUser
@@ -231,11 +243,14 @@ __all__ = [
     "PAYLOAD_BYTES_MAX",
     "REPLICA",
     "SPARSE_BITS",
+    "AbsentNode",
     "Accept",
     "AccessPolicy",
     "Address",
     "Allocation",
+    "Attachments",
     "Buffer",
+    "ChangedBlocks",
     "Channel",
     "Clock",
     "ClusterDriver",
@@ -243,6 +258,7 @@ __all__ = [
     "ClusterSession",
     "ClusterState",
     "ClusterUnavailable",
+    "Comparison",
     "ConfigError",
     "Credentials",
     "Delivered",
@@ -263,6 +279,7 @@ __all__ = [
     "GroupMember",
     "GroupSession",
     "GroupState",
+    "GrowingVolume",
     "Halted",
     "Handshakes",
     "HeldMap",
@@ -289,6 +306,7 @@ __all__ = [
     "NoTls",
     "Node",
     "NodeId",
+    "NotAttached",
     "NotTrusted",
     "ObjectExists",
     "ObjectNotFound",

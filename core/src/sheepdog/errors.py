@@ -25,6 +25,7 @@ same thing again can help. Callers decide by class, never by message::
     │   └── StoreBusy               transient, for example out of file descriptors
     ├── RequestError                a request was understood and refused (one class, any result code)
     │   ├── InvalidParameters, VdiNotFound, TagNotFound, VdiExists, VdiLocked, ReadOnlyObject, Halted, KeyMissing
+    │   └── NotAttached             a VdiLocked: the volume is restricted to other hosts
     └── TransportError              a connection cannot be made or broke
         └── NotTrusted              somebody answers, and cannot prove to be who he should be
 
@@ -210,6 +211,12 @@ class VdiLocked(RequestError):
     """Another client has the volume open or locked."""
 
     result = 0x07
+
+
+class NotAttached(VdiLocked):
+    """The volume is restricted, and not attached to the client's host (since API 1.2)."""
+
+    result = 0xD2
 
 
 class ReadOnlyObject(RequestError):

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from sheepdog.contracts.measurements import DiskUse, Load, RecoveryProgress
+from sheepdog.model.attachments import Attachments
 from sheepdog.model.health import Problem
 
 
@@ -25,6 +26,16 @@ class MemberState:
     recovery: RecoveryProgress = field(default_factory=RecoveryProgress)
     loads: Mapping[str, Load] = field(default_factory=dict)
     """``Measurements.loads`` of that node; empty if it runs an older release."""
+
+
+@dataclass(frozen=True, slots=True)
+class AbsentNode:
+    """A node that was a member and has not come back (since API 1.2)."""
+
+    name: str
+    """Address and port, as dog writes them."""
+    since: float = 0.0
+    """When it left, in seconds since 1970; 0 if the cluster is waiting for it after an outage."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +87,8 @@ class ClusterState:
     """(freed objects, all objects) of the volumes that are being freed now."""
     jobs: tuple[JobState, ...] = ()
     """The jobs of external programs that ``dog cluster jobs`` lists, the oldest first."""
+    absent: tuple[AbsentNode, ...] = ()
+    """The nodes that left during the last 256 epochs, or that the cluster waits for (since API 1.2)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,3 +127,10 @@ class Overview:
             result, unless it is several minutes out of date. An unresponsive node adds up to 2 s.
         """
         return {}
+
+    def attachments(self, name: str) -> Attachments | None:
+        """Returns the attachments of a working volume, or ``None`` if it is unrestricted (since API 1.2).
+
+        It asks no other node, so a call for each listed volume is cheap.
+        """
+        return None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias, TypeVar, runtime_checkable
 
 from sheepdog.contracts.access import AccessPolicy
 from sheepdog.contracts.transport import Transport
@@ -139,6 +139,13 @@ class Volume(Protocol):
         reconnected through another node.
         """
 
+    def identify_client(self, remote: str, local: str) -> None:
+        """Tells the node where the client is, by the two addresses of its channel (since API 1.2).
+
+        Changes fail with ``NotAttached`` while the volume's attachments exclude the client's host. Without this call,
+        the client counts as one on the node's own host.
+        """
+
     def abandon(self) -> None:
         """Call this when the client has disconnected abruptly, and may reconnect through another node.
 
@@ -148,6 +155,14 @@ class Volume(Protocol):
 
     async def aclose(self) -> None:
         """Closes the volume. The last user's call releases its lock, if it has one."""
+
+
+@runtime_checkable
+class GrowingVolume(Protocol):
+    """An optional part of ``Volume``; test for it with ``isinstance``. A node's volumes have it (since API 1.2)."""
+
+    def current_size_bytes(self) -> int:
+        """The size that this node knows now, without asking the cluster. ``info`` has it after the next ``refresh``."""
 
 
 class Volumes(Protocol):

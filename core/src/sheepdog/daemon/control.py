@@ -17,6 +17,7 @@ from sheepdog.daemon.admin.info import Info
 from sheepdog.daemon.admin.jobs import Jobs
 from sheepdog.daemon.admin.overview import ClusterOverview
 from sheepdog.daemon.admin.space import Space
+from sheepdog.daemon.catalog.attachments import VolumeAttachments
 from sheepdog.daemon.catalog.attributes import Attributes
 from sheepdog.daemon.catalog.cache_modes import CacheModes
 from sheepdog.daemon.catalog.commands import Commands, How, Which
@@ -54,6 +55,7 @@ from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, HYPERVOLUME_SHIFT
 from sheepdog.model.ring import Ring
 from sheepdog.model.vdi_state import LockState, LockType
 from sheepdog.wire.extensions import (
+    ATTACHMENTS,
     DRIVER_REPLACE,
     DRIVER_STATUS,
     HEALTH,
@@ -118,7 +120,10 @@ class Control:
         self.renames = Renames(self.vdis, attributes)
         unmapped = UnmappedObjects(self.vdis, ObjectSearch("objects", is_data, self.membership, backend, peers), spawn)
         self.jobs = Jobs(clock)
-        self.commands = Commands(self.vdis, self.codings, self.renames, unmapped, keys, self.jobs.order)
+        self.attachments = VolumeAttachments(self.vdis, peers, gateway)
+        self.commands = Commands(
+            self.vdis, self.codings, self.renames, unmapped, keys, self.attachments, self.jobs.order
+        )
         self.header_writes = HeaderWrites(self.vdis, objects, spawn)
         self.locks = Locks(self.vdis, self.membership, spawn)
         self.attributes = Attributes(self.vdis)
@@ -212,6 +217,7 @@ class Control:
         dispatcher.task(DRIVER_REPLACE, admin.replace_driver_server, force=True)
         dispatcher.task(THIN, self.conversion.serve, force=True, unlimited=True)
         dispatcher.task(VOLUME_USERS, vdis.users.answer, unlimited=True)
+        dispatcher.task(ATTACHMENTS, self.attachments.answer, force=True, unlimited=True)
         dispatcher.task(FETCH_STATE, self.membership.frozen.answer, force=True, unlimited=True)
         dispatcher.task(BARRIER, self.barrier.answer, force=True, unlimited=True)
 

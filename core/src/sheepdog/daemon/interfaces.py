@@ -30,16 +30,19 @@ class Objects(Protocol):
     async def read(self, oid: int, offset: int, length: int) -> Buffer:
         """``length`` bytes; what lies behind the stored size reads as zeros."""
 
-    async def write(self, oid: int, offset: int, data: Buffer) -> None:
-        """Every current holder has the data. Inside an inode's map, references that are replaced are dropped."""
+    async def write(self, oid: int, offset: int, data: Buffer, *, host: str | None = None) -> None:
+        """Every current holder has the data. Inside an inode's map, references that are replaced are dropped.
+
+        :param host: as ``Client.host``, if a client asked for this change of a volume's data. Attachments apply then.
+        """
 
     async def create(
         self, oid: int, offset: int, data: Buffer, cow_oid: int = 0, copies: int = 0, policy: int = 0
     ) -> None:
         """The object exists at full size with ``data`` at ``offset`` and zeros (or ``cow_oid``'s bytes) elsewhere."""
 
-    async def remove(self, oid: int) -> None:
-        """No holder has the object."""
+    async def remove(self, oid: int, *, host: str | None = None) -> None:
+        """No holder has the object. ``host`` is as in ``write``."""
 
 
 class PeerCaller(Protocol):
@@ -57,6 +60,9 @@ class Gateway(Protocol):
 
     async def drain(self, vid: int) -> None:
         """Every write to data objects of ``vid`` that was under way here at the call is complete or refused."""
+
+    async def fence(self, vid: int) -> None:
+        """Every change of the volume that was sent to this sheep before the call has ended, or never arrives."""
 
     async def flush(self, vid: int) -> None:
         """The acknowledged writes to a write-back volume are durable, as far as the nodes can make them so."""
@@ -135,6 +141,9 @@ class Recovery(Protocol):
 
 class StoreDirectory(Protocol):
     """Config and epoch files (sync, durable when they return). Called from worker threads."""
+
+    def reserved_bytes(self, disk: str) -> int:
+        """The space that the sheep holds for its own files on the file system of that disk."""
 
     def read_config(self) -> DiskConfig | None:
         """The config file, ``None`` before the first format."""

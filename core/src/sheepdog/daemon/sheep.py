@@ -62,6 +62,7 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.backend import LocalBackend
 from sheepdog.daemon.storage.disk_watch import DiskWatch
 from sheepdog.daemon.storage.shards import Shards
+from sheepdog.daemon.volume_io.comparisons import GatewayChangedBlocks
 from sheepdog.daemon.volume_io.encrypted_commands import EncryptedCommands
 from sheepdog.daemon.volume_io.encryption import PlainVolumes
 from sheepdog.daemon.volume_io.hypervolumes import GatewayHypervolumes
@@ -239,7 +240,9 @@ class Sheep:
         self.throttles: Throttles = Throttles(
             self.state, self.control.settings, clock, self.spawn, self.outbox, self._limits_changed
         )
-        self.volumes = GatewayVolumes(self.gateway, self.control, self.spawn, self.stats, self.throttles.of)
+        self.volumes = GatewayVolumes(
+            self.gateway, self.control, self.spawn, self.stats, self.throttles.of, self.state.may_write
+        )
         self.plain_volumes = PlainVolumes(
             self.volumes, self.gateway, keys, services.executor, self.control.refuse_incomplete, self.control.present
         )
@@ -357,6 +360,8 @@ class Sheep:
         standing = self._standing(awaited)
         if standing != self._standing_told:
             self._standing_told = standing
+            if awaited:
+                logger.info("%s", standing)
             self.parts.supervisor.standing(standing)
 
     def _standing(self, awaited: Sequence[NodeId]) -> str:
@@ -418,6 +423,7 @@ class Sheep:
                     self.control.overview,
                     EncryptedCommands(self.control.front_end_orders, self.plain_volumes, self.control.lookup),
                     self.hypervolumes, self._trace, self.outbox,
+                    GatewayChangedBlocks(self.volumes, self.plain_volumes, self.data_path.changed_ranges.find),
                 )  # fmt: skip
                 addresses = [address for listener in listeners for address in listener.addresses]
                 ports = [(tuple(addresses), permitted(transport.proof))]

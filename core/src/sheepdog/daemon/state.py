@@ -32,6 +32,7 @@ class SheepState:
     def __init__(self, me: Node, mode: VnodeMode = VnodeMode.NODE) -> None:
         """:param mode: what vnodes belong to, and so how long node records are; never changes."""
         self.me = me
+        self._host = me.id.host
         self.mode = mode
         self.status = ClusterStatus.WAIT
         self.epoch = 0
@@ -57,6 +58,12 @@ class SheepState:
         """The names of the write-back volumes whose writes this sheep may have cached."""
         self.flushed_volumes: set[bytes] = set()
         """The names of the volumes whose writes any sheep may have cached: their flushes go to all nodes."""
+        self.writers: dict[bytes, frozenset[str]] = {}
+        """The hosts to which each restricted volume is attached, by the volume's name. One object for good."""
+        self.other_name: Callable[[bytes], bytes] = bytes
+        """The name under which the settings of a volume are, if a rename has made it differ from the volume table."""
+        self.settings_complete = True
+        """False after a total outage, until the members have merged their stored settings. Clients' changes wait."""
         self._observers: list[Callable[[], None]] = []
 
     @property
@@ -72,6 +79,19 @@ class SheepState:
     def thin(self) -> bool:
         """Objects take only the space of what was written, and share blocks with those of snapshots."""
         return ClusterFlag.THIN in self.flags
+
+    def may_write(self, vid: int, host: str) -> bool:
+        """False if this sheep knows for certain that the attachments of the volume exclude the host.
+
+        :param host: empty for the host of this sheep.
+        """
+        writers = self.writers
+        if not writers or (known := self.vdis.get(vid)) is None or known.snapshot:
+            return True
+        hosts = writers.get(known.name)
+        if hosts is None:
+            hosts = writers.get(self.other_name(known.name))
+        return hosts is None or (host or self._host) in hosts or not (self.settings_complete and self.serving)
 
     def sparse(self, oid: int, *, reserve: bool = False) -> bool:
         """Whether a new shard of the object does without space for its zeros.

@@ -264,7 +264,7 @@ class VdiTable:
 
     def drop_node(self, node: NodeId) -> None:
         """``node`` left: its locks are free."""
-        for state in self._with_locks():
+        for state in self.with_locks():
             changed = state.without_node(node)
             if changed is not state:
                 self.put(changed)
@@ -273,11 +273,12 @@ class VdiTable:
 
     def drop_strangers(self, members: Collection[NodeId]) -> None:
         """Only members have locks. Sheep of release 0.1.0 keep those of who left, and may have handed them over."""
-        for state in self._with_locks():
+        for state in self.with_locks():
             if state.owner is not None and state.owner not in members:
                 self.put(state.unlocked())
 
-    def _with_locks(self) -> list[VdiState]:
+    def with_locks(self) -> list[VdiState]:
+        """The states of the volumes that are locked, ordered by vid."""
         return [self._states[vid] for vid in sorted(self._locked)]
 
     def return_node(self, node: NodeId, locks: Iterable[tuple[int, VdiState]]) -> None:

@@ -33,8 +33,9 @@ IDENTITY = "identity"  # the id of a volume, which it gets when a program first 
 BACKED_UP = "backed-up"  # its last good backup, as ``model.protection`` packs it
 MIRRORED = "mirrored"  # its last complete mirror state, likewise
 REPOSITORY = "repository"  # a digest of a location for backups -> the id of the repository that was there last
+ATTACHED = "attached"  # the hosts that may write to a volume, as ``model.attachments`` packs them
 
-SINCE_1_2 = (IDENTITY, BACKED_UP, MIRRORED, CACHE)
+SINCE_1_2 = (IDENTITY, BACKED_UP, MIRRORED, CACHE, ATTACHED)
 OF_VOLUMES = (LABELS, LIMIT, SCHEDULE, SCHEDULE + RUN, INCOMPLETE, *SINCE_1_2)
 """Subjects whose names are volumes: they go with them."""
 

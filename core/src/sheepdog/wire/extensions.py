@@ -1,6 +1,6 @@
 """Opcodes of our own, spoken only between sheep of this project.
 
-They lie in 0xd0..0xfa, which the original never assigned: it answers INVALID_PARMS; 0xf0 is in ``remote_volumes``. All
+They lie in 0xd0..0xfb, which the original never assigned: it answers INVALID_PARMS; 0xf0 is in ``remote_volumes``. All
 are peer operations with the internal protocol version; those from 0xe0 on use the object variant.
 """
 
@@ -69,6 +69,9 @@ THIN = 0xF8  # the variant begins with a ThinOrder; answer: a CBOR map (daemon/a
 CHANGED_RANGES = 0xF9  # where two data objects may differ (daemon/objects/changed_ranges.py)
 VOLUME_SPACE = 0xFA  # the space that volumes really take; variant: SPACE_VARIANT (daemon/admin/space.py)
 SPACE_VARIANT = Struct("<B3xI")  # a SpaceOrder and its number
+# Between sheep; offset: an AttachmentStep, oid: the position to reach first, cow_oid: a vid
+# (daemon/catalog/attachments.py)
+ATTACHMENTS = 0xFB
 DRIVER_STATUS = 0xD2  # asked by dog, of any sheep in any status; answer: a CBOR map, see daemon/session.py
 
 # variant of GET_OBJ_LIST between sheep: the first object that is wanted, and whether a part will do. Of its answer: the
@@ -107,6 +110,15 @@ STRIP_DECIDE = 0xEC  # the change cow_oid of oid stays (tgt_epoch 1) or is taken
 STRIP_WRITE = 0xEE  # as WRITE_PEER, several pieces of one strip at once (daemon/striped.py)
 STRIP_HELLO = 0xEF  # changes of strips with the upper half of the number cow_oid will come; tail: as LOW_WATER
 FORWARD_READ = 0xED  # a gateway asks the object's primary for bytes that must be computed from strips
+
+
+class AttachmentStep(IntEnum):
+    """What an ATTACHMENTS request asks for."""
+
+    PROBE = 0  # whether the node enforces attachments
+    STORE = 1  # the node has applied and stored the settings
+    FENCE = 2  # the changes of the volume that were sent to the node have ended, or never arrive
+    HOSTS = 3  # answer: a CBOR list of [vid, host] for the clients that have a volume open through the node
 
 
 class SpaceOrder(IntEnum):

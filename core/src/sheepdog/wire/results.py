@@ -14,6 +14,7 @@ from sheepdog.errors import (
     InvalidParameters,
     JoinRefused,
     KeyMissing,
+    NotAttached,
     ObjectExists,
     ObjectNotFound,
     ReadOnlyObject,
@@ -86,6 +87,7 @@ class Result(IntEnum):
     NO_CHECKPOINT_ENTRY = 0x99
     NOT_PERMITTED = 0xD0  # ours; only those who have shown a certificate get it
     KEY_MISSING = 0xD1  # ours; only those get it who open volumes by OPEN_VOLUME
+    NOT_ATTACHED = 0xD2  # ours; only for changes of volumes that were attached
 
 
 _TEXT: dict[int, str] = {
@@ -138,6 +140,7 @@ _TEXT: dict[int, str] = {
     Result.INVALID_VNODES_STRATEGY: "Invalid cluster vnodes strategy",
     Result.NOT_PERMITTED: "The certificate does not permit this",
     Result.KEY_MISSING: "VDI is encrypted, and this sheep has no key for it, or only for TLS and its own host",
+    Result.NOT_ATTACHED: "VDI is not attached to this host; see 'dog vdi attachments'",
 }
 
 
@@ -162,6 +165,7 @@ _ERRORS: dict[int, Callable[[str], SheepdogError]] = {
     Result.OID_EXIST: ObjectExists,
     Result.CLUSTER_ERROR: ClusterError,
     Result.KEY_MISSING: KeyMissing,
+    Result.NOT_ATTACHED: NotAttached,
 }
 
 

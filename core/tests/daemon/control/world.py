@@ -98,7 +98,7 @@ class ObjectSpace:
             view = view[len(piece) :]
             offset += len(piece)
 
-    async def write(self, oid, offset, data):
+    async def write(self, oid, offset, data, *, host=None):
         await anyio.lowlevel.checkpoint()
         self._check("write", oid)
         if oid not in self.pages:
@@ -137,7 +137,7 @@ class ObjectSpace:
         self.pages[oid] = {}
         self.poke(oid, offset, data)
 
-    async def remove(self, oid):
+    async def remove(self, oid, *, host=None):
         await anyio.lowlevel.checkpoint()
         self._check("remove", oid)
         if self.pages.pop(oid, None) is None:
@@ -174,6 +174,9 @@ class Disks:
         self.wiped = 0
 
     # StoreDirectory
+    def reserved_bytes(self, disk):
+        return 0
+
     def read_config(self):
         return self.config
 

@@ -17,7 +17,15 @@ import anyio
 import cbor2
 
 from sheepdog.contracts.measurements import DiskUse, RecoveryProgress
-from sheepdog.contracts.overview import ClusterState, EpochState, JobState, MemberState, Overview, VolumeSpace
+from sheepdog.contracts.overview import (
+    AbsentNode,
+    ClusterState,
+    EpochState,
+    JobState,
+    MemberState,
+    Overview,
+    VolumeSpace,
+)
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.admin.headers import VolumeHeaders
 from sheepdog.daemon.admin.health import MORE, Health, unpack_load
@@ -29,10 +37,13 @@ from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.interfaces import Backend, PeerCaller
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
+from sheepdog.model.attachments import Attachments
 from sheepdog.model.epochs import EpochRecord
 from sheepdog.model.health import WORDS, AbsentVdi, Facts, Member, jobs_of, judge, serving, worth_asking
 from sheepdog.model.node import Node
 from sheepdog.model.policy import redundancy_text
+from sheepdog.model.settings import ATTACHED
+from sheepdog.toolkit.volume_info import encode_name
 from sheepdog.wire.extensions import HEALTH
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER
@@ -110,6 +121,10 @@ class ClusterOverview(Overview):
     async def space(self, *, wait_s: float) -> Mapping[int, VolumeSpace]:
         return await self._space.figures(wait_s)
 
+    def attachments(self, name: str) -> Attachments | None:
+        text = self._vdis.settings.text(ATTACHED, encode_name(name))
+        return None if text is None else Attachments.unpack(text)
+
     async def _epoch(self, epoch: int) -> EpochRecord | None:
         storedir = self._backend.storedir
         return await self._backend.executor.run(lambda: storedir.read_epoch(epoch))
@@ -134,6 +149,7 @@ class ClusterOverview(Overview):
             facts.speed = self._speed(members)
         problems = judge(facts)
         freed = [member.health.get("freed", (0, 0)) for member in members if member.health]
+        awaited = [node.text for node in self._membership.awaited()] if self._membership.admitted else []
         return ClusterState(
             time=self._clock.time(),
             epoch=state.epoch,
@@ -145,6 +161,7 @@ class ClusterOverview(Overview):
             freeing=len(state.vdis.going),
             freed=(sum(done for done, _ in freed), sum(total for _, total in freed)),
             jobs=tuple(JobState(*job) for job in jobs_of(members)),
+            absent=tuple(AbsentNode(*one) for one in facts.gone) or tuple(map(AbsentNode, awaited)),
         )
 
     async def _ask_all(self, nodes: Sequence[Node]) -> list[Member]:

@@ -1,89 +1,265 @@
-"""Finds the clients that have a volume open anywhere in the cluster.
+"""Attaches volumes to hosts, and fences the hosts that lose access (docs/internals/consistency.md#attachments).
 
-Each sheep knows the clients of its own front ends and asks the other sheep for theirs. Clients of the classic protocol
-are known only by their locks, in clusters that have locks.
+The attachments of a volume are a cluster setting, so they follow its name through snapshots, rollbacks and renames, and
+go when it is deleted. Each gateway checks every attempt of a client's change against them (``objects.gateway``).
+
+Requests that passed the check may still be in the network or in a queue. So a change of the attachments returns only
+after two rounds over all members, within one epoch:
+
+1. ``STORE``: the member has applied the change and stored it. From now on it sends no write of a revoked host.
+2. ``FENCE``: everything that other sheep had sent to the member has arrived or never will, and the changes in the
+   queues of the volume's objects have ended.
+
+A member that is frozen or cut off does not answer, and leaves the cluster. That starts a new epoch, in which the other
+members refuse its requests, and the rounds begin again. It gets the present settings before it serves again.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from typing import Any
 
 import anyio
 import cbor2
 
-from sheepdog.daemon.cluster.membership import Membership
-from sheepdog.daemon.interfaces import PeerCaller
-from sheepdog.daemon.state import SheepState
-from sheepdog.errors import TransportError, VdiLocked
+from sheepdog.daemon.catalog.deletions import to_delete
+from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.cluster.transfer import RETRY_S, WAIT_S
+from sheepdog.daemon.interfaces import Gateway, PeerCaller
+from sheepdog.daemon.requests.client import ASKED_FROM
+from sheepdog.errors import InvalidParameters, RequestError, TransportError, VdiLocked
+from sheepdog.model.attachments import Attachments, canonical_host, is_loopback
 from sheepdog.model.node import NodeId
-from sheepdog.wire.extensions import VOLUME_USERS
+from sheepdog.model.settings import ATTACHED, RENAMING, Change
+from sheepdog.toolkit.volume_info import decode_name
+from sheepdog.wire.extensions import ATTACHMENTS, AttachmentStep
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
-ANSWER_S = 5.0  # a member that is silent for longer has no say
-NAMED_MAX = 16  # per sheep, so that an answer is short
+PATIENCE_S = 30.0  # for the two rounds; a client that fails over gives up a silent sheep after 35 s
+HOSTS_BYTES_MAX = 4 << 20  # of one member's list of open volumes
+PAGE_BYTES_MAX = 64 * 1024  # of one answer to ``hosts``
 
 
-class Users:
-    """Both sides of the question."""
+class VolumeAttachments:
+    """Serves the management commands for attachments, and keeps ``writers`` of the sheep's state."""
 
-    def __init__(
-        self, state: SheepState, membership: Membership, peers: PeerCaller, here: Callable[[int], Sequence[str]]
-    ) -> None:
-        """:param here: names the clients that have a volume open through this sheep."""
-        self._state = state
-        self._membership = membership
+    def __init__(self, vdis: Vdis, peers: PeerCaller, gateway: Gateway) -> None:
+        self._vdis = vdis
+        self._state = vdis.state
+        self._settings = vdis.settings
+        self._membership = vdis.membership
         self._peers = peers
-        self._here = here
+        self._gateway = gateway
+        self._settings.follow(ATTACHED, self._changed)
+        self._state.other_name = self._other_name
 
-    async def of(self, vid: int, *, locks: bool = True) -> list[str]:
-        """Who has the volume open.
+    def of(self, name: bytes) -> Attachments | None:
+        """The attachments of a volume; ``None`` if it is unrestricted."""
+        text = self._settings.text(ATTACHED, name)
+        return None if text is None else Attachments.unpack(text)
 
-        :param locks: the sheep that holds its lock counts, too.
+    def _changed(self, changed: bytes | None) -> None:
+        writers = self._state.writers
+        for name in [changed] if changed is not None else sorted({*writers, *self._settings.of(ATTACHED)}):
+            attachments = self.of(name)
+            if attachments is None:
+                writers.pop(name, None)
+            else:
+                writers[name] = frozenset(attachments.hosts)
+
+    def _other_name(self, name: bytes) -> bytes:
+        """After a total outage, the volume table can be ahead of an interrupted rename, or behind a missed one."""
+        for former, setting in self._settings.of(RENAMING).items():
+            if setting.text == decode_name(name):
+                return former
+        return self._settings.present_name(name)
+
+    # ---- management commands
+
+    async def attach(self, fields: Fields) -> Fields:
+        """The command ``attach``."""
+        host, shared = self._host(messages.text(fields, "host")), bool(fields.get("shared"))
+        if is_loopback(host) and all(node.id.host != host for node in self._state.members):
+            raise InvalidParameters(f"{host} is a loopback address; give the address that 'dog node list' shows")
+        if not self._state.writers:  # otherwise no old sheep is admitted
+            await self._refuse_old_members()
+        return await self._change(fields, lambda now: (now or Attachments()).with_host(host, shared=shared))
+
+    async def detach(self, fields: Fields) -> Fields:
+        """The command ``detach``."""
+        host = None if fields.get("all") else self._host(messages.text(fields, "host"))
+
+        def change(now: Attachments | None) -> Attachments:
+            if now is None:
+                raise RequestError(
+                    "it is unrestricted, so every host can write to it; to exclude a host, attach another one",
+                    result=Result.VDI_NOT_LOCKED,
+                )
+            return Attachments() if host is None else now.without_host(host)
+
+        return await self._change(fields, change)
+
+    async def unrestrict(self, fields: Fields) -> Fields:
+        """The command ``unrestrict``."""
+
+        def change(now: Attachments | None) -> None:
+            if now is not None and now.hosts:
+                raise VdiLocked(f"it is attached to {', '.join(now.hosts)}; detach all hosts first")
+
+        return await self._change(fields, change)
+
+    def _host(self, given: str) -> str:
+        """The host that a command names; by default the one that sent it."""
+        return canonical_host(given or ASKED_FROM.get() or self._state.me.id.host)
+
+    async def _change(self, fields: Fields, change: Callable[[Attachments | None], Attachments | None]) -> Fields:
+        name = messages.octets(fields, "name")
+        await self._settings.complete()
+        async with self._vdis.sections.exclusive() as section:
+            vid = to_delete(await self._vdis.lookup(section, name))  # also of a volume whose inode is unavailable
+            before = self.of(name)
+            after = change(before)
+            text = None if after is None else after.pack()
+            if after != before:
+                await self._settings.change([Change(ATTACHED, name, text)])
+                logger.info("volume %s is now %s", decode_name(name), text or "unrestricted")
+        # Also without a change: this may repeat a command that was interrupted here.
+        await self._fence(vid)
+        return {"attached": text}
+
+    async def _refuse_old_members(self) -> None:
+        # A greeting that an old sheep has passed on lacks the flag, so only the member itself can tell.
+        for member in self._membership.members():
+            node = member.node.id
+            if not member.greeting.knows_thin and node != self._state.me.id:
+                _refuse_old(node, (await self._peers.call(node, _request(AttachmentStep.PROBE))).result)
+
+    # ---- fencing
+
+    async def _fence(self, vid: int) -> None:
+        """No write to the volume that the present attachments forbid can be applied any more.
+
+        :raises RequestError: AGAIN if that is not certain yet, NO_SUPPORT if a member is too old.
         """
-        found = {self._state.me.id: list(self._here(vid))}
-        async with anyio.create_task_group() as tasks:
-            for node in self._membership.other_members():
-                tasks.start_soon(self._ask, node, vid, found)
-        known = self._state.vdis.get(vid)
-        if locks and known is not None:
-            holders = [participant.node for participant in known.participants]
-            for node in [known.owner] if known.owner is not None else holders:
-                if not found.get(node):
-                    found[node] = ["its lock owner"]
-        return [f"{user} at node {node.text}" for node in sorted(found, key=NodeId.pack) for user in found[node]]
+        silent: dict[NodeId, None] = {}
+        with anyio.move_on_after(PATIENCE_S):
+            while True:
+                view = self._view()
+                for step in (AttachmentStep.STORE, AttachmentStep.FENCE):
+                    silent = dict.fromkeys(view[1])
+                    results: dict[NodeId, int] = {}
+                    async with anyio.create_task_group() as tasks:
+                        for node in view[1]:
+                            tasks.start_soon(self._repeat, node, step, vid, silent, results)
+                    for node, result in results.items():
+                        _refuse_old(node, result)
+                if view[1] and self._state.serving and self._view() == view:
+                    return
+                await anyio.sleep(RETRY_S)
+        who = ", ".join(node.text for node in silent) or "the cluster"
+        raise RequestError(
+            f"the change is recorded, but {who} did not confirm it within {PATIENCE_S:.0f} s, so earlier writes may "
+            "still be applied; check 'dog cluster health' and repeat the command",
+            result=Result.AGAIN,
+        )
 
-    async def elsewhere(self, vid: int) -> bool:
-        """Whether a client may have the volume open through another sheep: one that does not answer counts as well."""
-        found: dict[NodeId, list[str]] = {}
-        others = self._membership.other_members()
-        async with anyio.create_task_group() as tasks:
-            for node in others:
-                tasks.start_soon(self._ask, node, vid, found)
-        return any(found.get(node, True) for node in others)
+    def _view(self) -> tuple[int, list[NodeId]]:
+        return self._state.epoch, [member.node.id for member in self._membership.members()]
 
-    async def refuse(self, vid: int, *, locks: bool = True) -> None:
-        """Checks that no client has the volume open.
-
-        :raises VdiLocked: one has; the message names it.
-        """
-        users = await self.of(vid, locks=locks)
-        if users:
-            raise VdiLocked("it is in use by " + ", ".join(users))
-
-    async def _ask(self, node: NodeId, vid: int, found: dict[NodeId, list[str]]) -> None:
-        with anyio.move_on_after(ANSWER_S):
+    async def _repeat(
+        self, node: NodeId, step: AttachmentStep, vid: int, silent: dict[NodeId, None], results: dict[NodeId, int]
+    ) -> None:
+        """Asks a member until it has done the step, does not know it, or has left."""
+        while node in self._view()[1]:
+            request = _request(step, self._membership.position, vid)
             try:
-                response = await self._peers.call(node, Request(VOLUME_USERS, proto=SHEEP_PROTO_VER, oid=vid))
-                if response.result == Result.SUCCESS:  # a sheep of release 0.1.0 does not know the question
-                    found[node] = [str(user) for user in cbor2.loads(response.body)]
-            except (TransportError, ValueError, TypeError) as error:
-                logger.info("node=%s did not report which clients have vid=%x open: %s", node.text, vid, error)
+                here = node == self._state.me.id
+                results[node] = (await (self.answer(request) if here else self._peers.call(node, request))).result
+                if results[node] in (Result.SUCCESS, Result.INVALID_PARMS):
+                    break
+            except TransportError as error:
+                logger.debug("node=%s did not confirm a change of attachments: %s", node.text, error)
+            await anyio.sleep(RETRY_S)
+        del silent[node]
 
     async def answer(self, request: Request) -> Response:
-        """VOLUME_USERS."""
-        return Response(body=cbor2.dumps(list(self._here(request.oid))[:NAMED_MAX]))
+        """ATTACHMENTS: SUCCESS when the step is done, AGAIN after a while."""
+        step = request.offset
+        if step == AttachmentStep.PROBE:
+            return Response()
+        if step == AttachmentStep.HOSTS:
+            body = cbor2.dumps(self._hosts_here())
+            return Response(body=body) if len(body) <= request.data_length else Response(Result.BUFFER_SMALL)
+        if step not in (AttachmentStep.STORE, AttachmentStep.FENCE):
+            return Response(Result.INVALID_PARMS)
+        with anyio.move_on_after(WAIT_S):
+            await self._membership.reached(request.oid)
+            if self._state.serving:
+                await (self._settings.store() if step == AttachmentStep.STORE else self._gateway.fence(request.cow_oid))
+                return Response()
+        return Response(Result.AGAIN)
+
+    # ---- where volumes are in use
+
+    def _hosts_here(self) -> list[tuple[int, str]]:
+        return [(vid, host or self._state.me.id.host) for vid, host in self._vdis.opened.hosts()]
+
+    async def hosts(self, fields: Fields) -> Fields:
+        """The command ``hosts``."""
+        pairs = self._hosts_here()
+        silent = dict.fromkeys(self._membership.other_members())
+
+        async def ask(node: NodeId) -> None:
+            request = _request(AttachmentStep.HOSTS)
+            request.data_length = HOSTS_BYTES_MAX
+            try:
+                response = await self._peers.call(node, request)
+                if response.result == Result.SUCCESS:
+                    pairs.extend((int(vid), str(host)) for vid, host in cbor2.loads(response.body))
+                    del silent[node]
+            except (TransportError, cbor2.CBORDecodeError, ValueError, TypeError) as error:
+                logger.info("node=%s did not report its open volumes: %s", node.text, error)
+
+        with anyio.move_on_after(WAIT_S):
+            async with anyio.create_task_group() as tasks:
+                for node in list(silent):
+                    tasks.start_soon(ask, node)
+        for known in self._state.vdis.with_locks():
+            owners = [known.owner] if known.owner is not None else [one.node for one in known.participants]
+            pairs += [(known.vid, node.host) for node in owners]
+        return {"silent": [node.text for node in silent], **_page(pairs, messages.integer(fields, "after"))}
+
+
+def _page(pairs: list[tuple[int, str]], after: int) -> Fields:
+    """The hosts of the volumes behind ``after``, as far as they fit into one answer."""
+    by_vid: dict[int, list[str]] = {}
+    for vid, host in sorted(set(pairs)):
+        if vid > after:
+            by_vid.setdefault(vid, []).append(host)
+    found: list[Any] = []  # Any: what CBOR carries
+    room = PAGE_BYTES_MAX
+    for entry in by_vid.items():
+        room -= len(cbor2.dumps(entry))
+        if room < 0 and found:
+            break
+        found.append(entry)
+    return {"hosts": found, "more": len(found) < len(by_vid)}
+
+
+def _request(step: AttachmentStep, position: int = 0, vid: int = 0) -> Request:
+    return Request(ATTACHMENTS, proto=SHEEP_PROTO_VER, oid=position, cow_oid=vid, offset=step)
+
+
+def _refuse_old(node: NodeId, result: int) -> None:
+    if result == Result.INVALID_PARMS:
+        raise RequestError(
+            f"node {node.text} runs a release that does not enforce attachments; upgrade all nodes first",
+            result=Result.NO_SUPPORT,
+        )

@@ -33,6 +33,12 @@ settings subject, after                      ``settings`` of that subject are in
 job      id, what, who, unit, done, total,   work outside of the sheep is that far; ``seconds`` since it began
          seconds, ended
 set      changes                             [subject, name, text, version] each stands, on this sheep's disk too
+attach   host, shared                        the host may write to the volume, and hosts that are not attached are
+                                             fenced; ``attached`` is the text of the setting (``attachments``)
+detach   host or all                         likewise, without that host. Without ``host``, both mean the sender's
+unrestrict                                   every host may write to the volume again
+hosts    after                               ``hosts``: [vid, hosts that have it open], from the vid behind ``after``
+                                             on; ``more``: not all; ``silent``: members that did not tell
 ======== =================================== ==========================================================
 
 ``vid`` with ``delete`` and ``rollback``: only if the volume has that number.
@@ -48,6 +54,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 import cbor2
 
+from sheepdog.daemon.catalog.attachments import VolumeAttachments
 from sheepdog.daemon.catalog.conditional_commands import ConditionalCommands
 from sheepdog.daemon.catalog.deletions import to_delete
 from sheepdog.daemon.catalog.group_snapshots import GroupSnapshots
@@ -58,10 +65,10 @@ from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.codings import Codings
-from sheepdog.daemon.cluster.settings import unpack_changes
+from sheepdog.daemon.cluster.settings import requested_changes
 from sheepdog.errors import InvalidParameters, ProtocolError, RequestError, SheepdogError, TagNotFound
 from sheepdog.model.inode import InodeHeader
-from sheepdog.model.settings import INCOMPLETE
+from sheepdog.model.settings import ATTACHED, INCOMPLETE
 from sheepdog.model.vdi_lookup import Outcome
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result
@@ -116,6 +123,7 @@ class Commands:
         renames: Renames,
         unmapped: UnmappedObjects,
         keys: VolumeKeys,
+        attachments: VolumeAttachments,
         report: Callable[[Fields], Awaitable[Fields]],
     ) -> None:
         """:param report: does ``job``."""
@@ -141,6 +149,10 @@ class Commands:
             "job": report,
             "settings": self._settings,
             "set": self._set,
+            "attach": attachments.attach,
+            "detach": attachments.detach,
+            "unrestrict": attachments.unrestrict,
+            "hosts": attachments.hosts,
         }
 
     async def serve(self, request: Request) -> Response:
@@ -255,7 +267,10 @@ class Commands:
         return {"vids": [[twin.child.vdi_id, twin.frozen.vdi_id] for twin in twins]}
 
     async def _settings(self, fields: Fields) -> Fields:
-        known = self._vdis.settings.of(messages.text(fields, "subject"))
+        subject = messages.text(fields, "subject")
+        if subject == ATTACHED:
+            await self._vdis.settings.complete()
+        known = self._vdis.settings.of(subject)
         after = messages.octets(fields, "after") if "after" in fields else None
         found: list[Any] = []
         room = SETTINGS_BYTES_MAX
@@ -268,7 +283,7 @@ class Commands:
         return {"settings": found, "more": False}
 
     async def _set(self, fields: Fields) -> Fields:
-        await self._vdis.settings.change(unpack_changes(fields.get("changes")))
+        await self._vdis.settings.change(requested_changes(fields.get("changes")))
         return {}
 
 

@@ -32,7 +32,7 @@ from sheepdog.daemon.catalog.vdi import CHANGED, Vdis
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section
-from sheepdog.daemon.cluster.settings import unpack_changes
+from sheepdog.daemon.cluster.settings import requested_changes
 from sheepdog.errors import InvalidParameters, ProtocolError, TagNotFound
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import VDI_SIZE_OFFSET, check_name
@@ -77,7 +77,7 @@ class ConditionalCommands:
     async def serve(self, fields: Fields) -> Fields:
         """The answer to the order."""
         expected = _expected(fields.get("expect"))
-        changes = unpack_changes(fields.get("changes", []))
+        changes = requested_changes(fields.get("changes", []))
         step = self._steps.get(messages.text(fields, "then") if "then" in fields else None)
         if step is None:
             raise InvalidParameters(f"this sheep does not support the step {fields['then']!r:.40}; update it")

@@ -125,3 +125,7 @@ class VolumeListener(MapLeaseListener):
     def users(self, vid: int) -> Sequence[str]:
         """Names the clients that have the VDI open through this sheep."""
         return ()
+
+    def hosts(self) -> Sequence[tuple[int, str]]:
+        """(vid, ``Client.host``) of each client that has a working volume open through this sheep."""
+        return ()

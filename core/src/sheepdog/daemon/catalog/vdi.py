@@ -20,7 +20,6 @@ from functools import partial
 from typing import Any
 
 from sheepdog.contracts.services import Clock
-from sheepdog.daemon.catalog.attachments import Users
 from sheepdog.daemon.catalog.deletions import DELETED, DELETING, Deletions, to_delete
 from sheepdog.daemon.catalog.interface import VolumeListener
 from sheepdog.daemon.catalog.map_leases import MapLeases
@@ -30,6 +29,7 @@ from sheepdog.daemon.catalog.snapshot_names import SnapshotNames
 from sheepdog.daemon.catalog.unavailable_volumes import find_volume
 from sheepdog.daemon.catalog.vdi_child import ChildMaker, PendingChild, read_pending
 from sheepdog.daemon.catalog.vdi_reclaim import Reclaimer, forget_locally
+from sheepdog.daemon.catalog.volume_users import Users
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.local_volumes import state_of
@@ -38,7 +38,7 @@ from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section, Sections
 from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Backend, Objects, PeerCaller, Spawn
-from sheepdog.daemon.requests.client import ASKED_OVER
+from sheepdog.daemon.requests.client import ASKED_FROM, ASKED_OVER
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import (
     InvalidParameters,
@@ -124,7 +124,7 @@ class Vdis:
         self._reclaimer = Reclaimer(objects, state.anchor_record)
         self.deletions = Deletions(state, membership, sections, barrier, objects, self._reclaimer, spawn)
         self.tags = SentTags(clock)
-        self.users = Users(state, membership, peers, lambda vid: self.opened.users(vid))
+        self.users = Users(state, membership, settings, peers, lambda vid: self.opened.users(vid))
         membership.extra("moved_locks", self._export_moved, self._restore_moved)
         membership.known.tell = self._make_known
         for name, applier in (
@@ -460,7 +460,7 @@ class Vdis:
             # A client that has not heard of the snapshot yet looks the name up again upon this, as after a write.
             raise ReadOnlyObject(f"vid={vid:x} is a snapshot")
         if (await self.header(vid)).is_hypervolume:
-            await self._reclaimer.discard_from_tree(vid, index)
+            await self._reclaimer.discard_from_tree(vid, index, ASKED_FROM.get())
             return Response()
         if index >= MAP_ENTRIES:
             raise InvalidParameters(f"oid={oid:016x} lies beyond the block map")
@@ -468,7 +468,7 @@ class Vdis:
         if self.state.vdis.readonly(vid):
             raise ReadOnlyObject(f"vid={vid:x} has become a snapshot")
         if any(owner):
-            await self.objects.write(inode_oid(vid), map_offset(index), bytes(MAP_ENTRY_BYTES))
+            await self.objects.write(inode_oid(vid), map_offset(index), bytes(MAP_ENTRY_BYTES), host=ASKED_FROM.get())
         return Response()
 
     # ---- steps on every member

@@ -114,8 +114,11 @@ class Reclaimer:
             await self._remove_owned(header.vdi_id, leaf)
             await self._remove(oid)
 
-    async def discard_from_tree(self, vid: int, index: int) -> None:
-        """A hypervolume gives up one data object: its entry in the tree says so, and the object goes."""
+    async def discard_from_tree(self, vid: int, index: int, host: str) -> None:
+        """A hypervolume gives up one data object: its entry in the tree says so, and the object goes.
+
+        :param host: of the client that asks, as ``Objects.write`` takes it.
+        """
         oid, offset = inode_oid(vid), MAP_OFFSET
         node = BtreeNode.unpack(await self._objects.read(oid, offset, REFS_OFFSET - MAP_OFFSET))
         if node.depth == INNER_DEPTH:
@@ -127,9 +130,9 @@ class Reclaimer:
         slot = node.find(index)
         if slot == len(node) or node.index_at(slot) != index or not node.value_at(slot):
             return
-        await self._objects.write(oid, offset + entry_offset(slot), bytes(MAP_ENTRY_BYTES))
+        await self._objects.write(oid, offset + entry_offset(slot), bytes(MAP_ENTRY_BYTES), host=host)
         if node.value_at(slot) == vid:
-            await self._remove(data_oid(vid, index))
+            await self._remove(data_oid(vid, index), host)
 
     async def _remove_owned(self, vid: int, leaf: BtreeNode) -> None:
         for index, owner in leaf.items():
@@ -143,9 +146,9 @@ class Reclaimer:
         for number in range(count):
             await self._remove(vmstate_oid(header.vdi_id, number))
 
-    async def _remove(self, oid: int) -> None:
+    async def _remove(self, oid: int, host: str | None = None) -> None:
         try:
-            await self._objects.remove(oid)
+            await self._objects.remove(oid, host=host)
         except ObjectNotFound:
             pass  # never written, or an earlier deletion was interrupted behind it
 

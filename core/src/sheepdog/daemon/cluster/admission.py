@@ -99,6 +99,8 @@ def refusal(state: SheepState, members: Mapping[Any, Member], joiner: Member) ->
         return f"joining node ctime doesn't match: {greeting.ctime} vs {state.ctime}"
     if state.thin and not greeting.knows_thin:
         return "the cluster is thin, which this release cannot take part in; upgrade the sheep"
+    if state.writers and not greeting.knows_thin:  # the same release brought both
+        return "volumes of this cluster have attachments, which this release does not enforce; upgrade the sheep"
     if greeting.vnode_mode is not state.mode:
         how = "with" if state.mode is VnodeMode.DISK else "without"
         return (

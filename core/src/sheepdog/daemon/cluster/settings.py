@@ -2,7 +2,8 @@
 
 A setting is a text under a subject and a name. All members have the same, changed in the order of all changes, and each
 keeps them in its base directory. So nobody has to ask when one is needed, and the cluster knows them again when all
-sheep are started anew: each brings in what it has that is newer.
+sheep are started anew: each brings in what it has that is newer. The settings are *complete* when all members have done
+so. Until then a setting may be missing or outdated, which attachments cannot tolerate.
 
 The subjects in ``OF_VOLUMES`` speak of the volume that has the name: they go when it is deleted.
 """
@@ -23,10 +24,18 @@ from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Sections
 from sheepdog.daemon.interfaces import Backend, Spawn
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import InvalidParameters, PayloadTooLarge, ProtocolError, RequestError, SheepdogError
+from sheepdog.errors import (
+    ClusterUnavailable,
+    InvalidParameters,
+    PayloadTooLarge,
+    ProtocolError,
+    RequestError,
+    SheepdogError,
+)
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.node import NodeId
 from sheepdog.model.settings import (
+    ATTACHED,
     CHANGE_BYTES_MAX,
     FORMER,
     NAME_BYTES_MAX,
@@ -48,6 +57,7 @@ KNOWN = "setting.known"  # what a sheep has that was set before
 
 GONE_MAX = 1000  # settings that are remembered as taken back, for sheep that were away then
 RETRY_S = 5.0
+COMPLETE_S = 20.0  # how long a command waits for complete settings
 
 
 class Setting(NamedTuple):
@@ -81,6 +91,9 @@ class Settings:
         self._brought = 0  # the cluster that knows what our file says, or is about to
         self._followers: dict[str, Callable[[bytes | None], None]] = {}
         membership.extra("settings", lambda: list(self._settings.items()), self._restore)
+        self._merged: set[NodeId] = set()  # the members that have brought in their files, until all have
+        membership.extra("settings_merged", self._export_merged, self._restore_merged)
+        membership.on_left(lambda _: self._check_complete())
         sections.register(SET, self._apply_set)
         sections.register(KNOWN, self._apply_known)
         state.observe(self._changed)
@@ -113,6 +126,17 @@ class Settings:
             raise InvalidParameters(f"one change of settings is limited to {CHANGE_BYTES_MAX} bytes") from None
         await self._save()
 
+    async def complete(self) -> None:
+        """Waits until the settings are complete.
+
+        :raises ClusterUnavailable: that takes too long.
+        """
+        with anyio.move_on_after(COMPLETE_S):
+            while not self._state.settings_complete:
+                await anyio.sleep(0.05)
+            return
+        raise ClusterUnavailable("the cluster is starting, and its members have not merged their settings; try again")
+
     def volume_gone(self, name: bytes) -> None:
         """Every member knows by now, in the order of all changes, that there is no such volume."""
         text = decode_name(name)
@@ -124,7 +148,7 @@ class Settings:
             # Sheep of release 1.1 change nothing here, and all members must go on counting versions alike.
             for subject in subjects:
                 self._take((subject, name), Setting(self.of(subject)[name].version, None))
-            self._spawn(self._save_later)
+            self._spawn(self.store)
 
     def volume_made(self, name: bytes) -> None:
         """As ``volume_gone``: there is one."""
@@ -180,7 +204,7 @@ class Settings:
         for subject, name, text in changes:
             self._take((subject, name), Setting(version, text))
         if self._newest == version:
-            self._spawn(self._save_later)
+            self._spawn(self.store)
 
     async def _apply_known(self, fields: Fields, sender: NodeId) -> None:
         if messages.integer(fields, "ctime") != self._state.ctime:
@@ -188,7 +212,25 @@ class Settings:
         for key, setting in _settings(fields.get("settings")):
             if self._is_news(key, setting):
                 self._take(key, setting)
-        self._spawn(self._save_later)
+        if fields.get("last"):
+            self._merged.add(sender)
+            self._check_complete()
+        self._spawn(self.store)
+
+    def _check_complete(self) -> None:
+        members = self._membership.members()
+        # Releases up to 1.1.0 do not report the end of their file, and their clusters have no attachments.
+        old = not all(member.greeting.knows_thin for member in members)
+        if old or (members and all(member.node.id in self._merged for member in members)):
+            self._state.settings_complete = True
+
+    def _export_merged(self) -> bool | list[bytes]:
+        return self._state.settings_complete or [node.pack() for node in sorted(self._merged)]
+
+    def _restore_merged(self, value: Any) -> None:  # Any: what CBOR carries
+        self._state.settings_complete = value is True
+        self._merged = {NodeId.unpack(node) for node in value} if isinstance(value, list) else set()
+        self._check_complete()
 
     def _is_news(self, key: Key, setting: Setting) -> bool:
         known = self._settings.get(key)
@@ -225,6 +267,7 @@ class Settings:
     def reset(self) -> None:
         """The cluster was formatted."""
         self._restore(None)
+        self._restore_merged(True)
 
     # ---- the file
 
@@ -244,13 +287,16 @@ class Settings:
                     newer = [(key, setting) for key, setting in _unpack(data, ctime) if self._is_news(key, setting)]
                     for some in _pieces(newer):
                         await self._sections.submit(KNOWN, ctime=ctime, settings=some)
+                    if not self._state.settings_complete:
+                        await self._sections.submit(KNOWN, ctime=ctime, settings=[], last=True)
                     break
                 except SheepdogError as error:
                     logger.info("the stored settings have not reached the cluster yet: %s", error)
                     await anyio.sleep(RETRY_S)
-        await self._save_later()
+        await self.store()
 
-    async def _save_later(self) -> None:
+    async def store(self) -> None:
+        """The file has what is set now, or the log says why not. The other members have the settings too."""
         try:
             await self._save()
         except SheepdogError as error:
@@ -301,6 +347,17 @@ def unpack_changes(value: Any) -> list[Change]:
             case _:
                 raise ProtocolError(f"{one!r:.100} is not a valid change of a setting")
     return found
+
+
+def requested_changes(value: Any) -> list[Change]:
+    """As ``unpack_changes``, for the changes in a management command.
+
+    :raises InvalidParameters: one would change attachments without fencing.
+    """
+    changes = unpack_changes(value)
+    if any(change.subject == ATTACHED for change in changes):
+        raise InvalidParameters("attachments can be changed only with the commands attach, detach and unrestrict")
+    return changes
 
 
 def _settings(value: Any) -> list[tuple[Key, Setting]]:

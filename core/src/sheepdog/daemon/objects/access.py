@@ -9,8 +9,10 @@ import anyio
 
 from sheepdog.contracts.store import Buffer
 from sheepdog.daemon.objects.gateway import Gateway
+from sheepdog.daemon.requests.client import Client
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.errors import SheepdogError
+from sheepdog.model.node import NodeId
 from sheepdog.wire.results import error_for
 
 
@@ -20,6 +22,15 @@ class ObjectAccess:
     def __init__(self, gateway: Gateway, outbox: Outbox) -> None:
         self._gateway = gateway
         self._outbox = outbox
+        self._fenced: set[NodeId] = set()
+
+    def _client(self, host: str | None) -> Client | None:
+        """Stands for a client on that host. All share their fences, because the requests are this sheep's own."""
+        if host is None:
+            return None
+        client = Client()
+        client.host, client.fenced = host, self._fenced
+        return client
 
     async def _done(self, oid: int, start: Callable[[Callable[[int, Any], None]], None]) -> Any:  # Any: bytes of a read
         event = anyio.Event()
@@ -43,10 +54,15 @@ class ObjectAccess:
         data: Buffer = await self._done(oid, lambda done: self._gateway.submit_read(oid, offset, length, done))
         return data
 
-    async def write(self, oid: int, offset: int, data: Buffer) -> None:
+    async def write(self, oid: int, offset: int, data: Buffer, *, host: str | None = None) -> None:
         """Every current holder has the data. Inside an inode's map, references that are replaced are dropped."""
         try:
-            await self._done(oid, lambda done: self._gateway.submit_write(oid, offset, data, done, checked=False))
+            await self._done(
+                oid,
+                lambda done: self._gateway.submit_write(
+                    oid, offset, data, done, checked=False, client=self._client(host)
+                ),
+            )
         except SheepdogError as error:
             error.unwritten = oid
             raise
@@ -62,6 +78,9 @@ class ObjectAccess:
             ),
         )
 
-    async def remove(self, oid: int) -> None:
+    async def remove(self, oid: int, *, host: str | None = None) -> None:
         """No holder has the object."""
-        await self._done(oid, lambda done: self._gateway.submit_remove(oid, lambda result: done(result, None)))
+        await self._done(
+            oid,
+            lambda done: self._gateway.submit_remove(oid, lambda result: done(result, None), client=self._client(host)),
+        )

@@ -27,13 +27,15 @@ from sheepdog.daemon.objects.striped import Striped
 from sheepdog.daemon.requests.client import Client
 from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.requests.peers import LOST, PeerPool
+from sheepdog.daemon.requests.retries import collect
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.runtime.unexpected import failure_result
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.model.clusterinfo import ClusterFlag
-from sheepdog.model.ids import vid_of
+from sheepdog.model.ids import ATTRIBUTE_BIT, INODE_BIT, LEDGER_BIT, vid_of
+from sheepdog.model.inode import MAP_OFFSET
 from sheepdog.model.node import NodeId
 from sheepdog.wire.extensions import DISCARD, FORWARD_CREATE, FORWARD_DECREF, FORWARD_REMOVE, FORWARD_WRITE
 from sheepdog.wire.header import Request, Response
@@ -231,12 +233,19 @@ class Gateway:
         state, ordered_here = self.state, list[Change]()
         serving = state.serving
         epoch, plain, leases = state.epoch, self.placer.plain(), self.leases
+        restricted = state.writers or not state.settings_complete
         for change in batch:
             assert not change.running, f"two attempts of one change of oid={change.oid:016x}"
             oid, client, is_first = change.oid, change.client, change.is_first
             change.is_first = False
             if not serving:
                 self.parked.add(change)
+                continue
+            if restricted and client is not None and self.withholds(change):
+                if state.settings_complete:
+                    change.finish(Result.NOT_ATTACHED, None)
+                else:
+                    self.parked.add(change)
                 continue
             known = plain[oid]
             placement = known or self._admit(change)
@@ -266,6 +275,18 @@ class Gateway:
                 leases.forwarded(oid, placement)
         return ordered_here
 
+    def withholds(self, change: _Change) -> bool:
+        """Whether the attachments of the volume forbid a client's change, or are not known yet.
+
+        Every host may write an inode's header, because that is how dog resizes a volume and tags a snapshot.
+        """
+        oid, state = change.oid, self.state
+        if change.client is None or oid & (ATTRIBUTE_BIT | LEDGER_BIT):
+            return False
+        if oid & INODE_BIT and change.opcode == FORWARD_WRITE and change.offset + len(change.data) <= MAP_OFFSET:
+            return False
+        return not (state.settings_complete and state.may_write(vid_of(oid), change.client.host))
+
     def _admit(self, change: _Change) -> Placement | None:
         """Where an object is that is not known to be plain; ``None`` if the change was refused, and has finished."""
         try:
@@ -292,6 +313,20 @@ class Gateway:
         drain = _Drain(oids)
         self.drains.append(drain)
         await drain.event.wait()
+
+    async def fence(self, vid: int) -> None:
+        """Every change of the volume that was sent to this sheep before the call has ended, or never arrives."""
+        queues = self.primary.queues
+
+        def pass_queues(done: Callable[[int], None]) -> None:
+            # An empty exclusive change ends after all earlier ones, and revokes the object's lease.
+            oids = [oid for oid in queues.busy_oids() if vid_of(oid) == vid]
+            passed = collect(len(oids), done)
+            for oid in oids:
+                queues.enter(oid, lambda finish: finish(0), passed)
+
+        await result_of(self._outbox, self.fences.make)
+        await result_of(self._outbox, pass_queues)
 
     async def flush(self, vid: int) -> None:
         """As ``submit_flush``, for a snapshot. A loss is left for the client's next flush to report."""
@@ -369,7 +404,7 @@ class _Change(Operation):
         return self.client is None or self.client.is_there()
 
     def may_go_on(self) -> bool:
-        return self.wanted() and self.is_there()
+        return self.wanted() and self.is_there() and not self.gateway.withholds(self)
 
     def answered(self, response: Response) -> None:
         self.applied(response.result)

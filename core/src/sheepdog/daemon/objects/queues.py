@@ -154,6 +154,10 @@ class ObjectQueues:
         queue = self._queues.get(oid)
         return queue.waiting[-1].start if queue is not None and queue.waiting else None
 
+    def busy_oids(self) -> list[int]:
+        """The objects that have a running change or a lease."""
+        return list(self._queues)
+
     def __contains__(self, oid: int) -> bool:
         """A change of the object is running."""
         return oid in self._queues

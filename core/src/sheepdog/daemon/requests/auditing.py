@@ -34,8 +34,11 @@ AUDITED = frozenset(
 )  # fmt: skip
 
 # Orders that change nothing.
-_QUERIES = ("users", "wait", "attributes", "find-attributes", "objects", "job", "settings", "status")
-_FIELDS = ("then", "name", "names", "new", "tag", "id", "force", "policy", "plugin", "step", "keys", "mode", "group")
+_QUERIES = ("users", "wait", "attributes", "find-attributes", "objects", "job", "settings", "status", "hosts")
+_FIELDS = (
+    "then", "name", "names", "new", "tag", "id", "force", "policy", "plugin", "step", "keys", "mode", "group", "host",
+    "shared", "all",
+)  # fmt: skip
 
 
 def record(channel: Channel, request: Request, response: Response) -> None:

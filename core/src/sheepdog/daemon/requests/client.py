@@ -9,16 +9,20 @@ from sheepdog.model.node import NodeId
 
 ASKED_OVER: ContextVar[int] = ContextVar("asked_over", default=0)
 """In the task that answers a request: the number of its connection."""
+ASKED_FROM: ContextVar[str] = ContextVar("asked_from", default="")
+"""In the task that answers a request: ``Client.host`` of its connection."""
 
 
 class Client:
     """Whoever asks for changes and may go away: a client's connection, or a volume that a front end has open."""
 
-    __slots__ = ("fenced", "open", "patient")
+    __slots__ = ("fenced", "host", "open", "patient")
 
     def __init__(self) -> None:
         self.open = True
         self.patient = True
+        self.host = ""
+        """Its IP address, which attachments are checked against; empty on the host of this sheep."""
         self.fenced: set[NodeId] = set()
         """Primaries at which everything that was sent before we came has arrived, or never will."""
 
@@ -44,13 +48,14 @@ class Client:
 
 
 class Clients(Client):
-    """Several at once: there as long as one of them is."""
+    """Several of one host at once: there as long as one of them is."""
 
     __slots__ = ("_members",)
 
     def __init__(self, members: Sequence[Client]) -> None:
         super().__init__()
         self.fenced = set.intersection(*(member.fenced for member in members))
+        self.host = members[0].host
         self._members = members
 
     def is_open(self) -> bool:

@@ -22,6 +22,7 @@ from sheepdog.daemon.requests.failures import FailureLog
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ProtocolError
+from sheepdog.model.attachments import client_host
 from sheepdog.model.identity import Role
 from sheepdog.model.ids import is_data
 from sheepdog.toolkit import huge_pages
@@ -112,6 +113,7 @@ class ClientConnection(Client):
     def __init__(self, server: Accepting, channel: Channel) -> None:
         super().__init__()
         self.channel = channel
+        self.host = client_host(channel.remote, channel.local)
         self.number = server.accepted  # tells connections apart in the log
         self._dispatch = server.dispatcher.handle
         identity, wanted = channel.identity, None

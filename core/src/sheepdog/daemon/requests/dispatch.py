@@ -14,7 +14,7 @@ from functools import partial
 from typing import Protocol, TypeAlias
 
 from sheepdog.daemon.requests import auditing
-from sheepdog.daemon.requests.client import ASKED_OVER
+from sheepdog.daemon.requests.client import ASKED_FROM, ASKED_OVER
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.failures import FailureLog
 from sheepdog.daemon.runtime.outbox import Outbox
@@ -154,6 +154,7 @@ class Dispatcher:
     async def _run_task(self, connection: ClientConnection, request: Request, handler: TaskHandler) -> None:
         response = Response(Result.SYSTEM_ERROR)
         ASKED_OVER.set(connection.number)
+        ASKED_FROM.set(connection.host)
         try:
             response = await handler(request)
         except Exception as error:

@@ -324,7 +324,10 @@ class BlockDevice:
     def _store(self) -> None:
         self._storing = True
         while self._queued:
-            queued, self._queued = self._queued, {}
+            # One write serves one host, so that the attachments allow or forbid all of it.
+            host = next(iter(self._queued.values()))[3].host
+            queued = {index: entry for index, entry in self._queued.items() if entry[3].host == host}
+            self._queued = {index: entry for index, entry in self._queued.items() if index not in queued}
             changes: dict[int, int] = {}
             clients: dict[Client, None] = {}
             for index, (owner, vid, stored, client) in queued.items():

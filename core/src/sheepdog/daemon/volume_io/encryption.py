@@ -287,9 +287,12 @@ class PlainVolume:
 
     def extents(self, offset: int, length: int) -> Sequence[tuple[int, bool]]:
         """:raises InvalidParameters: the range is not inside the volume."""
-        if offset < 0 or length < 0 or offset + length > self.info.size_bytes:
+        if offset < 0 or length < 0 or offset + length > self.current_size_bytes():
             raise self._outside(offset, length)
         return self._volume.extents(self._base + offset, length)
+
+    def current_size_bytes(self) -> int:
+        return self._header.payload_bytes(self._volume.current_size_bytes())
 
     async def refresh(self) -> None:
         await self._volume.refresh()
@@ -301,6 +304,9 @@ class PlainVolume:
     def watch(self, is_there: Callable[[], bool]) -> None:
         self._volume.watch(is_there)
 
+    def identify_client(self, remote: str, local: str) -> None:
+        self._volume.identify_client(remote, local)
+
     def abandon(self) -> None:
         self._volume.abandon()
 
@@ -311,7 +317,7 @@ class PlainVolume:
 
     def _inside(self, offset: int, length: int, done: Done) -> bool:
         """Whether the range is; else ``done`` was called."""
-        if offset < 0 or length < 0 or offset + length > self.info.size_bytes:
+        if offset < 0 or length < 0 or offset + length > self.current_size_bytes():
             done(self._outside(offset, length), None)
             return False
         return True

@@ -26,7 +26,8 @@ from sheepdog.daemon.volume_io.block_device import BlockDevice, Spawn
 from sheepdog.daemon.volume_io.cipher_block_locks import CipherBlockLocks
 from sheepdog.daemon.volume_io.object_io import ObjectIO
 from sheepdog.daemon.volume_io.throttles import Throttle
-from sheepdog.errors import InvalidParameters, ReadOnlyObject, SheepdogError, VdiLocked, VdiNotFound
+from sheepdog.errors import InvalidParameters, NotAttached, ReadOnlyObject, SheepdogError, VdiLocked, VdiNotFound
+from sheepdog.model.attachments import client_host
 from sheepdog.toolkit.volume_info import decode_name, encode_name, info_of
 
 logger = logging.getLogger(__name__)
@@ -65,11 +66,13 @@ class GatewayVolumes(VolumeListener):
         spawn: Spawn,
         stats: Stats | None = None,
         throttle_of: Callable[[bytes], Throttle | None] = lambda name: None,
+        may_write: Callable[[int, str], bool] = lambda vid, host: True,
     ) -> None:
         """
         :param spawn: starts tasks that outlive requests; such a task raises nothing.
         :param stats: counts what is asked of open volumes, if metrics are on.
         :param throttle_of: returns the throttle of the named volume, if it has a limit.
+        :param may_write: as ``SheepState.may_write``.
         """
         self.stats = stats or Stats()
         self._io = io
@@ -78,6 +81,7 @@ class GatewayVolumes(VolumeListener):
         self._opened: dict[bytes | int, SharedVolume] = {}
         self._open_locks: dict[bytes | int, tuple[anyio.Lock, int]] = {}
         self._throttle_of = throttle_of
+        self.may_write = may_write
 
     def limits_changed(self) -> None:
         """Looks up the throttle of each open working volume again."""
@@ -323,6 +327,10 @@ class GatewayVolumes(VolumeListener):
         """Who has that volume or snapshot open through this sheep, in the order in which they came."""
         return tuple(user.user for opened in self._opens_of(vid) for user in opened.users)
 
+    def hosts(self) -> Sequence[tuple[int, str]]:
+        working = (opened for opened in self._opened.values() if not opened.device.snapshot)
+        return [(opened.device.vid, user.host) for opened in working for user in opened.users]
+
     @asynccontextmanager
     async def _serialized(self, key: bytes | int) -> AsyncIterator[None]:
         """Opening and closing of one volume happen one after the other."""
@@ -407,6 +415,9 @@ class OpenVolume:
             raise InvalidParameters(f"bytes {offset}+{length} of a volume of {self._device.size} bytes")
         return self._device.extents(offset, length)
 
+    def current_size_bytes(self) -> int:
+        return self._device.header.vdi_size
+
     async def refresh(self) -> None:
         if self._closed:
             raise _closed()
@@ -418,6 +429,14 @@ class OpenVolume:
 
     def watch(self, is_there: Callable[[], bool]) -> None:
         self._client.watched = is_there
+
+    def identify_client(self, remote: str, local: str) -> None:
+        self._client.host = client_host(remote, local)
+
+    @property
+    def host(self) -> str:
+        """See ``Client.host``."""
+        return self._client.host
 
     def abandon(self) -> None:
         self._client.open = False
@@ -443,6 +462,10 @@ class OpenVolume:
             done(_closed(), None)
         elif change and self.read_only:
             self._device.refuse("a change", ReadOnlyObject(f"volume {self.info.name} is open read-only"), done)
+        elif change and not self._volumes.may_write(self._device.vid, self._client.host):
+            # The gateway checks each attempt. Refused here, the client takes no map lease from the attached host.
+            error = NotAttached(f"volume {self.info.name} is not attached to {self._client.host or 'this host'}")
+            self._device.refuse("a change", error, done)
         elif change and not self._device.locked:
             self._volumes.spawn(
                 self._volumes.wait_for_lock, self.shared, partial(self._lock_awaited, length, done, start)

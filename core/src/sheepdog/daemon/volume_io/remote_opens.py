@@ -100,6 +100,7 @@ class RemoteOpens:
         self._last = self._last % 0xFFFFFFFF + 1
         opened[self._last] = volume
         volume.watch(connection.is_there)
+        volume.identify_client(connection.channel.remote, connection.channel.local)
         self._tell(connection, request, self._last, volume)
 
     async def _refresh(self, connection: ClientConnection, request: Request, volume: Volume) -> None:

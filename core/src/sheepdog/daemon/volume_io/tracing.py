@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from sheepdog.contracts.services import Buffer, Done, Volume, VolumeInfo, Volumes
+from sheepdog.contracts.services import Buffer, Done, GrowingVolume, Volume, VolumeInfo, Volumes
 from sheepdog.daemon.requests.spans import Spans
 
 
@@ -37,6 +37,7 @@ class TracedVolume:
         self._spans = spans
         self.info = volume.info
         self.read_only = volume.read_only
+        self._growing = volume if isinstance(volume, GrowingVolume) else None
 
     def _start(self, name: str, offset: int, length: int, done: Done, start: Callable[[Done], None]) -> None:
         if not self._spans.due():
@@ -72,6 +73,9 @@ class TracedVolume:
     def extents(self, offset: int, length: int) -> Sequence[tuple[int, bool]]:
         return self._volume.extents(offset, length)
 
+    def current_size_bytes(self) -> int:
+        return self.info.size_bytes if self._growing is None else self._growing.current_size_bytes()
+
     async def refresh(self) -> None:
         await self._volume.refresh()
         self.info = self._volume.info
@@ -81,6 +85,9 @@ class TracedVolume:
 
     def watch(self, is_there: Callable[[], bool]) -> None:
         self._volume.watch(is_there)
+
+    def identify_client(self, remote: str, local: str) -> None:
+        self._volume.identify_client(remote, local)
 
     def abandon(self) -> None:
         self._volume.abandon()

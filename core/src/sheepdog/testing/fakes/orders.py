@@ -17,6 +17,7 @@ from sheepdog.contracts.orders import Orders
 from sheepdog.contracts.overview import ClusterState, EpochState, Overview, VolumeSpace
 from sheepdog.contracts.services import VolumeInfo
 from sheepdog.errors import InvalidParameters, RequestError, TagNotFound, VdiExists, VdiLocked, VdiNotFound
+from sheepdog.model.attachments import Attachments
 from sheepdog.testing.fakes.volumes import MemoryVolumes
 
 MiB = 1 << 20
@@ -24,12 +25,13 @@ SIZE_BYTES_MAX = 4 << 40  # of a volume with objects of 4 MiB
 
 
 class MemoryOverview(Overview):
-    """Tells what ``state``, ``epochs`` and ``spaces`` are, and counts how often it was asked."""
+    """Tells what ``state``, ``epochs``, ``spaces`` and ``attached`` are, and counts how often it was asked."""
 
     def __init__(self, state: ClusterState | None = None, epochs: Sequence[EpochState] = ()) -> None:
         self.state = state or ClusterState()
         self.epochs = epochs
         self.spaces: dict[int, VolumeSpace] = {}
+        self.attached: dict[str, Attachments] = {}
         self.looks = 0
 
     async def look(self) -> ClusterState:
@@ -42,6 +44,9 @@ class MemoryOverview(Overview):
 
     async def space(self, *, wait_s: float) -> Mapping[int, VolumeSpace]:
         return self.spaces
+
+    def attachments(self, name: str) -> Attachments | None:
+        return self.attached.get(name)
 
 
 class MemoryOrders(Orders):

@@ -277,11 +277,17 @@ class MemoryVolume:
             at += count
         return found
 
+    def current_size_bytes(self) -> int:
+        return self._content.info.size_bytes
+
     async def refresh(self) -> None:
         self.info = self._content.info
 
     def stop_waiting(self) -> None:
         self.patient = False  # nothing waits for a cluster here
+
+    def identify_client(self, remote: str, local: str) -> None:
+        """Volumes in memory have no attachments, so every host may write."""
 
     def watch(self, is_there: Callable[[], bool]) -> None:
         """Nothing waits for a cluster here."""

@@ -88,6 +88,7 @@ async def converse(client: Client, volumes: Volumes) -> None:
     name = await stream.receive_until(b"\n", LINE_BYTES_MAX)
     volume = await volumes.open(name.decode(), user=f"sample {client.channel.remote}")
     try:
+        volume.identify_client(client.channel.remote, client.channel.local)  # for the volume's attachments
         await client.answer(b"ok\n")
         while True:
             line = await stream.receive_until(b"\n", LINE_BYTES_MAX)
