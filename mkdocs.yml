@@ -43,10 +43,13 @@ nav:
       - Volumes:
           - Manage volumes and nodes: dog.md
           - Attach volumes by NBD: nbd.md
+          - Attach volumes to hosts: attachments.md
+          - Map volumes as block devices: map.md
           - Use write-back caching: write-back.md
           - Use libvirt: libvirt.md
           - Mount volumes as files: mount.md
           - Back up volumes: backup.md
+          - List changed blocks: changed-blocks.md
           - Mirror volumes: mirror.md
       - Security:
           - Secure a cluster: security.md

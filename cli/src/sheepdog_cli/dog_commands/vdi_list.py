@@ -87,7 +87,7 @@ def _row(walked: WalkedVdi, payload: int | None, raw: bool) -> str:
     flag = flag_of(header)
     if raw:
         return (
-            f"{'=' if flag == ' ' else flag} {_escaped(name)} {snap_id} {size} {used} {inherited} {created} "
+            f"{'=' if flag == ' ' else flag} {escaped(name)} {snap_id} {size} {used} {inherited} {created} "
             f"{header.vdi_id:x} {copies} {tag} {header.block_size_shift}\n"
         )
     mark = " " if payload is None else "e"
@@ -98,7 +98,8 @@ def _row(walked: WalkedVdi, payload: int | None, raw: bool) -> str:
     )
 
 
-def _escaped(name: str) -> str:
+def escaped(name: str) -> str:
+    """A name as one word of raw output."""
     return "".join("\\" + letter if letter in " \t\\" else letter for letter in name)
 
 
@@ -106,7 +107,7 @@ def _absent_row(vdi: AbsentVdi, raw: bool) -> str:
     snap_id = vdi.snap_id if vdi.snapshot else 0
     copies, name = format_redundancy(vdi.copies, vdi.policy), name_text(vdi.name)
     if raw:
-        return f"! {_escaped(name)} {snap_id} 0 0 0 {vdi.state} {vdi.vid:x} {copies}  {vdi.shift}\n"
+        return f"! {escaped(name)} {snap_id} 0 0 0 {vdi.state} {vdi.vid:x} {copies}  {vdi.shift}\n"
     return (
         f"! {pad(name, 8)} {snap_id:5d} {'?':>7} {'?':>7} {'?':>7} {vdi.state:16}  "
         f"{vdi.vid:7x} {copies:>6} {'':13} {vdi.shift:3d}\n"

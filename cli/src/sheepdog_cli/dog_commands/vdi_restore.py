@@ -23,7 +23,7 @@ from sheepdog.encryption.mark import HEAD_BYTES, SUBSYSTEM
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.backup import BackupRecord, read_backup
 from sheepdog.model.inode import PLAIN, InodeHeader
-from sheepdog.model.settings import INCOMPLETE, OF_VOLUMES, Change
+from sheepdog.model.settings import ATTACHED, INCOMPLETE, OF_VOLUMES, Change
 from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog_commands.closed_names import STREAM_RESTORE, ClosedName
@@ -36,6 +36,7 @@ from sheepdog_cli.session import (
     EXIT_SYSTEM,
     Quit,
     Session,
+    advise,
     complain,
     describe,
     fail,
@@ -71,6 +72,7 @@ def run(session: Session) -> None:
     with suppress(RequestError, TransportError, ProtocolError):  # no working vdi, which the next step finds out
         # For a while the name has other content, which a guest would write into.
         refuse_used(session, shown, NO_SELECTOR, f"Failed to restore {shown}", "Close it first.")
+    _refuse_restricted(session, shown)
     current = _current(session, shown)
     try:
         with cleaning_up_on_signals():
@@ -78,6 +80,13 @@ def run(session: Session) -> None:
     except (RequestError, TransportError, ProtocolError) as error:
         fail(f"Failed to restore {shown}: {error}")
     _say_where(session, shown, made)
+
+
+def _refuse_restricted(session: Session, shown: str) -> None:
+    """A restore may delete the working volume on the way, which would let the detached hosts write again."""
+    with suppress(RequestError, TransportError, ProtocolError):  # the next step reports these
+        if _takes_orders(session, shown) and name_bytes(shown) in orders.settings(session.call, ATTACHED):
+            fail(f"Failed to restore {shown}: it is restricted to attached hosts; run 'dog vdi unrestrict' first")
 
 
 def _restore(session: Session, shown: str, base: volume.Inode, current: volume.Inode | None, read: object) -> int:
@@ -118,14 +127,16 @@ def _settings(session: Session, shown: str) -> list[Change]:
 
 
 def _say_where(session: Session, shown: str, made: int) -> None:
-    """stderr says which snapshot was made, and how to go on from it: people expect the volume itself to be restored."""
+    """Names the new snapshot on a terminal, and how to go on: people expect the volume itself to be restored."""
     number = "ID"
     with suppress(RequestError, TransportError, ProtocolError):
         if _takes_orders(session, shown):
             number = str(volume.Inode.read(session.call, made, header_only=True).header.snap_id)
-    complain(f"The restored state is {f'snapshot {number}' if number != 'ID' else 'the newest snapshot'} of {shown}.")
-    complain("The volume itself is unchanged. To roll back to the restored state:")
-    complain(f"  dog vdi rollback{session.options.target()} -s {number} {shlex.quote(shown)}")
+    advise(
+        f"The restored state is {f'snapshot {number}' if number != 'ID' else 'the newest snapshot'} of {shown}.",
+        "The volume itself is unchanged. To roll back to the restored state:",
+        f"  dog vdi rollback{session.options.target()} -s {number} {shlex.quote(shown)}",
+    )
 
 
 def _is_backup(head: bytes) -> bool:
