@@ -5,7 +5,17 @@ from dataclasses import replace
 import anyio
 import pytest
 
-from sheepdog.api import ClusterState, DiskUse, JobState, MemberState, Problem, RecoveryProgress, VolumeSpace
+from sheepdog.api import (
+    AbsentNode,
+    Attachments,
+    ClusterState,
+    DiskUse,
+    JobState,
+    MemberState,
+    Problem,
+    RecoveryProgress,
+    VolumeSpace,
+)
 from sheepdog.testing.fakes.orders import MemoryOverview
 from sheepdog_frontend_web import watch
 
@@ -56,6 +66,34 @@ async def test_overview(site, volumes):
     ):  # fmt: skip
         assert words in page.text, words
     assert "Log in" not in page.text
+
+
+async def test_absent_hosts(site):
+    """A host that has left stays in the list, and so does one that the cluster waits for."""
+    absent = (AbsentNode("10.0.0.3:7000", 1_600_000_000.0), AbsentNode("10.0.0.4:7000"))
+    async with site(token=False, overview=cluster(absent=absent)) as browser:
+        text = (await browser.get("/")).text
+
+    assert "10.0.0.3:7000 absent since 2020-09-1" in text
+    assert "10.0.0.4:7000 absent, the cluster waits for it" in text
+
+
+async def test_attachments(site, volumes):
+    """The list and the page of a volume name the hosts that may write to it."""
+    overview = cluster()
+    overview.attached = {"moving": Attachments(("10.0.0.1", "10.0.0.2"), shared=True), "fenced": Attachments()}
+    for name in ("moving", "fenced", "open"):
+        volumes.create(name, GiB)
+    async with site(token=False, overview=overview) as browser:
+        listed = (await browser.get("/")).text
+        moving, fenced, unrestricted = [
+            (await browser.get(f"/volume?name={name}")).text for name in ("moving", "fenced", "open")
+        ]
+
+    assert "moving attached to 10.0.0.1, 10.0.0.2" in listed and "fenced attached to no host" in listed
+    assert listed.count("attached to") == 2
+    assert "10.0.0.1, 10.0.0.2 (shared)" in moving and "every write is refused" in fenced
+    assert "Attached to" not in unrestricted
 
 
 async def test_encrypted_volumes(site, volumes, monkeypatch):
