@@ -297,3 +297,18 @@ def test_local_access(monkeypatch) -> None:
     ):
         with pytest.raises(ConfigError, match=words):
             first._local_access(given, Questions(False))
+
+
+def test_gateway(host) -> None:
+    """A gateway's file makes the sheep a gateway that has no Raft address. A gateway takes no disks."""
+    with pytest.raises(ConfigError, match="a gateway stores no objects"):
+        choices.choose(Given({"address": HERE}, ["/srv"], {"gateway"}), Questions(False))
+    settings = choices.choose(Given({"address": HERE}, [], {"gateway"}), Questions(False))
+    settings = replace(settings, cluster=driver.joining("raft:10.0.0.1:7100", HERE, "/s", may_vote=False))
+    path = str(host / "etc" / "sheep.toml")
+    textfiles.write_text(path, settings.text("join"))
+    config, _ = parse(["sheep", "--config", path])
+
+    assert config.gateway and config.cluster.endswith(",self=none")
+    assert files.read(path) == (settings, "join")
+    assert driver.shared(settings.cluster) == "raft:10.0.0.1:7100"

@@ -42,7 +42,9 @@ def choose(given: Given, questions: Questions, towards: str | None = None) -> Se
     :param towards: the address that this host uses when it talks to the cluster.
     :raises ConfigError: they cannot be had.
     """
-    processes = "processes" in given.flags
+    processes, gateway = "processes" in given.flags, "gateway" in given.flags
+    if gateway and (processes or given.disks):
+        raise ConfigError("a gateway stores no objects: omit --disk and --processes, or omit --gateway")
     if processes and (len(given.disks) < 2 or "directory" in given.values):
         raise ConfigError(
             "--processes is for a host with several disks: specify each with --disk, and omit --directory"
@@ -61,10 +63,10 @@ def choose(given: Given, questions: Questions, towards: str | None = None) -> Se
         directory = questions.answer("Directory for the data", store_path(), _directory, "--directory")
     directory = _directory(directory)
     further = _disks(given.disks)
-    if not given.disks and "directory" not in given.values:
+    if not gateway and not given.disks and "directory" not in given.values:
         question = "Directories of additional disks for objects, separated by spaces (none)"
         further = questions.answer(question, "", lambda text: _disks(text.split()), "--disk")
-    return Settings("", address, port, directory, further, zone, nbd)
+    return Settings("", address, port, directory, further, zone, nbd, gateway=gateway)
 
 
 def _address(given: Given, questions: Questions, towards: str | None) -> str:

@@ -34,8 +34,9 @@ _CLUSTER = (
     Option("", "show-token", "", "print the join token of this host's cluster and exit"),
 )
 _NEW_KEYS = Option("", "new-keys", "", "only update the secrets of a host that was down during a rotation")
+_GATEWAY = Option("", "gateway", "", "store no objects and never become a Raft voter; for a compute-only host")
 _HELP = Option("h", "help", "", "show this help")
-OPTIONS = {"init": (*_HOST, *_CLUSTER, _HELP), "join": (*_HOST, _NEW_KEYS, _HELP)}
+OPTIONS = {"init": (*_HOST, *_CLUSTER, _HELP), "join": (*_HOST, _GATEWAY, _NEW_KEYS, _HELP)}
 
 _WHAT = {
     "init": """\

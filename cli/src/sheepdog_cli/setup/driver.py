@@ -52,9 +52,10 @@ def shared(spec: str, voters: str = "") -> str:
     return f"{RAFT}:{','.join([peers, *options])}"
 
 
-def joining(spec: str, address: str, secret_file: str) -> str:
+def joining(spec: str, address: str, secret_file: str, *, may_vote: bool = True) -> str:
     """Of a host that comes to a cluster with the ``shared`` spec.
 
+    :param may_vote: False leaves the host without a Raft address, so that it cannot be made a voter.
     :raises ConfigError: nobody but this host is named in it.
     """
     if not uses_raft(spec):
@@ -64,7 +65,7 @@ def joining(spec: str, address: str, secret_file: str) -> str:
     others = [word for word in words if word.rpartition(":")[0].strip("[]") != address]
     if not others or "=" in others[0]:
         raise ConfigError(f"the token was issued by this host, {address}; run 'sheep join' on the other hosts")
-    return f"{RAFT}:{','.join(others)},password-file={secret_file}"
+    return f"{RAFT}:{','.join(others)},password-file={secret_file}{'' if may_vote else ',self=none'}"
 
 
 def port_of(spec: str) -> int:

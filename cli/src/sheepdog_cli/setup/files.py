@@ -28,6 +28,7 @@ class Settings:
     :param disks: where the objects are; in ``directory`` without any.
     :param processes: ``directory`` and each of ``disks`` have a sheep of their own.
     :param sockets_only: local access is by socket.
+    :param gateway: the sheep stores no objects.
     """
 
     cluster: str
@@ -40,6 +41,7 @@ class Settings:
     transport: str | None = None
     processes: bool = False
     sockets_only: bool = False
+    gateway: bool = False
 
     @property
     def encrypts(self) -> bool:
@@ -68,6 +70,7 @@ class Settings:
             "myaddr": self.address,
             "port": self.port,
             "zone": self.zone,
+            "gateway": self.gateway or None,
             "nbd": self.nbd,
             "transport": self.transport,
             "local-access": SOCKET if self.sockets_only else None,
@@ -110,6 +113,7 @@ def read(path: str) -> tuple[Settings, str] | None:
             transport=found.get("transport"),
             processes=several,
             sockets_only=found.get("local-access") == SOCKET,
+            gateway=found.get("gateway") is True,
         )
     except ConfigError as error:
         raise ConfigError(f"cannot read {path}: {error}") from None

@@ -100,6 +100,11 @@ class Host:
                     f"an earlier run was interrupted, and chose the {name} {text}. Run the command without --{name}, "
                     f"or stop the sheep and remove {self.config}"
                 )
+        if "gateway" in given.flags and not settings.gateway:
+            raise ConfigError(
+                "an earlier run was interrupted, and set this host up to store objects. Run the command without "
+                f"--gateway, or stop the sheep and remove {self.config}"
+            )
         sys.stdout.write(f"Resuming with {self.config}.\n")
         return settings
 

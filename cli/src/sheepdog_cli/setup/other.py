@@ -51,10 +51,18 @@ def join(given: Given, rest: Sequence[str]) -> None:
         made.close()
     if electorate is not None:  # a restart should not depend on a single other host
         spec = driver.shared(settings.cluster, ",".join(electorate.voters))
-        settings = replace(settings, cluster=driver.joining(spec, settings.address, host.secret))
+        settings = _with_cluster(settings, spec, host)
     host.write(settings, finished=True)
     host.say(settings)
-    _say_next(len(made.nodes), electorate)
+    if settings.gateway:
+        sys.stdout.write("\nThis host is a gateway and stores no objects. 'dog vdi map NAME' attaches a volume.\n")
+    else:
+        _say_next(len(made.nodes), electorate)
+
+
+def _with_cluster(settings: Settings, spec: str, host: Host) -> Settings:
+    """Compute hosts come and go, so the quorum must not depend on a gateway."""
+    return replace(settings, cluster=driver.joining(spec, settings.address, host.secret, may_vote=not settings.gateway))
 
 
 def _new_keys(host: Host, token: Token, authority: Authority | None) -> None:
@@ -84,8 +92,8 @@ def _begin(host: Host, given: Given, token: Token, authority: Authority | None) 
         )
     settings = choose(given, questions(given), address_towards(parse_address(member)[0]))
     settings = host.with_sockets(settings, given) if token.sockets_only else without_sockets(settings, given)
-    settings = replace(settings, cluster=driver.joining(token.cluster, settings.address, host.secret))
-    if driver.uses_raft(settings.cluster):
+    settings = _with_cluster(settings, token.cluster, host)
+    if driver.uses_raft(settings.cluster) and not settings.gateway:
         check_free(settings.address, driver.port_of(settings.cluster), "the cluster uses that port on every host")
     if token.secret is not None:
         if os.path.exists(host.secret) and files.read_secret(host.secret) != token.secret:
