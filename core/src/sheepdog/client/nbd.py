@@ -339,6 +339,12 @@ class NbdClient:
             pass  # it is closed already
         self.close()
 
+    def detach(self) -> socket.socket:
+        """Hands the connection over as a blocking socket, for example to the kernel. This object is then closed."""
+        stream = socket.socket(fileno=self._socket.detach())
+        stream.setblocking(True)
+        return stream
+
     def close(self) -> None:
         """The connection is closed, without a word; a call of another thread that waits for an answer fails."""
         try:
