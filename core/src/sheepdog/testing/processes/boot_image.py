@@ -97,9 +97,9 @@ def fetch_packages(names: Sequence[str], directory: Path) -> Path:
     root = directory / "root"
     downloads.mkdir(parents=True, exist_ok=True)
     root.mkdir(exist_ok=True)
-    _run(["apt-get", "download", "-q", *names], cwd=downloads)
+    run_tool(["apt-get", "download", "-q", *names], cwd=downloads)
     for package in sorted(downloads.glob("*.deb")):
-        _run(["dpkg-deb", "-x", str(package), str(root)])
+        run_tool(["dpkg-deb", "-x", str(package), str(root)])
     return root
 
 
@@ -114,7 +114,11 @@ def written_slot(slot: int, rounds: int) -> list[bytes]:
     return [(f"slot {slot} page {page} round {number}\n".encode() * 4096)[:4096] for page, number in pages]
 
 
-def _run(command: Sequence[str], cwd: Path | None = None) -> bytes:
+def run_tool(command: Sequence[str], cwd: Path | None = None) -> bytes:
+    """Returns the output of a command.
+
+    :raises NoBootImage: it failed.
+    """
     try:
         return subprocess.run(command, cwd=cwd, check=True, capture_output=True, timeout=300).stdout
     except subprocess.CalledProcessError as error:
@@ -123,13 +127,13 @@ def _run(command: Sequence[str], cwd: Path | None = None) -> bytes:
         raise NoBootImage(f"{' '.join(command)}: {error}") from error
 
 
-def _kernel_package() -> str:
-    """The kernel that Debian's cloud meta-package stands for; small, and with drivers for virtual hardware only."""
-    lines = _run(["apt-cache", "depends", "linux-image-cloud-amd64"]).decode().splitlines()
+def kernel_package(meta_package: str) -> str:
+    """The kernel package that one of Debian's meta-packages stands for."""
+    lines = run_tool(["apt-cache", "depends", meta_package]).decode().splitlines()
     for line in lines:
         if line.strip().startswith("Depends: linux-image-"):
             return line.split()[-1]
-    raise NoBootImage("apt knows no linux-image-cloud-amd64 (try: apt-get update)")
+    raise NoBootImage(f"apt knows no {meta_package} (try: apt-get update)")
 
 
 def build_boot_image(target: Path, work: Path, *, secret: str) -> None:
@@ -142,7 +146,7 @@ def build_boot_image(target: Path, work: Path, *, secret: str) -> None:
     mke2fs = shutil.which("mkfs.ext4", path=os.environ.get("PATH", "") + ":/sbin:/usr/sbin")
     if mke2fs is None:
         raise NoBootImage("no mkfs.ext4 here (Debian: apt-get install e2fsprogs)")
-    packages = [_kernel_package(), "busybox-static", "grub-pc-bin", "grub-common"]
+    packages = [kernel_package("linux-image-cloud-amd64"), "busybox-static", "grub-pc-bin", "grub-common"]
     if not any(Path("/lib").glob("*/libdevmapper.so*")):
         packages.append("libdevmapper1.02.1")  # grub-mkimage is linked with it
     root = fetch_packages(packages, work)
@@ -156,7 +160,7 @@ def build_boot_image(target: Path, work: Path, *, secret: str) -> None:
 
     with target.open("wb") as image:
         image.truncate(IMAGE_BYTES)
-    _run(
+    run_tool(
         [
             *(mke2fs, "-q", "-F", "-t", "ext4", "-O", "^64bit,^metadata_csum"),  # what GRUB can read
             *("-E", f"offset={PARTITION_OFFSET}", "-d", str(partition_files), str(target)),
@@ -181,7 +185,7 @@ def _make_boot_code(root: Path, work: Path) -> bytes:
         *("-d", str(modules), "-O", "i386-pc", "-o", str(core), "-p", "/", "-c", str(config)),
         *("biosdisk", "part_msdos", "ext2", "linux", "serial", "terminal", "boot", "normal", "minicmd"),
     ]
-    _run(command)
+    run_tool(command)
     sector = (modules / "boot.img").read_bytes()
     code = sector[:440].ljust(446, b"\0") + bytes(64) + b"\x55\xaa" + core.read_bytes()
     assert len(sector) == SECTOR_BYTES and len(code) <= PARTITION_OFFSET, (len(sector), len(code))
@@ -199,7 +203,7 @@ def _partition_table() -> bytes:
 def _make_initrd(root: Path) -> bytes:
     """A RAM disk with busybox, the drivers of the disk, and the program."""
     (tree,) = (root / "lib/modules").iterdir()
-    modules = _module_order(tree)
+    modules = module_order(tree, _MODULES)
     busybox = next(path for path in (root / "bin/busybox", root / "usr/bin/busybox") if path.exists())
     directories = ("bin", "dev", "proc", "sys", "mnt", "modules")
     files: list[tuple[str, int, bytes]] = [(name, 0o040755, b"") for name in directories]
@@ -208,11 +212,11 @@ def _make_initrd(root: Path) -> bytes:
     files += [(f"modules/{path.name}", 0o100644, path.read_bytes()) for path in modules]
     init = _INIT.format(modules=" ".join(path.name for path in modules), image_mib=IMAGE_BYTES // MiB)
     files.append(("init", 0o100755, init.encode()))
-    return gzip.compress(_cpio(files), mtime=0)
+    return gzip.compress(cpio(files), mtime=0)
 
 
-def _module_order(tree: Path) -> list[Path]:
-    """The drivers of the virtual disk and what they need, needed ones first.
+def module_order(tree: Path, names: Sequence[str]) -> list[Path]:
+    """These modules and what they need, needed ones first.
 
     The dependencies are read from the modules themselves ("depends=" in their information section), because
     ``modules.dep`` is written only when a kernel is installed.
@@ -231,15 +235,15 @@ def _module_order(tree: Path) -> list[Path]:
         _, _, rest = path.read_bytes().partition(b"\0depends=")
         for needed in rest.partition(b"\0")[0].decode().split(","):
             if needed:
-                add(needed)
+                add(needed.replace("-", "_"))
         ordered.append(path)
 
-    for name in _MODULES:
+    for name in names:
         add(name)
     return ordered
 
 
-def _cpio(files: Iterable[tuple[str, int, bytes]]) -> bytes:
+def cpio(files: Iterable[tuple[str, int, bytes]]) -> bytes:
     """An archive in the "newc" format that the kernel unpacks (Documentation/driver-api/early-userspace)."""
     archive = bytearray()
 
