@@ -3,6 +3,7 @@
 import errno
 import json
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 
@@ -11,6 +12,7 @@ from sheepdog.client.attachments import AttachmentConflict, Attachments, Unrestr
 from sheepdog.client.nbd import NbdClient, NbdError
 from sheepdog.client.orders import OrderRefused, change_settings
 from sheepdog.client.remote_volumes import ClusterVolumes
+from sheepdog.client.tls import secure
 from sheepdog.errors import InvalidParameters, NotAttached, VdiNotFound
 from sheepdog.model.settings import ATTACHED, Change
 from sheepdog.testing.processes import network
@@ -220,7 +222,7 @@ def test_a_frozen_host_is_fenced(fresh_cluster):
     if (reason := network.why_not()) is not None:
         missing_service(reason)
     with network.Network(3) as wires:
-        cluster = fresh_cluster(3, nbd=True, network=wires)
+        cluster = fresh_cluster(3, network=wires, setup="init")
         cluster.format("-c", "3")
         new, old = cluster.sheep[0], cluster.sheep[2]
 
@@ -250,6 +252,11 @@ def test_a_frozen_host_is_fenced(fresh_cluster):
         # The address of the client counts, not that of the sheep which it uses.
         done = cluster.dog("vdi", "write", "-a", new.address, "disk", node=old.index, input=OLD, check=False)
         assert done.returncode and b"not attached to this host" in done.stderr
+        with wires.beside(old.index), nbd(new, "disk") as zombie:
+            assert refused(zombie.write, 0, OLD)
+            volumes = ClusterVolumes(new.address, user="test", connect=secure(cluster.credentials))
+            with closing(volumes), closing(volumes.open("disk")) as mounted, pytest.raises(NotAttached):
+                mounted.write(0, OLD)
         cluster.dog("vdi", "write", "-a", old.address, "disk", node=new.index, input=NEW)
 
         for sheep in cluster.sheep:

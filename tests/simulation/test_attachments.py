@@ -121,7 +121,7 @@ def revoke_during(fault, seed, *, policy=0, gateway=False):
     simulate(seed, scenario, redundancies=[sheepdog_redundancy()])
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fault", [isolated, lagging, cut_from_one])
 def test_revocation(fault):
     """The volume stays as it was when the revocation returned, and the host's writes fail."""
     revoke_during(fault, 1)
@@ -132,7 +132,7 @@ def test_revocation(fault):
 @pytest.mark.parametrize("options", [{}, {"policy": POLICY_2_1}, {"gateway": True}], ids=["copies", "ec", "gateway"])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_revocation_with_more_seeds(fault, options, seed):
-    """The same holds for erasure codes, and for a host that stores nothing."""
+    """The same holds with all faults, for erasure codes, and for a host that stores nothing."""
     revoke_during(fault, seed, **options)
 
 
