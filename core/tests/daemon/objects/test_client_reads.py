@@ -300,7 +300,7 @@ async def test_head_start(make_store):
     """Of many reads that came together the first answers leave before the last are read; all leave once, in order."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         await begin(sheep)
-        channel = Mock(identity=None, congested=False)
+        channel = Mock(remote="guest:1", local="sheep:7000", identity=None, congested=False)
         connection = sheep[0].server.accept(channel)
         asked = b"".join(Request(Op.READ_OBJ, oid=OID, offset=n * BLOCK, data_length=BLOCK).pack() for n in range(20))
         connection.get_buffer(0)[: len(asked)] = asked

@@ -107,7 +107,7 @@ async def test_wide_buffers_for_some(make_store, monkeypatch):
         await begin([plane], copies=1)
 
         def after_a_cut_write(length):
-            connection = plane.server.accept(Mock(identity=None, congested=False))
+            connection = plane.server.accept(Mock(remote="guest:1", local="sheep:7000", identity=None, congested=False))
             request = Request(Op.WRITE_OBJ, oid=OID, flags=Flag.WRITE, data_length=length)
             for piece in (
                 request.pack() + bytes(length // 2),
