@@ -36,7 +36,7 @@ from sheepdog.client.mapping.records import (
     is_valid_name,
 )
 
-START_S = 120.0
+START_S = 300.0  # for the first connection of a mapper, also on an overloaded host
 
 
 @dataclass(frozen=True, slots=True)
