@@ -15,10 +15,12 @@ import shutil
 import time
 from dataclasses import dataclass, field, replace
 
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule
 
 from sheepdog.client.volume_state import is_temporary
+from sheepdog.errors import NotAttached
 from sheepdog.model.ids import is_data
 from sheepdog.model.schedule import time_of
 from sheepdog.testing.processes.cluster import wait_until
@@ -39,7 +41,7 @@ GUESTS = "create create write write discard resize resize snapshot change_key ba
 CATALOG = "roll_back roll_back roll_back swap swap rename delete delete_snapshot clone create backup backup mirror"
 BACKUPS = "backup backup backup restore restore forget check mishap write resize roll_back"
 MIRRORS = "mirror mirror mirror promote fail_back write write roll_back"
-OTHERS = "import_image export copy tick tick set_clock set_clock write"
+OTHERS = "import_image export copy tick tick set_clock set_clock write diff diff fence"
 
 STORIES = (
     "create backup_all swap write backup_all",
@@ -56,6 +58,7 @@ STORIES = (
     "backup restore! restore resume",
     "backup mirror delete create backup mirror",
     "backup mishap mishap",
+    "snapshot discard resize snapshot diff roll_back write snapshot diff fence",
 )
 """Orders that chance alone rarely finds. All actions prefer one name, and ``!`` makes a fault certain."""
 
@@ -380,6 +383,32 @@ class Lifecycle(RuleBasedStateMachine):
                 site, "vdi", "key", "change", name, *self.secret(content), "--new-passphrase-file", self.directory / new
             )
             self.put(site, name, replace(content, passphrases=frozenset([new])))
+
+    def diff(self, site):
+        """The listed ranges turn one snapshot into another."""
+        name, tag = self.some_snapshot(site)
+        if name:
+            base = self.random.choice(list(site.snapshots[name]))
+            old, new = site.snapshots[name][base], site.snapshots[name][tag]
+            built = bytearray(old.data.ljust(len(new.data), b"?")[: len(new.data)])
+            for one in json.loads(self.dog(site, "vdi", "diff", "-F", base, "-s", tag, name, "--json").out)["ranges"]:
+                span = slice(one["offset"], one["offset"] + one["length"])
+                built[span] = bytes(one["length"]) if one["zero"] else new.data[span]
+            assert built == new.data, f"the changes of {name} from {base} to {tag} are incomplete"
+            self.counts["vdi diff", "ok"] += 1
+
+    def fence(self, site):
+        """A volume of another host refuses writes after any other operation, and passes that on to no copy."""
+        if not self.paused and (name := self.pick(self.volumes(site))):
+            self.dog(site, "vdi", "attach", name, "192.0.2.1")
+            getattr(self, self.random.choice(("snapshot", "roll_back", "clone", "backup", "mirror")))(site)
+            self.resume()
+            with site.opened(name) as (disk, _, _), pytest.raises(NotAttached):
+                disk.write(0, bytes(4 * KiB))
+            self.dog(site, "vdi", "detach", "--all", name)
+            self.dog(site, "vdi", "unrestrict", name)
+            assert not any(self.dog(one, "vdi", "attachments", "-r").out for one in self.sites)
+            self.counts["vdi attach", "ok"] += 1
 
     # ---- clocks and schedules
 
