@@ -92,3 +92,21 @@ def test_named_while_a_snapshot_is_made() -> None:
 
     simulate(1, scenario)
     assert answers == {Result.SUCCESS, Result.READONLY}
+
+
+def test_created_after_it_is_named() -> None:
+    """The original's ``dog cluster snapshot load`` creates an inode and its objects in parallel, in any order."""
+
+    async def scenario(simulation: Simulation) -> None:
+        await simulation.start(3)
+        await simulation.format(copies=3, shift=20)
+        classic = simulation.client("classic")
+        vid = await classic.create_volume("disk", 4 * MiB)
+        named = Request(Op.WRITE_OBJ, oid=inode_oid(vid), offset=map_offset(0), body=vid.to_bytes(4, "little"))
+        assert (await classic.request(named)).result == Result.SUCCESS
+
+        await classic.create(data_oid(vid, 0), b"c" * BLOCK)
+
+        assert await classic.read(data_oid(vid, 0), 0, BLOCK) == b"c" * BLOCK
+
+    simulate(1, scenario)

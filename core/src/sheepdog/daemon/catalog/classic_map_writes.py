@@ -175,6 +175,12 @@ class ClassicMaps(MapLeaseListener):
             self._ended(vid)
             answer(result, data)
 
+        def written(result: int, data: Any) -> None:  # Any: as in Answer
+            if result == Result.NO_OBJ:
+                create(0, done)  # the client has stored the map first, as when it loads a cluster snapshot
+            else:
+                done(result, data)
+
         def told(result: int, entry: Any) -> None:  # Any: the bytes on success
             if result not in (Result.SUCCESS, Result.NO_OBJ):
                 done(result, None)  # the map decides what is copied, never the client's claim
@@ -186,7 +192,7 @@ class ClassicMaps(MapLeaseListener):
             if not result:
                 owner = int.from_bytes(entry, "little")
                 if owner == vid:
-                    write(done)
+                    write(written)
                     return
                 if owner:
                     source = data_oid(owner, index)
