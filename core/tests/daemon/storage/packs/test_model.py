@@ -181,7 +181,8 @@ class World:
         for name in durable:
             del self.states[name][:-1]
         for name, states in self.states.items():
-            assert self.read(name) == states[-1], name
+            same = self.read(name) == states[-1]  # pytest would take minutes to describe a difference
+            assert same, name
 
     def now(self, one, epoch=None):
         return self.states[one, epoch][-1]
