@@ -192,10 +192,16 @@ def test_order_given_back_too_early(monkeypatch):
         lessee.held.pop(oid, None)
         answer(0)
 
+    async def no_fault(simulation, rng):
+        pass
+
+    def scenario(simulation):
+        return crowded(simulation, no_fault, gateways=1, blocks=3, discards=0, sectors=(200,), lanes=8)
+
     monkeypatch.setattr(leases.Leases, "release", hasty)
     with pytest.raises(SimulationFailed, match="differs"):
-        for seed in range(101, 400):  # about one seed in forty shows it
-            simulate(seed, lambda simulation: crowded(simulation, calm), nosync=True)
+        for seed in range(23, 300):  # about one seed in forty shows it
+            simulate(seed, scenario, nosync=True, latency_s=(0.0001, 0.02))
 
 
 BATCHES = {"guests": 2, "objects": 2, "blocks": 48, "snapshots": 1, "gather_s": 0.002, "lanes": 12, "sectors": (1, 8)}
