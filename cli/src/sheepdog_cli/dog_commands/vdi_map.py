@@ -21,7 +21,7 @@ from sheepdog_cli.session import (
     EXIT_MISSING,
     EXIT_SYSTEM,
     Session,
-    complain,
+    advise,
     fail,
     misuse,
     name_bytes,
@@ -81,9 +81,11 @@ def _map(session: Session, mappings: Mappings) -> None:
         print_json(_document(mapped))
     else:
         sys.stdout.write(f"{mapped.link}\n")
-    if mapped.mapping.persistent and sys.stderr.isatty():
-        complain("To mount it at each boot, add a line like this to /etc/fstab:")
-        complain(f"{mapped.link} /mnt auto {fstab_options(mapped.mapping.name)} 0 0")
+    if mapped.mapping.persistent:
+        advise(
+            "To mount it at each boot, add a line like this to /etc/fstab:",
+            f"{mapped.link} /mnt auto {fstab_options(mapped.mapping.name)} 0 0",
+        )
 
 
 def _snapshot(session: Session) -> str | int | None:
