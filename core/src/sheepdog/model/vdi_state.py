@@ -95,6 +95,11 @@ class VdiState:
 
     # --- bytes ---
 
+    @property
+    def lock_owners(self) -> list[NodeId]:
+        """The nodes that have the lock, alone or shared."""
+        return [self.owner] if self.owner is not None else [one.node for one in self.participants]
+
     def pack(self) -> bytes:
         """1428 bytes."""
         states = [int(participant.state) for participant in self.participants]

@@ -232,8 +232,7 @@ class VolumeAttachments:
                 for node in list(silent):
                     tasks.start_soon(ask, node)
         for known in self._state.vdis.with_locks():
-            owners = [known.owner] if known.owner is not None else [one.node for one in known.participants]
-            pairs += [(known.vid, node.host) for node in owners]
+            pairs += [(known.vid, node.host) for node in known.lock_owners]
         return {"silent": [node.text for node in silent], **_page(pairs, messages.integer(fields, "after"))}
 
 

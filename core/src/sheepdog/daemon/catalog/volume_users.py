@@ -58,8 +58,7 @@ class Users:
                 tasks.start_soon(self._ask, node, vid, found)
         known = self._state.vdis.get(vid)
         if locks and known is not None:
-            holders = [participant.node for participant in known.participants]
-            for node in [known.owner] if known.owner is not None else holders:
+            for node in known.lock_owners:
                 if not found.get(node):
                     found[node] = ["its lock owner"]
         users = [f"{user} at node {node.text}" for node in sorted(found, key=NodeId.pack) for user in found[node]]
