@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 KEEP = 0xFFFFFFFF
 """In place of an entry: it stays as it is. A vid has only 24 bits."""
@@ -25,6 +25,8 @@ def spans(indexes: Iterable[int], length_max: int) -> Iterator[list[int]]:
         yield group
 
 
-def given(entries: bytes) -> list[int]:
+def given(entries: bytes) -> Sequence[int]:
     """The positions of the entries that are not ``KEEP``, ascending."""
+    if KEEP.to_bytes(4, "little") not in entries:  # as when a deletion clears a large part of the map
+        return range(len(entries) // 4)
     return sorted({found.start() for byte in range(4) for found in _NOT_FULL.finditer(entries[byte::4])})
