@@ -93,12 +93,12 @@ class VdiState:
         if len(self.participants) > PARTICIPANTS_MAX:
             raise InvalidParameters(f"{len(self.participants)} participants, at most {PARTICIPANTS_MAX}")
 
-    # --- bytes ---
-
     @property
     def lock_owners(self) -> list[NodeId]:
         """The nodes that have the lock, alone or shared."""
         return [self.owner] if self.owner is not None else [one.node for one in self.participants]
+
+    # --- bytes ---
 
     def pack(self) -> bytes:
         """1428 bytes."""
