@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 
+from sheepdog_cli.dog.table import CERTIFICATE, COMMANDS, COMMON, JSON, SINGLE, Command, Nested, families, options_of
 from sheepdog_cli.getopt import Option
-from sheepdog_cli.setup.command import OPTIONS as SETUP_OPTIONS
-from sheepdog_cli.sheep_options import ALL_OPTIONS, ARGUMENT_HELP
-from sheepdog_cli.table import CERTIFICATE, COMMANDS, COMMON, JSON, SINGLE, Command, Nested, families, options_of
+from sheepdog_cli.sheep.options import ALL_OPTIONS, ARGUMENT_HELP
+from sheepdog_cli.sheep.setup.command import OPTIONS as SETUP_OPTIONS
 
 SHARED = (*COMMON.values(), JSON, CERTIFICATE)
 """The options of dog that the page explains once."""

@@ -12,9 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from sheepdog_cli.getopt import Option
-from sheepdog_cli.sheep_options import ALL_OPTIONS, ARGUMENT_HELP
-from sheepdog_cli.table import (
+from sheepdog_cli.dog.table import (
     CERTIFICATE,
     COMMANDS,
     COMMON,
@@ -26,6 +24,8 @@ from sheepdog_cli.table import (
     families,
     options_of,
 )
+from sheepdog_cli.getopt import Option
+from sheepdog_cli.sheep.options import ALL_OPTIONS, ARGUMENT_HELP
 
 PAGES = Path(__file__).resolve().parent.parent / "cli" / "man"
 

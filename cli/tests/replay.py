@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from sheepdog.encryption.luks import HEAD_BYTES
 from sheepdog.encryption.mark import MARK_BYTES
 from sheepdog.testing.vectors import Frame, frames, pattern
-from sheepdog_cli import invocation
+from sheepdog_cli.dog import classic
 
 OP_CREATE_OBJ = 0x01
 OP_READ_OBJ = 0x02
@@ -271,7 +271,7 @@ def run_dog(
     """What dog prints and returns for ``words`` (without the program's name)."""
     with standard_streams(stdin, terminal=terminal) as (out, err):
         arguments = ["dog", *words]
-        code = invocation.run(arguments) if connect is None else invocation.run(arguments, connect)
+        code = classic.run(arguments) if connect is None else classic.run(arguments, connect)
         sys.stdout.flush()
         sys.stderr.flush()
         outcome = Outcome(code, out.getvalue(), err.getvalue().decode(errors="surrogateescape"))

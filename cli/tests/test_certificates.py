@@ -15,10 +15,10 @@ from sheepdog.toolkit.pki.authority import Authority
 from sheepdog.toolkit.pki.credentials import Credentials
 from sheepdog.toolkit.textfiles import write_text
 from sheepdog_cli import reach
-from sheepdog_cli.invocation import run
-from sheepdog_cli.setup import certificates, files
-from sheepdog_cli.setup.files import Settings
-from sheepdog_cli.setup.token import Token
+from sheepdog_cli.dog.classic import run
+from sheepdog_cli.sheep.setup import certificates, files
+from sheepdog_cli.sheep.setup.files import Settings
+from sheepdog_cli.sheep.setup.token import Token
 
 CERTIFICATE = ("cluster", "certificate")
 

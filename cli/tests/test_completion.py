@@ -11,8 +11,8 @@ import pytest
 from clusters import Cluster
 
 from sheepdog.model.inode import InodeHeader
-from sheepdog_cli import complete
-from sheepdog_cli.table import COMMANDS, find
+from sheepdog_cli.dog import complete
+from sheepdog_cli.dog.table import COMMANDS, find
 
 
 def values(family: str, name: str, *words: str, incomplete: str = "") -> list[str]:
@@ -151,7 +151,7 @@ def test_home_that_cannot_be_written(tmp_path: Path) -> None:
 
 def test_embedded_application(capfd: pytest.CaptureFixture[str]) -> None:
     """The Typer application runs the same commands, with dog's own parsing and exit codes."""
-    from sheepdog_cli.app import application
+    from sheepdog_cli.dog.app import application
 
     with pytest.raises(SystemExit) as caught:
         application(["node", "vnodes", "-Q"])

@@ -9,10 +9,11 @@ from replay import standard_streams
 
 from sheepdog.daemon.config import IoAddress, SheepConfig
 from sheepdog.model.node import VnodeMode
-from sheepdog_cli import sheep, sheep_arguments
-from sheepdog_cli.config_file import COMMAND_LINE_ONLY, line_of
 from sheepdog_cli.getopt import Option
-from sheepdog_cli.sheep_options import ALL_OPTIONS, installed
+from sheepdog_cli.sheep import arguments as sheep_arguments
+from sheepdog_cli.sheep.config_file import COMMAND_LINE_ONLY, line_of
+from sheepdog_cli.sheep.main import BadUsage, Done, parse
+from sheepdog_cli.sheep.options import ALL_OPTIONS, installed
 
 # For each option that takes something: a setting, and the same on the command line.
 SAME = {
@@ -62,8 +63,8 @@ def run(text: str | bytes, directory: Path, *words: str) -> tuple[SheepConfig, b
     file.write_bytes(text if isinstance(text, bytes) else text.encode())
     with standard_streams(b"") as (out, err):
         try:
-            return sheep.parse(["sheep", "--config", str(file), *words])
-        except sheep.BadUsage:
+            return parse(["sheep", "--config", str(file), *words])
+        except BadUsage:
             pass
     assert out.getvalue() == b""
     return err.getvalue().decode().replace(f"{directory}/", "")
@@ -93,18 +94,18 @@ def test_every_option(option: Option, tmp_path: Path) -> None:
         return
     words = [f"--{option.name}" + (f"={argument}" if option.argument else "") for argument in arguments]
 
-    assert run(f"{option.name} = {setting}", tmp_path) == sheep.parse(["sheep", *words])
+    assert run(f"{option.name} = {setting}", tmp_path) == parse(["sheep", *words])
     without_effect = ("transport", "processes")  # tcp is used anyway; one PATH has one process
-    assert run(f"{option.name} = {setting}", tmp_path) != sheep.parse(["sheep"]) or option.name in without_effect
+    assert run(f"{option.name} = {setting}", tmp_path) != parse(["sheep"]) or option.name in without_effect
     if option.argument == "LIST":  # the text of the command line is right, too
-        assert run(f'{option.name} = "{arguments[0]}"', tmp_path) == sheep.parse(["sheep", *words])
+        assert run(f'{option.name} = "{arguments[0]}"', tmp_path) == parse(["sheep", *words])
 
 
 @pytest.mark.parametrize("option", [row for row in ALL_OPTIONS if not row.argument], ids=lambda option: option.name)
 def test_false_flag(option: Option, tmp_path: Path) -> None:
     """A flag that is false is as if it were not there."""
     if option.name not in COMMAND_LINE_ONLY:
-        assert run(f"{option.name} = false", tmp_path) == sheep.parse(["sheep"])
+        assert run(f"{option.name} = false", tmp_path) == parse(["sheep"])
 
 
 def test_directories(tmp_path: Path) -> None:
@@ -171,7 +172,7 @@ def test_command_line_outweighs(tmp_path: Path) -> None:
     """What both say is as the command line says, wherever ``--config`` stands; the rest of the file holds."""
     text = 'port = 7001\nzone = 5\ndirectory = "/n0"\ndisks = ["/d1"]\nioaddr = "host=10.0.0.1"\nlog.level = "err"\n'
     both = config(text, tmp_path, "-p", "7002", "-i", "host=10.0.0.2,port=1", "-l", "format=json", "/n1")
-    first = sheep.parse(["sheep", "-p", "7002", "--config", f"{tmp_path}/sheep.toml"])[0]
+    first = parse(["sheep", "-p", "7002", "--config", f"{tmp_path}/sheep.toml"])[0]
 
     assert (both.port, both.zone, both.base, both.disks) == (7002, 5, "/n1", ())
     assert both.io_address == IoAddress("10.0.0.2", 1)
@@ -266,8 +267,8 @@ def test_unreadable(tmp_path: Path) -> None:
         "": "Is a directory",
         "old.toml": "line 1 is not valid UTF-8; save the file as UTF-8",
     }.items():
-        with standard_streams(b"") as (_, err), pytest.raises(sheep.BadUsage):
-            sheep.parse(["sheep", "--config", f"{tmp_path}/{name}"])
+        with standard_streams(b"") as (_, err), pytest.raises(BadUsage):
+            parse(["sheep", "--config", f"{tmp_path}/{name}"])
         assert err.getvalue().decode() == f"cannot read the configuration file {tmp_path}/{name}: {reason}\n"
     assert "nested too deeply" in str(run("port = " + "[" * 100_000, tmp_path))
 
@@ -282,8 +283,8 @@ def test_conflict_with_the_file(tmp_path: Path) -> None:
 def test_help_needs_no_file() -> None:
     """Help and version come whatever the file is."""
     for word in ("--help", "--version"):
-        with standard_streams(b""), pytest.raises(sheep.Done):
-            sheep.parse(["sheep", "--config", "/none", word])
+        with standard_streams(b""), pytest.raises(Done):
+            parse(["sheep", "--config", "/none", word])
 
 
 def test_lines() -> None:

@@ -18,7 +18,7 @@ from sheepdog.model.epochs import EpochLogEntry, pack_epoch_log
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.node import NodeDisk, VnodeMode, pack_nodes
 from sheepdog.model.vid_bitmap import VidBitmap
-from sheepdog_cli.output import Progress
+from sheepdog_cli.dog.output import Progress
 
 WAIT_FOR_FORMAT = 0x16
 WAITING = "Waiting for cluster to be formatted"
@@ -363,7 +363,7 @@ def test_progress_of_data_on_stdout(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_recovery_is_followed_silently_in_a_pipe(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """-P waits for the end of the recovery; a pipe gets nothing, a terminal the phases and the bar."""
-    monkeypatch.setattr("sheepdog_cli.dog_commands.node_recovery.POLL_S", 0.0)
+    monkeypatch.setattr("sheepdog_cli.dog.node.recovery.POLL_S", 0.0)
     monkeypatch.setenv("COLUMNS", "60")
     states = [(1, 0, 0, 0), (1, 1, 1, 4), (1, 1, 4, 4), (1, 2, 4, 4), (0, 0, 0, 0)]
 

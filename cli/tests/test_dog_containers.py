@@ -9,7 +9,7 @@ import pytest
 from clusters import Cluster, MiB
 
 from sheepdog.model.inode import InodeHeader
-from sheepdog_cli.containers import recognize
+from sheepdog_cli.dog.images.containers import recognize
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from replay import Outcome, run_dog
 from sheepdog import __version__
 from sheepdog.client.connection import ConnectError
 from sheepdog.model.inode import InodeHeader
-from sheepdog_cli.table import ANY_NUMBER, COMMANDS, Command, Nested
+from sheepdog_cli.dog.table import ANY_NUMBER, COMMANDS, Command, Nested
 
 GiB = 1024 * MiB
 

@@ -9,7 +9,7 @@ from replay import Outcome, run_dog
 
 from sheepdog import __version__
 from sheepdog.client.connection import ConnectError
-from sheepdog_cli.table import COMMANDS, SINGLE, families, options_of
+from sheepdog_cli.dog.table import COMMANDS, SINGLE, families, options_of
 
 TRY = "Try 'dog --help' for more information.\n"
 NUMBERS = ["0", "65536", "65537", "4294967297", "-1", "q", "80x", "+", "-"]
@@ -97,11 +97,11 @@ def test_bad_options(words: list[str], message: str) -> None:
 )
 def test_program_name(typed: str, shown: str, monkeypatch: pytest.MonkeyPatch, capsys) -> None:
     """Messages about options begin with the program's name as it was typed: the bare one if it is on the PATH."""
-    from sheepdog_cli import invocation
+    from sheepdog_cli.dog import classic
 
     monkeypatch.setenv("PATH", "/bin:/usr/bin")
 
-    assert invocation.run([typed, "node", "list", "-Q"]) == 64
+    assert classic.run([typed, "node", "list", "-Q"]) == 64
     assert capsys.readouterr().err == f"{shown}: invalid option -- 'Q'\n{TRY}"
 
 

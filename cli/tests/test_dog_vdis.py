@@ -11,7 +11,7 @@ from clusters import NODES, Answer, Cluster, MiB
 from sheepdog.model.btree import BtreeNode
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.vdi_state import LockState, Participant, SharedState, VdiState
-from sheepdog_cli.dog_commands.vdi_tree import _draw, _write_json, grow
+from sheepdog_cli.dog.vdi.tree import _draw, _write_json, grow
 
 
 @pytest.fixture

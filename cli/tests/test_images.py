@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sheepdog_cli.images.contents import Chunk, FileContent, StreamContent
-from sheepdog_cli.images.saving import place_of
-from sheepdog_cli.images.streams import CannotRead, Stream
-from sheepdog_cli.images.targets import CannotWrite, FileTarget, StreamTarget
-from sheepdog_cli.images.zeros import STEP_BYTES, runs
+from sheepdog_cli.dog.images.contents import Chunk, FileContent, StreamContent
+from sheepdog_cli.dog.images.saving import place_of
+from sheepdog_cli.dog.images.streams import CannotRead, Stream
+from sheepdog_cli.dog.images.targets import CannotWrite, FileTarget, StreamTarget
+from sheepdog_cli.dog.images.zeros import STEP_BYTES, runs
 
 KiB = 1024
 PIECES = st.lists(st.tuples(st.integers(1, 3 * STEP_BYTES), st.sampled_from([0, 0, 7])), max_size=8)

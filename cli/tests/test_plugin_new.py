@@ -10,8 +10,8 @@ import pytest
 from replay import Outcome, run_dog
 
 from sheepdog.plugins import KINDS
-from sheepdog_cli.dog_commands import plugin_new
-from sheepdog_cli.table import find
+from sheepdog_cli.dog.plugin import new as plugin_new
+from sheepdog_cli.dog.table import find
 
 
 @pytest.fixture(autouse=True)

@@ -13,12 +13,12 @@ import pytest
 from sheepdog.errors import ConfigError
 from sheepdog.testing.processes.sheep import ports_in_a_row
 from sheepdog.toolkit import textfiles
-from sheepdog_cli.setup import addresses, choices, command, driver, files, first
-from sheepdog_cli.setup.choices import Given
-from sheepdog_cli.setup.files import Settings
-from sheepdog_cli.setup.questions import Questions
-from sheepdog_cli.setup.token import Token
-from sheepdog_cli.sheep import main, parse
+from sheepdog_cli.sheep.main import main, parse
+from sheepdog_cli.sheep.setup import addresses, choices, command, driver, files, first
+from sheepdog_cli.sheep.setup.choices import Given
+from sheepdog_cli.sheep.setup.files import Settings
+from sheepdog_cli.sheep.setup.questions import Questions
+from sheepdog_cli.sheep.setup.token import Token
 
 HERE = "127.0.0.1"
 

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from sheepdog.errors import ConfigError
-from sheepdog_cli.setup import account, service
-from sheepdog_cli.setup.files import Settings
-from sheepdog_cli.setup.service import Systemd, start_in_background
+from sheepdog_cli.sheep.setup import account, service
+from sheepdog_cli.sheep.setup.files import Settings
+from sheepdog_cli.sheep.setup.service import Systemd, start_in_background
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sheepdog.errors import ConfigError
-from sheepdog_cli.setup.token import PREFIX, Token, _checksum
+from sheepdog_cli.sheep.setup.token import PREFIX, Token, _checksum
 
 TOKEN = Token("raft:10.0.0.1:7100,10.0.0.2:7100", ("10.0.0.1:7000", "[2001:db8::2]:7000"), "a secret")
 

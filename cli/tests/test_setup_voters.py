@@ -8,10 +8,10 @@ import pytest
 
 from sheepdog.errors import ConfigError
 from sheepdog.model.electorate import Electorate
-from sheepdog_cli.session import Quit
-from sheepdog_cli.setup import command, files, host, sheep, voters
-from sheepdog_cli.setup.files import Settings
-from sheepdog_cli.setup.token import Token
+from sheepdog_cli.dog.session import Quit
+from sheepdog_cli.sheep.setup import command, files, host, sheep, voters
+from sheepdog_cli.sheep.setup.files import Settings
+from sheepdog_cli.sheep.setup.token import Token
 
 SHEEP = [f"127.0.0.{number}:7000" for number in (1, 2, 3)]
 RAFT = [f"127.0.0.{number}:7100" for number in (1, 2, 3)]

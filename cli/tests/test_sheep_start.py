@@ -19,7 +19,8 @@ import pytest
 
 from sheepdog.daemon.config import LogConfig, SheepConfig
 from sheepdog.errors import ConfigError
-from sheepdog_cli import sheep_log, sheep_start
+from sheepdog_cli.sheep import log as sheep_log
+from sheepdog_cli.sheep import start as sheep_start
 
 
 @pytest.fixture

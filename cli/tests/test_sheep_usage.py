@@ -8,8 +8,9 @@ from replay import standard_streams
 from sheepdog import __version__
 from sheepdog.daemon.config import IoAddress, LogConfig, SheepConfig
 from sheepdog.model.node import VnodeMode
-from sheepdog_cli import sheep
-from sheepdog_cli.sheep_options import OPTIONS, help_text
+from sheepdog_cli.sheep.main import BadUsage, Done
+from sheepdog_cli.sheep.main import parse as parse_argv
+from sheepdog_cli.sheep.options import OPTIONS, help_text
 
 TRY = "Try 'sheep --help' for more information.\n"
 SUFFIXES = (
@@ -23,17 +24,17 @@ def run(*words: str) -> tuple[int, str, str]:
     """(exit code, stdout, stderr) of a command line that starts no daemon."""
     with standard_streams(b"") as (out, err):
         try:
-            sheep.parse(["sheep", *words])
+            parse_argv(["sheep", *words])
             code = -1
-        except sheep.Done:
+        except Done:
             code = 0
-        except sheep.BadUsage:
+        except BadUsage:
             code = 1
     return code, out.getvalue().decode(), err.getvalue().decode()
 
 
 def parse(*words: str) -> SheepConfig:
-    return sheep.parse(["sheep", *words])[0]
+    return parse_argv(["sheep", *words])[0]
 
 
 @pytest.mark.parametrize("word", ["-h", "--help"])
@@ -224,7 +225,7 @@ def test_limits_are_inclusive() -> None:
 
 def test_defaults() -> None:
     """Without options: /tmp, port 7000, the local driver, automatic vnodes."""
-    config, foreground = sheep.parse(["sheep"])
+    config, foreground = parse_argv(["sheep"])
 
     assert not foreground
     assert (config.base, config.disks, config.port, config.cluster) == ("/tmp", (), 7000, "local")
@@ -261,13 +262,13 @@ def test_later_words_override() -> None:
 
 def test_stdout_implies_foreground(tmp_path) -> None:
     """``dst=stdout`` stays in the foreground; a directory names the log file."""
-    assert sheep.parse(["sheep", "-l", "dst=stdout"])[1]
+    assert parse_argv(["sheep", "-l", "dst=stdout"])[1]
     assert parse("-l", f"dir={tmp_path}").log.path == f"{tmp_path}/sheep.log"
 
 
 def test_gateway_and_plugins() -> None:
     """Plugins are chosen by name; a front end may be given several times."""
-    from sheepdog_cli.sheep_options import installed
+    from sheepdog_cli.sheep.options import installed
 
     servers = ["--nbd", "10809", "--nbd", "unix:/x,tls"] if "nbd" in installed("frontend") else []
     config = parse("-g", "--transport", "tcp", *servers)

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from sheepdog_cli import sheep
-from sheepdog_cli.siblings import siblings
+from sheepdog_cli.sheep.main import BadUsage
+from sheepdog_cli.sheep.main import parse as parse_argv
+from sheepdog_cli.sheep.siblings import siblings
 
 PATHS = ("/disk1", "/meta2,/disk2,/disk3", "/disk4")
 
 
 def parse(*words: str):
-    return sheep.parse(["sheep", *words])[0]
+    return parse_argv(["sheep", *words])[0]
 
 
 def test_only_with_the_option() -> None:
@@ -75,6 +76,6 @@ def test_configuration_file(tmp_path, capsys) -> None:
         ('processes = true\ndirectory = ["/a", 5]\n', ":2: directory: expects a directory as a quoted string"),
     ):
         file.write_text(text)
-        with pytest.raises(sheep.BadUsage):
+        with pytest.raises(BadUsage):
             parse("--config", str(file))
         assert said in capsys.readouterr().err

@@ -42,7 +42,7 @@ with instrumented:
     from sheepdog.wire.codec import request_decoder, response_decoder
     from sheepdog_backup.manifests import Backup
     from sheepdog_backup.vault import Damaged
-    from sheepdog_cli.setup.token import PREFIX, Token
+    from sheepdog_cli.sheep.setup.token import PREFIX, Token
     from sheepdog_frontend_http import signature, xmltext
     from sheepdog_frontend_http.http import Malformed, Request
     from sheepdog_frontend_http.s3_errors import S3Error

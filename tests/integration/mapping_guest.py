@@ -41,7 +41,7 @@ def make_host(directory: Path, program: str, package: str) -> Host:
         missing_service(f"no {program} here (Debian: apt-get install {package})")
     # The guest is slow to compile, so this machine writes the byte code.
     modules = [f"sheepdog.client.{name}" for name in ("mapping.process", "mapping.messages", "states")]
-    modules += ["sheepdog_cli.dog", "sheepdog_cli.dog_commands.vdi_map"]
+    modules += ["sheepdog_cli.dog", "sheepdog_cli.dog.vdi.mapping"]
     subprocess.run([sys.executable, "-E", "-c", f"import {', '.join(modules)}"], check=True)
     (directory / "image").mkdir()
     try:

@@ -15,8 +15,8 @@ from scenes import KiB, MiB, pattern
 
 from sheepdog.client.remote_volumes import ClusterVolumes
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
-from sheepdog_cli import invocation
-from sheepdog_cli.dog_commands import vdi_export
+from sheepdog_cli.dog import classic
+from sheepdog_cli.dog.vdi import exporting as vdi_export
 
 pytestmark = [pytest.mark.processes]
 
@@ -238,7 +238,7 @@ def test_killed(cluster, tmp_path, monkeypatch):
     monkeypatch.setenv("SHEEPDOG_DOG_ADDR", cluster.address(0))
     monkeypatch.setattr(vdi_export, "ABANDONED_S", 0.0)
     words = ["dog", "vdi", "export", "-f", "k", str(tmp_path / "k.img")]
-    wait_until(lambda: invocation.run(words) == 0 and snapshots(cluster) == [], "its sheep to notice")
+    wait_until(lambda: classic.run(words) == 0 and snapshots(cluster) == [], "its sheep to notice")
 
     assert (tmp_path / "k.img").read_bytes() == pattern(1, 64 * MiB)
     assert os.listdir(tmp_path) == ["k.img"]

@@ -19,9 +19,9 @@ from scenes import KiB, MiB, pattern, read_all, volume
 from sheepdog.client.remote_volumes import ClusterVolumes
 from sheepdog.errors import VdiLocked
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
-from sheepdog_cli.images.contents import StreamContent
-from sheepdog_cli.images.streams import Stream
-from sheepdog_cli.images.web import Download
+from sheepdog_cli.dog.images.contents import StreamContent
+from sheepdog_cli.dog.images.streams import Stream
+from sheepdog_cli.dog.images.web import Download
 
 pytestmark = [pytest.mark.processes]
 

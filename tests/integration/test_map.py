@@ -22,8 +22,8 @@ from sheepdog.testing.fakes.nbd_kernel import FakeKernel, InlineLauncher
 from sheepdog.testing.processes import network
 from sheepdog.testing.processes.cluster import SheepCluster
 from sheepdog.testing.processes.services import missing_service
-from sheepdog_cli import invocation
-from sheepdog_cli.dog_commands import vdi_map
+from sheepdog_cli.dog import classic
+from sheepdog_cli.dog.vdi import mapping as vdi_map
 
 pytestmark = [pytest.mark.processes]
 
@@ -49,7 +49,7 @@ class Host:
 
     def dog(self, *words: str, code: int = 0) -> str:
         """The output of ``dog vdi``; for a failure, that on stderr."""
-        found = invocation.run(["dog", "vdi", *words])
+        found = classic.run(["dog", "vdi", *words])
         out, err = self._capsys.readouterr()
         assert found == code, out + err
         return err if code else out

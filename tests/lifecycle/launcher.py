@@ -116,10 +116,10 @@ def _serve():
 
     import sheepdog_backup.saving
     import sheepdog_backup.visits
-    import sheepdog_cli.dog_commands
+    import sheepdog_cli.dog
     from sheepdog.encryption import keyslots
 
-    for module in pkgutil.iter_modules(sheepdog_cli.dog_commands.__path__, "sheepdog_cli.dog_commands."):
+    for module in pkgutil.walk_packages(sheepdog_cli.dog.__path__, "sheepdog_cli.dog."):
         importlib.import_module(module.name)
     keyslots.ARGON2_PASSES, keyslots.ARGON2_KIB, keyslots.ARGON2_LANES = 1, 8, 1
     visits = sheepdog_backup.visits
@@ -140,7 +140,7 @@ def _serve():
 
 
 def _run(address, words, fault, step, clock_s, only, directory):
-    from sheepdog_cli.invocation import run
+    from sheepdog_cli.dog.classic import run
 
     for number, name, flags in ((0, "in", os.O_RDONLY), (1, "out", os.O_WRONLY), (2, "err", os.O_WRONLY)):
         os.dup2(os.open(f"{directory}/{name}", flags | os.O_CREAT), number)

@@ -9,8 +9,8 @@ from pathlib import Path
 from sheepdog.daemon.requests.access import LEAST
 from sheepdog.wire.opcodes import OP_TABLE, op_name
 from sheepdog.wire.results import Result
-from sheepdog_cli.sheep_options import ALL_OPTIONS
-from sheepdog_cli.table import COMMANDS, SINGLE, options_of
+from sheepdog_cli.dog.table import COMMANDS, SINGLE, options_of
+from sheepdog_cli.sheep.options import ALL_OPTIONS
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 DOCS = CHECKOUT / "docs"

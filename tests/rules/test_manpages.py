@@ -10,8 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from sheepdog_cli.sheep_options import ALL_OPTIONS
-from sheepdog_cli.table import COMMANDS, FAMILY_OPTIONS, options_of
+from sheepdog_cli.dog.table import COMMANDS, FAMILY_OPTIONS, options_of
+from sheepdog_cli.sheep.options import ALL_OPTIONS
 
 manpages = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[2] / "tools" / "manpages.py")))
 PAGES = {"sheep.8": manpages.sheep_page, "dog.8": manpages.dog_page}

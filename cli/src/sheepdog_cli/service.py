@@ -13,9 +13,9 @@ from contextlib import suppress
 from importlib.resources import files
 from shutil import which
 
-from sheepdog_cli import config_file
-from sheepdog_cli.setup.account import NBD_GROUP, USER
-from sheepdog_cli.sheep_arguments import Arguments, Refused
+from sheepdog_cli.sheep import config_file
+from sheepdog_cli.sheep.arguments import Arguments, Refused
+from sheepdog_cli.sheep.setup.account import NBD_GROUP, USER
 
 CONFIG = "/etc/sheepdog/sheep.toml"
 READ_ONLY = ("/usr/", "/etc/", "/boot/", "/efi/")  # under ProtectSystem=full

@@ -10,12 +10,12 @@ import sys
 from collections.abc import Sequence
 
 from sheepdog.client.connection import format_address
-from sheepdog_cli import values
+from sheepdog_cli.dog import values
+from sheepdog_cli.dog.classic import contacted
+from sheepdog_cli.dog.session import Options, Quit, complain
+from sheepdog_cli.dog.table import CERTIFICATE
 from sheepdog_cli.getopt import POSITIONAL, GetoptError, Option, getopt
-from sheepdog_cli.invocation import contacted
 from sheepdog_cli.mounting import CannotMount, mount
-from sheepdog_cli.session import Options, Quit, complain
-from sheepdog_cli.table import CERTIFICATE
 
 TRY = "Try 'sheepfs --help' for help."
 USAGE = "Usage: sheepfs [OPTION]... [HOST:PORT] MOUNTPOINT"

@@ -1,0 +1,1 @@
+"""``dog backup``: incremental backups in a repository."""

@@ -1,0 +1,130 @@
+"""``dog backup check``: whether everything that backups need is there, and what damage costs."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from sheepdog.model.plural import plural
+from sheepdog_cli.dog.backup.compare import Comparison, against_cluster
+from sheepdog_cli.dog.backup.place import failing, open_backups
+from sheepdog_cli.dog.output import Progress, print_json
+from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain
+from sheepdog_cli.sizes import format_size
+
+if TYPE_CHECKING:
+    from sheepdog_backup import Cost, Findings, Vault
+
+
+def run(session: Session) -> None:
+    vault = open_backups(session)
+    from sheepdog_backup import check
+
+    progress = Progress(0)
+
+    def tell(done: int, total: int) -> None:
+        progress.total = total
+        progress.set(done)
+
+    with failing():
+        try:
+            found = check(vault, read_all="read-all" in session.options, progress=tell)
+        finally:
+            progress.end()
+        comparison = against_cluster(session, vault) if "against-cluster" in session.options else None
+        removed = "remove-damaged" in session.options and _remove(vault, found)
+    if session.options.json:
+        print_json(_document(found) | ({} if comparison is None else _compared(comparison)))
+    else:
+        _print(found, read="read-all" in session.options, removed=removed)
+        if comparison is not None:
+            _print_comparison(comparison)
+    if found.damaged or found.unreadable or (comparison and (comparison.different or comparison.failed)):
+        raise Quit(EXIT_FAILURE)
+
+
+def _remove(vault: Vault, found: Findings) -> bool:
+    """Whether damaged files were removed."""
+    from sheepdog_backup import Busy, remove_damaged
+
+    if not (found.damaged or found.unreadable):
+        return False
+    try:
+        remove_damaged(vault, found)
+    except Busy as error:
+        complain(f"The damaged files were not removed: {error}. Run the command again when that operation has finished")
+        return False
+    return True
+
+
+def _print(found: Findings, *, read: bool, removed: bool) -> None:
+    for file in found.unreadable:
+        complain(f"{file} is damaged: that backup is lost")
+    for file in found.damaged:
+        complain(f"{file} is missing or damaged")
+    for costs in _alike(found):
+        first, last = costs[0], costs[-1]
+        which = first.run if len(costs) == 1 else f"{len(costs)} backups from {first.run} to {last.run}"
+        complain(f"{first.name}, {which}: bytes {_ranges(first)} are lost")
+    if removed:
+        complain(
+            "The damaged files were removed. The next 'dog backup run' stores their data again if the volumes still "
+            "contain it."
+        )
+    elif found.damaged:
+        complain("New backups may reuse the damaged data until you run the check with --remove-damaged.")
+    looked = "" if read else "; use --read-all to verify the data too"
+    state = "damaged" if found.damaged or found.unreadable else "intact"
+    sys.stdout.write(
+        f"{plural(found.backups, 'backup')} of {format_size(found.stored_bytes)} in {plural(found.pieces, 'chunk')}: "
+        f"{state}{looked}\n"
+    )
+
+
+def _alike(found: Findings) -> list[list[Cost]]:
+    """Backups of one volume that have lost the same, together and in order."""
+    groups: dict[tuple[str, tuple[object, ...]], list[Cost]] = {}
+    for cost in sorted(found.costs, key=lambda cost: (cost.name, cost.run)):
+        groups.setdefault((cost.name, tuple(cost.ranges)), []).append(cost)
+    return list(groups.values())
+
+
+def _print_comparison(comparison: Comparison) -> None:
+    for cost in comparison.different:
+        complain(f"{cost.name}, {cost.run}: the backup differs from its snapshot in bytes {_ranges(cost)}")
+    if comparison.different:
+        complain("'dog backup run --read-all' makes new backups that do not depend on these.")
+    for name, why in comparison.failed.items():
+        complain(f"{name} was not compared: {why}")
+    line = plural(len(comparison.equal), "backup equals its snapshot", "backups equal their snapshots")
+    gone = f"; not in the cluster any more: {', '.join(comparison.gone)}" if comparison.gone else ""
+    sys.stdout.write(f"{line} in the cluster{gone}\n")
+
+
+def _ranges(cost: Cost) -> str:
+    return ", ".join(f"{one.begin} to {one.end - 1}" for one in cost.ranges)
+
+
+def _costs(costs: Iterable[Cost]) -> list[dict[str, object]]:
+    return [{"name": cost.name, "id": cost.run, "ranges": [list(one) for one in cost.ranges]} for cost in costs]
+
+
+def _document(found: Findings) -> dict[str, object]:
+    return {
+        "backups": found.backups,
+        "pieces": found.pieces,
+        "stored": found.stored_bytes,
+        "damaged": found.damaged,
+        "unreadable": found.unreadable,
+        "costs": _costs(found.costs),
+    }
+
+
+def _compared(comparison: Comparison) -> dict[str, object]:
+    return {
+        "equal": comparison.equal,
+        "different": _costs(comparison.different),
+        "gone": comparison.gone,
+        "not_compared": comparison.failed,
+    }

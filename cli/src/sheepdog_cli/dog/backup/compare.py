@@ -1,0 +1,108 @@
+"""``dog backup check --against-cluster``: compares the newest backups with the snapshots that they were made from."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from sheepdog.client import orders
+from sheepdog.client.states import VolumeState, VolumeStates
+from sheepdog.errors import RequestError
+from sheepdog.model.settings import IDENTITY
+from sheepdog.toolkit.volume_info import encode_name
+from sheepdog_cli.dog.output import Progress
+from sheepdog_cli.dog.session import Session
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from sheepdog_backup import Backup, Cost, Vault
+
+
+@dataclass
+class Comparison:
+    """Names of volumes by what was found.
+
+    :param gone: the cluster does not have that volume any more.
+    :param failed: the backup could not be compared, and why.
+    """
+
+    equal: list[str] = field(default_factory=list)
+    different: list[Cost] = field(default_factory=list)
+    gone: list[str] = field(default_factory=list)
+    failed: dict[str, str] = field(default_factory=dict)
+
+
+def against_cluster(session: Session, vault: Vault) -> Comparison:
+    """Reads the snapshot of the newest backup of each of this cluster's volumes.
+
+    :raises SheepdogError: the cluster or the repository does not answer.
+    """
+    from sheepdog_backup import newest
+
+    with closing(VolumeStates(session.address, connect=session.connect)) as states:
+        states.reach()
+        backups = [backup for backup, _ in newest(vault, [], cluster=states.identity())]  # the check tells the damaged
+        progress = Progress(sum(backup.used_bytes for backup in backups))
+        with states.job(f"comparison with the backups in {vault.place.shown}", total=progress.total) as job:
+
+            def advance(amount: int) -> None:
+                job.done = min(job.done + amount, job.total)
+                progress.set(job.done)
+
+            work = _Work(vault, states, advance)
+            try:
+                for backup in sorted(backups, key=lambda backup: backup.name):
+                    work.compare(backup)
+            finally:
+                progress.end()
+    return work.found
+
+
+class _Work:
+    def __init__(self, vault: Vault, states: VolumeStates, advance: Callable[[int], None]) -> None:
+        self.found = Comparison()
+        self._vault = vault
+        self._states = states
+        self._advance = advance
+        self._listed: Sequence[VolumeState] = states.listed()[0]
+
+    def compare(self, backup: Backup) -> None:
+        from sheepdog_backup import Cost, Damaged, compare, find, snapshot_of
+
+        name = backup.name
+        try:
+            while True:
+                state = snapshot_of(self._vault, backup, self._listed)
+                why = "its snapshot no longer exists; the next backup creates one"
+                try:
+                    if state is not None:
+                        ranges = compare(self._vault, self._states, backup, state, self._advance)
+                        break
+                except RequestError as error:
+                    why = str(error)
+                # A run may have replaced the snapshot meanwhile.
+                later = find(self._vault, name, cluster=self._states.identity())
+                if later is None or later.run == backup.run:
+                    self._give_up(backup, why)
+                    return
+                backup, self._listed = later, self._states.listed()[0]
+        except Damaged as error:
+            self.found.failed[name] = str(error)
+            return
+        if ranges:
+            self.found.different.append(Cost(name, backup.run, ranges))
+        else:
+            self.found.equal.append(name)
+
+    def _give_up(self, backup: Backup, why: str) -> None:
+        if backup.volume:
+            _, identity = orders.settings(self._states.call, IDENTITY).get(encode_name(backup.name), (0, ""))
+            there = identity == backup.volume
+        else:
+            there = any(state.name == backup.name and not state.snapshot for state in self._listed)
+        if there:
+            self.found.failed[backup.name] = why
+        else:
+            self.found.gone.append(backup.name)

@@ -1,0 +1,89 @@
+"""``dog backup list``: which volumes have backups, and of which times."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING
+
+from sheepdog_cli.dog.backup.place import cluster_option, failing, open_backups, shown_time
+from sheepdog_cli.dog.output import print_json
+from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_MISSING, Quit, Session, complain, fail, pad
+from sheepdog_cli.sizes import format_size
+
+if TYPE_CHECKING:
+    from sheepdog_backup import Backup, Damaged
+
+
+def run(session: Session) -> None:
+    cluster = cluster_option(session)
+    vault = open_backups(session)
+    from sheepdog_backup import newest, of_volume
+
+    name = session.argument(1)
+    unread: list[Damaged] = []
+    with failing():
+        if name:
+            found = list(of_volume(vault, name, unread, cluster=cluster))
+            if not found and not unread:
+                fail(f"There are no backups of {name}", EXIT_MISSING)
+            _print_one(session, found)
+        else:
+            _print_all(session, sorted(newest(vault, unread, cluster=cluster), key=lambda pair: pair[0].name))
+    for error in unread:
+        complain(str(error))
+    if unread:
+        raise Quit(EXIT_FAILURE)
+
+
+def _document(backup: Backup) -> dict[str, object]:
+    return {
+        "name": backup.name,
+        "id": backup.run,
+        "time": backup.time,
+        "size": backup.size_bytes,
+        "used": backup.used_bytes,
+        "redundancy": backup.redundancy,
+        "cluster": backup.cluster or None,
+        "volume": backup.volume or None,
+        "snapshots": [snapshot.tag for snapshot in backup.snapshots],
+    }
+
+
+def _cluster_column(backups: Iterable[Backup]) -> Callable[[str], str]:
+    """The end of a line for that cluster; empty where there is only one."""
+    several = len({backup.cluster for backup in backups} - {""}) > 1
+    return lambda cluster: f"  {cluster or '-'}" if several else ""
+
+
+def _print_one(session: Session, backups: list[Backup]) -> None:
+    if session.options.json:
+        print_json([_document(backup) for backup in backups])
+        return
+    column = _cluster_column(backups)
+    if not session.options.raw:
+        sys.stdout.write(f"Time              Id                         Size     Used{column('Cluster')}\n")
+    for backup in backups:
+        size, used = (format_size(number, session.options.raw) for number in (backup.size_bytes, backup.used_bytes))
+        if session.options.raw:
+            sys.stdout.write(f"{round(backup.time)} {backup.run} {size} {used}\n")
+        else:
+            line = f"{shown_time(backup.time)}  {backup.run:<22}  {size:>7}  {used:>7}"
+            sys.stdout.write(f"{line}{column(backup.cluster)}\n")
+
+
+def _print_all(session: Session, found: list[tuple[Backup, int]]) -> None:
+    if session.options.json:
+        print_json([{**_document(backup), "backups": count} for backup, count in found])
+        return
+    column = _cluster_column(backup for backup, _ in found)
+    if not session.options.raw:
+        heading = "Name                         Size     Used  Backups  Newest" + " " * 34 + column("Cluster")
+        sys.stdout.write(heading.rstrip() + "\n")
+    for backup, count in found:
+        size, used = (format_size(number, session.options.raw) for number in (backup.size_bytes, backup.used_bytes))
+        if session.options.raw:
+            sys.stdout.write(f"{backup.name} {size} {used} {count} {round(backup.time)} {backup.run}\n")
+        else:
+            line = f"{pad(backup.name, 24)}  {size:>7}  {used:>7}  {count:>7}  {shown_time(backup.time)}  {backup.run}"
+            sys.stdout.write(f"{line}{column(backup.cluster)}\n")

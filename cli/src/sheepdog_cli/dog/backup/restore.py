@@ -1,0 +1,155 @@
+"""``dog backup restore``: makes volumes from backups. One that exists is never replaced."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from sheepdog.client.orders import Superseded
+from sheepdog.client.states import VolumeStates
+from sheepdog.errors import SheepdogError, VdiExists
+from sheepdog.model.settings import SCHEDULE
+from sheepdog_cli.dog.backup.place import at_option, cluster_option, failing, open_backups, shown_time
+from sheepdog_cli.dog.output import Progress
+from sheepdog_cli.dog.session import EXIT_EXISTS, EXIT_FAILURE, EXIT_MISSING, Quit, Session, complain, fail, misuse
+
+if TYPE_CHECKING:
+    from sheepdog_backup import Backup, Range, Vault
+
+VOLUMES = 4  # of many, at once
+TRANSFERS = 8  # of all of them
+
+
+def run(session: Session) -> None:
+    names = list(dict.fromkeys(name for name in session.arguments[1:] if name))
+    everything = "all" in session.options
+    target = session.options.get("as")
+    if everything == bool(names):
+        misuse("Specify the volumes to restore, or use --all")
+    if target is not None and len(names) != 1:
+        misuse("--as applies to a single volume")
+    if "snapshots" in session.options and "damaged-as-zeros" in session.options:
+        misuse("A damaged backup cannot be restored with its snapshots: omit --snapshots")
+    vault = open_backups(session)
+    with failing():
+        states = VolumeStates(session.address, connect=session.connect)
+        states.reach()
+        found, errors = _choose(session, vault, names, states.identity())
+        for error in errors:
+            complain(error)
+        total = sum(backup.used_bytes for backup in found)
+        if "snapshots" in session.options:
+            total += sum(snapshot.used_bytes for backup in found for snapshot in backup.snapshots)
+        what = found[0].name if len(found) == 1 else f"{len(found)} volumes"
+        with states.job(f"restoration of {what} from {vault.place.shown}", total=total) as job:
+            work = _Work(session, vault, states, total, lambda done: setattr(job, "done", done))
+            try:
+                with ThreadPoolExecutor(VOLUMES) as pool:
+                    codes = set(pool.map(lambda backup: work.restore(backup, target or backup.name), found))
+            finally:
+                work.progress.end()
+                states.close()
+    for line in work.told:
+        sys.stdout.write(line + "\n")
+    for line in work.complaints:
+        complain(line)
+    if errors:
+        raise Quit(EXIT_FAILURE)
+    if codes - {0}:
+        raise Quit(max(codes, key=(0, EXIT_EXISTS, EXIT_FAILURE).index))
+
+
+def _choose(session: Session, vault: Vault, names: Sequence[str], own: str) -> tuple[list[Backup], list[str]]:
+    """The backups that are meant: of these volumes, or of all. And why there is none of some.
+
+    :param own: id of the cluster, whose backups come before those of others with the same name.
+    """
+    from sheepdog_backup import Ambiguous, Backup, Damaged, find, find_all, known
+    from sheepdog_backup.manifests import is_run
+
+    fits, cluster = at_option(session), cluster_option(session)
+    prefer = "" if cluster or is_run(str(session.options.get("at", "")).strip()) else own
+    if not names:
+        every = list(find_all(vault, fits, cluster=cluster, prefer=prefer))
+        if not every:
+            fail("There are no backups of that time", EXIT_MISSING)
+        errors = [f"A volume cannot be restored: {one}" for one in every if not isinstance(one, Backup)]
+        return [one for one in every if isinstance(one, Backup)], errors
+    found, errors = [], []
+    for name in names:
+        try:
+            backup = find(vault, name, fits, cluster=cluster, prefer=prefer)
+        except Ambiguous as error:
+            errors.append(f"{name} was not restored: {error}")
+        except Damaged as error:
+            errors.append(f"{name} was not restored: {error}. Use --at to choose another backup from 'dog backup list'")
+        else:
+            if backup is None:
+                then = " of that time" if "at" in session.options else " by that cluster"
+                fail(
+                    f"There is no backup of {name}{then if known(vault, name) else ''}; nothing was restored",
+                    EXIT_MISSING,
+                )
+            found.append(backup)
+    return found, errors
+
+
+class _Work:
+    """The volumes that are being restored, several at once."""
+
+    def __init__(
+        self, session: Session, vault: Vault, states: VolumeStates, total: int, report: Callable[[int], None]
+    ) -> None:
+        self.progress = Progress(total)
+        self.told: list[str] = []
+        self.complaints: list[str] = []
+        self._session = session
+        self._vault = vault
+        self._states = states
+        self._report = report
+        self._done: dict[str, int] = {}
+        self._lock = threading.Lock()
+
+    def restore(self, backup: Backup, name: str) -> int:
+        """The exit code for this volume. What is wrong with it does not keep the others."""
+        from sheepdog_backup import Lost, Restoration
+
+        zeros = "damaged-as-zeros" in self._session.options
+        if name != backup.name:  # a second one, to look at: what is done to the first need not be done to it
+            settings = {subject: text for subject, text in backup.settings.items() if subject != SCHEDULE}
+            backup = replace(backup, settings=settings)
+
+        def tell(done: int, _: int) -> None:
+            with self._lock:
+                self._done[name] = done
+                self._report(sum(self._done.values()))
+                self.progress.set(sum(self._done.values()))
+
+        try:
+            restoration = Restoration(
+                self._vault, self._states, damaged_as_zeros=zeros, progress=tell, transfers=TRANSFERS
+            )
+            lost = restoration.run(backup, name, snapshots="snapshots" in self._session.options)
+        except VdiExists as error:
+            self.complaints.append(f"{error}")
+            return EXIT_EXISTS
+        except Superseded as error:
+            self.complaints.append(f"{name} was not restored: {error}")
+            return EXIT_FAILURE
+        except Lost as error:
+            self.complaints.append(f"{error}. Use --damaged-as-zeros to restore the rest of {name}")
+            return EXIT_FAILURE
+        except SheepdogError as error:
+            self.complaints.append(f"{name} was not restored: {error}. Run the same command again to resume")
+            return EXIT_FAILURE
+        self.told.append(f"{name} was restored to its state of {shown_time(backup.time)}")
+        self.complaints += [f"{name}: {_shown(one)} are zeros, because the backup is damaged there" for one in lost]
+        return EXIT_FAILURE if lost else 0
+
+
+def _shown(lost: Range) -> str:
+    return f"bytes {lost.begin} to {lost.end - 1}"

@@ -1,0 +1,190 @@
+"""``dog backup run``: saves volumes as they are now."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import sys
+from collections.abc import Iterable, Sequence
+from contextlib import closing, suppress
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING
+
+from sheepdog.client import orders
+from sheepdog.client.states import VolumeState, VolumeStates
+from sheepdog.client.volume_state import is_temporary
+from sheepdog.errors import RequestError
+from sheepdog.model import labels
+from sheepdog.model.plural import plural
+from sheepdog.model.protection import LastGood
+from sheepdog.model.settings import BACKED_UP, LABELS, REPOSITORY, Change
+from sheepdog_cli.dog.backup.forget import free_space
+from sheepdog_cli.dog.backup.place import failing, open_backups
+from sheepdog_cli.dog.output import Progress, print_json
+from sheepdog_cli.dog.retention import retention
+from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_MISSING, Quit, Session, complain, fail
+from sheepdog_cli.dog.vdi.selection import wanted
+from sheepdog_cli.sizes import format_size
+
+if TYPE_CHECKING:
+    from sheepdog_backup import Details, Saved, Vault
+
+
+def run(session: Session) -> None:
+    keep = retention(session)
+    with failing(), closing(VolumeStates(session.address, connect=session.connect)) as states:
+        states.reach()
+        listed, unread = states.listed()
+        vault = _open(session, states, listed)
+        states.remove_orphans(listed)
+        names, code = _chosen(session, states, listed, unread)
+        if not names:
+            fail("There is nothing to save", code or EXIT_MISSING)
+        saved = _save(session, vault, states, names, listed)
+        _complain(saved)
+        if not session.options.json:
+            _print(saved)
+        from sheepdog_backup import forget
+
+        replaced = "replaced" in session.options
+        forgotten, own = 0, states.identity()
+        if keep:
+            forgotten = forget(vault, saved.volumes, keep.kept, cluster=own, replaced=replaced, spare=saved.run)
+        freed = free_space(vault, forgotten) if forgotten else None
+    if session.options.json:
+        print_json({**_document(saved), "forgotten": forgotten, "freed": freed.size if freed else 0})
+    elif freed:
+        sys.stdout.write(freed.line)
+    if saved.failed or saved.left or (freed and freed.failed):
+        raise Quit(EXIT_FAILURE)
+    if code:
+        raise Quit(code)
+
+
+def _open(session: Session, states: VolumeStates, listed: Iterable[VolumeState]) -> Vault:
+    """The repository. The cluster remembers where it has had one, so that an empty mount point does not become one."""
+    text = session.arguments[0]
+    location = f"{session.options.get('endpoint', '')} {text.rstrip('/')}" if "://" in text else os.path.abspath(text)
+    key = hashlib.sha256(os.fsencode(location)).hexdigest().encode()
+    _, before = orders.settings(states.call, REPOSITORY).get(key, (0, ""))
+    anew = "new-repository" in session.options
+    absent = (
+        f"{text} had backups of this cluster, and has none now. If its file system is not mounted, mount it. "
+        f"To begin a new repository there, add --new-repository"
+    )
+    vault = open_backups(session, create=anew or not before, absent=absent)
+    if vault.identity != before:
+        orders.change_settings(states.call, [Change(REPOSITORY, key, vault.identity)])
+        for state in listed if anew and before else ():
+            if state.tag.startswith(f"backup.{before}."):
+                with suppress(RequestError):  # a client reads it; it goes when its volume is deleted
+                    states.remove(state.name, state.tag)
+    return vault
+
+
+def _save(
+    session: Session, vault: Vault, states: VolumeStates, names: Sequence[str], listed: Sequence[VolumeState]
+) -> Saved:
+    from sheepdog_backup import Saving
+
+    progress = Progress(0)
+    with states.job(f"backup of {_some(names)} to {vault.place.shown}") as job:
+        details, failed = _details(session, states, names, listed)
+        saving = Saving(vault, states, read_all="read-all" in session.options, progress=progress.shared_with(job))
+        try:
+            saved = saving.run(list(details), listed, states.settings(), details)
+        finally:
+            progress.end()
+    saved.failed.update(failed)
+    last = LastGood(saved.time, f"to {vault.place.shown}")
+    states.record(BACKED_UP, {details[name].identity: last for name in saved.volumes})
+    return saved
+
+
+def _details(
+    session: Session, states: VolumeStates, names: Sequence[str], listed: Sequence[VolumeState]
+) -> tuple[dict[str, Details], dict[str, str]]:
+    """What is saved with each volume; and the volumes for which that cannot be had, with the reason."""
+    from sheepdog_backup import Details
+
+    snapshots: dict[str, list[VolumeState]] = {name: [] for name in names}
+    for state in sorted(listed, key=lambda state: state.snap_id) if "snapshots" in session.options else ():
+        if state.name in snapshots and state.snapshot and not is_temporary(state.tag):
+            taken = not state.tag or any(state.tag == other.tag for other in snapshots[state.name])
+            snapshots[state.name].append(state._replace(tag=f"snapshot-{state.snap_id}") if taken else state)
+    identities = states.identities(state for state in listed if state.name in snapshots and not state.snapshot)
+    attributes, failed = states.attributes(names)
+    return {name: Details(identities.get(name, ""), attributes[name], snapshots[name]) for name in attributes}, failed
+
+
+def _chosen(
+    session: Session, states: VolumeStates, listed: Iterable[VolumeState], unread: Sequence[str]
+) -> tuple[list[str], int]:
+    """The volumes that are meant, and the exit code if there are not all of them."""
+    code = 0
+    working = {state.name: state for state in listed if not state.snapshot}
+    filling = states.incomplete()
+    words = [word for word in session.arguments[1:] if word]
+    asked = wanted(session) if "label" in session.options else None
+    found: dict[str, bool] = {}  # whether it was named
+    if not words and asked is None:
+        found = dict.fromkeys([*working, *unread], False)
+    for word in words:
+        names = [word] if word in working or word in unread else [name for name in working if fnmatchcase(name, word)]
+        if not names:
+            complain(f"There is no VDI {word}")
+            code = EXIT_MISSING
+        found.update(dict.fromkeys(names, names == [word]))
+    if asked is not None:
+        settings = states.settings()
+        names = [name for name in working if labels.matches(labels.unpack(settings.get(name, {}).get(LABELS)), asked)]
+        if not names:
+            complain(f"No vdi has the label {labels.shown(asked)}")
+            code = EXIT_MISSING
+        found.update(dict.fromkeys(names, False))
+    hyper = [name for name in found if name in working and working[name].hyper]
+    for name in sorted(found):
+        if name in filling:
+            complain(f"{name} {filling[name]}, so it was not saved")
+        elif name in hyper and found[name]:
+            complain(f"{name} is a hyper volume, which cannot have snapshots, so it was not saved")
+        elif name not in working:
+            complain(f"{name} cannot be read at present, so it was not saved")
+        else:
+            continue
+        code = code or EXIT_FAILURE
+    if hyper and not any(found[name] for name in hyper):
+        complain(f"Hyper volumes cannot have snapshots, so these were not saved: {_some(sorted(hyper))}")
+    return sorted(name for name in found if name in working and name not in hyper and name not in filling), code
+
+
+def _some(names: Sequence[str]) -> str:
+    return ", ".join(names) if len(names) < 4 else f"{', '.join(names[:2])} and {len(names) - 2} others"
+
+
+def _complain(saved: Saved) -> None:
+    for file in sorted(saved.damaged):
+        complain(f"{file} is damaged, so its volume was read in full; 'dog backup check --remove-damaged' removes it")
+    for name, who in sorted(saved.left.items()):
+        complain(f"{name} was skipped, because another run is saving it ({who})")
+    for name, why in sorted(saved.failed.items()):
+        complain(f"{name} was not saved: {why}")
+
+
+def _print(saved: Saved) -> None:
+    count = len(saved.volumes)
+    sys.stdout.write(
+        f"{saved.run}: {plural(count, 'volume')} saved, {format_size(saved.read_bytes)} read, "
+        f"{format_size(saved.sent_bytes)} sent\n"
+    )
+
+
+def _document(saved: Saved) -> dict[str, object]:
+    return {
+        "id": saved.run,
+        "saved": sorted(saved.volumes),
+        "failed": saved.failed,
+        "left": saved.left,
+        "read": saved.read_bytes,
+        "sent": saved.sent_bytes,
+    }

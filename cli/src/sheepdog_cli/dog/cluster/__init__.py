@@ -1,0 +1,1 @@
+"""``dog cluster``: the cluster as a whole."""

@@ -1,0 +1,53 @@
+"""ACCESS requests, which ``dog cluster revoke``, ``rotate`` and ``local-access`` send to members."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from sheepdog.errors import TransportError
+from sheepdog.wire.extensions import ACCESS
+from sheepdog.wire.results import Result
+from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, decode_map, describe, fail
+
+if TYPE_CHECKING:
+    from sheepdog.model.node import Node
+
+ANSWER_BYTES_MAX = 8192
+
+
+class NotDone(Exception):
+    """A sheep did not carry out a request. The message names the sheep and the reason."""
+
+
+def ask(session: Session, do: str, node: Node | None = None, **fields: Any) -> dict[str, Any]:  # Any: as CBOR has it
+    """The answer of the member, or of the contacted sheep.
+
+    :raises NotDone: it refuses, is too old, or does not answer.
+    """
+    import cbor2
+
+    name = session.address if node is None else node.id.text
+    body = cbor2.dumps({"do": do, **fields, "room": bytes(ANSWER_BYTES_MAX)})  # an answer is no longer than its request
+    try:
+        response = session.call(ACCESS, node=node, body=body)
+    except TransportError:
+        raise NotDone(f"{name} does not answer") from None
+    if response.result == Result.INVALID_PARMS:
+        raise NotDone(f"{name} runs an older release; update it first")
+    answer = {"why": describe(response.result)} if response.result else decode_map(response.body) or {}
+    if "why" in answer:
+        raise NotDone(f"{name}: {answer['why']}")
+    return answer
+
+
+def statuses(session: Session) -> dict[Node, dict[str, Any]]:  # Any: as above
+    """What every member says of itself.
+
+    :raises Quit: one does not say it; said on stderr.
+    """
+    if not session.nodes:
+        fail(f"{session.address} is not a cluster member at the moment; nothing was changed", EXIT_SYSTEM)
+    try:
+        return {node: ask(session, "status", node) for node in session.nodes}
+    except NotDone as error:
+        fail(f"Nothing was changed: {error}", EXIT_SYSTEM)

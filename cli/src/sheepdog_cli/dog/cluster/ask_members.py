@@ -1,0 +1,58 @@
+"""Asks all members how they are, side by side: nobody waits for a dead one."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any
+
+from sheepdog.client.connection import CertificateRefused, Connection
+from sheepdog.errors import ProtocolError, TransportError
+from sheepdog.model.health import Member, serving, worth_asking
+from sheepdog.wire.extensions import HEALTH
+from sheepdog.wire.results import Result
+from sheepdog_cli.dog.node.health import ANSWER_BYTES_MAX
+from sheepdog_cli.dog.session import Session, decode_map
+
+ANSWER_S = 5.0  # a sheep that is silent for longer cannot serve either
+SIDE_BY_SIDE = 32  # members that are asked at once
+
+
+def ask_members(session: Session) -> list[Member]:
+    """What each says, in the order of the node list; the contacted sheep alone where there is none."""
+    names = [node.id.text for node in session.nodes] or [session.address]
+    return _ask_all(session, names)
+
+
+def ask_running_cluster(session: Session, members: Sequence[Member]) -> list[Member]:
+    """Sheep that serve although ``members`` do not, as when the contacted sheep is still joining."""
+    names = worth_asking(members)
+    return serving(_ask_all(session, names)) if names else []
+
+
+def _ask_all(session: Session, names: Sequence[str]) -> list[Member]:
+    with ThreadPoolExecutor(min(SIDE_BY_SIDE, len(names))) as threads:
+        return list(threads.map(partial(_ask, session), names))
+
+
+def _ask(session: Session, name: str) -> Member:
+    def connect(address: str) -> Any:  # Any: a socket
+        stream = session.connect(address)
+        stream.settimeout(ANSWER_S)
+        return stream
+
+    try:
+        with Connection(name, connect=connect) as connection:
+            asked = time.time()
+            response = connection.request(HEALTH, data_length=ANSWER_BYTES_MAX)
+            middle = (asked + time.time()) / 2
+    except CertificateRefused as error:
+        return Member(name, {} if error.ours else None, why=str(error).partition(f"{name}: ")[2])
+    except (TransportError, ProtocolError):
+        return Member(name, None)
+    health = decode_map(response.body) if response.result == Result.SUCCESS else None
+    if health is None:
+        return Member(name, {}, why="it requires a certificate" if response.result == Result.VER_MISMATCH else "")
+    return Member(name, health, float(health["time"]) - middle)

@@ -1,0 +1,29 @@
+"""``dog cluster check``: ``vdi check`` of everything."""
+
+from __future__ import annotations
+
+import sys
+
+from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, name_text
+from sheepdog_cli.dog.vdi.check import check_objects, objects_of
+from sheepdog_cli.dog.vdi.placing import placement_oids
+from sheepdog_cli.dog.vdi.walk import walk
+
+
+def run(session: Session) -> None:
+    wrong, placed_as = 0, None
+    for walked in walk(session, maps=True, entries=True):
+        header = walked.header
+        name = name_text(header.name)
+        if header.is_snapshot:
+            sys.stdout.write(f'fix snapshot {name} (id: {header.snap_id}, tag: "{name_text(header.tag)}")\n')
+        else:
+            sys.stdout.write(f"fix vdi {name}\n")
+        try:
+            placed_as = placed_as or placement_oids(session)  # after the walk has listed the volumes, so it has all
+            wrong += check_objects(session, header, list(objects_of(walked.inode())), placed_as)
+        except Quit:
+            wrong += 1
+            continue  # said already; the other vdis are checked all the same
+    if wrong and "dry-run" in session.options:
+        raise Quit(EXIT_FAILURE)

@@ -1,0 +1,122 @@
+"""``dog cluster health``: whether something is wrong, how bad it is, and what to do. The exit code says it, too."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections import Counter
+from collections.abc import Sequence
+
+from sheepdog.client import admin
+from sheepdog.client.volume import ObjectReadError
+from sheepdog.errors import RequestError, TransportError
+from sheepdog.model.health import BROKEN, WORDS, Facts, Member, Problem, judge, serving
+from sheepdog_cli.dog.cluster.ask_members import ask_members, ask_running_cluster
+from sheepdog_cli.dog.cluster.volume_ages import ages, print_ages
+from sheepdog_cli.dog.node.health import health
+from sheepdog_cli.dog.output import print_json
+from sheepdog_cli.dog.session import EXIT_SYSTEM, Quit, Session
+from sheepdog_cli.dog.vdi.walk import absent, walk
+
+SPEED_S = 1.0  # between two looks at a recovery
+WATCH_S = 2.0
+
+
+def run(session: Session) -> None:
+    shown: list[Problem] | None = None
+    while True:
+        facts = _learn(session)
+        problems = judge(facts)
+        severity = max((problem.severity for problem in problems), default=0)
+        if problems != shown:
+            _print(session, facts, problems, severity)
+            sys.stdout.flush()
+        if "watch" not in session.options:
+            raise Quit(severity)
+        shown = problems
+        time.sleep(WATCH_S)
+        session.load_nodes()
+
+
+def _print(session: Session, facts: Facts, problems: Sequence[Problem], severity: int) -> None:
+    found = ages(session) if facts.zones else []  # else the contacted sheep does not serve
+    if session.options.json:
+        document: dict[str, object] = {"state": WORDS[severity], "problems": [one._asdict() for one in problems]}
+        if found:
+            document["volumes"] = [age.document(time.time()) for age in found]
+        print_json(document | {"nodes": {member.name: member.health for member in facts.members}})
+        return
+    out = sys.stdout.write
+    if session.options.raw:
+        out(f"{WORDS[severity]}\n")
+        for problem in problems:
+            out(f"{problem.severity} {problem.about} {problem.text}\n")
+        print_ages(session, found)
+        return
+    when = time.strftime("%H:%M:%S ") if "watch" in session.options else ""
+    out(f"{when}The cluster is {WORDS[severity]}.\n")
+    for problem in problems:
+        out(f"{' *!'[problem.severity]} {problem.text}\n")
+        if problem.advice:
+            out(f"      {problem.advice}\n")
+    print_ages(session, found)
+
+
+# ---- finding out
+
+
+def _learn(session: Session) -> Facts:
+    """:raises Quit: the contacted sheep does not answer; said on stderr."""
+    members = ask_members(session)
+    facts = Facts(members=members)
+    if not serving(members):
+        return Facts(members=[*members, *ask_running_cluster(session, members)])
+    if not all(member.health["serving"] for member in members if member.health) and not _serves(session):
+        return facts  # a sheep that is joining can tell no more, and its reads would wait
+    started = time.monotonic()
+    facts.zones = len({node.zone for node in session.nodes if node.vnodes})
+    unread: dict[int, ObjectReadError] = {}
+    try:
+        facts.gone = _gone(session)
+        facts.needs = Counter(
+            state.copies for state in admin.vdi_states(session.call) if not state.deleted and state.copies
+        )
+        if facts.gone:
+            for _ in walk(session, unread=unread):
+                pass
+        facts.unread = absent(session, unread)
+    except (TransportError, RequestError):
+        raise Quit(EXIT_SYSTEM) from None
+    if any(member.health and member.health["recovery"]["active"] for member in members):
+        time.sleep(max(0.0, SPEED_S - (time.monotonic() - started)))
+        before = _copied(members)
+        facts.members = ask_members(session)
+        facts.speed = max(0.0, _copied(facts.members) - before) / (time.monotonic() - started)
+    return facts
+
+
+def _serves(session: Session) -> bool:
+    try:
+        return bool(health(session).get("serving", True))
+    except TransportError:
+        raise Quit(EXIT_SYSTEM) from None
+
+
+def _copied(members: Sequence[Member]) -> int:
+    return sum(member.health["recovery"]["finished"] for member in members if member.health)
+
+
+def _gone(session: Session) -> list[tuple[str, int]]:
+    """Who was a member and is none, with the time of the epoch that began without it; the last one first."""
+    log = admin.epoch_log(session.call, epoch=session.epoch, node_slots=len(session.nodes), mode=session.mode)
+    here = {node.id.text for node in session.nodes}
+    found: dict[str, int] = {}
+    for newer, older in zip(log.entries, log.entries[1:], strict=False):
+        present = {node.id.text for node in newer.nodes}
+        for node in older.nodes:
+            if node.id.text not in present and node.id.text not in here:
+                found.setdefault(node.id.text, newer.time)
+    return list(found.items())
+
+
+assert len(WORDS) == BROKEN + 1

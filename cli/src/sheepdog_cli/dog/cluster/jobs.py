@@ -1,0 +1,65 @@
+"""``dog cluster jobs``: the long work that is under way anywhere in the cluster, and how far it is."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Sequence
+
+from sheepdog.model.health import Job, Member, jobs_of
+from sheepdog.model.sizes import format_size
+from sheepdog_cli.dog.cluster.ask_members import ask_members
+from sheepdog_cli.dog.output import print_json
+from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, complain, fail, pad
+
+WATCH_S = 2.0
+
+
+def run(session: Session) -> None:
+    while True:
+        members = ask_members(session)
+        if not any(member.health for member in members):
+            fail("No sheep reported its jobs", EXIT_SYSTEM)
+        _print(session, rows(members))
+        for member in members:
+            if member.health is None:
+                complain(f"{member.name} does not answer")
+        if "watch" not in session.options:
+            return
+        sys.stdout.flush()
+        time.sleep(WATCH_S)
+        session.load_nodes()
+
+
+def rows(members: Sequence[Member]) -> list[Job]:
+    """Of programs first, then what the sheep do by themselves."""
+    own: list[Job] = []
+    for member in members:
+        health = member.health or {}
+        recovery = health.get("recovery", {})
+        if recovery.get("active"):
+            own.append(Job("recovery", member.name, 0, "objects", recovery["finished"], recovery["total"]))
+        done, total = health.get("freed", (0, 0))
+        if total:
+            own.append(Job("freeing what was deleted", member.name, 0, "objects", done, total))
+    return jobs_of(members) + own
+
+
+def _print(session: Session, jobs: Sequence[Job]) -> None:
+    if session.options.json:
+        print_json([row._asdict() for row in jobs])
+        return
+    out = sys.stdout.write
+    if session.options.raw:
+        for row in jobs:
+            out(f"{row.done} {row.total} {row.unit} {round(row.began)} {row.who} {row.what}\n")
+        return
+    if not jobs:
+        out("No jobs are running.\n")
+        return
+    out("   Done  Of           Since             Who                       What\n")
+    for row in jobs:
+        share = f"{100 * row.done // row.total:3d} %" if row.total else "?"
+        size = str(row.total) if row.unit == "objects" else format_size(row.total)
+        since = time.strftime("%Y-%m-%d %H:%M", time.localtime(row.began)) if row.began else ""
+        out(f"{share:>7}  {size if row.total else '?':<12} {since:16}  {pad(row.who, 24)}  {row.what}\n")

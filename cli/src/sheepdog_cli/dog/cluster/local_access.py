@@ -1,0 +1,44 @@
+"""``dog cluster local-access``: shows how local programs reach each sheep, or switches the running cluster over."""
+
+from __future__ import annotations
+
+import sys
+import time
+
+from sheepdog.toolkit.access_file import LOOPBACK, SOCKET
+from sheepdog_cli.dog.cluster.access_orders import NotDone, ask, statuses
+from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, fail, misuse
+
+SPREAD_S = 60.0  # for every member to apply the setting
+LOOK_S = 0.05
+
+
+def run(session: Session) -> None:
+    mode, group = session.nested[0] if session.nested else "", session.options.get("group", "")
+    if group and mode != SOCKET:
+        misuse(f"--group applies only to '{SOCKET}'")
+    found = statuses(session)
+    if mode:
+        for node, status in found.items():
+            if not status["mode"]:
+                fail(f"{node.id.text} does not require certificates. Change the cluster to TLS first (docs/tls.md)")
+            if mode == LOOPBACK and status["fixed"]:
+                fail(f"{node.id.text} has local-access = socket among its options; remove that and restart it first")
+        try:
+            ask(session, "local-access", mode=mode, group=group)
+        except NotDone as error:
+            fail(f"Failed to set the local access: {error}", EXIT_SYSTEM)
+        deadline = time.monotonic() + SPREAD_S
+        while late := [node.id.text for node, status in found.items() if status["mode"] != mode]:
+            if time.monotonic() > deadline:
+                fail(f"{', '.join(late)} did not switch over; see 'dog cluster health'", EXIT_SYSTEM)
+            time.sleep(LOOK_S)
+            found = statuses(session)
+    for node, status in found.items():
+        nbd = f", NBD at {status['socket']}" if status["mode"] == SOCKET and status["socket"] else ""
+        sys.stdout.write(f"{node.id.text}: {status['mode'] or 'open to every host, without TLS'}{nbd}\n")
+    if mode == SOCKET:
+        sys.stdout.write(
+            "Open connections continue, but cannot connect again by TCP. Restart or migrate each guest with the "
+            "socket as its disk's address before its sheep restarts.\n"
+        )

@@ -1,0 +1,79 @@
+"""``dog cluster thin``: shows whether the cluster is thin, or converts it while it runs."""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import Any
+
+from sheepdog.client import admin
+from sheepdog.errors import RequestError, TransportError
+from sheepdog.model.node import Node
+from sheepdog.model.plural import plural
+from sheepdog.wire.extensions import THIN, ThinOrder
+from sheepdog.wire.results import Result
+from sheepdog_cli.dog.cluster.ask_members import ask_members
+from sheepdog_cli.dog.output import QUESTION, Progress, confirm, print_json
+from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, decode_map, describe, fail
+
+ANSWER_BYTES_MAX = 1 << 20
+LOOK_S = 0.2
+AGAIN = "run 'dog cluster thin convert' again to continue"
+
+
+def run(session: Session) -> None:
+    converts = session.nested[:1] == ["convert"]
+    if converts:
+        _convert(session)
+    thin = _ask(session, ThinOrder.STATUS)["thin"]
+    left = {node.id.text: _ask(session, ThinOrder.STATUS, node)["left"] if thin else 0 for node in session.nodes}
+    if session.options.json:
+        print_json({"thin": thin, "objects_left": left})
+    elif not thin:
+        sys.stdout.write("The cluster is classic. 'dog cluster thin convert' converts it.\n")
+    else:
+        sys.stdout.write("The cluster is thin.\n")
+        for name, count in left.items():
+            if count:
+                sys.stdout.write(f"{name} has {plural(count, 'object')} left to move.\n")
+    if converts and any(left.values()):
+        fail(f"The conversion is not complete. See 'dog cluster health' and the logs of these nodes, then {AGAIN}")
+
+
+def _convert(session: Session) -> None:
+    try:
+        info = admin.cluster_info(session.call)
+    except (RequestError, TransportError) as error:
+        fail(f"Failed to get cluster information: {error}", EXIT_SYSTEM)
+    if info.disable_recovery:
+        fail("Recovery moves the objects, and it is disabled. Run 'dog cluster recover enable' first")
+    if not info.flags & admin.FLAG_THIN and not session.options.force:
+        confirm(f"The conversion cannot be undone, and releases up to 1.1.0 cannot join a thin cluster.\n{QUESTION}")
+    if old := _ask(session, ThinOrder.CONVERT)["old"]:
+        fail(f"Upgrade and restart these nodes first: {', '.join(old)}")
+    progress = Progress(0, count=True)
+    while True:
+        session.load_nodes()
+        recoveries = [(member.health or {}).get("recovery", {}) for member in ask_members(session)]
+        active = [recovery for recovery in recoveries if recovery.get("active")]
+        left = sum(recovery["total"] - recovery["finished"] for recovery in active)
+        progress.total = max(progress.total, sum(recovery["total"] for recovery in active))
+        if not active:
+            progress.set(progress.total)
+            return
+        progress.set(min(progress.total - left, max(progress.total - 1, 0)))
+        time.sleep(LOOK_S)
+
+
+def _ask(session: Session, order: ThinOrder, node: Node | None = None) -> dict[str, Any]:  # Any: what CBOR can say
+    name = session.address if node is None else node.id.text
+    try:
+        response = session.call(THIN, node=node, variant=bytes([order]), data_length=ANSWER_BYTES_MAX)
+    except TransportError:
+        fail(f"{name} does not answer; when it does, {AGAIN}", EXIT_SYSTEM)
+    if response.result == Result.INVALID_PARMS:
+        fail(f"{name} does not know thin clusters. Upgrade and restart it first")
+    answer = decode_map(response.body) if response.result == Result.SUCCESS else None
+    if answer is None:
+        fail(f"{name}: {describe(response.result)}", EXIT_SYSTEM)
+    return answer

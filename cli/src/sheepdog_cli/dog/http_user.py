@@ -1,0 +1,191 @@
+"""``dog http user``: who may use the cluster over HTTP, and with which key."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NoReturn
+
+from sheepdog.client import volume
+from sheepdog.errors import ConfigError, ProtocolError, RequestError, TransportError
+from sheepdog.model.attribute import Attribute
+from sheepdog.model.http_users import (
+    ACCOUNT_DEFAULT,
+    COPY_BYTES,
+    HEAD_BYTES,
+    VOLUME_BYTES,
+    VOLUME_NAME,
+    HttpUser,
+    pack_users,
+    packed_bytes,
+    unpack_users,
+)
+from sheepdog.wire.opcodes import Flag, Op
+from sheepdog.wire.results import Result
+from sheepdog_cli.dog.output import print_json
+from sheepdog_cli.dog.session import EXIT_EXISTS, EXIT_MISSING, EXIT_SYSTEM, Session, Usage, describe, fail, misuse, pad
+
+VOLUME = VOLUME_NAME.encode()
+EDITING = b"editing"  # the attribute that exists while somebody changes the list
+EDITING_S_MAX = 15.0  # nobody needs so long: whoever made it has died
+KEY_CHARACTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567"
+SECRET_CHARACTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"
+SECRET_MIN = 8
+
+
+def run(session: Session) -> None:
+    if not session.nested:
+        raise Usage
+    try:
+        {"add": _add, "remove": _remove, "list": _list}[session.nested[0]](session)
+    except TransportError:
+        fail(f"Failed to access the list of users: {describe(Result.EIO)}", EXIT_SYSTEM)
+    except (RequestError, ProtocolError) as error:
+        fail(f"Failed to access the list of users: {error}", EXIT_SYSTEM)
+
+
+def _add(session: Session) -> None:
+    name = _name(session)
+    options = session.options
+    secret = _given_secret(options.get("secret-file")) if "secret-file" in options else _drawn(SECRET_CHARACTERS, 40)
+    account = options.get("account") or ACCOUNT_DEFAULT
+    if "/" in account:
+        misuse("An account name cannot contain a slash")
+    key = options.get("access-key") or _drawn(KEY_CHARACTERS, 20)
+    if not key.isascii() or not key.isprintable() or any(mark in key for mark in " ,/="):
+        misuse("An access key must be printable ASCII, without spaces, commas, slashes or '='")
+    with _editing(session) as users:
+        if any(user.name == name for user in users):
+            fail(f"User {name} exists: remove it first to give it another key", EXIT_EXISTS)
+        if any(user.access_key == key for user in users):
+            fail(f"Access key {key} belongs to another user", EXIT_EXISTS)
+        made = HttpUser(name, key, secret, account, "read-only" in options)
+        users.append(made)
+    told = {"user": name, "account": account, "access_key": key}
+    if "secret-file" not in options:
+        told["secret_key"] = secret  # once: no listing shows it
+    if options.json:
+        print_json(told)
+        return
+    for label, value in told.items():
+        sys.stdout.write(f"{label.replace('_', ' ') + ':':<12} {value}\n")
+
+
+def _remove(session: Session) -> None:
+    name = _name(session)
+    with _editing(session) as users:
+        left = [user for user in users if user.name != name]
+        if len(left) == len(users):
+            fail(f"There is no user {name}", EXIT_MISSING)
+        users[:] = left
+
+
+def _list(session: Session) -> None:
+    users = sorted(_read(session), key=lambda user: user.name)
+    if session.options.json:
+        print_json(
+            [
+                {"user": one.name, "account": one.account, "access_key": one.access_key, "read_only": one.read_only}
+                for one in users
+            ]
+        )
+        return
+    if not session.options.raw:
+        sys.stdout.write("User              Account           Access key            May\n")
+    for one in users:
+        may = "read" if one.read_only else "write"
+        row = (one.name, one.account, one.access_key, may)
+        if session.options.raw:
+            sys.stdout.write(" ".join(row) + "\n")
+        else:
+            sys.stdout.write("  ".join((pad(row[0], 16), pad(row[1], 16), pad(row[2], 20), may)) + "\n")
+
+
+def _name(session: Session) -> str:
+    name = session.argument(0)
+    if not name:
+        misuse("Please specify the name of the user")
+    if ":" in name or not name.isprintable() or any(character.isspace() for character in name):
+        misuse("A user name cannot contain a space or a colon")
+    return name
+
+
+def _given_secret(path: str) -> str:
+    from sheepdog.toolkit.textfiles import read_secret
+
+    if path == "-":
+        secret = sys.stdin.readline().strip()
+    else:
+        try:
+            secret = read_secret(path, "secret file")
+        except ConfigError as error:
+            misuse(str(error))
+    if len(secret) < SECRET_MIN:
+        misuse(f"A secret key must have at least {SECRET_MIN} characters")
+    return secret
+
+
+def _drawn(characters: str, length: int) -> str:
+    import secrets
+
+    return "".join(secrets.choice(characters) for _ in range(length))
+
+
+# ---- the list
+
+
+def _read(session: Session) -> list[HttpUser]:
+    """:raises ProtocolError: both copies are damaged."""
+    try:
+        opened = volume.Volume.open(session.call, VOLUME)
+    except RequestError as error:
+        if error.result == Result.NO_VDI:
+            return []
+        raise
+    damaged: ProtocolError | None = None
+    for at in (0, COPY_BYTES):
+        try:
+            length = packed_bytes(opened.read(at, HEAD_BYTES))
+            return unpack_users(opened.read(at, length or HEAD_BYTES))
+        except ProtocolError as error:
+            damaged = error
+    assert damaged is not None
+    raise damaged
+
+
+@contextmanager
+def _editing(session: Session) -> Iterator[list[HttpUser]]:
+    """What is in the list at the end of the block is stored. Nobody else changes it meanwhile."""
+    try:
+        volume.create_vdi(session.call, VOLUME, size=VOLUME_BYTES)
+    except RequestError as error:
+        if error.result != Result.VDI_EXIST:
+            raise
+    deadline = time.monotonic() + EDITING_S_MAX
+    while _attribute(session, Flag.CREAT | Flag.EXCL) == Result.VDI_EXIST:
+        if time.monotonic() > deadline:
+            _attribute(session, Flag.DEL)
+        time.sleep(0.1)
+    try:
+        users = _read(session)
+        yield users
+        try:
+            packed = pack_users(users)
+        except ValueError as error:
+            _full(str(error))
+        opened = volume.Volume.open(session.call, VOLUME)
+        for at in (COPY_BYTES, 0):  # readers take the first that is whole
+            opened.write(at, packed)
+    finally:
+        _attribute(session, Flag.DEL)
+
+
+def _full(text: str) -> NoReturn:
+    fail(f"Failed to store the list of users: {text}")
+
+
+def _attribute(session: Session, flags: int) -> int:
+    attribute = Attribute(name=VOLUME, key=EDITING, value=b"dog http user")
+    return session.call(Op.GET_VDI_ATTR, flags=flags, variant=bytes(32), body=attribute.pack()).result

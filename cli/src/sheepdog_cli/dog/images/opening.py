@@ -1,0 +1,212 @@
+"""Finds out what somebody means by an image: where it is, whether it is packed, and which format it has.
+
+The first bytes say what a file is, never its name. A disk as it is can be read as it comes; the other formats are read
+here and there, so of a stream they are put into a file first, which has no name and goes with the process.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import BinaryIO, NamedTuple, NoReturn
+
+from sheepdog.errors import SheepdogError
+from sheepdog_cli.dog.images import qemu
+from sheepdog_cli.dog.images.containers import LOOK_BYTES, recognize
+from sheepdog_cli.dog.images.contents import Content, FileContent, ServedContent, StreamContent
+from sheepdog_cli.dog.images.links import opened_with
+from sheepdog_cli.dog.images.packing import OPENERS, unpacked
+from sheepdog_cli.dog.images.streams import CannotRead, Stream
+from sheepdog_cli.dog.images.web import Download, is_url, shown_url
+from sheepdog_cli.dog.images.zeros import write_used
+from sheepdog_cli.dog.transfer import Meter
+
+STDIN = "-"
+BUFFER_BYTES = 1 << 20
+PIECE_BYTES = 4 << 20
+HEAD_BYTES = 512  # of a file, which tell what it is
+TAIL_BYTES = 512
+TAR_AT, TAR = 257, b"ustar"
+PAGES = (b"<!doctype html", b"<html")
+
+
+class How(NamedTuple):
+    """How images are opened.
+
+    :param kind: the format, instead of what the first bytes say; ``raw`` also of what is compressed.
+    :param linked: other files that the image names are read, too.
+    """
+
+    kind: str = ""
+    linked: bool = False
+
+
+def shown(word: str) -> str:
+    """The image for people."""
+    if word == STDIN:
+        return "stdin"
+    return shown_url(word) if is_url(word) else word
+
+
+@contextmanager
+def open_image(word: str, how: How, meter: Meter, identified: Callable[[str], None]) -> Iterator[Content]:
+    """What is in the image, until the block ends.
+
+    :param word: a path, a URL, or ``-``.
+    :param meter: is shown how far it is, if the image has to be put into a file.
+    :param identified: is called before anything long begins, with a text that is another one if the image is not the
+        same any more; an empty one where nobody can tell.
+    :raises CannotRead: it cannot be had, or is none.
+    :raises QemuFailed: as ``qemu.served``.
+    """
+    with ExitStack() as stack:
+        if is_url(word):
+            download = Download(word)
+            stack.callback(download.close)
+            identified(download.identity)
+            yield _of_stream(Stream(download), download.length, how, meter, stack)
+            return
+        try:
+            file = _open(word, stack)
+            status = os.fstat(file.fileno())
+            size = file.seek(0, os.SEEK_END) if _has_places(status, file) else None
+            if size is None:
+                identified("")
+                content = _of_stream(Stream(file), None, how, meter, stack)
+            else:
+                file.seek(0)
+                identified(f"{os.path.realpath(f'/proc/self/fd/{file.fileno()}')} {size} {status.st_mtime_ns}")
+                content = _of_file(file, size, word, how, meter, stack)
+        except OSError as error:
+            raise CannotRead(error.strerror or str(error)) from error
+        yield content
+
+
+def _open(word: str, stack: ExitStack) -> BinaryIO:
+    # Unbuffered: a thread that waits for a pipe must not hold a lock when the process ends.
+    if word == STDIN:
+        if os.isatty(0):
+            raise CannotRead("it is a terminal")
+        return stack.enter_context(open(os.dup(0), "rb", buffering=0))  # QEMU's tools have another stdin
+    if os.path.isdir(word):
+        raise CannotRead("it is a directory")
+    return stack.enter_context(open(word, "rb", buffering=0))
+
+
+def _has_places(status: os.stat_result, file: BinaryIO) -> bool:
+    """It is no pipe or the like, and nothing of it was read."""
+    return (stat.S_ISREG(status.st_mode) or stat.S_ISBLK(status.st_mode)) and file.tell() == 0
+
+
+def _of_file(file: BinaryIO, size: int, word: str, how: How, meter: Meter, stack: ExitStack) -> Content:
+    descriptor = file.fileno()
+    if not size:
+        raise CannotRead("it is empty")
+    kind = _kind(os.pread(descriptor, HEAD_BYTES, 0), how) or ("" if how.kind else _by_tail(descriptor, size))
+    if kind in OPENERS:
+        buffered = open(descriptor, "rb", buffering=BUFFER_BYTES, closefd=False)  # noqa: SIM115  as long as the file
+        return _of_stream(Stream(buffered), size, how, meter, stack)
+    if not kind:
+        return FileContent(descriptor, size)
+    # By its name the others are found that it may need.
+    path = f"/dev/fd/{descriptor}" if word == STDIN else os.path.abspath(word)
+    return _served(path, kind, how, descriptor, stack)
+
+
+def _of_stream(stream: Stream, length: int | None, how: How, meter: Meter, stack: ExitStack) -> Content:
+    """:param length: of the stream, if that is known."""
+    source = stream
+    size = length
+    while (kind := _kind(stream.look(HEAD_BYTES), how)) in OPENERS:
+        stream = unpacked(kind, stream)
+        size = None
+    if not stream.look(1):
+        raise CannotRead("it is empty")
+    if not kind:
+        return StreamContent(stream, size, source, length or 0)
+    file = stack.enter_context(_in_a_file(stream, source, length or 0, meter))
+    return _served(f"/dev/fd/{file.fileno()}", kind, how, file.fileno(), stack)
+
+
+def _served(path: str, kind: str, how: How, descriptor: int, stack: ExitStack) -> Content:
+    others = [] if how.linked else opened_with(descriptor, kind)
+    others = others or list(qemu.inspect(path, kind, (descriptor,)).others)
+    if others and not how.linked:
+        names = ", ".join(others)
+        raise CannotRead(
+            f"it depends on {names}. Use --linked to read those files too, but only if you trust the image: it can "
+            "name any file"
+        )
+    qemu.check_whole(path, kind, (descriptor,))
+    try:
+        return ServedContent(stack.enter_context(qemu.served(path, kind, files=(descriptor,))))
+    except SheepdogError as error:
+        raise CannotRead(str(error)) from error
+
+
+def _kind(head: bytes, how: How) -> str:
+    """The format of what begins so; empty for the bytes of a disk.
+
+    :raises CannotRead: it is something else.
+    """
+    found = recognize(head[:LOOK_BYTES])
+    if how.kind and (how.kind == "raw" or found is None or found.name not in OPENERS):
+        return how.kind.removeprefix("raw")
+    if found is not None and found.name == "zip":
+        _refuse("a zip archive")
+    if head[TAR_AT : TAR_AT + len(TAR)] == TAR:
+        _refuse("a tar archive, as .ova files are")
+    if head[:LOOK_BYTES].lstrip().lower().startswith(PAGES):
+        raise CannotRead("it is a web page, not a disk image")
+    if found is None:
+        return ""
+    return "qcow" if found.name == "qcow2" and head[4:8] == b"\0\0\0\1" else found.name
+
+
+def _refuse(what: str) -> NoReturn:
+    raise CannotRead(f"it is {what}: unpack it, and import the image that is in it")
+
+
+def _by_tail(descriptor: int, size: int) -> str:
+    """Of formats that are a disk with something behind it."""
+    tail = os.pread(descriptor, TAIL_BYTES, max(size - TAIL_BYTES, 0))
+    return next((kind for magic, kind in ((b"conectix", "vpc"), (b"koly", "dmg")) if tail.startswith(magic)), "")
+
+
+def _in_a_file(stream: Stream, source: Stream, total: int, meter: Meter) -> BinaryIO:
+    """A file without a name that has all of the stream.
+
+    :raises CannotRead: there is no room for it.
+    """
+    place = os.environ.get("TMPDIR") or "/var/tmp"  # /tmp is often memory
+    try:
+        file = tempfile.TemporaryFile(dir=place, buffering=0)  # noqa: SIM115  the caller's
+        try:
+            _copy(stream, source, file, total, meter)
+        except BaseException:
+            file.close()
+            raise
+        return file
+    except OSError as error:
+        raise CannotRead(
+            f"this image must be copied to a temporary file first, which failed in {place}: {error.strerror}. Set "
+            "TMPDIR to use another directory"
+        ) from error
+
+
+def _copy(stream: Stream, source: Stream, file: BinaryIO, total: int, meter: Meter) -> None:
+    meter.begin(total)
+    size = before = 0
+    try:
+        while data := stream.read(PIECE_BYTES):
+            write_used(file.fileno(), data, size)
+            size += len(data)
+            meter.advance(source.position - before)
+            before = source.position
+            meter.show()
+        file.truncate(size)
+    finally:
+        meter.end()

@@ -1,0 +1,44 @@
+"""The ``dog`` command: a process that runs one command line, or helps a shell to complete it.
+
+Completion is served by the Typer application (``sheepdog_cli.dog.app``), which only then is imported.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from sheepdog_cli.dog.classic import run
+from sheepdog_cli.dog.session import EXIT_SYSTEM
+from sheepdog_cli.dog.terminal import protect_terminal
+
+COMPLETION_VARIABLE = "_DOG_COMPLETE"
+
+
+def main() -> None:
+    """The console script: ends the process with dog's exit code."""
+    if COMPLETION_VARIABLE in os.environ:
+        from sheepdog_cli.dog.app import application
+
+        application(prog_name="dog")
+        return
+    if len(sys.argv) > 1 and sys.argv[1].startswith(("--install-completion", "--show-completion")):
+        from sheepdog_cli.dog import completion_setup
+
+        completion_setup.run(sys.argv[1:])
+        return
+    for stream in (sys.stdout, sys.stderr):
+        # Names are bytes; those that are no text must come out as they went in.
+        stream.reconfigure(errors="surrogateescape")  # type: ignore[union-attr]  # text streams of a process have it
+    protect_terminal()
+    try:
+        code = run(sys.argv)
+        sys.stdout.flush()
+    except BrokenPipeError:
+        # Whoever read our output left. Python would complain once more while it shuts down.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        code = EXIT_SYSTEM
+    except KeyboardInterrupt:
+        code = 130
+    sys.stderr.flush()
+    sys.exit(code)

@@ -1,0 +1,1 @@
+"""``dog node``: single sheep and their disks."""

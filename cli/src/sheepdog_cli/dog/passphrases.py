@@ -1,0 +1,110 @@
+"""Passphrases of encrypted vdis: from where an option says, or from the person at the terminal. Never from the words of
+the command line, which everybody on the host can read."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from typing import TYPE_CHECKING, NoReturn
+
+from sheepdog.client import volume
+from sheepdog.errors import ConfigError, InvalidParameters, TransportError
+from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_USAGE, Quit, Session, complain, fail
+
+if TYPE_CHECKING:
+    from sheepdog.encryption.luks import Header
+
+OPTION = "passphrase-file"
+NEW_OPTION = "new-passphrase-file"
+
+
+def passphrase(session: Session, question: str, *, option: str = OPTION, new: bool = False) -> bytes:
+    """What the option names, else what is typed.
+
+    :param question: for the prompt, as ``Passphrase of VDI x``.
+    :param new: it is typed twice.
+    :raises Quit: there is none; said on stderr.
+    """
+    from sheepdog.encryption.passphrases import Passphrases, passphrase_bytes
+
+    try:
+        if option in session.options:
+            return Passphrases(session.options.get(option)).of(session.arguments[0])
+        typed = _ask(f"{question}: ", option)
+        if new and typed != _ask("Repeat the passphrase: ", option):
+            fail("The passphrases do not match; nothing was done", EXIT_USAGE)
+        return passphrase_bytes(typed, "the input")
+    except ConfigError as error:
+        fail(str(error), EXIT_USAGE)
+
+
+def _ask(prompt: str, option: str) -> str:
+    from getpass import getpass
+
+    try:
+        os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
+    except OSError:
+        # getpass would read stdin and show what is typed.
+        fail(f"There is no terminal to prompt for the passphrase: specify a file with --{option}", EXIT_USAGE)
+    try:
+        return getpass(prompt)
+    except EOFError:
+        fail("No passphrase was typed; nothing was done", EXIT_USAGE)
+
+
+def header_of(session: Session, inode: volume.Inode) -> Header | None:
+    """The header of the vdi if it is encrypted. One whose beginning is lost passes for a plain one: what is
+    done with it then fails, or saves what is left.
+
+    :raises Quit: it is encrypted in a way that is not known here, or there is no sheep; said on stderr.
+    """
+    from sheepdog.client.plain import read_header
+
+    shown = session.arguments[0]
+    try:
+        return read_header(inode)
+    except volume.ObjectReadError:
+        return None
+    except TransportError:
+        raise Quit(EXIT_FAILURE) from None
+    except InvalidParameters as error:
+        fail(f"VDI {shown} is encrypted, and cannot be opened: {error}", EXIT_FAILURE)
+
+
+def unlocked(session: Session, inode: volume.Inode, header: Header, given: bytes | None = None) -> tuple[int, bytes]:
+    """(number of the key slot, the vdi's key).
+
+    :param given: the passphrase, if it was asked for already.
+    :raises Quit: the passphrase is wrong; said on stderr.
+    """
+    from sheepdog.client.plain import unlock
+
+    shown = session.arguments[0]
+    secret = passphrase(session, f"Passphrase of VDI {shown}") if given is None else given
+    try:
+        return unlock(inode, header, secret)
+    except (InvalidParameters, ConfigError) as error:
+        fail(f"VDI {shown} stays locked: {error}", EXIT_FAILURE)
+
+
+def open_disk(session: Session, inode: volume.Inode, *, flags: int = 0) -> volume.Volume:
+    """The vdi as guests see it. Of an encrypted one the passphrase is asked for.
+
+    :raises Quit: as ``header_of`` and ``unlocked``.
+    """
+    header = header_of(session, inode)
+    if header is None:
+        return volume.Volume(inode, flags=flags)
+    from sheepdog.client.plain import PlainVolume
+
+    return PlainVolume(inode, header, unlocked(session, inode, header)[1], flags=flags)
+
+
+def not_encrypted(shown: str) -> NoReturn:
+    fail(f"VDI {shown} is not encrypted; 'dog vdi create --encrypted' creates an encrypted one", EXIT_USAGE)
+
+
+def warn_of_loss(session: Session, shown: str) -> None:
+    """Said before there is anything to lose."""
+    complain(f"If you lose the passphrase of VDI {shown}, its data cannot be recovered.")
+    complain(f"To add a spare passphrase: dog vdi key add{session.options.target()} {shlex.quote(shown)}")

@@ -1,0 +1,1 @@
+"""``dog plugin``: installed plugins, and projects for new ones."""

@@ -1,0 +1,25 @@
+"""``dog plugin file``: what a plugin brings for other programs, such as alert rules for Prometheus."""
+
+from __future__ import annotations
+
+import sys
+
+from sheepdog_cli.dog.session import Session, fail
+
+
+def run(session: Session) -> None:
+    from sheepdog.errors import PluginError
+    from sheepdog.plugins import plugin_files
+
+    plugin, wanted = session.arguments[0], session.argument(1)
+    try:
+        files = plugin_files(plugin)
+    except PluginError as error:
+        fail(str(error))
+    if not wanted:
+        sys.stdout.write("".join(f"{name}\n" for name in sorted(files)))
+        return
+    meant = [name for name in files if wanted.lower() in (name.lower(), name.lower().partition(".")[0])]
+    if len(meant) != 1:
+        fail(f"The plugin {plugin} has no file {wanted!r}; it has {', '.join(sorted(files)) or 'none'}")
+    sys.stdout.write(files[meant[0]].read_text(encoding="utf-8"))

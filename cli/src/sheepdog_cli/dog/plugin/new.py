@@ -1,0 +1,122 @@
+"""``dog plugin new``: a directory with a small plugin that works, for its author to go on with.
+
+``plugin_projects/`` has one for each kind, called ``sample``, and in ``any/`` what they have in common, for a kind
+called ``kind``. They are copied with these two words replaced, in names of files too.
+"""
+
+from __future__ import annotations
+
+import importlib.metadata
+import json
+import re
+import shlex
+from importlib.resources import files
+from importlib.resources.abc import Traversable
+from pathlib import Path
+
+from sheepdog_cli.dog.session import EXIT_EXISTS, Session, complain, fail, misuse
+
+PROJECTS = files("sheepdog_cli") / "plugin_projects"
+SHEEPDOG = "sheepdog-cli[all]"  # what the project's CI installs, unless we know better
+LEFT_OUT = ("__pycache__", ".pyc")
+
+
+def run(session: Session) -> None:
+    kind = understood_kind(session.arguments[0])
+    if len(session.arguments) < 2:
+        misuse(f"Specify a name for the plugin, for example: dog plugin new {kind} mystore")
+    name = understood_name(kind, session.arguments[1])
+    refuse_taken(kind, name)
+    directory = Path(session.argument(2) or distribution(kind, name))
+    if directory.exists() and not (directory.is_dir() and not any(directory.iterdir())):
+        fail(f"{directory} exists already; name another directory: dog plugin new {kind} {name} DIRECTORY", EXIT_EXISTS)
+    try:
+        for source in (PROJECTS / "any", PROJECTS / kind):
+            copy(source, directory, kind, name)
+    except OSError as error:
+        fail(f"Cannot write {error.filename or directory}: {error.strerror}")
+    print(f"{directory} contains the new {kind} plugin {name}. To install and test it:")
+    print(f"    cd {shlex.quote(str(directory))} && pip install -e '.[test]' && pytest")
+
+
+def understood_kind(word: str) -> str:
+    """One of the kinds; ``front-end`` is one, too.
+
+    :raises Usage: there is none of that name; said on stderr.
+    """
+    import difflib
+
+    from sheepdog.plugins import KINDS
+
+    kind = re.sub(r"[-_\s]", "", word).lower()
+    if kind in KINDS:
+        return kind
+    near = difflib.get_close_matches(kind, KINDS, n=1)
+    meant = f"; did you mean {near[0]}?" if near else ""
+    misuse(f"There is no kind of plugin called '{word}'{meant}", f"The kinds are {', '.join(KINDS)}")
+
+
+def understood_name(kind: str, word: str) -> str:
+    """The name that a Python module can have. Where it is not what was typed, that is said on stderr.
+
+    :raises Usage: nothing can be made of it; said on stderr.
+    """
+    name = re.sub(r"[-_.\s]+", "_", word.lower()).strip("_").removeprefix(f"sheepdog_{kind}_")
+    if not re.fullmatch(r"[a-z0-9_]+", name):
+        misuse(f"Invalid plugin name '{word}': use the letters a to z, digits and '_'")
+    if name != word:
+        complain(f"The plugin is called {name}, since a Python module cannot have the name '{word}'")
+    return name
+
+
+def distribution(kind: str, name: str) -> str:
+    """What pip calls it."""
+    return f"sheepdog-{kind}-{name}".replace("_", "-")
+
+
+def refuse_taken(kind: str, name: str) -> None:
+    """No installed plugin has the name.
+
+    :raises Quit: one has; said on stderr.
+    """
+    from sheepdog.plugins import list_plugins, plugin_packages
+
+    for row in list_plugins([kind]):
+        if row.name == name:
+            fail(f"{row.distribution} has a {kind} plugin {name} already; choose another name", EXIT_EXISTS)
+    if f"sheepdog_{kind}_{name}" in plugin_packages():
+        fail(f"The package sheepdog_{kind}_{name} is installed already; choose another name", EXIT_EXISTS)
+
+
+def copy(source: Traversable, target: Path, kind: str, name: str) -> None:
+    """``target`` is what ``source`` is, for this kind and name."""
+    if source.is_dir():
+        target.mkdir(parents=True, exist_ok=True)
+        for entry in source.iterdir():
+            if not entry.name.endswith(LEFT_OUT):
+                copy(entry, target / renamed(entry.name, kind, name), kind, name)
+        return
+    text = renamed(source.read_text(encoding="utf-8"), kind, name)
+    target.write_text(text.replace(SHEEPDOG, sheepdog_source()), encoding="utf-8")
+
+
+def renamed(text: str, kind: str, name: str) -> str:
+    """A text of a sample as that of the plugin."""
+    words = {
+        "sample": name,
+        "SAMPLE": name.upper(),
+        "sheepdog_kind": f"sheepdog_{kind}",
+        "sheepdog.kind": f"sheepdog.{kind}",
+    }
+    words |= dict.fromkeys(("sheepdog-kind-sample", f"sheepdog-{kind}-sample"), distribution(kind, name))
+    longest_first = sorted(words, key=len, reverse=True)
+    return re.sub("|".join(map(re.escape, longest_first)), lambda found: words[found[0]], text)
+
+
+def sheepdog_source() -> str:
+    """What pip can install this Sheepdog from, also on other machines."""
+    record = importlib.metadata.distribution("sheepdog-core").read_text("direct_url.json")
+    origin = json.loads(record or "{}")
+    if "vcs_info" not in origin or origin["url"].startswith("file:"):
+        return SHEEPDOG
+    return f"{origin['vcs_info']['vcs']}+{origin['url']}"

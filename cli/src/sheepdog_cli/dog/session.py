@@ -1,0 +1,310 @@
+"""What a command of dog works with: the sheep it talks to, its options, and how it ends.
+
+Messages that many commands share are printed here, in the words that scripts know.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+
+from sheepdog.client.connection import (
+    ConnectError,
+    Connection,
+    ConnectionLost,
+    Response,
+    format_address,
+    open_socket,
+)
+from sheepdog.errors import ProtocolError, RequestError, TransportError
+from sheepdog.model.inert import inert
+from sheepdog.model.limits import NAME_BYTES_MAX
+from sheepdog.wire.results import Result
+from sheepdog_cli.dog.table import Command, Nested
+
+if TYPE_CHECKING:
+    import socket
+
+    from sheepdog.model.node import Node, VnodeMode
+
+T = TypeVar("T")
+
+EXIT_SUCCESS = 0
+EXIT_FAILURE = 1
+EXIT_SYSTEM = 2
+EXIT_EXISTS = 3
+EXIT_MISSING = 5
+EXIT_USAGE = 64
+EXIT_DAEMON_REFUSED = 255
+
+
+CONNECT_ATTEMPTS = 2
+SIDE_BY_SIDE = 32  # connections that are made at once
+
+
+class Quit(Exception):
+    """The command ends with this exit code; everything was printed already."""
+
+    def __init__(self, code: int) -> None:
+        super().__init__(code)
+        self.code = code
+
+
+class Usage(Quit):
+    """As ``Quit``, but the usage of the command follows on stdout."""
+
+    def __init__(self, code: int = EXIT_USAGE) -> None:
+        super().__init__(code)
+
+
+def complain(text: str) -> None:
+    """One line on stderr, after everything that stdout got before."""
+    sys.stdout.flush()
+    sys.stderr.write(text + "\n")
+    sys.stderr.flush()
+
+
+def advise(*lines: str) -> None:
+    """Prints the lines on stderr if that is a terminal. Scripts compare the stderr of the original's commands."""
+    if sys.stderr.isatty():
+        for line in lines:
+            complain(line)
+
+
+def fail(text: str, code: int = EXIT_FAILURE) -> NoReturn:
+    complain(text)
+    raise Quit(code)
+
+
+def misuse(*lines: str, advice: str | None = None) -> NoReturn:
+    """The lines on stderr, the usage on stdout, exit 64. Only a terminal gets the advice."""
+    for line in lines:
+        complain(line)
+    if advice:
+        advise(advice)
+    raise Usage
+
+
+def describe(result: int) -> str:
+    """The words for a result code."""
+    from sheepdog.wire.results import describe as words
+
+    return words(result)
+
+
+def decode_map(body: bytes | bytearray | memoryview) -> dict[str, Any] | None:  # Any: what CBOR can say
+    """The CBOR map of an answer; ``None`` if it is none."""
+    import cbor2
+
+    try:
+        found = cbor2.loads(body)
+    except (cbor2.CBORDecodeError, ValueError):
+        return None
+    return found if isinstance(found, dict) else None
+
+
+class Options:
+    """The options of one invocation; what was not given is None or False."""
+
+    def __init__(self) -> None:
+        self.raw = False
+        self.verbose = False
+        self.time = False
+        self.json = False
+        self.force = False
+        self.values: dict[str, Any] = {}  # Any: each option has its own type, made by sheepdog_cli.dog.values
+
+    def __contains__(self, name: str) -> bool:
+        return name in self.values
+
+    def get(self, name: str, default: Any = None) -> Any:  # Any: as above
+        return self.values.get(name, default)
+
+    def target(self) -> str:
+        """`` -a HOST -p PORT`` as far as given, for commands that a message proposes: they go to the same sheep."""
+        host, port = self.get("address"), self.get("port") or self.get("address port")
+        return (f" -a {host}" if host else "") + (f" -p {port}" if port else "")
+
+
+class Session:
+    """One invocation of dog.
+
+    Connections are kept by address and made when first needed. A request that finds no sheep says so on stderr and
+    raises ``TransportError``; the command then adds its own line.
+    """
+
+    def __init__(
+        self,
+        command: Command,
+        nested: Sequence[Nested],
+        options: Options,
+        arguments: Sequence[str],
+        host: str,
+        port: int,
+        connect: Callable[[str], socket.socket] = open_socket,
+    ) -> None:
+        self.command = command
+        self.nested = [word.name for word in nested]
+        self.options = options
+        self.arguments = list(arguments)
+        self.host = host
+        self.port = port
+        self.address = format_address(host, port)
+        self.nodes: tuple[Node, ...] = ()
+        self.mode: VnodeMode  # what the vnodes of the cluster belong to; known with its nodes
+        self.epoch = 0
+        self.connect = connect
+        self.connections: dict[str, Connection] = {}
+        self._reached = False
+        self._hinted = False
+        self._unreachable: dict[str, ConnectError] = {}  # found out by _reach_all, not said yet
+
+    def argument(self, index: int) -> str | None:
+        """The argument at ``index``; None if there is none."""
+        return self.arguments[index] if index < len(self.arguments) else None
+
+    def open(self, address: str | None = None) -> Connection:
+        """A connection of the caller's own, to the contacted sheep or another.
+
+        :raises ConnectError: after saying so on stderr.
+        """
+        address = address or self.address
+        for attempt in range(CONNECT_ATTEMPTS):
+            try:
+                if address in self._unreachable:
+                    raise self._unreachable.pop(address)
+                return Connection(address, connect=self.connect)
+            except ConnectError as error:
+                complain(str(error))
+                if attempt == CONNECT_ATTEMPTS - 1 or isinstance(error.__cause__, TimeoutError):
+                    raise  # who does not answer is not waited for once more
+        raise AssertionError("unreachable")
+
+    def _reach_all(self) -> None:
+        """There is a connection to every node that has none yet, or it is known why not.
+
+        A command that asks one other node asks them all: so dead hosts cost the wait for one, not for each.
+        """
+        from concurrent.futures import ThreadPoolExecutor
+
+        def reach(address: str) -> Connection | ConnectError:
+            try:
+                return Connection(address, connect=self.connect)
+            except ConnectError as error:
+                return error
+
+        addresses = {format_address(node.id.host, node.id.port) for node in self.nodes} - set(self.connections)
+        with ThreadPoolExecutor(SIDE_BY_SIDE) as threads:
+            for address, found in zip(addresses, threads.map(reach, addresses), strict=True):
+                if isinstance(found, ConnectError):
+                    self._unreachable[address] = found
+                else:
+                    self.connections[address] = found
+
+    def call(self, opcode: int, *, node: Node | None = None, **fields: Any) -> Response:  # Any: Connection.request
+        """The answer of the contacted sheep, or of ``node``.
+
+        :raises TransportError: no sheep there, or it died; said on stderr already.
+        """
+        response = self._speak(node, lambda connection: connection.request(opcode, **fields))
+        if response.result == Result.VER_MISMATCH and not self._hinted:
+            self._hinted = True
+            complain("It may require a certificate: use --certificate FILE or set SHEEPDOG_CERTIFICATE")
+        return response
+
+    def read_all(self, reads: Sequence[tuple[int, int, int]], *, flags: int = 0) -> list[Response]:
+        """As ``Connection.read_all`` of the contacted sheep.
+
+        :raises TransportError: as ``call``.
+        """
+        return self._speak(None, lambda connection: connection.read_all(reads, flags=flags))
+
+    def is_private(self) -> bool:
+        """Nobody can listen to what the contacted sheep is told.
+
+        :raises TransportError: as ``call``.
+        """
+        return self._speak(None, lambda connection: connection.private)
+
+    def _speak(self, node: Node | None, ask: Callable[[Connection], T]) -> T:
+        address = self.address if node is None else format_address(node.id.host, node.id.port)
+        if node is not None and not self._reached:
+            self._reached = True
+            self._reach_all()
+        connection = self.connections.get(address)
+        if connection is None:
+            connection = self.connections[address] = self.open(address)
+        try:
+            return ask(connection)
+        except KeyboardInterrupt:
+            connection.close()  # the answer is still on its way; who cleans up takes another connection
+            del self.connections[address]
+            raise
+        except (ConnectionLost, ProtocolError) as error:
+            complain(str(error))
+            connection.close()
+            del self.connections[address]
+            raise error if isinstance(error, TransportError) else ConnectionLost(str(error)) from error
+
+    def simple(self, opcode: int, *, node: Node | None = None, **fields: Any) -> Response:  # Any: as above
+        """As ``call``; a refusal is said on stderr.
+
+        :raises RequestError: the sheep refused.
+        """
+        response = self.call(opcode, node=node, **fields)
+        if response.result != Result.SUCCESS:
+            words = describe(response.result)
+            complain(f"Response's result: {words}")
+            raise RequestError(words, result=response.result)
+        return response
+
+    def load_nodes(self) -> None:
+        """``nodes``, ``mode`` and ``epoch`` are those of the contacted sheep.
+
+        :raises Quit: they cannot be had; said on stderr.
+        """
+        from sheepdog.client import admin
+
+        try:
+            self.nodes, self.mode = admin.members(self.call)
+            self.epoch = admin.current_epoch(self.call)
+        except RequestError as error:
+            complain(f"Failed to update node list: {describe(error.result)}")
+            fail("Failed to get node list", EXIT_SYSTEM)
+        except TransportError:
+            fail("Failed to get node list", EXIT_SYSTEM)
+
+    def close(self) -> None:
+        for connection in self.connections.values():
+            connection.close()
+        self.connections.clear()
+
+
+def pad(text: str, width: int) -> str:
+    """The text in a column of so many bytes, as printf counts them; to the right of it if ``width`` is negative."""
+    import os
+
+    blanks = " " * (abs(width) - len(os.fsencode(text)))
+    return blanks + text if width < 0 else text + blanks
+
+
+def name_bytes(text: str) -> bytes:
+    """A vdi name, tag or key as it is stored, without the NUL.
+
+    :raises Quit: longer than a name can be; said on stderr. Cut, it could be that of something else.
+    """
+    import os
+
+    raw = os.fsencode(text)
+    if len(raw) > NAME_BYTES_MAX:
+        fail(f"A name, tag or key has at most {NAME_BYTES_MAX} bytes, not {len(raw)}: {text[:40]}...", EXIT_USAGE)
+    return raw
+
+
+def name_text(raw: bytes) -> str:
+    """The stored form for people. A terminal gets no control characters; a pipe or a file gets the bytes unchanged."""
+    import os
+
+    text = os.fsdecode(raw)
+    return inert(text) if sys.stdout.isatty() else text

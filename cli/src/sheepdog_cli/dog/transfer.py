@@ -1,0 +1,92 @@
+"""Much data on its way: several threads at work, a bar on the terminal, and a row in ``dog cluster jobs``."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+from sheepdog.client.jobs import Job
+from sheepdog_cli.dog.output import Progress
+
+WORKERS = 8
+SHOW_S = 0.2
+END_S = 2.0  # for what the others have under way after an error
+
+T = TypeVar("T")
+
+
+class Meter:
+    """How far it is."""
+
+    def __init__(self, job: Job, *, data_on_stdout: bool = False) -> None:
+        self._job = job
+        self._data_on_stdout = data_on_stdout
+        self._lock = threading.Lock()
+        self._progress = Progress(0)
+
+    def begin(self, total: int) -> None:
+        """Something of ``total`` bytes begins; 0 if nobody knows."""
+        self._progress.end()
+        self._progress = Progress(total, data_on_stdout=self._data_on_stdout)
+        self._job.done, self._job.total = 0, total
+
+    def advance(self, amount: int) -> None:
+        """Any thread may say so."""
+        with self._lock:
+            self._job.done += amount
+
+    def show(self) -> None:
+        self._progress.set(min(self._job.done, self._progress.total))
+
+    def complete(self) -> None:
+        """All of it is done; holes at the end were nobody's work."""
+        self._job.done = self._progress.total
+
+    def end(self) -> None:
+        """That is over."""
+        self.show()
+        self._progress.end()
+
+
+def side_by_side(pieces: Iterator[T], work: Callable[[T], None], meter: Meter, *, workers: int = WORKERS) -> None:
+    """``work`` was done to each piece, by several threads; one at a time asks ``pieces`` for the next.
+
+    After an error, which is raised here, no piece is begun. Ctrl-C is one.
+    """
+    lock = threading.Lock()
+    stopped = threading.Event()
+    errors: list[BaseException] = []
+
+    def run() -> None:
+        try:
+            while True:
+                with lock:
+                    if stopped.is_set():
+                        return
+                    piece = next(pieces)
+                work(piece)
+        except StopIteration:
+            pass
+        except BaseException as error:
+            errors.append(error)
+            stopped.set()
+
+    # They must not keep the process when it ends while one of them waits for a pipe.
+    threads = [threading.Thread(target=run, name="transfer", daemon=True) for _ in range(workers)]
+    try:
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            while thread.is_alive() and not errors:
+                thread.join(SHOW_S)
+                meter.show()
+    finally:
+        stopped.set()
+        deadline = time.monotonic() + END_S
+        for thread in threads:
+            if thread.ident is not None:
+                thread.join(max(deadline - time.monotonic(), 0))
+    if errors:
+        raise errors[0]

@@ -1,0 +1,1 @@
+"""``dog upgrade``: offline conversion of the files of old releases."""

@@ -1,0 +1,1 @@
+"""``dog vdi``: volumes and their snapshots."""

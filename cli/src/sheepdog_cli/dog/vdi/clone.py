@@ -1,0 +1,157 @@
+"""``dog vdi clone``."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from sheepdog.client import orders, volume
+from sheepdog.client.claims import Claim, new_note
+from sheepdog.client.encryption_record import record_of, set_record
+from sheepdog.client.orders import SheepTooOld, Superseded
+from sheepdog.errors import RequestError, TransportError
+from sheepdog.model.ids import data_oid
+from sheepdog.model.inode import InodeHeader
+from sheepdog.model.policy import redundancy_text
+from sheepdog.model.settings import DETAILS
+from sheepdog.wire.opcodes import Flag
+from sheepdog.wire.results import Result
+from sheepdog_cli.dog.output import Progress
+from sheepdog_cli.dog.session import Quit, Session, complain, describe, fail, misuse, name_bytes, name_text
+from sheepdog_cli.dog.termination import cleaning_up_on_signals
+from sheepdog_cli.dog.vdi.common import create_like, failing_with, open_inode
+from sheepdog_cli.dog.vdi.delete import NotOpened, delete
+from sheepdog_cli.dog.vdi.placing import is_thin
+
+
+def run(session: Session) -> None:
+    source, target = session.arguments[0], session.argument(1)
+    if not target:
+        misuse("Destination VDI name must be specified")
+    selector = session.options.get("snapshot")
+    if not selector:
+        misuse("Only snapshot VDIs can be cloned", "Please specify the '-s' option")
+    alone = "no-share" in session.options
+    inode = open_inode(session, source, selector)
+    with cleaning_up_on_signals():
+        if alone:
+            vid = _copy(session, inode, target)
+        else:
+            vid = _create(session, inode.header, target, inode.vid)
+            if "prealloc" in session.options:
+                with failing_with(None):
+                    _fill(session, inode, vid, holes=True)
+    if session.options.verbose:
+        prefix = "" if session.options.raw else "VDI ID of newly created clone: "
+        sys.stdout.write(f"{prefix}{vid:x}\n")
+
+
+@contextmanager
+def _creating(target: str) -> Iterator[None]:
+    try:
+        yield
+    except Superseded:
+        fail(f"Failed to create VDI {target}: {describe(Result.VDI_EXIST)}")
+    except RequestError as error:
+        fail(f"Failed to create VDI {target}: {describe(error.result)}")
+    except TransportError:
+        fail(f"Failed to create VDI {target}: {describe(Result.EIO)}")
+
+
+def _create(session: Session, like: InodeHeader, target: str, base_vid: int) -> int:
+    with _creating(target):
+        return create_like(session, name_bytes(target), like, base_vid=base_vid).vid
+
+
+def _copy(session: Session, source: volume.Inode, target: str) -> int:
+    """A volume that shares no object with the snapshot. Clients cannot open it until it has all of them."""
+    header = source.header
+    claim: Claim | None
+    try:
+        claim = _claim(session, header, target)
+        vid = claim.vid
+    except SheepTooOld:
+        claim, vid = None, _create(session, header, target, 0)
+    try:
+        with failing_with(None):
+            _fill(session, source, vid, holes="prealloc" in session.options)
+            if claim is not None:
+                _complete(session, source, claim, target)
+    except (Quit, KeyboardInterrupt):
+        _remove(session, target, vid)
+        raise
+    return vid
+
+
+def _claim(session: Session, like: InodeHeader, target: str) -> Claim:
+    """The new, incomplete volume. It replaces what a killed copy of the same snapshot has left."""
+    why = (
+        f"is being copied from snapshot {like.snap_id} of {name_text(like.name)}; "
+        f"if that was interrupted, repeat the command or delete the volume"
+    )
+    how = like.vdi_size, 1 << like.block_size_shift, redundancy_text(like.nr_copies, like.copy_policy)
+    note, claim = new_note(why), Claim(session.call, name_bytes(target), 0, "")
+    with _creating(target):
+        try:
+            claim.create(note, *how)
+        except Superseded:
+            claim = Claim.look(session.call, claim.name)
+            if claim.why != note.partition(DETAILS)[0]:
+                raise
+            if claim.vid:
+                orders.delete(session.call, claim.name, vid=claim.vid)
+                claim = Claim(session.call, claim.name, 0, "")
+            claim.create(note, *how)
+    return claim
+
+
+def _complete(session: Session, source: volume.Inode, claim: Claim, target: str) -> None:
+    if volume.Inode.read(session.call, source.vid, header_only=True).header.is_deleted:
+        fail(f"Failed to create VDI {target}: the snapshot was deleted meanwhile")
+    try:
+        claim.release()
+    except Superseded as error:
+        fail(f"Failed to create VDI {target}: {error}")
+
+
+def _remove(session: Session, target: str, vid: int) -> None:
+    """The incomplete volume is gone. Another one that has the name by now stays."""
+    try:
+        if orders.delete(session.call, name_bytes(target), vid=vid) is None:
+            delete(session, target)
+    except (NotOpened, Quit, RequestError, TransportError):
+        complain(f"{target} is incomplete and could not be removed")
+
+
+def _fill(session: Session, source: volume.Inode, vid: int, *, holes: bool) -> None:
+    target = volume.Inode.read(session.call, vid)
+    set_record(target, record_of(source))
+    disk = volume.Volume(target, flags=Flag.DIRECT)
+    size = source.header.vdi_size
+    progress = Progress(size)
+    indexes = range(source.header.objects) if holes else (index for index, _ in source.map.items())
+    reserve = holes and is_thin(session)
+    for index in indexes:
+        owner = source.map.get(index)
+        if owner:
+            data = volume.read_object(session.call, data_oid(owner, index), source.object_bytes)
+            if reserve:
+                _write_reserved(target, index, data)
+            else:
+                disk.write_piece(volume.Piece(index, 0, len(data)), data)
+        else:
+            disk.write_piece(volume.Piece(index, 0, 0), b"")
+        progress.set(min((index + 1) * source.object_bytes, size))
+    progress.set(size)
+
+
+def _write_reserved(target: volume.Inode, index: int, data: bytearray) -> None:
+    """A thin cluster reserves an object's space only if it is created empty. The map names it once it is whole."""
+    header = target.header
+    for body in (b"", data):
+        volume.write_object(
+            target.call, data_oid(target.vid, index), body, copies=header.nr_copies, policy=header.copy_policy,
+            create=not body, flags=Flag.DIRECT,
+        )  # fmt: skip
+    target.map.store(index, target.vid, flags=Flag.DIRECT)

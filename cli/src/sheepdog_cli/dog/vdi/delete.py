@@ -1,0 +1,266 @@
+"""``dog vdi delete``: the sheep deletes; dog waits until the space is free.
+
+A sheep that takes no orders (the original, release 0.1.0) needs the map cleared before.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from sheepdog.client import orders, volume
+from sheepdog.errors import ProtocolError, RequestError, TransportError
+from sheepdog.wire.results import Result
+from sheepdog_cli.dog.output import QUESTION, confirm
+from sheepdog_cli.dog.session import (
+    EXIT_FAILURE,
+    EXIT_MISSING,
+    EXIT_SUCCESS,
+    Options,
+    Quit,
+    Session,
+    Usage,
+    complain,
+    describe,
+    fail,
+    name_bytes,
+    name_text,
+)
+from sheepdog_cli.dog.values import NO_SELECTOR, Selector
+from sheepdog_cli.dog.vdi.common import as_tag, complain_object, open_failure
+from sheepdog_cli.dog.vdi.selection import chosen
+
+NOT_FOUND = (Result.NO_VDI, Result.NO_TAG)
+
+
+def run(session: Session) -> None:
+    names = chosen(session, session.arguments) if "label" in session.options else _named(session)
+    selector = session.options.get("snapshot", NO_SELECTOR)
+    if "label" in session.options and not session.options.force:
+        confirm(f"This deletes {', '.join(names)}.\n{QUESTION}")
+    if len(names) > 1:
+        _check_all_there(session, names, selector)
+    codes = [_delete_one(session, name, selector) for name in names]
+    if any(codes):
+        raise Quit(next(code for code in codes if code))
+
+
+def _named(session: Session) -> list[str]:
+    if not session.arguments:
+        raise Usage
+    return list(dict.fromkeys(name for name in session.arguments if name)) or session.arguments[:1]
+
+
+def _delete_one(session: Session, shown: str, selector: Selector) -> int:
+    """The exit code. One that cannot be deleted does not keep the others."""
+    entries_max = session.options.get("max-reclaim")
+    try:
+        if entries_max is None:
+            if not delete(session, shown, selector, force=session.options.force, temporary=not selector):
+                return EXIT_FAILURE
+        else:
+            _clear_some(session, shown, selector, entries_max)
+    except NotOpened as error:
+        return EXIT_MISSING if error.result == Result.NO_VDI else EXIT_FAILURE
+    except Quit as quit_:
+        return quit_.code
+    return EXIT_SUCCESS
+
+
+def _check_all_there(session: Session, names: Sequence[str], selector: Selector) -> None:
+    """All are there. A word that is none was meant otherwise, perhaps as the tag of a snapshot of the first.
+
+    :raises Quit: one is not, so nothing is deleted; said on stderr.
+    """
+    for shown in names:
+        try:
+            volume.find_vdi(session.call, name_bytes(shown), snap_id=selector.snap_id, tag=selector.tag)
+        except RequestError as error:
+            if as_tag(session, shown, selector, error) is None:
+                complain(open_failure(shown, selector, describe(error.result)))
+                complain("Nothing was deleted. To delete a snapshot, use -s: 'dog vdi delete -s SNAPSHOT NAME'.")
+                raise Quit(EXIT_MISSING if error.result == Result.NO_VDI else EXIT_FAILURE) from None
+        except TransportError:
+            fail(open_failure(shown, selector, describe(Result.EIO)))
+
+
+class NotOpened(Exception):
+    """The vdi could not be opened; said on stderr."""
+
+    def __init__(self, result: int) -> None:
+        super().__init__(result)
+        self.result = result
+
+
+def delete(
+    session: Session,
+    shown: str,
+    selector: Selector = NO_SELECTOR,
+    *,
+    force: bool = False,
+    missing_ok: bool = False,
+    inode: volume.Inode | None = None,
+    temporary: bool = False,
+) -> bool:
+    """The vdi or snapshot is gone, and what it alone held is free; False if that last is not known, as ``wait_freed``.
+
+    :param force: also if somebody has it open.
+    :param missing_ok: that there is none is no error.
+    :param inode: of the vdi, if it was read already.
+    :param temporary: the snapshots that backups, mirrors and exports keep of it go too.
+    :raises NotOpened: there is none, or it cannot be opened; said on stderr.
+    :raises Quit: refused; said on stderr.
+    """
+    options: Options = session.options
+    try:
+        vid = orders.delete(
+            session.call,
+            name_bytes(shown),
+            snap_id=selector.snap_id,
+            tag=selector.tag,
+            force=force,
+            batch=options.get("nr-batched-reclamation", 0),
+            pause_s=options.get("reclamation-interval", 0),
+        )
+    except RequestError as error:
+        tagged = as_tag(session, shown, selector, error)
+        if tagged is not None:
+            return delete(session, shown, tagged, force=force, missing_ok=missing_ok)
+        if isinstance(error, orders.OrderRefused):
+            if error.result == Result.VDI_LOCKED:
+                fail(f"Failed to delete {shown}: {error}. Use -f to delete it anyway.")
+            if error.result not in NOT_FOUND:
+                complain_object(error)
+                fail(f"Failed to delete {shown}: {describe(error.result)}")
+        _not_opened(shown, selector, error, missing_ok)
+        return True
+    except (TransportError, ProtocolError):
+        complain(open_failure(shown, selector, describe(Result.EIO)))
+        raise NotOpened(Result.EIO) from None
+    if vid is not None:
+        return wait_freed(session, shown, vid) and (not temporary or _delete_temporary(session, shown))
+    inode = inode or _open(session, shown, selector, missing_ok)
+    if inode is not None:
+        _delete_in_steps(session, shown, _of_inode(selector, inode), inode)
+    return True
+
+
+def _delete_temporary(session: Session, shown: str) -> bool:
+    """As ``wait_freed``. A snapshot that a client has open stays, which is said on stderr."""
+    from sheepdog.client.volume_state import is_temporary
+    from sheepdog_cli.dog.vdi.walk import walk
+
+    name = name_bytes(shown)
+    headers = [found.header for found in walk(session, name=name, unread={}) if found.header.name == name]
+    if not all(header.is_snapshot for header in headers):
+        return True  # there is a new volume already, whose runs look after the snapshots of this name
+    for header in headers:
+        if not is_temporary(name_text(header.tag)):
+            continue
+        try:
+            orders.delete(session.call, name, tag=header.tag, vid=header.vdi_id)
+        except RequestError as error:
+            if error.result not in NOT_FOUND:
+                complain(
+                    f"The snapshot {name_text(header.tag)} of {shown} was not deleted and still uses space: {error}"
+                )
+        except (TransportError, ProtocolError):
+            return False
+        else:
+            if not wait_freed(session, shown, header.vdi_id):
+                return False
+    return True
+
+
+def wait_freed(session: Session, shown: str, vid: int) -> bool:
+    """What the deleted vdi held is free; False if dog cannot wait for it, which is said on stderr."""
+    try:
+        orders.wait_freed(session.call, vid)
+    except (RequestError, TransportError, ProtocolError):
+        complain(f"{shown} is deleted, but the sheep stopped responding before it confirmed that the space is free.")
+        return False
+    return True
+
+
+def _not_opened(shown: str, selector: Selector, error: RequestError, missing_ok: bool) -> None:
+    if missing_ok and error.result == Result.NO_VDI:
+        return
+    complain_object(error)
+    complain(open_failure(shown, selector, describe(error.result)))
+    raise NotOpened(error.result) from None
+
+
+# ---- with the protocol's own requests
+
+
+def _delete_in_steps(session: Session, shown: str, selector: Selector, inode: volume.Inode) -> None:
+    options: Options = session.options
+    with _failing(shown):
+        # The daemon itself removes the objects of a hypervolume; its map has no references to drop.
+        if not inode.header.is_hypervolume:
+            volume.clear_map(
+                inode,
+                batch=options.get("nr-batched-reclamation", volume.RECLAIM_ENTRIES),
+                pause_s=options.get("reclamation-interval", 0),
+            )
+        volume.delete_vdi(session.call, name_bytes(shown), snap_id=selector.snap_id, tag=selector.tag)
+
+
+def _clear_some(session: Session, shown: str, selector: Selector, entries_max: int) -> None:
+    """``-m``: only that many map entries go, the vdi stays."""
+    options: Options = session.options
+    inode = _open(session, shown, selector, missing_ok=False)
+    assert inode is not None, "a vdi that is missing is an error here"
+    selector = _of_inode(selector, inode)
+    with _failing(shown):
+        if not options.force:
+            refuse_used(session, shown, selector, f"Failed to delete {shown}", "Use -f to proceed anyway.")
+        volume.clear_map(
+            inode,
+            batch=options.get("nr-batched-reclamation", volume.RECLAIM_ENTRIES),
+            pause_s=options.get("reclamation-interval", 0),
+            entries_max=entries_max,
+        )
+
+
+def refuse_used(session: Session, shown: str, selector: Selector, failure: str, advice: str) -> None:
+    """Nobody has the vdi or snapshot open.
+
+    :raises Quit: somebody has; said on stderr, behind ``failure`` and before ``advice``.
+    :raises RequestError: the sheep cannot tell.
+    """
+    found = orders.users(session.call, name_bytes(shown), snap_id=selector.snap_id, tag=selector.tag)
+    if found:
+        fail(f"{failure}: it is in use by {', '.join(found)}. {advice}")
+
+
+@contextmanager
+def _failing(shown: str) -> Iterator[None]:
+    try:
+        yield
+    except RequestError as error:
+        complain_object(error)
+        fail(f"Failed to delete {shown}: {describe(error.result)}")
+    except (TransportError, ProtocolError):
+        fail(f"Failed to delete {shown}: {describe(Result.EIO)}")
+
+
+def _of_inode(selector: Selector, inode: volume.Inode) -> Selector:
+    """The selector, with the id that the snapshot has: what was typed may be its tag."""
+    return Selector(snap_id=inode.header.snap_id) if selector.digits else selector
+
+
+def _open(session: Session, shown: str, selector: Selector, missing_ok: bool) -> volume.Inode | None:
+    try:
+        return volume.open_vdi(
+            session.call, name_bytes(shown), snap_id=selector.snap_id, tag=selector.tag, direct=False
+        )
+    except volume.OpenError as error:
+        tagged = as_tag(session, shown, selector, error)
+        if tagged is not None:
+            return _open(session, shown, tagged, missing_ok)
+        _not_opened(shown, selector, error, missing_ok)
+        return None
+    except TransportError:
+        complain(open_failure(shown, selector, describe(Result.EIO)))
+        raise NotOpened(Result.EIO) from None

@@ -1,0 +1,47 @@
+"""``dog vdi diff``: lists the ranges that differ between two snapshots."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from sheepdog.client.snapshot_diff import changed_blocks
+from sheepdog.errors import SheepdogError
+from sheepdog_cli.dog.output import print_json
+from sheepdog_cli.dog.session import Session, fail, misuse
+from sheepdog_cli.dog.values import Selector
+from sheepdog_cli.dog.vdi.common import open_inode
+from sheepdog_cli.sizes import format_size
+
+
+def run(session: Session) -> None:
+    options, name = session.options, session.arguments[0]
+    if not options.get("from") or not options.get("snapshot"):
+        misuse("Specify the two snapshots to compare: -F for the older one, and -s for the newer one")
+    base, snapshot = (_resolve(session, name, options.get(option)) for option in ("from", "snapshot"))
+    try:
+        changes = changed_blocks(session.call, name, base=base, snapshot=snapshot)
+    except SheepdogError as error:
+        fail(f"Failed to compare the snapshots of {name}: {error}")
+    if options.json:
+        sizes = {"size": changes.size_bytes, "from_size": changes.base_size_bytes, "changed": changes.changed_bytes}
+        ranges = [one._asdict() for one in changes.ranges]
+        print_json({"name": name, "from": base, "snapshot": snapshot, **sizes, "ranges": ranges})
+        return
+    out = sys.stdout.write
+    row = "{} {} {}\n" if options.raw else "{:>16} {:>16}  {}\n"
+    if not options.raw:
+        out(row.format("Offset", "Length", "Content"))
+    for offset, length, zero in changes.ranges:
+        out(row.format(offset, length, "zero" if zero else "data"))
+    if not options.raw:
+        out(f"{format_size(changes.changed_bytes)} of {format_size(changes.size_bytes)} changed\n")
+
+
+def _resolve(session: Session, name: str, selector: Selector) -> str | int:
+    """The tag or the id. A number is an id, or else a tag.
+
+    :raises Quit: there is no such snapshot; said on stderr.
+    """
+    header = open_inode(session, name, selector, header_only=True).header
+    return selector.snap_id if selector.snap_id and selector.snap_id == header.snap_id else os.fsdecode(header.tag)

@@ -1,0 +1,54 @@
+"""Which vdis of a listing are encrypted. Their first bytes and their inodes tell, which are read of many at once."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+
+from sheepdog.encryption.mark import HEADER_BYTES_MIN, MARK_BYTES, is_marked
+from sheepdog.errors import InvalidParameters, TransportError
+from sheepdog.model.ids import data_oid, inode_oid
+from sheepdog.model.inode import ENCRYPTION_BYTES, ENCRYPTION_OFFSET, PLAIN
+from sheepdog.wire.opcodes import Flag
+from sheepdog_cli.dog.session import EXIT_SYSTEM, Quit, Session
+from sheepdog_cli.dog.vdi.walk import AT_ONCE, WalkedVdi
+
+
+def with_payloads(session: Session, walked: Iterable[WalkedVdi]) -> Iterator[tuple[WalkedVdi, int | None]]:
+    """Each vdi, whose map was read, with the size that guests see of it if it is encrypted.
+
+    :raises Quit: no sheep; said on stderr.
+    """
+    rest = iter(walked)
+    while some := list(islice(rest, AT_ONCE)):
+        large = [vdi for vdi in some if vdi.header.vdi_size > HEADER_BYTES_MIN]
+        owners = {vdi.header.vdi_id: owner for vdi in large if (owner := vdi.first_owner())}
+        begins = _read(session, [(data_oid(owner, 0), 0, MARK_BYTES) for owner in owners.values()])
+        alike = [vid for vid, begin in zip(owners, begins, strict=True) if is_marked(begin)]
+        records = _read(session, [(inode_oid(vid), ENCRYPTION_OFFSET, ENCRYPTION_BYTES) for vid in alike])
+        marked = {vid for vid, record in zip(alike, records, strict=True) if record != PLAIN}
+        for vdi in some:
+            vid = vdi.header.vdi_id
+            yield vdi, _payload(session, vdi, owners[vid]) if vid in marked else None
+
+
+def _read(session: Session, reads: Sequence[tuple[int, int, int]]) -> list[bytearray]:
+    """What was read; nothing where it is refused."""
+    if not reads:
+        return []
+    try:
+        answers = session.read_all(reads, flags=Flag.DIRECT)
+    except TransportError:
+        raise Quit(EXIT_SYSTEM) from None
+    return [bytearray() if answer.result else answer.body for answer in answers]
+
+
+def _payload(session: Session, vdi: WalkedVdi, owner: int) -> int | None:
+    from sheepdog.encryption.luks import HEAD_BYTES, Header
+
+    (begin,) = _read(session, [(data_oid(owner, 0), 0, HEAD_BYTES)])
+    try:
+        header = Header.read(begin)
+    except InvalidParameters:
+        return vdi.header.vdi_size  # encrypted in a way that is not known here
+    return None if header is None else header.payload_bytes(vdi.header.vdi_size)

@@ -1,0 +1,253 @@
+"""``dog vdi import``: a new vdi with the content of an image.
+
+The vdi has its name from the beginning. A note in the cluster says that it is not complete (``unfinished``), and until
+that is gone no guest gets it. What fails or is interrupted is deleted again. Who was killed could not do that: then the
+next import of the same image goes on with the objects that are missing, and that of another one says what there is.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shlex
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import replace
+from typing import NoReturn
+
+from sheepdog.client import orders, volume
+from sheepdog.client.encryption_record import write_record
+from sheepdog.client.orders import OrderRefused
+from sheepdog.client.remote_volumes import ClusterVolumes
+from sheepdog.encryption.mark import stored_bytes
+from sheepdog.errors import RequestError, SheepdogError
+from sheepdog.model.inode import PLAIN
+from sheepdog.model.limits import flat_bytes_max
+from sheepdog.wire.remote_volumes import DATA_BYTES_MAX
+from sheepdog.wire.results import Result
+from sheepdog_cli.dog.images.contents import Chunk, Content
+from sheepdog_cli.dog.images.opening import How, open_image, shown
+from sheepdog_cli.dog.images.qemu import QemuFailed
+from sheepdog_cli.dog.images.saving import FORMATS
+from sheepdog_cli.dog.images.streams import CannotRead
+from sheepdog_cli.dog.images.zeros import runs
+from sheepdog_cli.dog.session import EXIT_EXISTS, EXIT_FAILURE, Quit, Session, complain, fail, misuse, name_bytes
+from sheepdog_cli.dog.termination import cleaning_up_on_signals
+from sheepdog_cli.dog.transfer import Meter, side_by_side
+from sheepdog_cli.dog.vdi.create import make
+from sheepdog_cli.dog.vdi.label import set_labels
+from sheepdog_cli.dog.vdi.remote_disks import OpenDisk, open_remote, volumes_of
+from sheepdog_cli.dog.vdi.selection import wanted
+from sheepdog_cli.dog.vdi.unfinished import Note, drop_note, known_of, put_note
+
+SECTOR_BYTES = 512
+AHEAD_MAX = 16  # chunks that were read of a stream without a known end, and wait until the vdi is large enough
+
+
+def run(session: Session) -> None:
+    word, name = session.arguments[0], session.argument(1)
+    if not name:
+        misuse("Specify a name for the new VDI")
+    session.arguments = [name]  # from here on the command is about the vdi
+    try:
+        volumes = volumes_of(session)
+        with cleaning_up_on_signals(), closing(volumes), volumes.job(f"import of {shown(word)} to {name}") as job:
+            _Import(session, volumes, word, Meter(job)).run()
+    except (CannotRead, QemuFailed) as error:
+        complain(f"Failed to import {shown(word)}: {error}")
+        if not os.path.exists(word) and os.path.isfile(name):
+            complain(f"Perhaps you mean: dog vdi import{session.options.target()} {shlex.quote(name)} NAME")
+        raise Quit(EXIT_FAILURE) from None
+    except SheepdogError as error:
+        fail(f"Failed to import {shown(word)}: {error}", error.exit_code)
+
+
+class _Import:
+    """One import, into the vdi that the first argument names."""
+
+    def __init__(self, session: Session, volumes: ClusterVolumes, word: str, meter: Meter) -> None:
+        self._session = session
+        self._volumes = volumes
+        self._word = word
+        self._meter = meter
+        self._shown = session.arguments[0]
+        self._name = name_bytes(self._shown)
+        self._note = Note(shown(word), "", time.time())
+        self._version = 0  # of the note that it replaces
+        self._begun = 0  # the vdi that it goes on with
+        self._ours = 0  # the vdi that would be a part of an image if this failed
+
+    def run(self) -> None:
+        options = self._session.options
+        kind = options.get("format", "").lower()
+        how = How(FORMATS.get(kind, kind), "linked" in options)
+        with open_image(self._word, how, self._meter, self._identified) as content:
+            try:
+                opened = self._open(content)
+                with closing(opened.disk):
+                    self._copy(content, opened)
+                drop_note(self._volumes.call, self._note)
+            except BaseException:
+                if self._ours:
+                    self._remove()
+                raise
+
+    # ---- what there is already
+
+    def _identified(self, identity: str) -> None:
+        """Nobody else has the name, and it is known whether there is something to go on with.
+
+        :raises Quit: there is a vdi; said on stderr.
+        """
+        call, options = self._volumes.call, self._session.options
+        if identity:
+            # Another import of the same image is not this one, either.
+            how = [options.get(name) for name in ("encrypted", "block_size_shift", "copies", "redundancy", "format")]
+            identity = hashlib.sha256(os.fsencode(f"{identity} {how}")).hexdigest()
+        self._note = self._note._replace(identity=identity)
+        known = known_of(call, self._name)
+        self._version = known.version
+        try:
+            if not known.why:
+                volume.find_vdi(call, self._name)
+                fail(f"VDI {self._shown} exists already", EXIT_EXISTS)
+            vid, users = orders.vid_and_users(call, self._name)
+        except RequestError as error:
+            if error.result != Result.NO_VDI:
+                raise
+            return
+        before = known.note
+        if before is None or users:
+            by = f" by {', '.join(users)}" if users else ""
+            fail(f"VDI {self._shown} {known.why}{by}", EXIT_EXISTS)
+        if options.force:
+            orders.delete(call, self._name, vid=vid)
+            self._version = 0
+        elif identity and identity == before.identity:
+            complain(f"Resuming the import of {before.since}")
+            self._begun = vid
+            self._note = self._note._replace(began=before.began)
+        else:
+            self._refuse_begun(before)
+
+    def _refuse_begun(self, before: Note) -> NoReturn:
+        complain(
+            f"VDI {self._shown} is incomplete: its import from {before.image}, started {before.since}, was interrupted."
+        )
+        if before.identity:
+            complain("To resume, import the same image again with the same options.")
+        fail("Use -f to delete the incomplete VDI and start this import.", EXIT_EXISTS)
+
+    # ---- the vdi
+
+    def _open(self, content: Content) -> OpenDisk:
+        try:
+            put_note(self._volumes.call, self._name, self._note, self._version)
+        except OrderRefused as error:
+            if error.result != Result.AGAIN:
+                raise
+            fail(f"Another process is importing VDI {self._shown}", EXIT_EXISTS)
+        if self._begun:
+            return self._open_begun()
+        try:
+            made = make(self._session, _whole(content.size or 0) or SECTOR_BYTES, fitting=True)
+        except BaseException:
+            drop_note(self._volumes.call, self._note)
+            raise
+        self._ours = made.vid
+        self._record_plain(made.vid)
+        return open_remote(self._session, self._volumes, self._shown, vid=made.vid, secret=made.secret or None)
+
+    def _open_begun(self) -> OpenDisk:
+        """What fails here loses nothing: a passphrase can be wrong."""
+        self._record_plain(self._begun)
+        opened = open_remote(self._session, self._volumes, self._shown, vid=self._begun)
+        if "encrypted" in self._session.options and not opened.begin:
+            opened.disk.close()
+            fail(f"VDI {self._shown} has no keys yet: use -f to start again", EXIT_EXISTS)
+        labels = wanted(self._session)
+        if labels:
+            set_labels(self._session, self._shown, labels)
+        self._ours = self._begun
+        return opened
+
+    def _record_plain(self, vid: int) -> None:
+        """An image that begins like an encrypted vdi does not become one."""
+        if "encrypted" not in self._session.options:
+            write_record(self._volumes.call, vid, PLAIN)
+
+    def _remove(self) -> None:
+        """Nothing is left of the vdi."""
+        try:
+            orders.delete(self._volumes.call, self._name, force=True, vid=self._ours)
+            complain(f"VDI {self._shown} was incomplete and has been deleted")
+        except (SheepdogError, KeyboardInterrupt):
+            complain(f"VDI {self._shown} is incomplete and could not be deleted")
+
+    # ---- the content
+
+    def _copy(self, content: Content, opened: OpenDisk) -> None:
+        disk, meter = opened.disk, self._meter
+        chunks = content.chunks(min(disk.object_bytes, DATA_BYTES_MAX), self._known(opened))
+
+        def write(chunk: Chunk) -> None:
+            data = content.read(chunk.offset, chunk.length) if chunk.data is None else chunk.data
+            data.extend(bytes(-len(data) % SECTOR_BYTES))
+            used = list(runs(data))
+            if used:
+                begin, end = used[0][0], used[-1][1]
+                disk.write(chunk.offset + begin, memoryview(data)[begin:end])
+            meter.advance(chunk.done)
+
+        meter.begin(content.total)
+        try:
+            side_by_side(chunks if content.size is not None else self._growing(chunks, opened), write, meter)
+            disk.flush()
+            meter.complete()
+        except OSError as error:
+            raise CannotRead(error.strerror or str(error)) from error
+        finally:
+            meter.end()
+
+    def _known(self, opened: OpenDisk) -> Callable[[int], bool]:
+        """What is there of an import that goes on. An object that its map names was written as a whole, if one request
+        was enough for it."""
+        size = opened.disk.object_bytes
+        if not self._begun or size > DATA_BYTES_MAX:
+            return lambda offset: False
+        first = opened.begin // size
+        there = {index - first for index, _ in opened.inode.map.items()}
+        return lambda offset: offset // size in there
+
+    def _growing(self, chunks: Iterator[Chunk], opened: OpenDisk) -> Iterator[Chunk]:
+        """The vdi is large enough for each chunk, and in the end has the size of all."""
+        disk, inode = opened.disk, opened.inode
+        waiting: deque[Chunk] = deque()
+
+        def first() -> Chunk:
+            chunk, last = waiting.popleft(), waiting[-1] if waiting else None
+            if chunk.offset + chunk.length > disk.size_bytes:
+                end = last or chunk
+                size = _whole(end.offset + end.length)
+                size = stored_bytes(size, opened.begin) if opened.begin else size
+                if size > flat_bytes_max(inode.header.block_size_shift):
+                    raise CannotRead(
+                        "it exceeds the maximum size of the new VDI; a larger object size (-z) raises the limit"
+                    )
+                inode.write_header(replace(inode.header, vdi_size=size))
+                disk.refresh()
+            return chunk
+
+        for chunk in chunks:
+            waiting.append(chunk)
+            if len(waiting) > AHEAD_MAX:
+                yield first()
+        while waiting:
+            yield first()
+
+
+def _whole(size: int) -> int:
+    """Whole sectors, as disks have."""
+    return -(-size // SECTOR_BYTES) * SECTOR_BYTES

@@ -1,0 +1,138 @@
+"""``dog vdi key``: the passphrases that open an encrypted vdi, and which sheep has its key."""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import TYPE_CHECKING, Any
+
+from sheepdog.client import volume
+from sheepdog.client.orders import order
+from sheepdog.errors import ConfigError, InvalidParameters, RequestError, TransportError
+from sheepdog_cli.dog.output import print_json
+from sheepdog_cli.dog.passphrases import NEW_OPTION, header_of, not_encrypted, passphrase, unlocked
+from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_USAGE, Quit, Session, complain, fail, misuse
+from sheepdog_cli.dog.vdi.common import failing_with, open_inode
+from sheepdog_cli.dog.vdi.walk import walk
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from sheepdog.encryption.luks import Change, Header
+
+
+def run(session: Session) -> None:
+    if not session.nested:
+        misuse("Specify a key subcommand")
+    shown = session.arguments[0]
+    inode = open_inode(session, shown)
+    header = header_of(session, inode)
+    if header is None:
+        not_encrypted(shown)
+    _ACTIONS[session.nested[0]](session, inode, header)
+
+
+def _list(session: Session, inode: volume.Inode, header: Header) -> None:
+    loaded = _ask_sheep(session, header)
+    slots = header.slots()
+    if session.options.json:
+        keys = [{"slot": slot, "kdf": fields["kdf"]["type"]} for slot, fields in slots.items()]
+        print_json({"name": session.arguments[0], "uuid": header.uuid, "loaded": loaded, "keys": keys})
+        return
+    sys.stdout.write(f"LUKS2 {header.uuid}\n")
+    for slot, fields in slots.items():
+        sys.stdout.write(f"key {slot}: {fields['kdf']['type']}\n")
+    sys.stdout.write(f"The sheep at {session.address} {'has' if loaded else 'does not have'} its key in memory.\n")
+
+
+def _add(session: Session, inode: volume.Inode, header: Header) -> None:
+    _, key = unlocked(session, inode, header)
+    _store(session, header, lambda: header.add(_new(session), key, os.urandom))
+
+
+def _change(session: Session, inode: volume.Inode, header: Header) -> None:
+    slot, key = unlocked(session, inode, header)
+    # The new key first: the volume has a good one at any time.
+    _store(session, header, lambda: header.add(_new(session), key, os.urandom))
+    _store(session, header, lambda: header.remove(slot, os.urandom))
+    _tell_of_snapshots(session, inode)
+
+
+def _remove(session: Session, inode: volume.Inode, header: Header) -> None:
+    text = session.argument(1)
+    if text is None:
+        slot, _ = unlocked(session, inode, header)
+    elif text.isascii() and text.isdecimal() and int(text) in header.slots():
+        slot = int(text)
+    else:
+        fail(f"There is no key {text}; 'dog vdi key list' shows the keys", EXIT_USAGE)
+    if len(header.slots()) == 1:
+        fail("This is the last key, and the VDI cannot be opened without one. Add another key first", EXIT_USAGE)
+    _store(session, header, lambda: header.remove(slot, os.urandom))
+    _tell_of_snapshots(session, inode)
+
+
+def _new(session: Session) -> bytes:
+    return passphrase(session, f"New passphrase of VDI {session.arguments[0]}", option=NEW_OPTION, new=True)
+
+
+def _store(session: Session, header: Header, change: Callable[[], list[Change]]) -> None:
+    """The header has the change, unless the volume or its keys have changed while dog asked for a passphrase."""
+    from sheepdog.client.plain import write_changes
+
+    try:
+        before = header.revision
+        changes = change()
+        inode = open_inode(session, session.arguments[0])
+        now = header_of(session, inode)
+        if now is None or now.revision != before:
+            fail(
+                "Another command changed the VDI or its keys in the meantime; check the keys and run this command again"
+            )
+        with failing_with("Failed to write the keys: the VDI keeps its previous keys"):
+            write_changes(inode, changes)
+    except (InvalidParameters, ConfigError) as error:
+        fail(str(error), EXIT_FAILURE)
+
+
+def _tell_of_snapshots(session: Session, inode: volume.Inode) -> None:
+    """A snapshot is what it was, its keys too."""
+    name = inode.header.name
+    if any(walked.header.is_snapshot and walked.header.name == name for walked in walk(session, name=name)):
+        complain("Snapshots of the VDI still open with the passphrases that it had when they were made.")
+        complain("If one of those passphrases has leaked, copy the data to a new VDI to protect it.")
+
+
+# ---- the key in the memory of a sheep
+
+
+def _load(session: Session, inode: volume.Inode, header: Header) -> None:
+    if not session.is_private():
+        fail(
+            f"The key would cross the network to {session.host} unencrypted. Load it on that sheep's host, use TLS, "
+            "or start the sheep with --volume-keys",
+            EXIT_USAGE,
+        )
+    _, key = unlocked(session, inode, header)
+    _ask_sheep(session, header, key=key)
+
+
+def _unload(session: Session, inode: volume.Inode, header: Header) -> None:
+    if not _ask_sheep(session, header, key=b""):
+        complain(f"The sheep at {session.address} had no key for VDI {session.arguments[0]}")
+
+
+def _ask_sheep(session: Session, header: Header, **fields: Any) -> bool:  # Any: as of ``order``
+    """Whether the sheep had the key."""
+    try:
+        answer = order(session.call, "key", mark=header.mark, **fields)
+    except RequestError as error:
+        fail(str(error), EXIT_FAILURE)
+    except TransportError:
+        raise Quit(EXIT_FAILURE) from None
+    if answer is None and fields:
+        fail("This sheep runs a release that does not support encrypted VDIs", EXIT_FAILURE)
+    return answer is not None and bool(answer["had"])
+
+
+_ACTIONS = {"list": _list, "add": _add, "change": _change, "remove": _remove, "load": _load, "unload": _unload}

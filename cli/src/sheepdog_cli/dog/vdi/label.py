@@ -1,0 +1,83 @@
+"""``dog vdi label``: puts labels on a vdi, takes them off, and shows them."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+
+from sheepdog.client.orders import OrderRefused, change_volume_settings, settings
+from sheepdog.errors import ProtocolError, RequestError, TransportError
+from sheepdog.model import labels
+from sheepdog.model.settings import LABELS, Change
+from sheepdog.wire.results import Result
+from sheepdog_cli.dog.output import print_json
+from sheepdog_cli.dog.session import (
+    EXIT_MISSING,
+    EXIT_SYSTEM,
+    Quit,
+    Session,
+    fail,
+    misuse,
+    name_bytes,
+)
+from sheepdog_cli.dog.vdi.common import check_there
+
+
+def run(session: Session) -> None:
+    shown, *words = session.arguments
+    name = name_bytes(shown)
+    try:
+        check_there(session, [shown])
+        while True:
+            version, text = settings(session.call, LABELS).get(name, (0, None))
+            now = labels.unpack(text)
+            if not words:
+                _print(session, now)
+                return
+            try:
+                change_volume_settings(
+                    session.call, [Change(LABELS, name, labels.pack(_changed(session, now, words)), version)]
+                )
+                return
+            except OrderRefused as error:
+                if error.result != Result.AGAIN:
+                    raise
+    except TransportError:
+        raise Quit(EXIT_SYSTEM) from None
+    except (RequestError, ProtocolError) as error:
+        fail(f"Failed to change the labels of {shown}: {error}")
+
+
+def set_labels(session: Session, shown: str, wanted: Mapping[str, str]) -> None:
+    """A new vdi has these labels.
+
+    :raises Quit: it has none; said on stderr.
+    """
+    try:
+        change_volume_settings(session.call, [Change(LABELS, name_bytes(shown), labels.pack(wanted))])
+    except (RequestError, ProtocolError, TransportError, ValueError) as error:
+        fail(f"VDI {shown} was created without its labels: {error}")
+
+
+def _changed(session: Session, now: Mapping[str, str], words: list[str]) -> dict[str, str]:
+    """:raises Usage: a word is no label; said on stderr."""
+    try:
+        asked = dict(labels.parse(word) for word in words)
+        if "delete" not in session.options:
+            after = {**now, **asked}
+            labels.pack(after)
+            return after
+    except ValueError as error:
+        misuse(str(error))
+    for key, value in asked.items():
+        if not labels.matches(now, {key: value}):
+            fail(f"There is no such label: {labels.shown({key: value})}", EXIT_MISSING)
+    return {key: value for key, value in now.items() if key not in asked}
+
+
+def _print(session: Session, now: Mapping[str, str]) -> None:
+    if session.options.json:
+        print_json(dict(sorted(now.items())))
+        return
+    for key, value in sorted(now.items()):
+        sys.stdout.write(f"{key}={value}\n" if value else f"{key}\n")

@@ -1,0 +1,153 @@
+"""``dog vdi list``.
+
+A vdi that exists and that nobody can read at present has a row too, marked with ``!``: in place of the time of its
+creation it says ``unavailable`` or ``lost``, sizes are unknown. Encrypted vdis have an ``e``, and the size that guests
+see.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Mapping
+
+from sheepdog.client.absence import AbsentVdi
+from sheepdog.client.volume import ObjectReadError
+from sheepdog.model.ids import index_of, is_data, vid_of
+from sheepdog.model.labels import matches
+from sheepdog.model.settings import WRITE_BACK, WRITE_THROUGH
+from sheepdog_cli.dog.output import print_json
+from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain, name_bytes, name_text, pad
+from sheepdog_cli.dog.values import format_redundancy
+from sheepdog_cli.dog.vdi.cache import write_back_volumes
+from sheepdog_cli.dog.vdi.common import flag_of
+from sheepdog_cli.dog.vdi.encrypted import with_payloads
+from sheepdog_cli.dog.vdi.selection import known, wanted
+from sheepdog_cli.dog.vdi.space import add_space
+from sheepdog_cli.dog.vdi.walk import WalkedVdi, absent, walk
+from sheepdog_cli.sizes import format_size
+
+HEADING = "  Name        Id    Size    Used  Shared    Creation time   VDI id  Copies  Tag   Block Size Shift\n"
+
+
+def run(session: Session) -> None:
+    options = session.options
+    given = session.argument(0)
+    name = None if given is None else name_bytes(given)
+    oid: int | None = options.get("oid")
+    if not (options.raw or options.json):
+        sys.stdout.write(HEADING)
+    if oid is not None and not is_data(oid):
+        raise Quit(EXIT_FAILURE)
+    asked = wanted(session)
+    labelled = known(session) if options.json or asked else {}
+    cached = write_back_volumes(session) if options.json else set()
+    documents = []
+    unread: dict[int, ObjectReadError] = {}
+    vdis = walk(session, name=name, maps=True, entries=oid is not None, unread=unread)
+    for walked, payload in with_payloads(session, vdis):
+        if name is not None and walked.header.name != name:
+            continue
+        if oid is not None and (index_of(oid), vid_of(oid)) not in walked.items():
+            continue
+        its = labelled.get(walked.header.name, {})
+        if asked and (walked.header.is_snapshot or not matches(its, asked)):
+            continue
+        if options.json:
+            documents.append(_document(walked, payload, its, walked.header.name in cached))
+        else:
+            sys.stdout.write(_row(walked, payload, options.raw))
+    for vdi in absent(session, unread):
+        if oid is not None or (name is not None and vdi.name != name):
+            continue
+        if asked and (vdi.snapshot or not matches(labelled.get(vdi.name, {}), asked)):
+            continue
+        if options.json:
+            documents.append(_absent_document(vdi))
+        else:
+            sys.stdout.write(_absent_row(vdi, options.raw))
+            if vdi.away:
+                complain(f"{name_text(vdi.name)} (vid={vdi.vid:x}) is on nodes that are down: {', '.join(vdi.away)}")
+    if options.json:
+        add_space(session, documents)
+        print_json(documents)
+
+
+def _row(walked: WalkedVdi, payload: int | None, raw: bool) -> str:
+    header = walked.header
+    own, shared = walked.counts()
+    size = format_size(header.vdi_size if payload is None else payload, raw)
+    used = format_size(own << header.block_size_shift, raw)
+    inherited = format_size(shared << header.block_size_shift, raw)
+    snap_id = header.snap_id if header.is_snapshot else 0
+    copies = format_redundancy(header.nr_copies, header.copy_policy)
+    name, tag = name_text(header.name), name_text(header.tag)
+    created = header.create_time >> 32
+    flag = flag_of(header)
+    if raw:
+        return (
+            f"{'=' if flag == ' ' else flag} {escaped(name)} {snap_id} {size} {used} {inherited} {created} "
+            f"{header.vdi_id:x} {copies} {tag} {header.block_size_shift}\n"
+        )
+    mark = " " if payload is None else "e"
+    when = time.strftime("%Y-%m-%d %H:%M", time.localtime(created))
+    return (
+        f"{flag}{mark}{pad(name, 8)} {snap_id:5d} {size:>7} {used:>7} {inherited:>7} {when}  "
+        f"{header.vdi_id:7x} {copies:>6} {pad(tag, -13)} {header.block_size_shift:3d}\n"
+    )
+
+
+def escaped(name: str) -> str:
+    """A name as one word of raw output."""
+    return "".join("\\" + letter if letter in " \t\\" else letter for letter in name)
+
+
+def _absent_row(vdi: AbsentVdi, raw: bool) -> str:
+    snap_id = vdi.snap_id if vdi.snapshot else 0
+    copies, name = format_redundancy(vdi.copies, vdi.policy), name_text(vdi.name)
+    if raw:
+        return f"! {escaped(name)} {snap_id} 0 0 0 {vdi.state} {vdi.vid:x} {copies}  {vdi.shift}\n"
+    return (
+        f"! {pad(name, 8)} {snap_id:5d} {'?':>7} {'?':>7} {'?':>7} {vdi.state:16}  "
+        f"{vdi.vid:7x} {copies:>6} {'':13} {vdi.shift:3d}\n"
+    )
+
+
+def _absent_document(vdi: AbsentVdi) -> dict[str, object]:
+    return {
+        "name": os.fsdecode(vdi.name),
+        "vid": f"{vdi.vid:x}",
+        "snapshot": vdi.snapshot,
+        "snap_id": vdi.snap_id if vdi.snapshot else 0,
+        "redundancy": format_redundancy(vdi.copies, vdi.policy),
+        "block_size_shift": vdi.shift,
+        "state": vdi.state,
+        "away": list(vdi.away),
+    }
+
+
+def _document(walked: WalkedVdi, payload: int | None, labels: Mapping[str, str], write_back: bool) -> dict[str, object]:
+    """:param labels: of the working vdi; snapshots have none."""
+    header = walked.header
+    own, shared = walked.counts()
+    return {
+        "name": os.fsdecode(header.name),
+        "vid": f"{header.vdi_id:x}",
+        "snapshot": header.is_snapshot,
+        "snap_id": header.snap_id if header.is_snapshot else 0,
+        "tag": os.fsdecode(header.tag),
+        "parent_vid": f"{header.parent_vdi_id:x}" if header.parent_vdi_id else None,
+        "clone": header.is_clone,
+        "size": header.vdi_size if payload is None else payload,
+        "encrypted": payload is not None,
+        "used": own << header.block_size_shift,
+        "shared": shared << header.block_size_shift,
+        "created": header.create_time >> 32,
+        "redundancy": format_redundancy(header.nr_copies, header.copy_policy),
+        "block_size_shift": header.block_size_shift,
+        "hyper": header.is_hypervolume,
+        "labels": {} if header.is_snapshot else labels,
+        "cache": None if header.is_snapshot else WRITE_BACK if write_back else WRITE_THROUGH,
+        "state": "available",
+    }

@@ -1,0 +1,231 @@
+"""``dog vdi read`` and ``dog vdi write``: raw bytes between a volume and a pipe."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import stat
+import sys
+from contextlib import suppress
+from typing import BinaryIO, NoReturn
+
+from sheepdog.client import volume
+from sheepdog.client.encryption_record import set_record
+from sheepdog.encryption.mark import HEAD_BYTES, MARK_BYTES, SUBSYSTEM, is_marked
+from sheepdog.errors import RequestError, TransportError
+from sheepdog.model.inode import ENCRYPTED, PLAIN
+from sheepdog.wire.opcodes import Flag
+from sheepdog.wire.results import Result
+from sheepdog_cli.dog.images.containers import LOOK_BYTES, advice, recognize
+from sheepdog_cli.dog.images.streams import Stream, rest_of
+from sheepdog_cli.dog.output import Progress
+from sheepdog_cli.dog.passphrases import OPTION as PASSPHRASE_OPTION
+from sheepdog_cli.dog.passphrases import header_of, not_encrypted, open_disk, unlocked
+from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_SYSTEM, Session, complain, fail
+from sheepdog_cli.dog.values import NO_SELECTOR
+from sheepdog_cli.dog.vdi.common import complain_object, open_inode, volume_size
+
+REQUEST_BYTES_MAX = 4 << 20  # larger objects are moved in several requests
+
+
+def run(session: Session) -> None:
+    if session.command.name == "read":
+        _read(session)
+    else:
+        _write(session)
+
+
+def _range(session: Session) -> tuple[int, int | None]:
+    offset_text, length_text = session.argument(1), session.argument(2)
+    offset = 0 if offset_text is None else volume_size(offset_text)
+    return offset, None if length_text is None else volume_size(length_text)
+
+
+def _read(session: Session) -> None:
+    offset, length = _range(session)
+    inode = open_inode(session, session.arguments[0], session.options.get("snapshot", NO_SELECTOR))
+    disk = _as_stored(session, inode) if "encrypted" in session.options else open_disk(session, inode)
+    if offset > disk.size:
+        fail("Read offset is beyond the end of the VDI", EXIT_FAILURE)
+    length = disk.size - offset if length is None else min(length, disk.size - offset)
+    sys.stdout.flush()
+    out = sys.stdout.buffer
+    zeros = memoryview(bytes(min(inode.object_bytes, REQUEST_BYTES_MAX)))
+    progress = Progress(length, data_on_stdout=True)
+    for piece in volume.split(disk.base + offset, length, inode.object_bytes):
+        for part in _parts(piece):
+            try:
+                hole = disk.thin and not inode.map.get(part.object_index)
+                data = zeros[: part.length] if hole else disk.read_piece(part)
+            except (RequestError, TransportError) as error:
+                progress.end()
+                complain_object(error)
+                fail("Failed to read VDI", EXIT_FAILURE)
+            try:
+                out.write(data)
+                out.flush()
+            except OSError as error:
+                reason = os.strerror(error.errno or 0)
+                # What is left in the buffer can never be written; the interpreter must not try again at exit.
+                sys.stdout = open(os.devnull, "w")  # noqa: SIM115  closed with the process
+                progress.end()
+                fail(f"Failed to write to stdout: {reason}", EXIT_SYSTEM)
+            progress.advance(part.length)
+
+
+def _as_stored(session: Session, inode: volume.Inode) -> volume.Volume:
+    """The LUKS2 disk: as it is, or with a passphrase so that other tools find zeros where nothing was written."""
+    header = header_of(session, inode)
+    if header is None:
+        not_encrypted(session.arguments[0])
+    if PASSPHRASE_OPTION not in session.options:
+        return volume.Volume(inode)
+    from sheepdog.client.plain import WholeImage
+
+    return WholeImage(inode, header, unlocked(session, inode, header)[1])
+
+
+def _parts(piece: volume.Piece) -> list[volume.Piece]:
+    return [
+        volume.Piece(piece.object_index, piece.offset + start, min(REQUEST_BYTES_MAX, piece.length - start))
+        for start in range(0, piece.length, REQUEST_BYTES_MAX)
+    ]
+
+
+class _Source(Stream):
+    """stdin."""
+
+    def fill(self, view: memoryview) -> int:
+        """As of every stream.
+
+        :raises Quit: it cannot be read; said on stderr.
+        """
+        try:
+            return super().fill(view)
+        except OSError as error:
+            fail(f"Failed to read from stdin: {os.strerror(error.errno or 0)}", EXIT_SYSTEM)
+
+
+def _refuse_container(session: Session, head: bytes) -> None:
+    """The input is what shall be on the disk.
+
+    :raises Quit: it is a file that contains a disk; said on stderr, with the way to its content.
+    """
+    kind = recognize(head)
+    if kind is None:
+        return
+    path: str | None = None
+    with suppress(OSError):
+        if stat.S_ISREG(os.fstat(sys.stdin.fileno()).st_mode):
+            path = os.path.relpath(os.readlink(f"/proc/self/fd/{sys.stdin.fileno()}"))
+    write = f"dog vdi write{session.options.target()} {shlex.quote(session.arguments[0])}"
+    complain(
+        f"The input is a {kind.name} file, not a raw disk: nothing was written. To write the disk that it contains, run"
+    )
+    complain(f"  {advice(kind, path, write)}")
+    image = shlex.quote(path or "IMAGE")
+    complain(f"or create a new VDI from it: dog vdi import{session.options.target()} {image} NAME")
+    fail("Use --raw to write the file itself to the volume.", EXIT_FAILURE)
+
+
+def _write(session: Session) -> None:
+    offset, length = _range(session)
+    inode = open_inode(session, session.arguments[0])
+    flags = Flag.CACHE if "writeback" in session.options else 0
+    as_stored = "encrypted" in session.options
+    disk = volume.Volume(inode, flags=flags) if as_stored else open_disk(session, inode, flags=flags)
+    if offset > disk.size:
+        fail("Write offset is beyond the end of the VDI", EXIT_FAILURE)
+    room = disk.size - offset
+    source = _Source(sys.stdin.buffer)
+    waiting = rest_of(sys.stdin.buffer)
+    if offset == 0 and as_stored:
+        _refuse_unmarked(source.look(MARK_BYTES))
+    elif offset == 0 and not session.options.raw:
+        _refuse_container(session, source.look(LOOK_BYTES if length is None else min(length, LOOK_BYTES)))
+    if length is None and waiting != sys.maxsize:
+        length = waiting
+    if length is not None and length > room:
+        _does_not_fit(session, offset, disk.size, f"{length} bytes", "nothing was written")
+    _record_encryption(disk, source, offset, length, as_stored=as_stored)
+    progress = Progress(min(room if length is None else length, waiting))
+    try:
+        for piece in volume.split(disk.base + offset, room if length is None else length, inode.object_bytes):
+            if not _write_piece(disk, piece, source, progress):
+                return
+    finally:
+        progress.end()
+    if length is None and not _is_endless(sys.stdin.buffer) and source.fill(memoryview(bytearray(1))):
+        _does_not_fit(session, offset, disk.size, "all of the input", f"the first {room} bytes were written")
+
+
+def _record_encryption(
+    disk: volume.Volume, source: _Source, offset: int, length: int | None, *, as_stored: bool
+) -> None:
+    """Only ``--encrypted`` makes the vdi an encrypted one, whatever the input looks like."""
+    head_bytes = HEAD_BYTES if length is None else min(length, HEAD_BYTES)  # a pipe may stay open behind the length
+    if as_stored and offset == 0:
+        record = ENCRYPTED
+    elif not as_stored and not disk.base and offset < HEAD_BYTES and SUBSYSTEM in source.look(head_bytes):
+        record = PLAIN
+    else:
+        return
+    try:
+        set_record(disk.inode, record)
+    except (RequestError, TransportError) as error:
+        if record == PLAIN and error.result == Result.NOT_PERMITTED:
+            return  # for a client certificate the sheep records it
+        complain_object(error)
+        fail("Failed to write VDI", EXIT_FAILURE)
+
+
+def _refuse_unmarked(head: bytes) -> None:
+    """The input is an encrypted vdi, as ``dog vdi read --encrypted`` gives it.
+
+    :raises Quit: it is not; said on stderr, with what to do.
+    """
+    if not is_marked(head):
+        complain("The input is not an encrypted VDI: nothing was written. To mark another LUKS2 disk as one, run")
+        fail("  cryptsetup config --subsystem sheepdog FILE", EXIT_FAILURE)
+
+
+def _does_not_fit(session: Session, offset: int, size: int, what: str, written: str) -> NoReturn:
+    name = session.arguments[0]
+    fail(
+        f"VDI {name} ends at {size} bytes and has no room for {what} from {offset} on: {written}. "
+        f"'dog vdi resize' makes it larger",
+        EXIT_FAILURE,
+    )
+
+
+def _is_endless(source: BinaryIO) -> bool:
+    """A device such as /dev/urandom fills whatever there is: nobody means all of it."""
+    try:
+        return stat.S_ISCHR(os.fstat(source.fileno()).st_mode)
+    except OSError:
+        return False
+
+
+def _write_piece(disk: volume.Volume, piece: volume.Piece, source: _Source, progress: Progress) -> bool:
+    """The range has what stdin gave, and behind its end what it had. False when stdin ended.
+
+    A whole object of zeros is not made where there is none, so the copy of a thin volume is thin.
+    """
+    start = piece.object_index * disk.inode.object_bytes - disk.base
+    whole = piece.offset == 0 and piece.length == min(disk.inode.object_bytes, disk.size - start)
+    thin = whole and not disk.inode.map.get(piece.object_index)
+    for part in _parts(piece):
+        data = bytearray(part.length)
+        filled = source.fill(memoryview(data))
+        del data[filled:]
+        if data and not (thin and data == bytes(part.length)):
+            try:
+                disk.write_piece(volume.Piece(part.object_index, part.offset, filled), data)
+            except (RequestError, TransportError) as error:
+                progress.end()
+                complain_object(error)
+                fail("Failed to write VDI", EXIT_FAILURE)
+        progress.advance(filled)
+        if filled < part.length:
+            return False
+    return True

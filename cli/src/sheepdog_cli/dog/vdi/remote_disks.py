@@ -1,0 +1,62 @@
+"""Open vdis for commands that outlive the sheep they talk to."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from sheepdog.client import volume
+from sheepdog.client.remote_volumes import ClusterVolumes, whoever
+from sheepdog.contracts.outside import RemoteVolume
+from sheepdog_cli.dog.passphrases import header_of, unlocked
+from sheepdog_cli.dog.session import Session
+from sheepdog_cli.dog.values import NO_SELECTOR, Selector
+from sheepdog_cli.dog.vdi.common import open_inode
+
+
+class OpenDisk(NamedTuple):
+    """A vdi as guests see it. What it had when it was opened is in ``inode``, from ``begin`` on."""
+
+    disk: RemoteVolume
+    inode: volume.Inode
+    begin: int
+
+
+def volumes_of(session: Session) -> ClusterVolumes:
+    """The volumes of the cluster that the command is about.
+
+    :raises SheepdogError: its sheep does not open volumes for others.
+    """
+    user = whoever(f"dog {session.command.title}")
+    volumes = ClusterVolumes(session.address, user=user, connect=session.connect)
+    volumes.check()
+    return volumes
+
+
+def open_remote(
+    session: Session,
+    volumes: ClusterVolumes,
+    shown: str,
+    selector: Selector = NO_SELECTOR,
+    *,
+    vid: int = 0,
+    secret: bytes | None = None,
+    read_only: bool = False,
+) -> OpenDisk:
+    """The vdi or snapshot is open, as it is stored: a sheep needs no key, and shows what is not complete yet.
+
+    :param vid: its number, without which nobody finds one that is not complete.
+    :param secret: its passphrase, if it is encrypted and was asked for already.
+    :raises Quit: it is not; said on stderr.
+    :raises SheepdogError: likewise, not said yet.
+    """
+    inode = volume.Inode.read(volumes.call, vid) if vid else open_inode(session, shown, selector)
+    snapshot = inode.header.snap_id if selector else None
+    header = header_of(session, inode)
+    if header is None:
+        return OpenDisk(volumes.open(shown, snapshot=snapshot, read_only=read_only, as_stored=True), inode, 0)
+    from sheepdog.client.plain import PlainDisk
+
+    key = unlocked(session, inode, header, secret)[1]
+    stored = volumes.open(shown, snapshot=snapshot, read_only=read_only, as_stored=True)
+    disk = PlainDisk(stored, header, key)
+    return OpenDisk(disk, inode, header.payload_offset)

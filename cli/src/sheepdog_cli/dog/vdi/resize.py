@@ -1,0 +1,41 @@
+"""``dog vdi resize``: a vdi grows to a size, or by one (``+1G``)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from sheepdog.encryption.mark import stored_bytes
+from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, flat_bytes_max
+from sheepdog_cli.dog.passphrases import header_of
+from sheepdog_cli.dog.session import Session, misuse
+from sheepdog_cli.dog.vdi.common import check_meant, failing_with, open_inode, volume_size
+from sheepdog_cli.sizes import disk_bytes, doubt
+
+
+def run(session: Session) -> None:
+    text = session.argument(1)
+    if text is None:
+        misuse("Please specify the new size for the VDI")
+    size = disk_bytes(text, volume_size(text))
+    inode = open_inode(session, session.arguments[0], header_only=True)
+    header = inode.header
+    luks = header_of(session, inode)
+    base = 0 if luks is None else luks.payload_offset
+    more = text.lstrip().startswith("+")
+    if more:
+        check_meant(text, size)
+        size += header.vdi_size - base
+    typed = size
+    if base:
+        size = stored_bytes(size, base)
+    if header.is_hypervolume:
+        if size > HYPERVOLUME_BYTES_MAX:
+            misuse(f"New VDI size is too large This volume's max size is {HYPERVOLUME_BYTES_MAX}")
+    elif size > flat_bytes_max(header.block_size_shift):
+        misuse(f"New VDI size is too large. This volume's max size is {flat_bytes_max(header.block_size_shift)}")
+    if size < header.vdi_size:
+        misuse("Shrinking VDIs is not implemented", advice=doubt(text, typed))  # "resize v 30", where 30G is meant
+    if size > header.vdi_size and not more:
+        check_meant(text, typed)
+    with failing_with("Failed to update an inode header"):
+        inode.write_header(replace(header, vdi_size=size))

@@ -1,0 +1,250 @@
+"""``dog vdi restore``: a new snapshot from an old one and a backup stream.
+
+The protocol has no "make this a snapshot of that": a snapshot is what a working vdi becomes when a new one takes its
+place. So a working vdi is made on top of the chosen snapshot, the differences are written to it, and then the former
+working vdi is put back in its place, which turns the restored one into a snapshot.
+
+A working vdi without changes of its own is deleted first and made again afterwards, as the original does. One with
+changes is kept: it becomes a snapshot without tag itself, and the name goes on from it.
+"""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from sheepdog.client import orders, volume
+from sheepdog.client.encryption_record import set_record
+from sheepdog.client.volume_state import is_temporary
+from sheepdog.encryption.mark import HEAD_BYTES, SUBSYSTEM
+from sheepdog.errors import ProtocolError, RequestError, TransportError
+from sheepdog.model.backup import BackupRecord, read_backup
+from sheepdog.model.inode import PLAIN, InodeHeader
+from sheepdog.model.settings import ATTACHED, INCOMPLETE, OF_VOLUMES, Change
+from sheepdog.wire.opcodes import Flag
+from sheepdog.wire.results import Result
+from sheepdog_cli.dog.output import Progress
+from sheepdog_cli.dog.passphrases import header_of
+from sheepdog_cli.dog.session import (
+    EXIT_FAILURE,
+    EXIT_SYSTEM,
+    Quit,
+    Session,
+    advise,
+    complain,
+    describe,
+    fail,
+    misuse,
+    name_bytes,
+    name_text,
+)
+from sheepdog_cli.dog.termination import cleaning_up_on_signals
+from sheepdog_cli.dog.values import NO_SELECTOR
+from sheepdog_cli.dog.vdi.closed_names import STREAM_RESTORE, ClosedName
+from sheepdog_cli.dog.vdi.common import complain_object, create_like, open_inode
+from sheepdog_cli.dog.vdi.delete import NotOpened, delete, refuse_used
+
+HEADER_BYTES = 8
+
+
+def run(session: Session) -> None:
+    shown = session.arguments[0]
+    selector = session.options.get("snapshot")
+    if not selector:
+        misuse("We can restore a backup file only to snapshots", "Please specify the '-s' option")
+    if sys.stdin.isatty():
+        misuse("stdin must be pipe")
+    wanted = f"Snapshot ID {selector.snap_id} or tag {name_text(selector.tag)} doesn't exist"
+    base = open_inode(session, shown, selector, then=wanted)
+    stream = sys.stdin.buffer
+    head = stream.read(HEADER_BYTES)
+    rest = [head]
+
+    def read(count: int) -> bytes:
+        return rest.pop() if rest else stream.read(count)
+
+    # The stream is looked at before anything changes.
+    if not _is_backup(head):
+        fail("The backup file is corrupted", EXIT_SYSTEM)
+    with suppress(RequestError, TransportError, ProtocolError):  # no working vdi, which the next step finds out
+        # For a while the name has other content, which a guest would write into.
+        refuse_used(session, shown, NO_SELECTOR, f"Failed to restore {shown}", "Close it first.")
+    _refuse_restricted(session, shown)
+    current = _current(session, shown)
+    try:
+        with cleaning_up_on_signals():
+            made = _restore(session, shown, base, current, read)
+    except (RequestError, TransportError, ProtocolError) as error:
+        fail(f"Failed to restore {shown}: {error}")
+    _say_where(session, shown, made)
+
+
+def _refuse_restricted(session: Session, shown: str) -> None:
+    """A restore may delete the working volume on the way, which would let the detached hosts write again."""
+    with suppress(RequestError, TransportError, ProtocolError):  # the next step reports these
+        if _takes_orders(session, shown) and name_bytes(shown) in orders.settings(session.call, ATTACHED):
+            fail(f"Failed to restore {shown}: it is restricted to attached hosts; run 'dog vdi unrestrict' first")
+
+
+def _restore(session: Session, shown: str, base: volume.Inode, current: volume.Inode | None, read: object) -> int:
+    """The number of the restored snapshot."""
+    name = ClosedName(session.call, name_bytes(shown))
+    ours = _takes_orders(session, shown)
+    settings = _settings(session, shown) if ours else []  # they go with the working vdi, if that is deleted
+    resume = _make_room(session, shown, current, careful=ours)
+    orders.change_settings(session.call, settings)
+    resume_vid = resume.vid if resume else 0
+    made = _create(session, shown, base.header, base_vid=base.vid, snapshot=resume_vid == _vid_of(current))
+    like = base.header if current is None else current.header
+    try:
+        if ours:
+            back = f"dog vdi rollback -s {resume.snap_id if resume else base.header.snap_id} {shlex.quote(shown)}"
+            name.close(made, f"{STREAM_RESTORE}; if that was interrupted, this brings the volume back: {back}")
+        _apply(session, base, made, read)
+    except (Quit, KeyboardInterrupt):
+        _undo(session, shown, like, resume_vid, settings)
+        raise
+    _create(session, shown, like, base_vid=resume_vid or made, snapshot=True)
+    name.open()
+    return made
+
+
+def _takes_orders(session: Session, shown: str) -> bool:
+    """A sheep that does not is asked for nothing that the original dog does not ask for."""
+    try:
+        return orders.order(session.call, "users", name=name_bytes(shown), id=0, tag=b"") is not None
+    except orders.OrderRefused:
+        return True
+
+
+def _settings(session: Session, shown: str) -> list[Change]:
+    name = name_bytes(shown)
+    known = ((subject, orders.settings(session.call, subject).get(name)) for subject in OF_VOLUMES)
+    return [Change(subject, name, its[1]) for subject, its in known if its and subject != INCOMPLETE]
+
+
+def _say_where(session: Session, shown: str, made: int) -> None:
+    """Names the new snapshot on a terminal, and how to go on: people expect the volume itself to be restored."""
+    number = "ID"
+    with suppress(RequestError, TransportError, ProtocolError):
+        if _takes_orders(session, shown):
+            number = str(volume.Inode.read(session.call, made, header_only=True).header.snap_id)
+    advise(
+        f"The restored state is {f'snapshot {number}' if number != 'ID' else 'the newest snapshot'} of {shown}.",
+        "The volume itself is unchanged. To roll back to the restored state:",
+        f"  dog vdi rollback{session.options.target()} -s {number} {shlex.quote(shown)}",
+    )
+
+
+def _is_backup(head: bytes) -> bool:
+    end = [head, b"\xff" * 4 + bytes(12)]
+    try:
+        return list(read_backup(lambda _: end.pop(0))) == []
+    except (ProtocolError, IndexError):
+        return False
+    except Exception:  # struct.error of a short header
+        return False
+
+
+def _vid_of(inode: volume.Inode | None) -> int:
+    return -1 if inode is None else inode.vid
+
+
+def _current(session: Session, shown: str) -> volume.Inode | None:
+    try:
+        return volume.open_vdi(session.call, name_bytes(shown), direct=False)
+    except volume.OpenError as error:
+        if error.result == Result.NO_VDI:
+            return None  # only snapshots are left of the name
+        complain_object(error)
+        fail(str(error))
+    except TransportError:
+        raise Quit(EXIT_FAILURE) from None
+
+
+class _Resume(NamedTuple):
+    """What the next working vdi must have as its parent."""
+
+    vid: int
+    snap_id: int
+
+
+def _make_room(session: Session, shown: str, current: volume.Inode | None, *, careful: bool) -> _Resume | None:
+    """``None`` stands for the restored snapshot itself.
+
+    :param careful: the parent is read too: it may be deleted, or have objects that the working vdi has discarded.
+    """
+    if current is None:
+        return None
+    header, kept = current.header, _Resume(current.vid, current.header.snap_id)
+    if not header.parent_vdi_id or any(vid == current.vid for _, vid in current.map.items()):
+        return kept
+    snap_id = 0
+    if careful:
+        parent = volume.Inode.read(session.call, header.parent_vdi_id)
+        # A backup or a mirror may remove its own snapshot at any time.
+        lasting = parent.header.name == header.name and not is_temporary(name_text(parent.header.tag))
+        if not lasting or list(parent.map.items()) != list(current.map.items()):
+            return kept
+        snap_id = parent.header.snap_id
+    try:
+        delete(session, shown, inode=current)
+    except (NotOpened, Quit):
+        fail("Failed to delete the current state")
+    return _Resume(header.parent_vdi_id, snap_id)
+
+
+def _create(session: Session, shown: str, like: InodeHeader, *, base_vid: int, snapshot: bool) -> int:
+    try:
+        return create_like(session, name_bytes(shown), like, base_vid=base_vid, snapshot=snapshot).vid
+    except RequestError as error:
+        fail(f"Failed to create VDI {shown}: {error}")
+    except TransportError:
+        fail(f"Failed to create VDI {shown}: {describe(Result.EIO)}")
+
+
+def _apply(session: Session, base: volume.Inode, vid: int, read: object) -> None:
+    """The differences are written to the vdi ``vid``, whose map is still that of ``base``."""
+    buffer = bytearray(base.buffer)
+    buffer[560:564] = vid.to_bytes(4, "little")
+    disk = volume.Volume(volume.Inode(session.call, buffer), flags=Flag.DIRECT)
+    # A stream does not say how long it is; its records go through the volume in order.
+    progress = Progress(disk.size)
+    try:
+        for record in read_backup(read):  # type: ignore[arg-type]  # a function of one int
+            _check(record, disk)
+            if not record.index and SUBSYSTEM in bytes(record.data[:HEAD_BYTES]) and header_of(session, base) is None:
+                set_record(disk.inode, PLAIN)  # a guest wrote that, and a stream has no place for the record
+            disk.write_piece(volume.Piece(record.index, record.offset, len(record.data)), record.data)
+            progress.set(min((record.index + 1) * disk.inode.object_bytes, disk.size))
+        progress.set(disk.size)
+    except ProtocolError:
+        fail("failed to read backup data", EXIT_SYSTEM)
+    except RequestError as error:
+        complain_object(error)
+        fail("failed to restore backup", EXIT_FAILURE)
+    except TransportError:
+        fail("failed to restore backup", EXIT_FAILURE)
+    finally:
+        progress.end()
+
+
+def _check(record: BackupRecord, disk: volume.Volume) -> None:
+    """:raises ProtocolError: the record lies outside the vdi."""
+    inside = record.offset + len(record.data) <= disk.inode.object_bytes
+    if not inside or record.index >= disk.inode.header.objects:
+        raise ProtocolError(f"a backup record for object {record.index} does not fit the vdi")
+
+
+def _undo(session: Session, shown: str, like: InodeHeader, resume_vid: int, settings: Sequence[Change]) -> None:
+    """After a failure: the half restored vdi is gone and the name has its working vdi back."""
+    try:
+        delete(session, shown)
+        if resume_vid:
+            _create(session, shown, like, base_vid=resume_vid, snapshot=False)
+            orders.change_settings(session.call, settings)
+    except Exception:
+        complain("failed to resume the current vdi")

@@ -1,0 +1,53 @@
+"""Which vdis a command is about: those that it names, and those with the labels of ``--label``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from sheepdog.client.orders import settings
+from sheepdog.errors import ProtocolError, RequestError, TransportError
+from sheepdog.model import labels
+from sheepdog.model.settings import LABELS
+from sheepdog_cli.dog.session import EXIT_MISSING, EXIT_SYSTEM, Session, Usage, fail, misuse, name_text
+
+
+def wanted(session: Session) -> dict[str, str]:
+    """The labels of ``--label``.
+
+    :raises Usage: one is none; said on stderr.
+    """
+    try:
+        return dict(labels.parse(text) for text in session.options.get("label", []))
+    except ValueError as error:
+        misuse(str(error))
+
+
+def known(session: Session) -> dict[bytes, dict[str, str]]:
+    """The labels of all vdis that have any.
+
+    :raises Quit: they cannot be had; said on stderr.
+    """
+    try:
+        return {name: labels.unpack(text) for name, (_, text) in settings(session.call, LABELS).items()}
+    except TransportError:
+        fail("Failed to get the labels of vdis", EXIT_SYSTEM)
+    except (RequestError, ProtocolError) as error:
+        fail(f"Failed to get the labels of vdis: {error}", EXIT_SYSTEM)
+
+
+def chosen(session: Session, names: Sequence[str]) -> list[str]:
+    """The names, and then those of all vdis with the labels of ``--label``, each once.
+
+    :raises Usage: neither was given, or a label is none.
+    :raises Quit: no vdi has the labels; said on stderr.
+    """
+    found = [name for name in names if name]
+    if "label" in session.options:
+        asked = wanted(session)
+        labelled = sorted(name for name, its in known(session).items() if labels.matches(its, asked))
+        if not labelled:
+            fail(f"No vdi has the label {labels.shown(asked)}", EXIT_MISSING)
+        found += map(name_text, labelled)
+    elif not found:
+        raise Usage
+    return list(dict.fromkeys(found))

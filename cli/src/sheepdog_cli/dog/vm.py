@@ -1,0 +1,83 @@
+"""``dog vm list``: the working volumes, with their space and the hosts on which they are in use."""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import NamedTuple
+
+from sheepdog.client import attachments
+from sheepdog.client.attachments import Attachments
+from sheepdog.errors import SheepdogError
+from sheepdog_cli.dog.output import print_json
+from sheepdog_cli.dog.session import Session, complain, fail, name_text, pad
+from sheepdog_cli.dog.vdi.attach import document
+from sheepdog_cli.dog.vdi.encrypted import with_payloads
+from sheepdog_cli.dog.vdi.listing import escaped
+from sheepdog_cli.dog.vdi.walk import walk
+from sheepdog_cli.sizes import format_size
+
+
+class _Row(NamedTuple):
+    name: bytes
+    vid: int
+    size_bytes: int
+    allocated_bytes: int
+    shared_bytes: int
+    hosts: tuple[str, ...]
+    attached: Attachments | None
+
+
+def run(session: Session) -> None:
+    try:
+        usage, attached = attachments.usage(session.call), attachments.list_attachments(session.call)
+    except SheepdogError as error:
+        fail(f"Failed to find out where volumes are in use: {error}", error.exit_code)
+    rows = []
+    working = (walked for walked in walk(session, maps=True) if not walked.header.is_snapshot)
+    for walked, payload in with_payloads(session, working):
+        header = walked.header
+        own, shared = (count << header.block_size_shift for count in walked.counts())
+        size = header.vdi_size if payload is None else payload
+        hosts = usage.hosts.get(header.vdi_id, ())
+        rows.append(_Row(header.name, header.vdi_id, size, own, shared, hosts, attached.get(header.name)))
+    rows.sort(key=lambda row: row.name)
+    if session.options.json:
+        print_json([_document(row) for row in rows])
+    elif session.options.raw:
+        sys.stdout.writelines(map(_raw_line, rows))
+    else:
+        _print_table(rows)
+    if usage.silent:
+        complain(
+            f"The clients of {', '.join(usage.silent)} are not listed: the node is down or runs an older release; "
+            "see 'dog cluster health'"
+        )
+
+
+def _document(row: _Row) -> dict[str, object]:
+    return {
+        "name": os.fsdecode(row.name),
+        "vid": f"{row.vid:x}",
+        "size": row.size_bytes,
+        "allocated": row.allocated_bytes,
+        "shared": row.shared_bytes,
+        "hosts": list(row.hosts),
+        "attachments": document(row.attached),
+    }
+
+
+def _raw_line(row: _Row) -> str:
+    sizes = f"{row.size_bytes} {row.allocated_bytes} {row.shared_bytes}"
+    return f"{escaped(name_text(row.name))} {sizes} {','.join(row.hosts) or '-'}\n"
+
+
+def _print_table(rows: list[_Row]) -> None:
+    width = max([len("Name"), *(len(row.name) for row in rows)])
+    sys.stdout.write(f"{'Name':{width}}  {'Size':>7}  {'Allocated':>9}  {'Shared':>7}  Status\n")
+    for row in rows:
+        size, own, shared = (format_size(one) for one in (row.size_bytes, row.allocated_bytes, row.shared_bytes))
+        status = f"in use on {', '.join(row.hosts)}" if row.hosts else "not in use"
+        if row.attached is not None:
+            status += f"; attached to {', '.join(row.attached.hosts) or 'no host'}"
+        sys.stdout.write(f"{pad(name_text(row.name), width)}  {size:>7}  {own:>9}  {shared:>7}  {status}\n")

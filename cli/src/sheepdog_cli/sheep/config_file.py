@@ -1,0 +1,253 @@
+"""The file of ``sheep --config``: the options of the command line in TOML.
+
+A key is the long name of an option, and what may stand behind it follows from the option table. Each value becomes the
+text that the command line would have, so both are checked in one place. ``directory`` and ``disks`` stand for PATH.
+
+Relative paths are meant from the directory of the file. Which words of plugins are paths is known to them alone; there
+a path is what begins with ``./`` or ``../``.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import tomllib
+import unicodedata
+from difflib import get_close_matches
+from typing import Any
+
+from sheepdog.errors import ConfigError
+from sheepdog.toolkit.textfiles import read_text
+from sheepdog_cli.getopt import Option
+from sheepdog_cli.sheep.arguments import LIST_KEYS, Arguments, Refused
+from sheepdog_cli.sheep.options import ALL_OPTIONS
+
+COMMAND_LINE_ONLY = ("config", "help", "version")
+OPTIONS = {option.name: option for option in ALL_OPTIONS if option.name not in COMMAND_LINE_ONLY}
+DIRECTORY, DISKS = "directory", "disks"
+PROCESSES = "processes"
+KEYS = (*OPTIONS, DIRECTORY, DISKS)
+NUMBERS = ("NUMBER", "PORT", "SECONDS")
+
+_OTHER_NAMES = {option.letter: name for name, option in OPTIONS.items() if option.letter} | {
+    "path": DIRECTORY,
+    "base": DIRECTORY,
+    "disk": DISKS,
+}
+_SYNTAX_HINTS = {
+    "Invalid value": '; strings must be quoted, as in cluster = "local"',
+    "Cannot overwrite a value": "; the key is already set above",
+}
+_TOML_PLACE = re.compile(r" \(at (?:line (\d+), column (\d+)|end of document)\)$")
+_EXPLICIT_PATH = re.compile(r"(?:(?<=[=:,])|^)\.\.?/[^,]*")
+_DIRECTORY_WORD = re.compile(r"(?:(?<=,)|^)\s*dir=([^,]+)", re.IGNORECASE)
+
+
+class _Wrong(Exception):
+    """A setting is wrong. ``keys`` lead to it."""
+
+    def __init__(self, message: str, *keys: str) -> None:
+        super().__init__(message)
+        self.keys = keys
+
+
+def apply(path: str, arguments: Arguments) -> None:
+    """``arguments`` has what the file says, and later options outweigh that.
+
+    :raises Refused: the file cannot be read, or something in it is wrong; the message has the file and the line.
+    """
+    try:
+        text = read_text(path)
+    except ConfigError as error:
+        raise Refused(f"cannot read the configuration file {path}: {error}") from None
+    try:
+        settings = tomllib.loads(text)
+    except RecursionError:
+        raise Refused(f"{path}: brackets are nested too deeply") from None
+    except ValueError as error:
+        raise Refused(_syntax(path, text, str(error))) from None
+    directory = os.path.dirname(os.path.abspath(path))
+    try:
+        for key, value in settings.items():
+            _take(key, value, directory, arguments)
+        if DISKS in settings and DIRECTORY not in settings:
+            raise _Wrong(f"{DIRECTORY} is missing; it names the directory for the sheep's cluster state", DISKS)
+        if DIRECTORY in settings:
+            arguments.default_paths = _paths(settings, directory)
+    except _Wrong as error:
+        raise Refused(f"{path}:{line_of(text, *error.keys)}: {'.'.join(error.keys)}: {error}") from None
+    arguments.outweigh(path, empty=not settings)
+
+
+def _paths(settings: dict[str, Any], directory: str) -> list[str]:  # Any: whatever stands in the file
+    """What the command line would have as PATH, one for each sheep."""
+    bases = settings[DIRECTORY]
+    if isinstance(bases, list):
+        if not settings.get(PROCESSES):
+            raise _Wrong(f"several directories need one sheep each: also set {PROCESSES} = true", DIRECTORY)
+        if DISKS in settings:
+            raise _Wrong("cannot be assigned to one of several sheep; name one directory per disk", DISKS)
+        return [_beside(base, directory, DIRECTORY) for base in bases]
+    disks = [_beside(disk, directory, DISKS) for disk in settings.get(DISKS, ())]
+    return [",".join([_beside(bases, directory, DIRECTORY), *disks])]
+
+
+def line_of(text: str, *keys: str) -> int:
+    """The line on which a setting begins, from 1.
+
+    The parser does not tell. But a TOML text that is cut off behind a setting is one, too, and cut off within a setting
+    it is none: so a setting begins where the last text ended that was still without it.
+    """
+    lines = text.split("\n")
+    begin = 1
+    for end, line in enumerate(lines, start=1):
+        if begin == end and line.lstrip()[:1] in ("", "#"):
+            begin += 1
+            continue
+        try:
+            found: Any = tomllib.loads("\n".join(lines[:end]))  # Any: whatever a TOML file can hold
+        except ValueError:
+            continue
+        for key in keys:
+            found = found.get(key) if isinstance(found, dict) else None
+        if found is not None:
+            return begin
+        begin = end + 1
+    return begin
+
+
+def _syntax(path: str, text: str, message: str) -> str:
+    place = _TOML_PLACE.search(message)
+    if place is None:
+        return f"{path}: {message}"
+    reason = message[: place.start()]
+    line, column = place.groups()
+    hint = _SYNTAX_HINTS.get(reason, "")
+    if line is None:
+        return f"{path}:{text.rstrip().count(chr(10)) + 1}: {reason} at the end of the file{hint}"
+    character = text.split("\n")[int(line) - 1][int(column) - 1 : int(column)]
+    if not character.isascii():  # text that was copied from a web page has no-break spaces and curly quotes
+        hint = f"; TOML requires plain spaces and quotes, not {unicodedata.name(character, ascii(character))}"
+    return f"{path}:{line}: {reason} at column {column}{hint}"
+
+
+def _take(key: str, value: Any, directory: str, arguments: Arguments) -> None:  # Any: whatever stands in the file
+    if key == DIRECTORY:
+        for place in value if isinstance(value, list) and value else [value]:
+            _check_place(place, "a directory as a quoted string", key)
+    elif key == DISKS:
+        wanted = 'an array of directories, as in ["/disk1", "/disk2"]'
+        if not isinstance(value, list) or not value:
+            raise _Wrong(f"expects {wanted}, not {_kind(value)}", key)
+        for place in value:
+            _check_place(place, wanted, key)
+    elif key in OPTIONS:
+        option = OPTIONS[key]
+        for text in _texts(option, value):
+            if "\0" in text:
+                raise _Wrong("has a NUL character", key)
+            try:
+                arguments.take(option, _with_paths(option, text, directory))
+            except Refused as error:
+                raise _Wrong(str(error) + ("\n" + error.hint.strip("\n") if error.hint else ""), key) from None
+    elif key in COMMAND_LINE_ONLY:
+        raise _Wrong("is allowed only on the command line", key)
+    else:
+        raise _Wrong(f"there is no such option; {_nearest(key, KEYS)}", key)
+
+
+def _check_place(value: Any, wanted: str, key: str) -> None:  # Any: whatever stands in the file
+    if not isinstance(value, str) or not value:
+        raise _Wrong(f"expects {wanted}, not {_kind(value)}", key)
+    if "," in value or "\0" in value:
+        raise _Wrong(f"a directory name cannot contain a comma; use {DISKS} = [...] for several", key)
+
+
+def _nearest(key: str, known: tuple[str, ...]) -> str:
+    """What was probably meant by an unknown key; all if nothing is near."""
+    name = key.lower().replace("_", "-")
+    found = [_OTHER_NAMES[key]] if _OTHER_NAMES.get(key) in known else get_close_matches(name, known, 1)
+    return f"did you mean {found[0]}?" if found else f"known: {', '.join(sorted(known))}"
+
+
+# ---- what stands behind a key
+
+
+def _texts(option: Option, value: Any) -> list[str]:  # Any: whatever stands in the file
+    """The arguments that the command line would have, one for each time that the option would be given."""
+    if not option.argument:
+        if not isinstance(value, bool):
+            raise _Wrong(f"expects true or false, not {_kind(value)}", option.name)
+        return [""] if value else []
+    if option.repeats and isinstance(value, list):
+        return [_text(option, one) for one in value]
+    return [_text(option, value)]
+
+
+def _text(option: Option, value: Any) -> str:  # Any: whatever stands in the file
+    number = isinstance(value, int) and not isinstance(value, bool)
+    if option.argument in NUMBERS:
+        if not number:
+            raise _Wrong(f"expects an integer without quotes, not {_kind(value)}", option.name)
+        return str(value)
+    if option.argument == "LIST" and isinstance(value, dict):
+        return ",".join(filter(None, (_word(option, key, one) for key, one in value.items())))
+    if isinstance(value, str) or (number and "PORT" in option.argument):
+        return str(value)
+    wanted = "a quoted string"
+    if option.argument == "LIST":
+        wanted = f"a table or {wanted}"
+    if option.repeats:
+        wanted += ", or an array of them"
+    raise _Wrong(f"expects {wanted}, not {_kind(value)}", option.name)
+
+
+def _word(option: Option, key: str, value: Any) -> str:  # Any: whatever stands in the file
+    """One word of a list; empty for a flag that is false."""
+    words = LIST_KEYS.get(option.name)
+    known = tuple(word.rstrip("=") for word in words or ())
+    if words is not None and key not in known:
+        if key in KEYS:
+            place = f"in the file above [{option.name}]"
+            raise _Wrong(f"is not a key of this table; put the option {place}", option.name, key)
+        raise _Wrong(f"there is no such key; {_nearest(key, known)}", option.name, key)
+    if isinstance(value, bool) and (words is None or key in words):
+        return key if value else ""
+    if words is not None and key in words:
+        raise _Wrong(f"expects true or false, not {_kind(value)}", option.name, key)
+    if isinstance(value, bool) or not isinstance(value, int | str):
+        raise _Wrong(f"expects a quoted string or an integer, not {_kind(value)}", option.name, key)
+    if "," in str(value):
+        raise _Wrong("cannot contain a comma", option.name, key)
+    return f"{key}={value}"
+
+
+def _kind(value: Any) -> str:  # Any: whatever stands in the file
+    """What it is, in words that the writer of the file knows."""
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, str):
+        return f"the string {value!r}" if value else "an empty string"
+    if isinstance(value, int | float):
+        return f"the number {value}"
+    if isinstance(value, list):
+        return "an array" if value else "an empty array"
+    return "a table" if isinstance(value, dict) else "a date or time"
+
+
+# ---- relative paths
+
+
+def _with_paths(option: Option, text: str, directory: str) -> str:
+    """The argument of an option with absolute paths."""
+    if option.argument.startswith("PATH") and not text.startswith("command:"):
+        return _beside(text, directory, option.name) if text else text
+    if option.argument == "LIST":
+        text = _DIRECTORY_WORD.sub(lambda word: f"dir={_beside(word[1], directory, option.name)}", text)
+    return _EXPLICIT_PATH.sub(lambda word: _beside(word[0], directory, option.name), text)
+
+
+def _beside(path: str, directory: str, key: str) -> str:
+    if not os.path.isabs(path) and "," in directory:
+        raise _Wrong(f"use an absolute path: {directory} contains a comma, which separates values", key)
+    return os.path.normpath(os.path.join(directory, path))

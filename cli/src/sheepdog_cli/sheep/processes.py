@@ -1,0 +1,291 @@
+"""Several sheep by one command: a process for each, and this one, which looks after them.
+
+It starts them, passes SIGTERM and SIGHUP on, and ends when all have ended. A sheep that dies, or cannot start because
+its disk is missing, is started again, later each time, and the others serve. One that ends in order stays away, as it
+would without company: the cluster was shut down, its disk failed.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+import os
+import select
+import signal
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from sheepdog.daemon.config import SheepConfig
+from sheepdog.errors import ConfigError
+from sheepdog_cli.sheep import log as sheep_log
+from sheepdog_cli.sheep.siblings import siblings
+from sheepdog_cli.sheep.start import (
+    PidFile,
+    Starter,
+    StartError,
+    daemonise,
+    detach,
+    end_with,
+    prepare_paths,
+    rotate,
+    run,
+)
+from sheepdog_cli.sheep.supervision import VARIABLE, ServiceManager
+
+logger = logging.getLogger(__name__)
+
+LOG_NAME = "processes.log"
+PAUSE_S = 1.0  # before a sheep that died is started again; doubled each time
+PAUSE_MAX_S = 60.0
+PR_SET_PDEATHSIG, PR_SET_NAME = 1, 15
+FILES_MAX = 1024  # this process has fewer open
+PASSED_ON = (signal.SIGTERM, signal.SIGHUP)
+
+
+def start(config: SheepConfig, *, foreground: bool) -> int:
+    """As ``sheep_start.start``, for a configuration with ``others``."""
+    early = sheep_log.start_early(config.log, config.port)
+    try:
+        family = siblings(config)
+    except ValueError as error:
+        logger.error("%s", error)
+        return 1
+    if config.log.destination == "default":
+        place = _log_directory(config, family)
+        if place is None:
+            return 1
+        config = replace(config, log=replace(config.log, path=f"{place}/{LOG_NAME}"))
+    if foreground:
+        return Family(config, family, early, None).run()
+    # The exit code does not show that only some of the processes have started, so scripts get the messages too.
+    return daemonise(config, lambda writer: Family(config, family, early, writer).run(), verbose=True)
+
+
+def _log_directory(config: SheepConfig, family: list[SheepConfig]) -> str | None:
+    """Where our own log goes; ``None`` if no sheep has a directory, which was said."""
+    if config.log.path is not None:
+        return os.path.dirname(config.log.path)
+    prepared = filter(None, map(_prepared, family))  # one that is not there now may be later
+    return next((one.base for one in prepared), None)
+
+
+def _prepared(config: SheepConfig) -> SheepConfig | None:
+    """With directories that exist; ``None`` if one does not, which was said."""
+    from sheepdog.daemon.storage.storedir import create_directory
+
+    try:
+        if config.journal is not None and config.journal.directory is not None:
+            create_directory(config.journal.directory)
+        return prepare_paths(config)
+    except StartError:
+        return None
+    except ConfigError as error:
+        logger.error("%s", error)
+        return None
+
+
+class Member:
+    """One sheep, and the process that it has at the moment."""
+
+    def __init__(self, config: SheepConfig) -> None:
+        self.config = config
+        self.pid = 0  # none
+        self.reader = -1  # what ``Starter`` says in it
+        self.ready = False  # it has been a member of the cluster
+        self.failed = False  # it could not start so far
+        self.code = 0  # of its last end
+        self.since_s = 0.0
+        self.pause_s = PAUSE_S
+        self.due_s: float | None = None  # when it is started again
+
+    @property
+    def living(self) -> bool:
+        """It runs, or will again."""
+        return bool(self.pid) or self.due_s is not None
+
+    @property
+    def settled(self) -> bool:
+        """Nobody need wait for its start any more."""
+        return self.ready or self.failed or not self.living
+
+    @property
+    def name(self) -> str:
+        return f"the sheep at port {self.config.port} ({self.config.base})"
+
+
+class Family:
+    """All of one command."""
+
+    def __init__(
+        self, config: SheepConfig, members: list[SheepConfig], early: logging.Handler, writer: int | None
+    ) -> None:
+        """:param writer: of the process that waits for the start; ``None``: we are at a terminal."""
+        self._config = config
+        self._members = [Member(member) for member in members]
+        self._early = early
+        self._writer = writer
+        self._manager = ServiceManager(os.environ.pop(VARIABLE, None))
+        self._starter: Starter | None = None
+        self._log_file: sheep_log.RotatingFile | None = None
+        self._stopping = False
+        self._told = False
+        self._wakeup = -1
+
+    def run(self) -> int:
+        """The exit code, when all have ended."""
+        pid_file = PidFile(self._config.pid_file)
+        try:
+            pid_file.write()
+        except ConfigError as error:
+            logger.error("%s", error)
+            return 1
+        try:
+            with self._signals():
+                for member in self._members:
+                    self._start(member)
+                self._open_log()
+                while any(member.living for member in self._members):
+                    self._wait()
+                    if not (self._told or self._stopping) and all(member.settled for member in self._members):
+                        self._told = True
+                        self._manager.tell(READY="1", STATUS=f"{len(self._members)} sheep")
+                        if self._starter is not None:
+                            self._starter.ready(())
+        finally:
+            self._manager.close()
+            pid_file.remove()
+        return max(member.code for member in self._members)
+
+    def _open_log(self) -> None:
+        self._log_file = sheep_log.start(
+            self._config.log, self._config.port, self._early, terminal=self._writer is None
+        )
+        if self._writer is not None:
+            self._starter = Starter(self._writer)
+            logging.getLogger().addHandler(self._starter)
+            detach()
+
+    @contextmanager
+    def _signals(self) -> Iterator[None]:
+        """What comes as a signal is read from ``_wakeup``."""
+        self._wakeup, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        for number in (*PASSED_ON, signal.SIGCHLD):
+            signal.signal(number, _noted)
+        try:
+            yield
+        finally:
+            signal.set_wakeup_fd(-1)
+            os.close(self._wakeup)
+            os.close(writer)
+
+    # ---- starting
+
+    def _start(self, member: Member) -> None:
+        reader, writer = os.pipe()
+        sys.stdout.flush()
+        sys.stderr.flush()
+        parent = os.getpid()
+        pid = os.fork()
+        if not pid:
+            end_with(lambda: self._become(member, writer, parent))
+        os.close(writer)
+        member.pid, member.reader, member.since_s, member.due_s = pid, reader, time.monotonic(), None
+
+    def _become(self, member: Member, writer: int, parent: int) -> int:
+        """In the new process: nothing of the old one is left but its terminal."""
+        signal.set_wakeup_fd(-1)
+        for number in (*PASSED_ON, signal.SIGCHLD):
+            signal.signal(number, signal.SIG_DFL)
+        os.closerange(3, writer)
+        os.closerange(writer + 1, FILES_MAX)
+        logging.getLogger().handlers[:] = [self._early]
+        self._log_file = None
+        control = ctypes.CDLL(None).prctl
+        control(PR_SET_PDEATHSIG, signal.SIGTERM)  # none is left when this command was killed
+        control(PR_SET_NAME, f"sheep:{member.config.port}".encode())  # for top
+        if os.getppid() != parent:
+            return 1
+        config = _prepared(member.config)
+        return 1 if config is None else run(config, self._early, writer, terminal=self._writer is None)
+
+    # ---- looking after them
+
+    def _wait(self) -> None:
+        """Until something happens, which is then dealt with."""
+        due = [member.due_s for member in self._members if member.due_s is not None]
+        timeout = max(0.0, min(due) - time.monotonic()) if due else None
+        readers = {member.reader: member for member in self._members if member.reader >= 0}
+        for found in select.select([self._wakeup, *readers], [], [], timeout)[0]:
+            if found in readers:
+                self._hear(readers[found])
+            else:
+                self._signalled(os.read(found, 1 << 10))
+        now = time.monotonic()
+        for member in self._members:
+            if member.due_s is not None and member.due_s <= now:
+                self._start(member)
+
+    def _hear(self, member: Member) -> None:
+        """A sheep tells how its start goes on."""
+        said = os.read(member.reader, 1 << 16)
+        words, ready, _ = said.partition(Starter.READY)
+        if words and self._starter is not None and not self._told:
+            self._starter.tell(words)  # at a terminal it has said so itself
+        if ready:
+            member.ready = True
+        if ready or not said:
+            os.close(member.reader)
+            member.reader = -1
+
+    def _signalled(self, numbers: bytes) -> None:
+        if signal.SIGHUP in numbers:
+            rotate(self._log_file)
+            self._pass_on(signal.SIGHUP)
+        if signal.SIGTERM in numbers:
+            self._stop()
+        for member in self._members:
+            if member.pid:
+                pid, status = os.waitpid(member.pid, os.WNOHANG)
+                if pid:
+                    self._ended(member, os.waitstatus_to_exitcode(status))
+
+    def _stop(self) -> None:
+        self._stopping = True
+        self._manager.tell(STOPPING="1", STATUS="stopping")
+        for member in self._members:
+            member.due_s = None
+        self._pass_on(signal.SIGTERM)
+
+    def _pass_on(self, number: int) -> None:
+        for member in self._members:
+            if member.pid:
+                os.kill(member.pid, number)
+
+    def _ended(self, member: Member, code: int) -> None:
+        member.pid = 0
+        member.code = code if code >= 0 else 128 - code  # as shells tell it
+        if self._stopping:
+            return
+        if not code:
+            logger.info("%s has exited", member.name)
+            return
+        member.failed = not member.ready
+        if all(one.failed for one in self._members):
+            self._stop()  # whoever started them hears of it at once
+            return
+        if time.monotonic() - member.since_s > PAUSE_MAX_S:
+            member.pause_s = PAUSE_S
+        what = "cannot start" if member.failed else "died"
+        how = f"signal {-code}" if code < 0 else f"exit code {code}"
+        logger.error("%s %s (%s); restarting it in %.0f s", member.name, what, how, member.pause_s)
+        member.due_s = time.monotonic() + member.pause_s
+        member.pause_s = min(2 * member.pause_s, PAUSE_MAX_S)
+
+
+def _noted(*_: object) -> None:
+    """The number of the signal is in the pipe already."""

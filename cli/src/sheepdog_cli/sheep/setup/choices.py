@@ -1,0 +1,110 @@
+"""From options, questions and defaults to the settings of this host."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from sheepdog.client.connection import DEFAULT_PORT
+from sheepdog.errors import ConfigError
+from sheepdog_cli.places import store_path
+from sheepdog_cli.sheep.options import installed
+from sheepdog_cli.sheep.setup.addresses import check_free, free_port, own_addresses, take_address
+from sheepdog_cli.sheep.setup.files import Settings
+from sheepdog_cli.sheep.setup.questions import Questions
+from sheepdog_cli.sizes import parse_decimal
+
+NBD_HOST, NBD_PORT = "127.0.0.1", 10809
+U32_MAX = (1 << 32) - 1
+
+
+@dataclass(slots=True)
+class Given:
+    """The options of the command line; a missing one is not in ``values``."""
+
+    values: dict[str, str] = field(default_factory=dict)
+    disks: list[str] = field(default_factory=list)
+    flags: set[str] = field(default_factory=set)
+
+    def number(self, name: str, least: int, most: int) -> int | None:
+        """:raises ConfigError: it is given, and none."""
+        text = self.values.get(name)
+        number = parse_decimal(text, least, most) if text is not None else None
+        if text is not None and number is None:
+            raise ConfigError(f"invalid --{name} '{text}': a number from {least} to {most} is expected")
+        return number
+
+
+def choose(given: Given, questions: Questions, towards: str | None = None) -> Settings:
+    """The settings, still without ``cluster``. Whatever they name is free and can be used.
+
+    :param towards: the address that this host uses when it talks to the cluster.
+    :raises ConfigError: they cannot be had.
+    """
+    processes, gateway = "processes" in given.flags, "gateway" in given.flags
+    if gateway and (processes or given.disks):
+        raise ConfigError("a gateway stores no objects: omit --disk and --processes, or omit --gateway")
+    if processes and (len(given.disks) < 2 or "directory" in given.values):
+        raise ConfigError(
+            "--processes is for a host with several disks: specify each with --disk, and omit --directory"
+        )
+    port = given.number("port", 1, 65535) or DEFAULT_PORT
+    zone = given.number("zone", 0, U32_MAX)
+    address = _address(given, questions, towards)
+    for number in range(len(given.disks) if processes else 1):
+        check_free(address, port + number, "choose another --port, or stop that program")
+    nbd = f"{NBD_HOST}:{free_port(NBD_HOST, NBD_PORT)}" if "nbd" in installed("frontend") else None
+    if processes:
+        first, *others = (_directory(disk) for disk in _disks(given.disks))
+        return Settings("", address, port, first, tuple(others), zone, nbd, processes=True)
+    directory = given.values.get("directory")
+    if directory is None:
+        directory = questions.answer("Directory for the data", store_path(), _directory, "--directory")
+    directory = _directory(directory)
+    further = _disks(given.disks)
+    if not gateway and not given.disks and "directory" not in given.values:
+        question = "Directories of additional disks for objects, separated by spaces (none)"
+        further = questions.answer(question, "", lambda text: _disks(text.split()), "--disk")
+    return Settings("", address, port, directory, further, zone, nbd, gateway=gateway)
+
+
+def _address(given: Given, questions: Questions, towards: str | None) -> str:
+    if "address" in given.values:
+        return take_address(given.values["address"])
+    own = own_addresses()
+    default = towards or (own[0] if len(own) == 1 else None)
+    question = "Address of this host on the storage network"
+    if default is None and not own:
+        raise ConfigError("this host has only a loopback address; for a single-host trial, use --address 127.0.0.1")
+    if default is None:
+        question += f" ({', '.join(own)})"
+    return questions.answer(question, default, take_address, "--address")
+
+
+def _directory(text: str) -> str:
+    """:raises ConfigError: it cannot be the directory of a sheep, or is that of one already."""
+    path = _path(text)
+    if os.path.isdir(f"{path}/epoch") and os.listdir(f"{path}/epoch"):
+        raise ConfigError(f"{path} contains the data of a former cluster member; choose another directory or remove it")
+    return path
+
+
+def _disks(texts: Sequence[str]) -> tuple[str, ...]:
+    """:raises ConfigError: one cannot be used; a disk that is not mounted must not fill the one below."""
+    disks = tuple(map(_path, texts))
+    for disk in disks:
+        if not os.path.isdir(os.path.dirname(disk)):
+            raise ConfigError(f"there is no directory {os.path.dirname(disk)} for the disk {disk}; is it mounted?")
+        if disks.count(disk) > 1:
+            raise ConfigError(f"the disk {disk} is named twice")
+    return disks
+
+
+def _path(text: str) -> str:
+    if not text or "," in text or not text.isprintable():
+        raise ConfigError(
+            f"{text!r} cannot be the directory of a sheep: the name is empty, or contains a comma or a control "
+            "character"
+        )
+    return os.path.abspath(os.path.expanduser(text))

@@ -1,0 +1,122 @@
+"""The command lines ``sheep init`` and ``sheep join``."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Sequence
+
+from sheepdog.errors import ConfigError
+from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_SUCCESS, EXIT_USAGE, Quit
+from sheepdog_cli.getopt import POSITIONAL, GetoptError, Option, getopt
+from sheepdog_cli.places import config_path, store_path
+from sheepdog_cli.sheep.setup.choices import Given
+
+COLUMN = 22
+
+_HOST = (
+    Option("", "address", "ADDRESS", "address on the storage network; the sheep listens only on this address"),
+    Option("", "directory", "DIRECTORY", "data directory"),
+    Option("", "disk", "DIRECTORY", "store objects on this disk instead of in the data directory; may be repeated"),
+    Option("", "processes", "", "run one sheep process per --disk, on consecutive ports from --port"),
+    Option("", "port", "PORT", "TCP port of the sheep (default 7000)"),
+    Option("", "zone", "NUMBER", "failure zone; replicas go to different zones (default: one zone per host)"),
+    Option("", "config", "FILE", "path of the configuration file to write"),
+    Option("", "nbd-group", "GROUP", "group that may use the NBD socket (default for a system service: sheepdog-nbd)"),
+    Option("", "no-service", "", "start the sheep in the background instead of as a systemd service"),
+    Option("", "yes", "", "accept the defaults without prompting"),
+)
+_CLUSTER = (
+    Option("", "driver", "DRIVER", "cluster driver: raft[:PORT] (default), or another driver as for 'sheep -c'"),
+    Option("", "copies", "NUMBER", "number of replicas (default 3), or DATA:PARITY for erasure coding"),
+    Option("", "no-tls", "", "do not authenticate or encrypt the traffic between hosts"),
+    Option("", "local-access", "MODE", "socket: guarded by file permissions; loopback: open to all local users"),
+    Option("", "show-token", "", "print the join token of this host's cluster and exit"),
+)
+_NEW_KEYS = Option("", "new-keys", "", "only update the secrets of a host that was down during a rotation")
+_GATEWAY = Option("", "gateway", "", "store no objects and never become a Raft voter; for a compute-only host")
+_HELP = Option("h", "help", "", "show this help")
+OPTIONS = {"init": (*_HOST, *_CLUSTER, _HELP), "join": (*_HOST, _GATEWAY, _NEW_KEYS, _HELP)}
+
+_WHAT = {
+    "init": """\
+Usage: sheep init [OPTION]...
+Creates a new cluster on this host, and prints the command that joins other hosts to it.
+""",
+    "join": """\
+Usage: sheep join [OPTION]... TOKEN
+Adds this host to the cluster that TOKEN identifies. 'sheep init' prints the token, and 'sheep init --show-token' on any
+member prints it again. The token grants read and write access to every volume. If TOKEN is -, it is read from stdin,
+which keeps it out of the process list.
+""",
+}
+
+
+def help_text(verb: str) -> str:
+    """What ``sheep VERB --help`` prints."""
+    lines = [f"      --{option.name:<{COLUMN}}{option.help}" for option in OPTIONS[verb] if not option.letter]
+    lines.append(f"  -h, --{_HELP.name:<{COLUMN}}{_HELP.help}")
+    defaults = f"By default the configuration is in {config_path()} and the data in {store_path()}."
+    return (
+        f"{_WHAT[verb]}\n"
+        + "\n".join(lines)
+        + f"\n\nOn a terminal, the command prompts for missing values.\n{defaults}\n"
+    )
+
+
+def _check_meant(name: str) -> None:
+    """:raises ConfigError: the word could as well name a store directory that is here."""
+    if os.path.isdir(f"{name}/obj") or os.path.exists(f"{name}/config"):
+        raise ConfigError(
+            f"'{name}' is both a command and a sheep directory here: use ./{name} for the directory, or run the "
+            "command from another directory"
+        )
+
+
+def main(words: Sequence[str]) -> int:
+    """Runs the command and returns its exit code.
+
+    :param words: the verb and what follows.
+    """
+    verb = words[0]
+    given, rest = Given(), []
+    try:
+        for option, text in getopt(f"sheep {verb}", words[1:], OPTIONS[verb]):
+            if option is POSITIONAL:
+                rest.append(text)
+            elif option.name == "disk":
+                given.disks.append(text)
+            elif option.argument:
+                given.values[option.name] = text
+            else:
+                given.flags.add(option.name)
+    except GetoptError as error:
+        sys.stderr.write(f"{error}\nTry 'sheep {verb} --help' for more information.\n")
+        return EXIT_USAGE
+    if "help" in given.flags:
+        sys.stdout.write(help_text(verb))
+        return EXIT_SUCCESS
+    try:
+        _check_meant(verb)
+        _run(verb)(given, rest)
+    except ConfigError as error:
+        sys.stdout.flush()
+        sys.stderr.write(f"sheep {verb}: {error}\n")
+        return EXIT_FAILURE
+    except Quit as quit_:  # said already
+        sys.stderr.write(f"Run 'sheep {verb}' again to resume.\n")
+        return quit_.code
+    except KeyboardInterrupt:
+        sys.stderr.write(f"\nInterrupted; run 'sheep {verb}' again to resume.\n")
+        return 130
+    return EXIT_SUCCESS
+
+
+def _run(verb: str) -> Callable[[Given, Sequence[str]], None]:
+    if verb == "init":
+        from sheepdog_cli.sheep.setup.first import init
+
+        return init
+    from sheepdog_cli.sheep.setup.other import join
+
+    return join

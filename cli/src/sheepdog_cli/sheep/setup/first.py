@@ -1,0 +1,198 @@
+"""``sheep init``: the first host of a new cluster."""
+
+from __future__ import annotations
+
+import base64
+import os
+import secrets
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+
+from sheepdog.client import admin
+from sheepdog.client.connection import format_address
+from sheepdog.errors import ConfigError
+from sheepdog.model.plural import plural
+from sheepdog.model.policy import CopyPolicy
+from sheepdog.plugins import require
+from sheepdog.toolkit import textfiles
+from sheepdog.toolkit.access_file import LOOPBACK, SOCKET
+from sheepdog_cli.dog.cluster.formatting import DEFAULT_STORE, make
+from sheepdog_cli.sheep.arguments import plugin_spec
+from sheepdog_cli.sheep.options import installed
+from sheepdog_cli.sheep.setup import certificates, driver, files, sheep
+from sheepdog_cli.sheep.setup.addresses import check_free
+from sheepdog_cli.sheep.setup.choices import Given, choose
+from sheepdog_cli.sheep.setup.files import Settings
+from sheepdog_cli.sheep.setup.host import Host, questions, session, status, without_sockets
+from sheepdog_cli.sheep.setup.questions import Questions
+from sheepdog_cli.sheep.setup.token import Token
+
+COPIES = "3"
+SECRET_BYTES = 32
+MEMBERS_MAX = 8  # in a token; one that answers is enough
+
+
+def init(given: Given, rest: Sequence[str]) -> None:
+    """This host is the first of a cluster, which is formatted; the operator knows how to go on.
+
+    :raises ConfigError: it is not; what was done stays, and the same command goes on.
+    """
+    if rest:
+        raise ConfigError(f"unexpected argument '{rest[0]}'; use --directory to specify a directory")
+    host = Host.of("init", given)
+    if "show-token" in given.flags:
+        sys.stdout.write(f"{token(host)}\n")
+        return
+    asker = questions(given)
+    found = host.interrupted(given)
+    settings = found or _choose(host, given, asker)
+    copies = _copies(given, asker)
+    if found is None:
+        if driver.uses_raft(settings.cluster) and not os.path.exists(host.secret):
+            textfiles.write_text(
+                host.secret, base64.b64encode(secrets.token_bytes(SECRET_BYTES)).decode() + "\n", mode=0o600
+            )
+        if settings.transport is None and _encrypts(given):
+            settings = replace(settings, transport=certificates.store(host.config, certificates.new_authority()))
+        host.write(settings, finished=False)
+    host.start(settings)
+    _format(settings, copies)
+    if driver.uses_raft(settings.cluster):
+        settings = replace(settings, cluster=driver.lasting(settings.cluster))
+    host.write(settings, finished=True)
+    host.say(settings)
+    _say_next(token(host), copies)
+
+
+def _choose(host: Host, given: Given, asker: Questions) -> Settings:
+    """The settings; nothing is written yet."""
+    settings = choose(given, asker)
+    spec = given.values.get("driver")
+    spec = asker.answer("Cluster driver", driver.RAFT, _driver, "--driver") if spec is None else _driver(spec)
+    if driver.uses_raft(spec):
+        port = driver.raft_port(spec)
+        check_free(settings.address, port, "choose another port with --driver raft:PORT")
+        spec = driver.beginning(settings.address, port, host.secret)
+    settings = replace(settings, cluster=spec)
+    return (
+        host.with_sockets(settings, given)
+        if _local_access(given, asker) == SOCKET
+        else without_sockets(settings, given)
+    )
+
+
+def _local_access(given: Given, asker: Questions) -> str:
+    """Without a terminal the default is that of earlier releases, so that scripts get the addresses they expect."""
+    possible = "no-tls" not in given.flags and certificates.TLS in installed("transport")
+
+    def take(text: str) -> str:
+        mode = text.strip().lower()
+        if mode not in (SOCKET, LOOPBACK):
+            raise ConfigError(f"invalid local access '{text}': {SOCKET} or {LOOPBACK} is expected")
+        if mode == SOCKET and not possible:
+            raise ConfigError("local access by socket requires TLS: install sheepdog-transport-tls, and omit --no-tls")
+        return mode
+
+    if "local-access" in given.values or not (asker.asks and possible):
+        return take(given.values.get("local-access", LOOPBACK))
+    question = f"Access for local programs ({SOCKET}: by file permissions; {LOOPBACK}: open to all users and guests)"
+    return asker.answer(question, SOCKET, take, "--local-access")
+
+
+def _encrypts(given: Given) -> bool:
+    """Hosts are to prove who they are, and can."""
+    if "no-tls" in given.flags:
+        return False
+    if certificates.TLS in installed("transport"):
+        return True
+    sys.stdout.write("Traffic between hosts will not be encrypted, because sheepdog-transport-tls is not installed.\n")
+    return False
+
+
+def _driver(spec: str) -> str:
+    """:raises ConfigError: it is not installed, or not understood."""
+    spec = plugin_spec("cluster", spec)
+    require("cluster", spec.partition(":")[0])
+    if driver.uses_raft(spec):
+        driver.raft_port(spec)
+    return spec
+
+
+def _copies(given: Given, asker: Questions) -> CopyPolicy:
+    if "copies" in given.values:
+        return _redundancy(given.values["copies"])
+    return asker.answer("Number of replicas", COPIES, _redundancy, "--copies")
+
+
+def _redundancy(text: str) -> CopyPolicy:
+    try:
+        return CopyPolicy.parse(text)
+    except ConfigError:
+        raise ConfigError(
+            f"invalid number of copies '{text}': use 1 to 31, or DATA:PARITY as in 4:2, with 2, 4, 8 or 16 data "
+            "shards and 1 to 15 parity shards"
+        ) from None
+
+
+def _format(settings: Settings, copies: CopyPolicy) -> None:
+    """The cluster is formatted, by us or already.
+
+    :raises ConfigError: the sheep does not answer.
+    """
+    address = format_address(settings.address, settings.port)
+    found = sheep.health(address)
+    if found is None:
+        raise ConfigError(f"the sheep at {address} stopped responding; run the same command again to resume")
+    if found["epoch"]:
+        return
+    made = session(settings, "format")
+    try:
+        make(
+            made,
+            store=DEFAULT_STORE,
+            copies=copies.copies,
+            policy=copies.policy,
+            shift=0,
+            flags=admin.FLAG_AUTO_VNODES | admin.FLAG_THIN,
+        )
+    finally:
+        made.close()
+
+
+def token(host: Host) -> Token:
+    """Of the cluster that this host is a member of, with all who can be asked now.
+
+    :raises ConfigError: there is none.
+    """
+    found = files.read(host.config)
+    if found is None:
+        raise ConfigError(f"this host is not in a cluster created by 'sheep init': there is no {host.config}")
+    settings, _ = found
+    voters = str(status(settings)["status"].get("voters", ""))
+    secret = files.read_secret(host.secret) if driver.uses_raft(settings.cluster) else None
+    authority = certificates.read(host.config).secret if settings.encrypts else None
+    health = sheep.health(format_address(settings.address, settings.port)) or {}
+    sockets_only = settings.sockets_only or health.get("local_access") == SOCKET
+    made = session(settings, "info")
+    try:
+        return Token(
+            driver.shared(settings.cluster, voters),
+            tuple(sheep.addresses(made)[:MEMBERS_MAX]),
+            secret,
+            authority,
+            sockets_only,
+        )
+    finally:
+        made.close()
+
+
+def _say_next(word: Token, copies: CopyPolicy) -> None:
+    sys.stdout.write(f"""
+Run this on each other host. Keep the token secret: it grants read and write access to every volume.
+
+    sheep join {word}
+
+'sheep init --show-token' prints it again. Data is fully redundant once the cluster has {plural(copies.copies, "host")};
+data written earlier gets its missing replicas as hosts join. 'dog cluster health' shows the state of the cluster.
+""")

@@ -1,0 +1,116 @@
+"""``sheep join``: one more host of a cluster."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from sheepdog.client.connection import parse_address
+from sheepdog.errors import ConfigError
+from sheepdog.model.electorate import Electorate
+from sheepdog.model.plural import plural
+from sheepdog.plugins import require
+from sheepdog.toolkit import textfiles
+from sheepdog_cli.sheep.setup import certificates, driver, files, sheep, voters
+from sheepdog_cli.sheep.setup.addresses import address_towards, check_free
+from sheepdog_cli.sheep.setup.choices import Given, choose
+from sheepdog_cli.sheep.setup.files import Settings
+from sheepdog_cli.sheep.setup.host import Host, questions, session, without_sockets
+from sheepdog_cli.sheep.setup.token import Token
+
+if TYPE_CHECKING:
+    from sheepdog.toolkit.pki.authority import Authority
+
+
+def join(given: Given, rest: Sequence[str]) -> None:
+    """This host is a member of the cluster that the token is of, and the operator knows how to go on.
+
+    :raises ConfigError: it is not; what was done stays, and the same command goes on.
+    """
+    if not rest:
+        raise ConfigError("a token is required: 'sheep join TOKEN'; 'sheep init --show-token' on a member prints it")
+    # a token that was pasted with line breaks in it comes as several words
+    token = Token.parse(sys.stdin.read() if list(rest) == ["-"] else " ".join(rest))
+    host = Host.of("join", given)
+    authority = certificates.of_token(token.authority) if token.authority is not None else None
+    if "new-keys" in given.flags:
+        _new_keys(host, token, authority)
+        return
+    if authority is not None:
+        certificates.show_from_here_on(authority)
+    settings = host.interrupted(given) or _begin(host, given, token, authority)
+    host.start(settings)
+    made = session(settings, "add-voter")
+    try:
+        electorate = voters.balance(made) if driver.uses_raft(settings.cluster) else None
+    finally:
+        made.close()
+    if electorate is not None:  # a restart should not depend on a single other host
+        spec = driver.shared(settings.cluster, ",".join(electorate.voters))
+        settings = _with_cluster(settings, spec, host)
+    host.write(settings, finished=True)
+    host.say(settings)
+    if settings.gateway:
+        sys.stdout.write("\nThis host is a gateway and stores no objects. 'dog vdi map NAME' attaches a volume.\n")
+    else:
+        _say_next(len(made.nodes), electorate)
+
+
+def _with_cluster(settings: Settings, spec: str, host: Host) -> Settings:
+    """Compute hosts come and go, so the quorum must not depend on a gateway."""
+    return replace(settings, cluster=driver.joining(spec, settings.address, host.secret, may_vote=not settings.gateway))
+
+
+def _new_keys(host: Host, token: Token, authority: Authority | None) -> None:
+    """The host has the secrets of the token in place of its own. Its configuration and its data stay."""
+    if files.read(host.config) is None:
+        raise ConfigError(f"there is no {host.config}; a new host joins without --new-keys")
+    if token.secret is not None:
+        textfiles.write_text(host.secret, f"{token.secret}\n", mode=0o600)
+        with suppress(FileNotFoundError):
+            os.unlink(f"{host.secret}.other")  # what raft accepted during a rotation
+    if authority is not None:
+        certificates.store(host.config, authority, replace=True)
+    restart = f"sheep --config {host.config}"
+    if host.service is not None:
+        restart = f"{host.service.words} restart {host.service.name}"
+    sys.stdout.write(f"This host now has the current secrets of its cluster. Restart its sheep: {restart}\n")
+
+
+def _begin(host: Host, given: Given, token: Token, authority: Authority | None) -> Settings:
+    """The files are there, for a cluster that answers."""
+    require("cluster", token.cluster.partition(":")[0])
+    member = next((one for one in token.members if sheep.health(one) is not None), None)
+    if member is None:
+        raise ConfigError(
+            f"no sheep answers at {', '.join(token.members)}. Check that they are running and that no firewall "
+            "blocks this host. 'sheep init --show-token' on a member prints a token with the current addresses"
+        )
+    settings = choose(given, questions(given), address_towards(parse_address(member)[0]))
+    settings = host.with_sockets(settings, given) if token.sockets_only else without_sockets(settings, given)
+    settings = _with_cluster(settings, token.cluster, host)
+    if driver.uses_raft(settings.cluster) and not settings.gateway:
+        check_free(settings.address, driver.port_of(settings.cluster), "the cluster uses that port on every host")
+    if token.secret is not None:
+        if os.path.exists(host.secret) and files.read_secret(host.secret) != token.secret:
+            raise ConfigError(
+                f"{host.secret} contains the secret of another cluster; remove it if no sheep here needs it"
+            )
+        textfiles.write_text(host.secret, f"{token.secret}\n", mode=0o600)
+    if authority is not None:
+        settings = replace(settings, transport=certificates.store(host.config, authority))
+    host.write(settings, finished=False)
+    return settings
+
+
+def _say_next(hosts: int, electorate: Electorate | None) -> None:
+    sys.stdout.write(f"\nThe cluster has {plural(hosts, 'host')}.")
+    if electorate is not None and electorate.losses:
+        sys.stdout.write(f" It tolerates the failure of {plural(electorate.losses, 'host')}.")
+    elif electorate is not None:
+        sys.stdout.write(f" Until a third host joins, it depends on the only Raft voter, {electorate.voters[0]}.")
+    sys.stdout.write("\n'dog cluster health' shows the state of the cluster.\n")

@@ -1,0 +1,70 @@
+"""What a running sheep is asked while its host is set up. One that is silent is no error: it may be about to start."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from sheepdog.client.connection import Connection, format_address
+from sheepdog.errors import ProtocolError, TransportError
+from sheepdog.wire import extensions
+from sheepdog.wire.results import Result
+from sheepdog_cli.dog.session import Session, decode_map
+from sheepdog_cli.reach import opener
+
+ANSWER_BYTES_MAX = 1 << 20
+ANSWER_S = 6.0  # a sheep waits for 5 s for its own broadcast
+LOOK_S = 0.2
+
+T = TypeVar("T")
+
+
+def ask(address: str, opcode: int) -> dict[str, Any] | None:  # Any: whatever a sheep tells
+    """What the sheep at ``HOST:PORT`` answers; None if there is none."""
+
+    def connect(address: str) -> socket.socket:
+        stream = opener()(address)
+        stream.settimeout(ANSWER_S)
+        return stream
+
+    try:
+        with Connection(address, connect=connect) as connection:
+            response = connection.request(opcode, data_length=ANSWER_BYTES_MAX)
+    except (TransportError, ProtocolError):
+        return None
+    return decode_map(response.body) if response.result == Result.SUCCESS else None
+
+
+def health(address: str) -> dict[str, Any] | None:  # Any: as above
+    """What it says of itself and of the state of the cluster."""
+    return ask(address, extensions.HEALTH)
+
+
+def driver(address: str) -> dict[str, Any] | None:  # Any: as above
+    """What it knows of the cluster driver and the members; None also if it is no member."""
+    status = ask(address, extensions.DRIVER_STATUS)
+    return status if status is not None and status["session"] == "alive" else None
+
+
+def members(session: Session) -> list[str] | None:
+    """``HOST:PORT`` of each member; None while the contacted sheep is joining and so knows of none.
+
+    :raises Quit: the sheep does not answer; said on stderr.
+    """
+    session.load_nodes()
+    return addresses(session) or None
+
+
+def addresses(session: Session) -> list[str]:
+    """``HOST:PORT`` of each member that the session has loaded."""
+    return [format_address(node.id.host, node.id.port) for node in session.nodes]
+
+
+def wait_for(look: Callable[[], T | None], seconds: float) -> T | None:
+    """The first that ``look`` finds; None if that takes longer."""
+    end_s = time.monotonic() + seconds
+    while (found := look()) is None and time.monotonic() < end_s:
+        time.sleep(LOOK_S)
+    return found

@@ -1,0 +1,310 @@
+"""From a checked command line to a running daemon: directories, fork, lock, log, pid file.
+
+The process that was started ends when the sheep in the background is a member, or must wait for others, or cannot
+start: then with an exit code that says so. Until then it shows warnings and errors, which are in the log as well.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+import select
+import signal
+import sys
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import NoReturn
+
+from sheepdog.daemon.config import SheepConfig
+from sheepdog.errors import ConfigError, SheepdogError
+from sheepdog.model.inert import inert
+from sheepdog.model.node import NodeId
+from sheepdog_cli.sheep import log as sheep_log
+
+logger = logging.getLogger(__name__)
+
+LOG_NAME = "sheep.log"
+OBJECTS_NAME = "obj"
+JOIN_S = 12.0  # whoever started the sheep waits no longer for it to become a member: drivers give a reason after 10
+TROUBLE_S = 1.0  # nor longer than this after a warning
+
+
+class StartError(Exception):
+    """It cannot start; the reason was logged."""
+
+
+def start(config: SheepConfig, *, foreground: bool) -> int:
+    """The exit code of this process: of the daemon in the foreground, else of the start.
+
+    In the background the daemon itself never returns from here, it ends its process.
+    """
+    early = sheep_log.start_early(config.log, config.port)
+    try:
+        config = prepare_paths(config)
+    except StartError:
+        return 1
+    if foreground:
+        return run(config, early, None, terminal=True)
+    return daemonise(config, lambda writer: run(config, early, writer, terminal=False))
+
+
+def prepare_paths(config: SheepConfig) -> SheepConfig:
+    """The base directory and the disks exist; all paths are absolute.
+
+    :raises StartError: one cannot be made, or is not the one that the sheep used last; nothing was created then.
+    """
+    from sheepdog.daemon.storage.disk_survey import DirectoryRefused, survey
+    from sheepdog.daemon.storage.storedir import create_directory, parse_path
+
+    path = parse_path(",".join((config.base, *config.disks)))
+    config = replace(config, base=path.base, disks=path.disks)
+    try:
+        unused = {disk for disk, record in survey(config).disks.items() if record.out}
+        create_directory(path.base)
+        create_directory(f"{path.base}/{OBJECTS_NAME}")
+        for disk in path.disks:
+            if disk not in unused:
+                create_directory(disk)
+    except ConfigError as error:
+        _log_lines(error)
+        if isinstance(error, DirectoryRefused):
+            from sheepdog.daemon.refused_start import report_refusal
+
+            report_refusal(config, str(error))
+        raise StartError from None
+    log = config.log
+    if log.destination == "default" and log.path is None:
+        log = replace(log, path=f"{path.base}/{LOG_NAME}")
+    return replace(config, log=log)
+
+
+def _log_lines(error: ConfigError) -> None:
+    for line in str(error).splitlines():
+        logger.error("%s", line)
+
+
+def daemonise(config: SheepConfig, work: Callable[[int], int], *, verbose: bool = False) -> int:
+    """``work(writer)`` is done in the background, by a process that ends with its result.
+
+    Two forks; the parent waits for what ``Starter`` says over ``writer``.
+
+    :param verbose: stderr gets that even if it is no terminal.
+    """
+    reader, writer = os.pipe()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    child = os.fork()
+    if child:
+        os.close(writer)
+        os.waitpid(child, 0)
+        return _wait_for_start(reader, config, terminal=verbose or sys.stderr.isatty())
+    os.close(reader)
+    os.setsid()
+    if os.fork():
+        os._exit(0)
+    end_with(lambda: work(writer))
+
+
+def end_with(work: Callable[[], int]) -> NoReturn:
+    """This process, which was forked off, ends with the result of ``work()``."""
+    code = 1
+    try:
+        code = work()
+    except SystemExit as exit_:
+        code = exit_.code if isinstance(exit_.code, int) else 1
+    except BaseException:
+        logger.exception("unexpected end")
+    finally:
+        logging.shutdown()
+        os._exit(code)
+
+
+def _wait_for_start(reader: int, config: SheepConfig, *, terminal: bool) -> int:
+    """The exit code of a start in the background.
+
+    A terminal shows what the sheep says until then. Any other stderr gets it only if the start fails, because scripts
+    expect a successful start to be silent. The log has it in both cases.
+    """
+    withheld = b""
+    end_s = time.monotonic() + JOIN_S
+    while select.select([reader], [], [], max(0.0, end_s - time.monotonic()))[0]:
+        said = os.read(reader, 1 << 16)
+        words, ready, _ = said.partition(Starter.READY)
+        if words:
+            if terminal:
+                _show(words)
+            else:
+                withheld += words
+            end_s = min(end_s, time.monotonic() + TROUBLE_S)
+        if ready:
+            return 0
+        if not said:
+            _show(withheld)
+            return 1
+    if terminal:
+        log = config.log.path or "the system log"
+        sys.stderr.write(f"The sheep has not joined its cluster yet. It keeps trying in the background; see {log}.\n")
+    return 0
+
+
+def _show(words: bytes) -> None:
+    sys.stderr.write(words.decode("utf-8", "replace"))
+    sys.stderr.flush()
+
+
+class Starter(logging.Handler):
+    """The process that started this one and waits for it: it shows warnings and errors until ``ready``."""
+
+    READY = b"\0"
+
+    def __init__(self, writer: int) -> None:
+        super().__init__(logging.WARNING)
+        os.set_blocking(writer, False)  # it may have been stopped
+        self._writer = writer
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.tell((inert(record.getMessage(), keep="\n\t") + "\n").encode("utf-8", "backslashreplace"))
+
+    def tell(self, words: bytes) -> None:
+        """Whoever waits for the start shows this."""
+        try:
+            os.write(self._writer, words)
+        except OSError:
+            pass  # it has gone; the log has everything
+
+    def ready(self, awaited: Sequence[NodeId]) -> None:
+        """The sheep is a member; the cluster waits for these others."""
+        logging.getLogger().removeHandler(self)
+        if awaited:
+            self.tell(f"waiting for {', '.join(node.text for node in awaited)}\n".encode())
+        self.tell(self.READY)
+        os.close(self._writer)
+
+
+def detach() -> None:
+    """No terminal, no directory is held."""
+    os.chdir("/")
+    null = os.open(os.devnull, os.O_RDWR)
+    for standard in (0, 1, 2):
+        os.dup2(null, standard)
+    if null > 2:
+        os.close(null)
+
+
+def run(config: SheepConfig, early: logging.Handler, writer: int | None, *, terminal: bool) -> int:
+    """The exit code of a sheep that runs in this process until it ends.
+
+    :param writer: whom to tell of the start (``Starter``); ``None``: nobody waits for it.
+    :param terminal: it stays at the terminal that it was started from.
+    """
+    from sheepdog.daemon.storage.storedir import StoreDirectory
+
+    directory = StoreDirectory(config.base)
+    try:
+        directory.lock()
+    except ConfigError as error:
+        _log_lines(error)
+        return 1
+    try:
+        log_file = sheep_log.start(config.log, config.port, early, terminal=terminal)
+    except OSError as error:
+        log = f"log file {config.log.path}" if config.log.path is not None else "system log"
+        logger.error("cannot open the %s (%s)", log, os.strerror(error.errno or 0))
+        return 1
+    sheep_log.start_audit(config.base)
+    starter = None
+    if writer is not None:
+        starter = Starter(writer)
+        logging.getLogger().addHandler(starter)
+    if not terminal:
+        detach()
+    os.chdir(config.base)
+    _raise_file_limit()
+    signal.signal(signal.SIGPIPE, signal.SIG_IGN)
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    signal.signal(signal.SIGHUP, lambda *_: rotate(log_file))
+    pid_file = PidFile(config.pid_file)
+    try:
+        return _serve(config, pid_file, starter)
+    finally:
+        pid_file.remove()
+        directory.unlock()
+
+
+def rotate(log_file: sheep_log.RotatingFile | None) -> None:
+    """The log goes on in a new file, if it is one."""
+    if log_file is not None:
+        try:
+            log_file.rotate()
+        except OSError as error:
+            logger.warning("the log cannot be rotated: %s", error.strerror)
+
+
+def _serve(config: SheepConfig, pid_file: PidFile, starter: Starter | None) -> int:
+    try:
+        from sheepdog.daemon.process import main
+        from sheepdog_cli.sheep.supervision import Supervision
+
+        with Supervision(pid_file.write, starter.ready if starter is not None else None) as supervision:
+            return main(config, supervision)
+    except SheepdogError as error:
+        logger.error("%s", error)
+        return error.exit_code
+    except (KeyboardInterrupt, SystemExit):
+        raise
+    except Exception:
+        logger.exception("unexpected end")
+        return 1
+
+
+class PidFile:
+    """The pid file: written when the sheep listens and has asked to join, removed at an orderly end."""
+
+    def __init__(self, path: str | None) -> None:
+        """:param path: ``None``: there is none to write."""
+        self._path = path
+        self._handle = -1
+
+    def write(self) -> None:
+        """The file is locked and holds our process id.
+
+        :raises ConfigError: it cannot be written, or another process holds it.
+        """
+        if self._path is None:
+            return
+        handle = -1
+        try:
+            handle = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            fcntl.lockf(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            os.ftruncate(handle, 0)
+            os.write(handle, b"%d\n" % os.getpid())
+        except OSError as error:
+            if handle >= 0:
+                os.close(handle)
+            raise ConfigError(f"failed to pid file '{self._path}' - {os.strerror(error.errno or 0)}") from None
+        self._handle = handle
+
+    def remove(self) -> None:
+        """Our file is gone; another process's stays."""
+        if self._handle < 0 or self._path is None:
+            return
+        os.close(self._handle)
+        self._handle = -1
+        try:
+            os.unlink(self._path)
+        except FileNotFoundError:
+            pass  # somebody tidied up before us
+
+
+def _raise_file_limit() -> None:
+    import resource
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft == hard:
+        return
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    except (OSError, ValueError) as error:
+        logger.warning("failed to set nofile to suggested %d, max %d: %s", hard, hard, error)
