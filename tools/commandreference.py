@@ -1,17 +1,15 @@
-"""The command reference of the site, as Markdown, from the tables that ``--help`` and the man pages are made of."""
+"""The command reference as Markdown, from the declarations that ``--help`` and the man pages are made of."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
 
-from sheepdog_cli.dog.table import CERTIFICATE, COMMANDS, COMMON, JSON, SINGLE, Command, Nested, families, options_of
+from sheepdog_cli.dog.commands import subjects
+from sheepdog_cli.dog.declarations import COMMON, Command
 from sheepdog_cli.getopt import Option
 from sheepdog_cli.sheep.options import ALL_OPTIONS, ARGUMENT_HELP
 from sheepdog_cli.sheep.setup.command import OPTIONS as SETUP_OPTIONS
-
-SHARED = (*COMMON.values(), JSON, CERTIFICATE)
-"""The options of dog that the page explains once."""
 
 
 def text(words: str) -> str:
@@ -45,38 +43,36 @@ def code(lines: str) -> str:
     return f"```\n{lines.expandtabs(4).rstrip()}\n```"
 
 
-def subcommands(nested: Iterable[Nested], before: str) -> Iterator[tuple[str, str]]:
-    for word in nested:
-        yield f"{before} {word.name}", word.help
-        yield from subcommands(word.nested, f"{before} {word.name}")
+def subcommands(command: Command) -> Iterator[tuple[str, str]]:
+    before = command.title.removesuffix(command.name)
+    for word in list(command.walk())[1:]:
+        yield f"{word.title.removeprefix(before)} {word.synopsis}".rstrip(), word.help
 
 
 def command_section(command: Command, level: str) -> list[str]:
     title = f"dog {command.title}"
-    options = options_of(command)
+    options = command.options()
     words = "{" + "|".join(word.name for word in command.nested) + "}" if command.nested else ""
-    shared = ", ".join(f"`--{option.name}`" for option in options if option in SHARED)
+    shared = ", ".join(f"`--{option.name}`" for option in options if option in COMMON)
     summary = text(command.help).rstrip(".")
     return [
         f"{level} {title}",
         f"{summary[:1].upper()}{summary[1:]}.",
         code(" ".join(filter(None, (title, words, "[OPTION]...", command.synopsis)))),
-        *table("Subcommand", subcommands(command.nested, command.name)),
-        *option_table(option for option in options if option not in SHARED),
+        *table("Subcommand", subcommands(command)),
+        *option_table(option for option in options if option not in COMMON),
         *([f"Common options: {shared}."] if shared else []),
     ]
 
 
 def dog_reference() -> str:
-    """All commands of dog, by family."""
-    blocks = ["## Common options", *option_table(SHARED)]
-    for family in families():
-        blocks.append(f"## dog {family}")
-        for command in COMMANDS:
-            if command.family == family:
-                blocks += command_section(command, "###")
-    for command in SINGLE:
-        blocks += command_section(command, "##")
+    """All commands of dog, by subject."""
+    blocks = ["## Common options", *option_table(COMMON)]
+    for subject in subjects():
+        alone = "" in subject.sources
+        blocks += [] if alone else [f"## dog {subject.name}"]
+        for command in subject.commands():
+            blocks += command_section(command, "##" if alone else "###")
     return "\n\n".join(blocks) + "\n"
 
 

@@ -55,7 +55,7 @@ def relinked(markdown: str, source: Path, page: str) -> str:
 
 
 def command_reference(page: str) -> str:
-    """What is appended to a page. The help tables are read from the checkout, so nothing of ours must be installed."""
+    """What is appended to a page. The commands are imported from the checkout, so their libraries must be installed."""
     sys.path[:0] = [str(CHECKOUT / folder) for folder in ("tools", "core/src", "cli/src")]
     try:
         from commandreference import dog_reference, sheep_reference

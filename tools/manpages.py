@@ -1,29 +1,18 @@
 #!/usr/bin/env python3
-"""Writes cli/man/sheep.8 and cli/man/dog.8 from the tables that ``--help`` is made of.
+"""Writes cli/man/sheep.8 and cli/man/dog.8 from the declarations that ``--help`` is made of.
 
     .venv/bin/python tools/manpages.py
 
 The pages are kept with the sources, so that building a package needs nothing of ours installed. A test compares them
-with the tables.
+with the declarations.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from sheepdog_cli.dog.table import (
-    CERTIFICATE,
-    COMMANDS,
-    COMMON,
-    FAMILY_OPTIONS,
-    JSON,
-    SINGLE,
-    Command,
-    Nested,
-    families,
-    options_of,
-)
+from sheepdog_cli.dog.commands import subjects
+from sheepdog_cli.dog.declarations import COMMON, Command
 from sheepdog_cli.getopt import Option
 from sheepdog_cli.sheep.options import ALL_OPTIONS, ARGUMENT_HELP
 
@@ -196,59 +185,40 @@ def sheep_page() -> str:
 
 def dog_page() -> str:
     lines = [".SH COMMON OPTIONS", "Most subcommands take these:"]
-    for option in (*COMMON.values(), JSON, CERTIFICATE):
+    for option in COMMON:
         lines += option_entry(option)
-    for family in families():
-        lines.append(f".SH {family.upper()} COMMANDS")
-        for command in COMMANDS:
-            if command.family == family:
-                lines += command_entry(command)
-        if FAMILY_OPTIONS[family]:
-            lines += [".PP", f"Options of {family} commands:"]
-            for option in FAMILY_OPTIONS[family].values():
-                lines += option_entry(option)
-    lines.append(".SH OTHER COMMANDS")
-    for command in SINGLE:
-        lines += command_entry(command)
-        lines += [".RS"]
-        for option in options_of(command):
-            if option not in (*COMMON.values(), *command.long):
-                lines += option_entry(option)
-        lines += [".RE"]
+    for subject in subjects():
+        lines.append(f".SH {subject.name.upper()} COMMANDS")
+        for command in subject.commands():
+            lines += command_entry(command)
     return page("DOG", DOG_TEXT, lines, DOG_END)
 
 
 def command_entry(command: Command) -> list[str]:
+    own = [option for option in command.options() if option not in COMMON]
     words = [bold(f"dog {command.title}")]
     if command.nested:
         words.append(plain("{" + "|".join(word.name for word in command.nested) + "}"))
-    for option in options_of(command):
-        if option not in (*COMMON.values(), JSON, CERTIFICATE):
-            argument = f" {option.argument}" if option.argument else ""
-            words.append(plain(f"[-{option.letter or '-' + option.name}{argument}]"))
+    for option in own:
+        argument = f" {option.argument}" if option.argument else ""
+        words.append(plain(f"[-{option.letter or '-' + option.name}{argument}]"))
     lines = entry(" ".join([*words, plain(command.synopsis)]).rstrip(), plain(command.help))
     inner: list[str] = []
-    for name, nested in nested_words(command.nested):
-        inner += entry(bold(name), plain(nested.help))
-    for option in command.long:
+    for word in list(command.walk())[1:]:
+        name = bold(word.title.removeprefix(command.title))
+        inner += entry(f"{name} {plain(word.synopsis)}".rstrip(), plain(word.help))
+    for option in own:
         inner += option_entry(option)
     return [*lines, ".RS", *inner, ".RE"] if inner else lines
 
 
-def nested_words(nested: Iterable[Nested], before: str = "") -> Iterator[tuple[str, Nested]]:
-    """Each word below a subcommand, with those before it."""
-    for word in nested:
-        yield before + word.name, word
-        yield from nested_words(word.nested, f"{before}{word.name} ")
-
-
 def page(name: str, begin: str, lines: list[str], end: str) -> str:
-    head = '.\\" Made by tools/manpages.py from the tables of --help; changes are lost.'
+    head = '.\\" Made by tools/manpages.py from the declarations of --help; changes are lost.'
     return f'{head}\n.TH {name} 8 "" Sheepdog "System administration"\n{begin}' + "\n".join(lines) + f"\n{end}"
 
 
 def main() -> None:
-    """Both files are as the tables say."""
+    """Both files are up to date."""
     PAGES.mkdir(exist_ok=True)
     (PAGES / "sheep.8").write_text(sheep_page(), encoding="utf-8")
     (PAGES / "dog.8").write_text(dog_page(), encoding="utf-8")

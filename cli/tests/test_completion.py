@@ -11,40 +11,65 @@ import pytest
 from clusters import Cluster
 
 from sheepdog.model.inode import InodeHeader
-from sheepdog_cli.dog import complete
-from sheepdog_cli.dog.table import COMMANDS, find
+from sheepdog_cli.dog import completion, contact, suggestions
+from sheepdog_cli.dog.commands import all_commands, subject
 
 
-def values(family: str, name: str, *words: str, incomplete: str = "") -> list[str]:
-    command = find(family, name)
-    assert command is not None
-    return [choice.value for choice in complete.choices(command, words, incomplete)]
+@pytest.fixture
+def values(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
+    """What bash is offered behind these words."""
+
+    def offered(*words: str, incomplete: str = "") -> list[str]:
+        monkeypatch.setenv("_DOG_COMPLETE", "complete_bash")
+        monkeypatch.setenv("COMP_WORDS", " ".join(["dog", *words, incomplete]))
+        monkeypatch.setenv("COMP_CWORD", str(len(words) + 1))
+        with pytest.raises(SystemExit):
+            completion.complete()
+        printed = capsys.readouterr()
+        assert printed.err == ""
+        return printed.out.split()
+
+    return offered
 
 
 @pytest.fixture
 def names(monkeypatch: pytest.MonkeyPatch) -> None:
     """A cluster with two vdis; one has two snapshots."""
     found = [("alpha", "s1"), ("alpha", "s2"), ("alpha", ""), ("beta", "")]
-    monkeypatch.setattr(complete, "_vdis", lambda given: found)
+    monkeypatch.setattr(suggestions, "_volumes", lambda ctx: found)
 
 
-def test_options() -> None:
+def test_typer_accepts_every_command(values) -> None:
+    """Typer builds each command from its declaration, and finds the options that the usage shows."""
+    for command in all_commands():
+        expected = [f"--{option.name}" for option in command.accepted()]
+        assert values(*command.title.split(), incomplete="--") == expected, command.title
+
+
+def test_options(values) -> None:
     """Long and short options of this subcommand, and no others."""
-    assert values("node", "list", incomplete="--") == ["--address", "--port", "--raw", "--help", "--time", "--json"]
-    assert values("node", "vnodes", incomplete="-") == ["--address", "--port", "--help", "-a", "-p", "-h"]
+    assert values("node", "list", incomplete="--a") == ["--address"]
+    assert set(values("node", "vnodes", incomplete="-")) == {
+        "--address",
+        "--port",
+        "--help",
+        "--certificate",
+        "-a",
+        "-p",
+        "-h",
+    }
     assert values("vdi", "list", incomplete="--ra") == ["--raw"]
 
 
-def test_nested_words() -> None:
+def test_nested_words(values) -> None:
     """Nested subcommands, down to the last level."""
     assert values("vdi", "object") == ["location", "map", "dump-inode"]
     assert values("node", "log") == ["level"]
     assert values("node", "log", "level") == ["set", "get", "list"]
     assert values("node", "log", "level", "set", incomplete="de") == ["debug"]
-    assert values("vdi", "object", "bogus") == []
 
 
-def test_alternatives() -> None:
+def test_alternatives(values) -> None:
     """Where one of a few words must stand, they are offered; elsewhere files."""
     assert values("plugin", "new", incomplete="s") == ["store"]
     assert values("plugin", "new", "store") == []
@@ -53,7 +78,7 @@ def test_alternatives() -> None:
 
 
 @pytest.mark.usefixtures("names")
-def test_names_and_tags() -> None:
+def test_names_and_tags(values) -> None:
     """Names where a vdi is expected, tags of that vdi behind -s and -F; files elsewhere."""
     assert values("vdi", "read") == ["alpha", "beta"]
     assert values("vdi", "object", "map", incomplete="b") == ["beta"]
@@ -69,10 +94,8 @@ def test_names_and_tags() -> None:
     assert values("cluster", "format", "-z", incomplete="3") == ["30", "31"]
 
 
-def test_asking_the_cluster(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_asking_the_cluster(values, monkeypatch: pytest.MonkeyPatch) -> None:
     """The names come from the sheep that the words and the environment say; without one there are none, silently."""
-    from sheepdog_cli import reach
-
     cluster = Cluster()
     cluster.add_vdi(InodeHeader(name=b"alpha", tag=b"t", vdi_id=5))
     asked: list[str] = []
@@ -81,25 +104,27 @@ def test_asking_the_cluster(monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capt
         asked.append(address)
         return cluster.sheep.connect(address)
 
-    monkeypatch.setattr(reach, "opener", lambda certificate: connect)
+    monkeypatch.setattr(contact, "opener", lambda certificate: connect)
     monkeypatch.setenv("SHEEPDOG_DOG_PORT", "7777")
-    given = complete.understand(["-a", "10.0.0.1"], ())
 
-    assert complete._vdis(given) == [("alpha", "t")]
-    assert complete._vdis(complete.Given([], None, {"address": "10.0.0.1", "port": "7"})) == [("alpha", "t")]
-    assert asked == ["127.0.0.1:7777", "10.0.0.1:7"]
-    monkeypatch.setattr(reach, "opener", lambda certificate: lambda address: (_ for _ in ()).throw(OSError("nothing")))
-    assert complete._vdis(given) == []
-    assert capsys.readouterr().err == ""
+    assert values("vdi", "read") == ["alpha"]
+    assert values("vdi", "read", "-a", "127.0.0.2", "-p", "7", "-s") == ["t"]
+    assert values("-p", "8", "vdi", "read") == ["alpha"]
+    assert asked == ["127.0.0.1:7777", "127.0.0.2:7", "127.0.0.1:8"]
+    monkeypatch.setattr(
+        contact, "opener", lambda certificate: lambda address: (_ for _ in ()).throw(OSError("nothing"))
+    )
+    assert values("vdi", "read") == []
+    assert values("vdi", "read", "-p", "no-port") == []
 
 
 def test_application() -> None:
-    """The shell gets its words from the same table."""
+    """The program answers the shell's request."""
     script = "import sys; sys.argv = ['dog']; from sheepdog_cli.dog import main; main()"
     environment = {**os.environ, "_DOG_COMPLETE": "complete_bash", "COMP_WORDS": "dog vdi ", "COMP_CWORD": "2"}
     done = subprocess.run([sys.executable, "-c", script], env=environment, capture_output=True, text=True, timeout=60)
 
-    assert done.stdout.split() == [row.name for row in COMMANDS if row.family == "vdi"]
+    assert done.stdout.split() == list(subject("vdi").sources)
 
 
 def set_up(home: Path, *words: str) -> subprocess.CompletedProcess[str]:
@@ -147,14 +172,3 @@ def test_home_that_cannot_be_written(tmp_path: Path) -> None:
     assert done.returncode == 2
     assert done.stderr.startswith("dog: the completion cannot be installed: ")
     assert "Traceback" not in done.stderr
-
-
-def test_embedded_application(capfd: pytest.CaptureFixture[str]) -> None:
-    """The Typer application runs the same commands, with dog's own parsing and exit codes."""
-    from sheepdog_cli.dog.app import application
-
-    with pytest.raises(SystemExit) as caught:
-        application(["node", "vnodes", "-Q"])
-
-    assert caught.value.code == 64
-    assert capfd.readouterr().err.startswith("dog: invalid option -- 'Q'\n")

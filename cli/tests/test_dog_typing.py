@@ -12,7 +12,7 @@ from replay import Outcome, run_dog
 from sheepdog import __version__
 from sheepdog.client.connection import ConnectError
 from sheepdog.model.inode import InodeHeader
-from sheepdog_cli.dog.table import ANY_NUMBER, COMMANDS, Command, Nested
+from sheepdog_cli.dog.commands import all_commands
 
 GiB = 1024 * MiB
 
@@ -42,14 +42,13 @@ def cluster() -> Cluster:
 # ---- words
 
 
-def word_lists(words: list[str], row: Command | Nested) -> list[list[str]]:
-    """The command with as many words as it takes, and one more; for each of its nested words, if it has any."""
-    if row.nested:
-        return [one for word in row.nested for one in word_lists([*words, word.name], word)]
-    return [] if row.takes == ANY_NUMBER else [[*words, *["1"] * row.takes, "surplus"]]
-
-
-ONE_MORE = [one for row in COMMANDS for one in word_lists([row.family, row.name], row)]
+# Each command with as many words as it takes, and one more.
+ONE_MORE = [
+    [*word.title.split(), *["1"] * len(word.arguments), "surplus"]
+    for command in all_commands()
+    for word in command.walk()
+    if not word.nested and not any(argument.many for argument in word.arguments)
+]
 
 
 @pytest.mark.parametrize("words", ONE_MORE, ids=" ".join)
@@ -58,7 +57,7 @@ def test_a_word_too_many(words: list[str]) -> None:
     outcome = dog(*words)
 
     assert outcome.code == 64
-    assert outcome.stderr.startswith("'dog " + " ".join(words[:2]))
+    assert outcome.stderr.startswith(f"'dog {words[0]}")
     assert "does not take surplus; nothing was done\n" in outcome.stderr
     assert outcome.stdout.startswith(b"Usage: dog ")
 

@@ -9,7 +9,7 @@ from replay import Outcome, run_dog
 
 from sheepdog import __version__
 from sheepdog.client.connection import ConnectError
-from sheepdog_cli.dog.table import COMMANDS, SINGLE, families, options_of
+from sheepdog_cli.dog.commands import Subject, all_commands, subjects
 
 TRY = "Try 'dog --help' for more information.\n"
 NUMBERS = ["0", "65536", "65537", "4294967297", "-1", "q", "80x", "+", "-"]
@@ -45,10 +45,8 @@ def test_help(words: tuple[str, ...]) -> None:
         "Available commands:",
     ]
     assert lines[4] == "  vdi check               compare the replicas of a volume and repair them"
-    assert [line.split()[:2] for line in lines[4 : 4 + len(COMMANDS)]] == [[row.family, row.name] for row in COMMANDS]
-    rest = lines[4 + len(COMMANDS) :]
-    assert [line.split()[0] for line in rest[: len(SINGLE)]] == [row.family for row in SINGLE]
-    assert rest[len(SINGLE)] == "" and rest[-1] == "" and len(rest) == len(SINGLE) + 3
+    assert [line[2:26].strip() for line in lines[4:-3]] == [command.title for command in all_commands()]
+    assert lines[-3] == lines[-1] == ""
     assert outcome.stderr == ""
 
 
@@ -60,12 +58,11 @@ def test_unknown_command() -> None:
     assert outcome.stderr == "Invalid command 'bogus'\n" + TRY
 
 
-@pytest.mark.parametrize("family", families())
-def test_family(family: str) -> None:
+@pytest.mark.parametrize("subject", [one for one in subjects() if "" not in one.sources], ids=lambda one: one.name)
+def test_subject(subject: Subject) -> None:
     """A command alone, or with ``help``, lists its subcommands on stderr; an unknown one is named before."""
-    listing = f"Available {family} commands:\n" + "".join(
-        f"  {family} {row.name}\n" for row in COMMANDS if row.family == family
-    )
+    family = subject.name
+    listing = f"Available {family} commands:\n" + "".join(f"  {command.title}\n" for command in subject.commands())
 
     for words in ((family,), (family, "help")):
         outcome = dog(*words)
@@ -105,15 +102,15 @@ def test_program_name(typed: str, shown: str, monkeypatch: pytest.MonkeyPatch, c
     assert capsys.readouterr().err == f"{shown}: invalid option -- 'Q'\n{TRY}"
 
 
-@pytest.mark.parametrize("row", COMMANDS, ids=lambda row: f"{row.family}-{row.name}")
+@pytest.mark.parametrize("row", all_commands(), ids=lambda row: row.title)
 def test_usage_of_each(row) -> None:
     """``-h`` shows the usage on stdout, exit 0, whatever else stands there."""
-    outcome = dog(row.family, row.name, "x", "-h", "-Q")
+    outcome = dog(*row.title.split(), "x", "-h", "-Q")
 
     text = outcome.stdout.decode()
     assert (outcome.code, outcome.stderr) == (0, "")
-    assert text.startswith(f"Usage: dog {row.family} {row.name}")
-    for option in options_of(row):
+    assert text.startswith(f"Usage: dog {row.title}")
+    for option in row.options():
         if option.letter:
             assert f"  -{option.letter}, --{option.name}" in text
             assert (f"[-{option.letter} {option.name}]" if option.argument else f"[-{option.letter}]") in text

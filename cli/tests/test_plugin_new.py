@@ -10,8 +10,8 @@ import pytest
 from replay import Outcome, run_dog
 
 from sheepdog.plugins import KINDS
+from sheepdog_cli.dog.commands import subject
 from sheepdog_cli.dog.plugin import new as plugin_new
-from sheepdog_cli.dog.table import find
 
 
 @pytest.fixture(autouse=True)
@@ -48,7 +48,7 @@ def test_projects(kind: str, here: Path) -> None:
     about = tomllib.loads((project / "pyproject.toml").read_text())
     assert about["project"]["name"] == project.name
     assert about["project"]["entry-points"] == {KINDS[kind].group: {"mysample": f"sheepdog_{kind}_mysample"}}
-    assert kind in find("plugin", "new").synopsis
+    assert kind in subject("plugin").command("new").synopsis
     for name in written:
         if name.endswith(".py"):
             assert ast.get_docstring(ast.parse((project / name).read_text()))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -104,3 +105,18 @@ def test_restore_says_how_to_go_back(cluster: SheepCluster) -> None:
     assert command[:4] == ["dog", "vdi", "rollback", "-p"]
     cluster.dog(*command[1:], "-f")
     assert read(cluster, "copy", 0, 512) == pattern(2, 512)
+
+
+def test_a_listing_imports_only_its_own_command(cluster: SheepCluster) -> None:
+    """``dog node list`` loads no other command, and none of the libraries that would double its CPU time."""
+    script = (
+        "import atexit, sys; atexit.register(lambda: print(*sys.modules)); from sheepdog_cli.dog import main; main()"
+    )
+    command = [sys.executable, "-c", script, "node", "list", "-p", str(cluster.sheep[0].port)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+    modules = set(done.stdout.splitlines()[-1].split())
+
+    ours = {name.removeprefix("sheepdog_cli.dog.") for name in modules if name.startswith("sheepdog_cli.dog.")}
+    assert {name for name in ours if "." in name} == {"node.listing"}
+    assert not ours & {"vdi", "cluster", "completion"}
+    assert not modules & {"pydantic", "rich", "stevedore", "pluggy", "anyio", "asyncio", "sheepdog.plugins"}

@@ -9,7 +9,7 @@ from pathlib import Path
 from sheepdog.daemon.requests.access import LEAST
 from sheepdog.wire.opcodes import OP_TABLE, op_name
 from sheepdog.wire.results import Result
-from sheepdog_cli.dog.table import COMMANDS, SINGLE, options_of
+from sheepdog_cli.dog.commands import all_commands
 from sheepdog_cli.sheep.options import ALL_OPTIONS
 
 CHECKOUT = Path(__file__).resolve().parents[2]
@@ -101,8 +101,8 @@ def test_command_reference_is_complete():
     sections = {part.partition("\n")[0]: part for part in re.split(r"\n##+ ", commands["dog_reference"]())}
     sheep = commands["sheep_reference"]()
 
-    for command in (*COMMANDS, *SINGLE):
-        for option in options_of(command):
+    for command in all_commands():
+        for option in command.options():
             assert f"--{option.name}" in sections[f"dog {command.title}"].replace("\\", ""), command.title
     assert [option.name for option in ALL_OPTIONS if f"--{option.name} " not in sheep.replace("<", " ")] == []
 

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from sheepdog_cli.dog.table import COMMANDS, FAMILY_OPTIONS, options_of
+from sheepdog_cli.dog.commands import all_commands
 from sheepdog_cli.sheep.options import ALL_OPTIONS
 
 manpages = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[2] / "tools" / "manpages.py")))
@@ -25,7 +25,7 @@ def shown(name: str) -> str:
 
 @pytest.mark.parametrize("name", PAGES)
 def test_up_to_date(name):
-    """The pages in the sources are those of the tables."""
+    """The pages in the sources are those of the declarations."""
     written = (manpages.PAGES / name).read_text(encoding="utf-8")
 
     assert written == PAGES[name](), "an option or a command has changed: run .venv/bin/python tools/manpages.py"
@@ -44,9 +44,9 @@ def test_every_command_of_dog():
     """Each subcommand has its entry, and so has every option that it takes."""
     page = shown("dog.8")
 
-    for command in COMMANDS:
-        assert re.search(rf"^dog {command.family} {command.name}( |$)", page, re.MULTILINE), command.name
-        for option in (*options_of(command), *FAMILY_OPTIONS[command.family].values()):
+    for command in all_commands():
+        assert re.search(rf"^dog {command.title}( |$)", page, re.MULTILINE), command.name
+        for option in command.options():
             assert re.search(rf"^(-\w, )?--{option.name}( |$)", page, re.MULTILINE), option.name
 
 

@@ -10,10 +10,9 @@ import sys
 from collections.abc import Sequence
 
 from sheepdog.client.connection import format_address
-from sheepdog_cli.dog import values
-from sheepdog_cli.dog.classic import contacted
-from sheepdog_cli.dog.session import Options, Quit, complain
-from sheepdog_cli.dog.table import CERTIFICATE
+from sheepdog_cli.dog.contact import Address, contacted, parse_address, parse_port
+from sheepdog_cli.dog.declarations import CERTIFICATE
+from sheepdog_cli.dog.session import Quit, complain
 from sheepdog_cli.getopt import POSITIONAL, GetoptError, Option, getopt
 from sheepdog_cli.mounting import CannotMount, mount
 
@@ -40,7 +39,9 @@ def main() -> None:
 
 def run(argv: Sequence[str]) -> int:
     """Returns the exit code."""
-    chosen = Options()
+    address: Address | None = None
+    port: int | None = None
+    chosen: dict[str, str] = {}
     given: list[str] = []
     places: list[str] = []
     try:
@@ -52,22 +53,22 @@ def run(argv: Sequence[str]) -> int:
                 return 0
             elif option.name == "options":
                 given.append(text)
-            elif option is CERTIFICATE:
-                chosen.values[option.name] = text
-            elif option.letter in ("a", "p"):
-                values.apply(chosen, "", option.letter, option.name, text)
+            elif option.name == "address":
+                address = parse_address(text)
+            elif option.name == "port":
+                port = parse_port(text)
             else:
-                chosen.values[option.name] = True
+                chosen[option.name] = text
         if len(places) == 2:
-            values.apply(chosen, "", "a", "address", places.pop(0))
+            address = parse_address(places.pop(0))
         if len(places) != 1:
             complain("A mount point is required" if not places else f"Unexpected argument {places[-1]}")
             complain(TRY)
             return 1
         given += [name for name in ("pagecache", "debug") if name in chosen]
-        address = format_address(*contacted(chosen))
+        sheep = format_address(*contacted(address, port))
         foreground = "foreground" in chosen or "debug" in chosen
-        mount(places[0], address, ",".join(given), foreground=foreground, certificate=chosen.get("certificate"))
+        mount(places[0], sheep, ",".join(given), foreground=foreground, certificate=chosen.get("certificate"))
     except GetoptError as error:
         complain(str(error))
         complain(TRY)

@@ -4,17 +4,24 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from typing import Annotated
+
+from typer import Option, Typer
 
 from sheepdog.client import volume
 from sheepdog.client.connection import Connection
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.ids import data_oid, format_oid
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Force
 from sheepdog_cli.dog.output import confirm
 from sheepdog_cli.dog.passphrases import header_of
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Quit, Session, complain, describe, fail, name_bytes
-from sheepdog_cli.dog.values import NO_SELECTOR
+from sheepdog_cli.dog.values import NO_SELECTOR, U32_MAX
 from sheepdog_cli.dog.vdi.common import complain_object, name_text_cut, open_failure
+from sheepdog_cli.dog.vdi.options import VolumeName
+from sheepdog_cli.sizes import parse_decimal
 
 WRITES_DEFAULT = 1000
 DYNAMIC_THREADS = 16
@@ -22,25 +29,57 @@ QUESTION = (
     "Caution! benchmark io command will erase all data of target VDI.\n Are you sure you want to continue? [yes/no]"
 )
 
+app = Typer(name="benchmark")
 
-def run(session: Session) -> None:
-    options = session.options
-    shown = session.arguments[0]
-    if not options.force:
+
+def _queue(text: str) -> str:
+    if text not in ("ordered", "dynamic", "fixed"):
+        complain(f"unknown workqueue type: {text}")
+        fail("assumed workqueue types: ordered, dynamic", EXIT_SYSTEM)
+    return text
+
+
+def _number(text: str) -> int:
+    number = parse_decimal(text, 1, U32_MAX)
+    if number is None:
+        fail(f"Invalid number '{text}'")
+    return number
+
+
+@app.command("io", context_settings=classic("aprhTfwtn"))
+def measure(
+    session: Session,
+    shown: VolumeName,
+    force: Force = False,
+    queue: Annotated[
+        str,
+        Option(
+            "-w", "--workqueue", metavar="type", parser=_queue, help="type of work queue: ordered, dynamic or fixed"
+        ),
+    ] = "ordered",
+    total: Annotated[
+        int, Option("-t", "--total", metavar="number", parser=_number, help="number of writes")
+    ] = WRITES_DEFAULT,
+    fixed_threads: Annotated[
+        int, Option("-n", "--nr-threads", metavar="number", parser=_number, help="number of threads of a fixed queue")
+    ] = 1,
+) -> None:
+    """Measure write performance on a volume."""
+    session.load_nodes()
+    if not force:
         confirm(QUESTION)
     inode = _open(session, shown)
-    if header_of(session, inode) is not None:
+    if header_of(inode) is not None:
         fail(f"VDI {shown} is encrypted, and the benchmark would overwrite its keys; use another VDI", EXIT_SYSTEM)
     owned = dict(inode.map.items())
     count = inode.header.objects
     if not count or any(owned.get(index) != inode.vid for index in range(count)):
         fail(f"VDI {shown} has unallocated data", EXIT_SYSTEM)
-    queue = options.get("workqueue", "ordered")
-    threads = {"ordered": 1, "dynamic": DYNAMIC_THREADS}.get(queue) or options.get("nr-threads", 1)
+    threads = {"ordered": 1, "dynamic": DYNAMIC_THREADS}.get(queue, fixed_threads)
     writer = _Writer(session, inode)
     try:
         with ThreadPoolExecutor(threads) as pool:
-            indexes = (number % count for number in range(options.get("total", WRITES_DEFAULT)))
+            indexes = (number % count for number in range(total))
             for failure in pool.map(writer.write, indexes):
                 if failure is not None:
                     pool.shutdown(cancel_futures=True)

@@ -1,46 +1,33 @@
-"""One command line of dog: finds the subcommand, parses its options, runs it.
+"""Runs one command line of dog, with the spellings and the messages of the original.
 
-Nothing is imported that the subcommand does not need: a listing is over before a command-line framework would have been
-loaded.
+Commands are Typer functions, but scripts rely on rules that Typer's parser does not have: GNU getopt's abbreviations
+and error messages, options in any position, and the classic usage texts and exit codes. So this module parses the words
+for the parameters that the function declares, and calls it.
 """
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Sequence
-from importlib import import_module
-from typing import TYPE_CHECKING
+import time
+from collections.abc import Sequence
+from contextlib import closing
+from typing import Any
 
-from sheepdog.client.connection import DEFAULT_HOST, DEFAULT_PORT, open_socket
-from sheepdog.errors import ConfigError
-from sheepdog_cli.dog import values
-from sheepdog_cli.dog.session import (
-    EXIT_FAILURE,
-    EXIT_SUCCESS,
-    EXIT_USAGE,
-    Options,
-    Quit,
-    Session,
-    Usage,
-    complain,
-    fail,
-)
-from sheepdog_cli.dog.table import Command, Nested, families, find, single, taken_by
-from sheepdog_cli.dog.usage import TRY, family_commands, overview, usage, version
+from sheepdog.errors import SheepdogError
+from sheepdog_cli.dog.commands import subject
+from sheepdog_cli.dog.contact import open_session, proposed
+from sheepdog_cli.dog.declarations import Command
+from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_SUCCESS, EXIT_USAGE, Quit, Usage, complain, fail, misuse
+from sheepdog_cli.dog.usage import TRY, overview, subject_commands, usage, version
 from sheepdog_cli.dog.words import join_units, names_first, refuse_rest
 from sheepdog_cli.getopt import POSITIONAL, GetoptError, getopt
-from sheepdog_cli.places import local_sheep
-from sheepdog_cli.reach import opener
-
-if TYPE_CHECKING:
-    import socket
-
+from sheepdog_cli.reach import Connect
 
 HELP = ("--help", "-h")
 
 
-def run(argv: Sequence[str], connect: Callable[[str], socket.socket] = open_socket) -> int:
+def run(argv: Sequence[str], connect: Connect | None = None) -> int:
     """Runs one command line and returns its exit code.
 
     :param argv: the program's name and the words.
@@ -50,102 +37,40 @@ def run(argv: Sequence[str], connect: Callable[[str], socket.socket] = open_sock
         from sheepdog_cli.dog.oplog import log_invocation
 
         log_invocation(argv)
-    words = names_first(argv[1:])
-    if not words or words[0] in ("help", *HELP) or (words[0].startswith("-") and words[-1] in HELP):
-        sys.stdout.write(overview())
-        return EXIT_SUCCESS
-    if words[0] in ("--version", "-V"):
-        sys.stdout.write(version() + "\n")
-        return EXIT_SUCCESS
-    family = words[0]
-    alone = single(family)
-    if alone is not None:
-        return _run_usable(_as_typed(argv[0]), alone, words[1:], connect)
-    if family not in families():
-        complain(f"Invalid command '{family}'")
-        complain(TRY)
-        return EXIT_USAGE
-    name = words[1] if len(words) > 1 else "help"
-    command = find(family, name)
-    if name in HELP:
-        sys.stdout.write("\n".join(family_commands(family)) + "\n")
-        return EXIT_SUCCESS
-    if command is None:
-        if name != "help":
-            complain(f"Invalid command '{family} {name}'")
-        for line in family_commands(family):
-            complain(line)
-        return EXIT_USAGE
-    return _run_usable(_as_typed(argv[0]), command, words[2:], connect)
-
-
-def _run_usable(program: str, command: Command, words: Sequence[str], connect: Callable[[str], socket.socket]) -> int:
-    """The command's exit code; its usage is shown where it was misused."""
-    nested: list[Nested] = []
     try:
-        return _run_command(program, command, nested, words, connect)
-    except Usage as misused:
-        sys.stdout.write(usage(command, nested))
-        return misused.code
+        command, words = _choose(names_first(argv[1:]))
+        return _Line(command).run(_as_typed(argv[0]), words, connect)
     except Quit as quit_:
         return quit_.code
 
 
-def _run_command(
-    program: str,
-    command: Command,
-    nested: list[Nested],
-    words: Sequence[str],
-    connect: Callable[[str], socket.socket],
-) -> int:
-    options = Options()
-    arguments: list[str] = []
-    try:
-        for option, text in getopt(program, words, taken_by(command)):
-            if option is POSITIONAL:
-                arguments.append(text)
-            elif option.name == "help":
-                raise Usage(EXIT_SUCCESS)
-            else:
-                values.apply(options, command.family, option.letter, option.name, text)
-    except GetoptError as error:
-        complain(str(error))
-        complain(TRY)
-        return EXIT_USAGE
-    if command.needs_argument and not arguments:
-        raise Usage
-    nodes = command.nodes
-    inner = command.nested
-    while inner and arguments:
-        chosen = next((word for word in inner if word.name == arguments[0]), None)
-        if chosen is None:
-            raise Usage(EXIT_FAILURE)
-        nested.append(chosen)
-        del arguments[0]
-        if chosen.needs_argument and not (arguments and arguments[0]):
-            raise Usage
-        nodes = nodes or chosen.nodes
-        inner = chosen.nested
-    if command.sizes:
-        arguments = join_units(arguments)
-    refuse_rest(command, nested, options, arguments)
-    if connect is open_socket:
-        try:
-            connect = opener(options.get("certificate"))
-        except ConfigError as error:
-            fail(f"The certificate cannot be used: {error}", EXIT_USAGE)
-    session = Session(
-        command,
-        nested,
-        options,
-        arguments,
-        *contacted(options),
-        connect,
-    )
-    try:
-        return _timed(session, nodes)
-    finally:
-        session.close()
+def _choose(words: Sequence[str]) -> tuple[Command, Sequence[str]]:
+    """The command that the first words name, and the words that are left.
+
+    :raises Quit: they name none; a help text or an error was printed.
+    """
+    if not words or words[0] in ("help", *HELP) or (words[0].startswith("-") and words[-1] in HELP):
+        sys.stdout.write(overview())
+        raise Quit(EXIT_SUCCESS)
+    if words[0] in ("--version", "-V"):
+        sys.stdout.write(version() + "\n")
+        raise Quit(EXIT_SUCCESS)
+    found = subject(words[0])
+    if found is None:
+        complain(f"Invalid command '{words[0]}'\n{TRY}")
+        raise Quit(EXIT_USAGE)
+    if "" in found.sources:
+        return found.command(""), words[1:]
+    name = words[1] if len(words) > 1 else "help"
+    if name in found.sources:
+        return found.command(name), words[2:]
+    if name in HELP:
+        sys.stdout.write(subject_commands(found) + "\n")
+        raise Quit(EXIT_SUCCESS)
+    if name != "help":
+        complain(f"Invalid command '{found.name} {name}'")
+    complain(subject_commands(found))
+    raise Quit(EXIT_USAGE)
 
 
 def _as_typed(program: str) -> str:
@@ -154,52 +79,87 @@ def _as_typed(program: str) -> str:
     return name if directory in os.environ.get("PATH", "").split(os.pathsep) else program
 
 
-def _timed(session: Session, nodes: bool) -> int:
-    started = 0.0
-    if session.options.time:
-        import time
+class _Line:
+    """The words behind the name of a command, and what they turn out to mean."""
 
+    def __init__(self, command: Command) -> None:
+        self._command = command
+        self._word = command  # the innermost nested word so far
+        self._given: dict[str, Any] = {}  # by the long name of the option. Any: each has its own type
+        self._arguments: list[str] = []
+
+    def run(self, program: str, words: Sequence[str], connect: Connect | None) -> int:
+        """The command's exit code. If the command is misused, its usage is shown."""
+        try:
+            self._take_options(program, words)
+            self._take_nested_words()
+            return self._call(self._values(), connect)
+        except Usage as misused:
+            sys.stdout.write(usage(self._command, self._word))
+            return misused.code
+        except SheepdogError as error:
+            fail(f"'dog {self._word.title}' failed: {error}", error.exit_code)
+
+    def _take_options(self, program: str, words: Sequence[str]) -> None:
+        """Converts each value as it comes, so that the first mistake on the line is the one that is reported."""
+        accepted = self._command.accepted()
+        try:
+            for option, text in getopt(program, words, list(accepted)):
+                if option is POSITIONAL:
+                    self._arguments.append(text)
+                elif option.name == "help":
+                    raise Usage(EXIT_SUCCESS)
+                elif option.repeats:
+                    self._given.setdefault(option.name, []).append(accepted[option].convert(text))
+                else:
+                    self._given[option.name] = accepted[option].convert(text)
+        except GetoptError as error:
+            complain(f"{error}\n{TRY}")
+            raise Quit(EXIT_USAGE) from None
+
+    def _take_nested_words(self) -> None:
+        while self._word.nested and self._arguments:
+            name = self._arguments.pop(0)
+            chosen = next((word for word in self._word.nested if word.name == name), None)
+            if chosen is None:
+                raise Usage(EXIT_FAILURE)
+            self._word = chosen
+            needs_more = chosen.function is None or any(argument.default is ... for argument in chosen.arguments)
+            if needs_more and not any(self._arguments[:1]):  # below a nested word, an empty argument is none
+                raise Usage
+
+    def _values(self) -> dict[str, object]:
+        """The keyword arguments of the function."""
+        word, given = self._word, self._given
+        arguments = join_units(self._arguments) if self._command.style.sizes else self._arguments
+        refuse_rest(self._command, word, given, arguments, proposed(given.get("address"), given.get("port")))
+        values: dict[str, object] = {}
+        for at, parameter in enumerate(word.arguments):
+            if at >= len(arguments) and parameter.default is ...:
+                raise Usage
+            if at < len(arguments):
+                rest = arguments[at:]
+                values[parameter.name] = (
+                    [*map(parameter.convert, rest)] if parameter.many else parameter.convert(rest[0])
+                )
+        for parameter in word.parameters:
+            if parameter.option is not None and parameter.option.name in given:
+                values[parameter.name] = given[parameter.option.name]
+            elif parameter.option is not None and parameter.default is ...:
+                misuse(f"Please specify --{parameter.option.name}")
+        return {parameter.name: parameter.default for parameter in word.parameters} | values
+
+    def _call(self, values: dict[str, object], connect: Connect | None) -> int:
+        function, given = self._word.function, self._given
+        if function is None:
+            raise Usage
         started = time.monotonic()
-    if nodes:
-        session.load_nodes()
-    module = import_module(f"sheepdog_cli.dog.{session.command.module}")
-    entry: Callable[[Session], int | None] = module.run
-    code = entry(session)
-    if session.options.time:
-        sys.stdout.write(f"\nElapsed time: {time.monotonic() - started:.3f} seconds\n")
-    return code or EXIT_SUCCESS
-
-
-def contacted(options: Options) -> tuple[str, int]:
-    """Host and port of the sheep: by the options, else by the environment, else this host's own, else the usual ones.
-
-    :raises Quit: they cannot be had; said on stderr.
-    """
-    host, given = options.get("address"), options.get("address port")
-    port = options.get("port")
-    if given and port and given != port:
-        fail(f"Two ports are given, {given} with -a and {port} with -p", EXIT_USAGE)
-    port = port or given
-    text = os.environ.get("SHEEPDOG_DOG_ADDR")
-    if host is None and text is not None:
-        name, given = values.split_address(text)
-        host = values.resolve(name)
-        port = port or given
-    text = os.environ.get("SHEEPDOG_DOG_PORT")
-    if port is None and text is not None:
-        port = values.parse_port(text)
-    if host is None:
-        host, port = _local(port)
-    return host, port or DEFAULT_PORT
-
-
-def _local(port: int | None) -> tuple[str, int | None]:
-    """Where the sheep of this host listens that has the port; any port if that is None."""
-    try:
-        own_host, own_port = local_sheep()
-    except ValueError as error:
-        complain(f"Cannot read the configuration of this host's sheep: {error}")
-        return DEFAULT_HOST, port
-    if port in (None, own_port or DEFAULT_PORT):
-        return own_host or DEFAULT_HOST, own_port
-    return DEFAULT_HOST, port
+        if self._word.connected:
+            session = open_session(given.get("address"), given.get("port"), given.get("certificate"), connect)
+            with closing(session):
+                code = function(session, **values)
+        else:
+            code = function(**values)
+        if "time" in given:
+            sys.stdout.write(f"\nElapsed time: {time.monotonic() - started:.3f} seconds\n")
+        return code or EXIT_SUCCESS

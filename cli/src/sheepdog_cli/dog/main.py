@@ -1,32 +1,29 @@
-"""The ``dog`` command: a process that runs one command line, or helps a shell to complete it.
-
-Completion is served by the Typer application (``sheepdog_cli.dog.app``), which only then is imported.
-"""
+"""The ``dog`` program: a process that runs one command line, or helps a shell to complete it."""
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
-
-from sheepdog_cli.dog.classic import run
-from sheepdog_cli.dog.session import EXIT_SYSTEM
-from sheepdog_cli.dog.terminal import protect_terminal
 
 COMPLETION_VARIABLE = "_DOG_COMPLETE"
 
 
 def main() -> None:
     """The console script: ends the process with dog's exit code."""
-    if COMPLETION_VARIABLE in os.environ:
-        from sheepdog_cli.dog.app import application
+    # Imports are most of a short command's work, and they make no garbage. Frozen objects are also skipped at exit.
+    gc.disable()
+    from sheepdog_cli.dog.classic import run
+    from sheepdog_cli.dog.session import EXIT_SYSTEM
+    from sheepdog_cli.dog.terminal import protect_terminal
 
-        application(prog_name="dog")
-        return
-    if len(sys.argv) > 1 and sys.argv[1].startswith(("--install-completion", "--show-completion")):
-        from sheepdog_cli.dog import completion_setup
+    gc.freeze()
+    gc.enable()
+    setting_up = len(sys.argv) > 1 and sys.argv[1].startswith(("--install-completion", "--show-completion"))
+    if setting_up or COMPLETION_VARIABLE in os.environ:
+        from sheepdog_cli.dog import completion
 
-        completion_setup.run(sys.argv[1:])
-        return
+        sys.exit(completion.set_up(sys.argv[1:]) if setting_up else completion.complete())
     for stream in (sys.stdout, sys.stderr):
         # Names are bytes; those that are no text must come out as they went in.
         stream.reconfigure(errors="surrogateescape")  # type: ignore[union-attr]  # text streams of a process have it

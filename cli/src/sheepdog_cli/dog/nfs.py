@@ -2,15 +2,31 @@
 
 from __future__ import annotations
 
+from typer import Typer
+
 from sheepdog.errors import TransportError
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, describe, fail, name_bytes
+from sheepdog_cli.dog.vdi.options import VolumeName
+
+app = Typer(name="nfs")
 
 
-def run(session: Session) -> None:
-    name = session.arguments[0]
-    opcode = Op.NFS_CREATE if session.command.name == "create" else Op.NFS_DELETE
+@app.command("create", context_settings=classic("aph"))
+def create(session: Session, name: VolumeName) -> None:
+    """Export a volume over NFS (original Sheepdog daemons only)."""
+    _request(session, Op.NFS_CREATE, name)
+
+
+@app.command("delete", context_settings=classic("aph"))
+def delete(session: Session, name: VolumeName) -> None:
+    """Remove an NFS export (original Sheepdog daemons only)."""
+    _request(session, Op.NFS_DELETE, name)
+
+
+def _request(session: Session, opcode: int, name: str) -> None:
     try:
         result = session.call(opcode, variant=bytes(32), body=name_bytes(name) + b"\0").result
     except TransportError:

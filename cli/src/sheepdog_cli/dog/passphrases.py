@@ -5,7 +5,9 @@ from __future__ import annotations
 
 import os
 import shlex
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Annotated, NoReturn
+
+from typer import Option
 
 from sheepdog.client import volume
 from sheepdog.errors import ConfigError, InvalidParameters, TransportError
@@ -14,13 +16,21 @@ from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_USAGE, Quit, Session, co
 if TYPE_CHECKING:
     from sheepdog.encryption.luks import Header
 
-OPTION = "passphrase-file"
-NEW_OPTION = "new-passphrase-file"
+OPTION = "--passphrase-file"
+NEW_OPTION = "--new-passphrase-file"
+_SOURCES = "a file, a directory or command:PROGRAM"
+
+PassphraseFile = Annotated[str | None, Option(OPTION, metavar="file", help=f"read the passphrase from {_SOURCES}")]
+NewPassphraseFile = Annotated[
+    str | None, Option(NEW_OPTION, metavar="file", help=f"read the new passphrase from {_SOURCES}")
+]
 
 
-def passphrase(session: Session, question: str, *, option: str = OPTION, new: bool = False) -> bytes:
-    """What the option names, else what is typed.
+def passphrase(source: str | None, name: str, question: str, *, option: str = OPTION, new: bool = False) -> bytes:
+    """The passphrase from ``source``, or else what the user types.
 
+    :param source: the value of ``option``.
+    :param name: of the volume or repository; a directory or a program has a passphrase for each name.
     :param question: for the prompt, as ``Passphrase of VDI x``.
     :param new: it is typed twice.
     :raises Quit: there is none; said on stderr.
@@ -28,8 +38,8 @@ def passphrase(session: Session, question: str, *, option: str = OPTION, new: bo
     from sheepdog.encryption.passphrases import Passphrases, passphrase_bytes
 
     try:
-        if option in session.options:
-            return Passphrases(session.options.get(option)).of(session.arguments[0])
+        if source is not None:
+            return Passphrases(source).of(name)
         typed = _ask(f"{question}: ", option)
         if new and typed != _ask("Repeat the passphrase: ", option):
             fail("The passphrases do not match; nothing was done", EXIT_USAGE)
@@ -45,14 +55,14 @@ def _ask(prompt: str, option: str) -> str:
         os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
     except OSError:
         # getpass would read stdin and show what is typed.
-        fail(f"There is no terminal to prompt for the passphrase: specify a file with --{option}", EXIT_USAGE)
+        fail(f"There is no terminal to prompt for the passphrase: specify a file with {option}", EXIT_USAGE)
     try:
         return getpass(prompt)
     except EOFError:
         fail("No passphrase was typed; nothing was done", EXIT_USAGE)
 
 
-def header_of(session: Session, inode: volume.Inode) -> Header | None:
+def header_of(inode: volume.Inode) -> Header | None:
     """The header of the vdi if it is encrypted. One whose beginning is lost passes for a plain one: what is
     done with it then fails, or saves what is left.
 
@@ -60,7 +70,7 @@ def header_of(session: Session, inode: volume.Inode) -> Header | None:
     """
     from sheepdog.client.plain import read_header
 
-    shown = session.arguments[0]
+    shown = os.fsdecode(inode.header.name)
     try:
         return read_header(inode)
     except volume.ObjectReadError:
@@ -71,33 +81,34 @@ def header_of(session: Session, inode: volume.Inode) -> Header | None:
         fail(f"VDI {shown} is encrypted, and cannot be opened: {error}", EXIT_FAILURE)
 
 
-def unlocked(session: Session, inode: volume.Inode, header: Header, given: bytes | None = None) -> tuple[int, bytes]:
+def unlocked(inode: volume.Inode, header: Header, source: str | None, given: bytes | None = None) -> tuple[int, bytes]:
     """(number of the key slot, the vdi's key).
 
+    :param source: the value of ``--passphrase-file``.
     :param given: the passphrase, if it was asked for already.
     :raises Quit: the passphrase is wrong; said on stderr.
     """
     from sheepdog.client.plain import unlock
 
-    shown = session.arguments[0]
-    secret = passphrase(session, f"Passphrase of VDI {shown}") if given is None else given
+    shown = os.fsdecode(inode.header.name)
+    secret = passphrase(source, shown, f"Passphrase of VDI {shown}") if given is None else given
     try:
         return unlock(inode, header, secret)
     except (InvalidParameters, ConfigError) as error:
         fail(f"VDI {shown} stays locked: {error}", EXIT_FAILURE)
 
 
-def open_disk(session: Session, inode: volume.Inode, *, flags: int = 0) -> volume.Volume:
+def open_disk(inode: volume.Inode, source: str | None, *, flags: int = 0) -> volume.Volume:
     """The vdi as guests see it. Of an encrypted one the passphrase is asked for.
 
     :raises Quit: as ``header_of`` and ``unlocked``.
     """
-    header = header_of(session, inode)
+    header = header_of(inode)
     if header is None:
         return volume.Volume(inode, flags=flags)
     from sheepdog.client.plain import PlainVolume
 
-    return PlainVolume(inode, header, unlocked(session, inode, header)[1], flags=flags)
+    return PlainVolume(inode, header, unlocked(inode, header, source)[1], flags=flags)
 
 
 def not_encrypted(shown: str) -> NoReturn:
@@ -107,4 +118,4 @@ def not_encrypted(shown: str) -> NoReturn:
 def warn_of_loss(session: Session, shown: str) -> None:
     """Said before there is anything to lose."""
     complain(f"If you lose the passphrase of VDI {shown}, its data cannot be recovered.")
-    complain(f"To add a spare passphrase: dog vdi key add{session.options.target()} {shlex.quote(shown)}")
+    complain(f"To add a spare passphrase: dog vdi key add{session.target} {shlex.quote(shown)}")

@@ -3,25 +3,40 @@
 from __future__ import annotations
 
 from dataclasses import fields
+from typing import Annotated
+
+from typer import Option
 
 from sheepdog.model.retention import Retention
-from sheepdog_cli.dog.session import Session, misuse
+from sheepdog_cli.dog.session import misuse
 from sheepdog_cli.sizes import parse_decimal
 
 NUMBER_MAX = 100_000
 
 
-def retention(session: Session) -> Retention:
-    """What ``--hourly``, ``--daily`` and so on say; nothing where none is given.
+def _keep(period: str, text: str) -> object:
+    return Option(f"--{period}", metavar="number", help=text)
 
-    :raises Usage: one is no number; said on stderr.
+
+Hourly = Annotated[str | None, _keep("hourly", "keep the newest of each hour, for this many hours")]
+Daily = Annotated[str | None, _keep("daily", "keep the newest of each day, for this many days")]
+Weekly = Annotated[str | None, _keep("weekly", "keep the newest of each week, for this many weeks")]
+Monthly = Annotated[str | None, _keep("monthly", "keep the newest of each month, for this many months")]
+Yearly = Annotated[str | None, _keep("yearly", "keep the newest of each year, for this many years")]
+Last = Annotated[str | None, _keep("last", "keep this many of the newest, regardless of age")]
+
+
+def retention(**given: str | None) -> Retention:
+    """The policy that the values of ``--hourly``, ``--daily`` and so on describe. It is empty if none is given.
+
+    :raises Usage: one is not a number; said on stderr.
     """
     counts = {}
     for field in fields(Retention):
-        text = session.options.get(field.name)
+        text = given[field.name]
         if text is None:
             continue
-        count = parse_decimal(str(text).strip(), 0, NUMBER_MAX)
+        count = parse_decimal(text.strip(), 0, NUMBER_MAX)
         if count is None:
             misuse(f"Invalid number '{text}' for --{field.name}: expected the number to keep, such as 30")
         counts[field.name] = count

@@ -1,52 +1,60 @@
-"""``dog vdi schedule`` and ``dog cluster schedule``: what the cluster sees to by itself."""
+"""What ``dog vdi schedule`` and ``dog cluster schedule`` share: periods, and storing and listing schedules."""
 
 from __future__ import annotations
 
 import os
-import shlex
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple, NoReturn
+from contextlib import contextmanager
+from typing import Annotated, NamedTuple, NoReturn
+
+from typer import Option
 
 from sheepdog.client.orders import change_settings, settings
 from sheepdog.errors import ProtocolError, RequestError, TransportError
-from sheepdog.model import labels
 from sheepdog.model.rates import parse_seconds
-from sheepdog.model.retention import Retention
 from sheepdog.model.schedule import (
     INTERVAL_S_MIN,
     PERIODS,
     At,
     Run,
     Schedule,
-    is_pattern,
     parse_at,
-    refusal,
     unpack_run,
     unpack_schedule,
 )
 from sheepdog.model.settings import NAME_BYTES_MAX, RUN, SCHEDULE, TASK, Change
 from sheepdog_cli.dog.output import print_json
-from sheepdog_cli.dog.retention import retention
 from sheepdog_cli.dog.session import (
     EXIT_MISSING,
     EXIT_SYSTEM,
     Quit,
     Session,
     Usage,
-    complain,
     fail,
     misuse,
     name_bytes,
     name_text,
     pad,
 )
-from sheepdog_cli.dog.vdi.common import check_there
-from sheepdog_cli.dog.vdi.selection import wanted
 
 _WORDS = {"hour": "hourly", "day": "daily", "week": "weekly", "month": "monthly", "year": "yearly"}
 EVERY_HINT = "use hour, day, week, month, year, or a duration such as 15m"
+
+Every = Annotated[
+    str | None,
+    Option("--every", metavar="period", help="period: hour, day, week, month, year, or a duration such as 15m"),
+]
+AtTime = Annotated[
+    str | None,
+    Option(
+        "--at",
+        metavar="time",
+        help="when to run: :30 (hourly), 02:30 (daily), 'sun 02:30' (weekly), '15 02:30' (monthly)",
+    ),
+]
+SkipMissed = Annotated[bool, Option("--skip-missed", help="do not catch up on runs missed while the cluster was down")]
 
 
 class Planned(NamedTuple):
@@ -58,18 +66,11 @@ class Planned(NamedTuple):
     run: Run
 
 
-def run(session: Session) -> None:
-    subject = SCHEDULE if session.command.family == "vdi" else TASK
-    words = session.arguments
+@contextmanager
+def failing() -> Iterator[None]:
+    """A request that fails inside ends the command."""
     try:
-        if words == ["list"]:
-            _print(session, sorted(_known(session), key=lambda planned: (planned.subject, planned.name)))
-        elif words[:1] == ["remove"]:
-            _remove(session, subject, words[1:])
-        elif subject == SCHEDULE:
-            _schedule_snapshots(session, words)
-        else:
-            _schedule_command(session, words)
+        yield
     except TransportError:
         raise Quit(EXIT_SYSTEM) from None
     except (RequestError, ProtocolError) as error:
@@ -83,79 +84,35 @@ def _known(session: Session) -> Iterator[Planned]:
             yield Planned(subject, name, unpack_schedule(text), unpack_run(runs.get(name, (0, None))[1]))
 
 
-def _remove(session: Session, subject: str, names: Sequence[str]) -> None:
+def remove(session: Session, subject: str, names: Sequence[str], command: str) -> None:
+    """Removes the schedules of these names, or none if one of them does not exist."""
     if not names:
         raise Usage
     known = settings(session.call, subject)
     for shown in names:
         if name_bytes(shown) not in known:
-            fail(f"There is no schedule {shown}; 'dog {session.command.title} list' shows all schedules", EXIT_MISSING)
+            fail(f"There is no schedule {shown}; '{command} list' shows all schedules", EXIT_MISSING)
     keys = [(kind, name_bytes(shown)) for shown in names for kind in (subject, subject + RUN)]
     change_settings(session.call, [Change(*key, None) for key in keys])
 
 
-def _schedule_snapshots(session: Session, names: Sequence[str]) -> None:
-    asked = wanted(session)
-    if asked and names:
-        misuse("Please specify vdis, or --label, not both")
-    if not asked and not names:
-        raise Usage
-    kept = retention(session)
-    every = _every(session) if "every" in session.options else _shortest(kept)
-    schedule = Schedule(
-        every, _at(session, every), kept, time.time(), labels=asked,
-        together="together" in session.options, skip="skip-missed" in session.options,
-    )  # fmt: skip
-    if asked:
-        names = [f"--label {labels.shown(asked)}"]
-    else:
-        try:
-            check_there(session, [name for name in names if not is_pattern(name)])
-        except Quit:
-            complain("Nothing was scheduled. A pattern such as 'db-*' also matches volumes that are created later")
-            raise
-    _set(session, SCHEDULE, names, schedule)
-
-
-def _schedule_command(session: Session, words: Sequence[str]) -> None:
-    if len(words) != 2:
-        raise Usage
-    name, command = words
-    if "every" not in session.options:
-        misuse("Please specify --every: " + EVERY_HINT)
-    _check_command(command)
-    every = _every(session)
-    skip = "skip-missed" in session.options
-    schedule = Schedule(every, _at(session, every), since=time.time(), command=command, skip=skip)
-    _set(session, TASK, [name], schedule)
-
-
-def _set(session: Session, subject: str, names: Sequence[str], schedule: Schedule) -> None:
+def store(session: Session, subject: str, names: Sequence[str], schedule: Schedule, *, verbose: bool) -> None:
+    """Stores the schedule under each of the names."""
     text = schedule.pack()
     long = next((name for name in names if len(name_bytes(name)) > NAME_BYTES_MAX), None)
     if long is not None:
         misuse(f"A name has at most {NAME_BYTES_MAX} bytes: {long[:40]}...")
     change_settings(session.call, [Change(subject, name_bytes(name), text) for name in names])
-    if session.options.verbose:
+    if verbose:
         when = time.strftime("%Y-%m-%d %H:%M", time.localtime(schedule.next(time.time())))
         sys.stdout.write(f"First run at {when}\n")
 
 
-def _check_command(command: str) -> None:
-    """The cluster will run it.
+def period(text: str) -> str:
+    """The period that the value of ``--every`` names.
 
-    :raises Usage: it will not; said on stderr.
+    :raises Usage: it makes no sense; said on stderr.
     """
-    if command.startswith("dog "):
-        misuse(f"Please omit 'dog': {shlex.quote(command.removeprefix('dog ').strip())}")
-    reason = refusal(command)
-    if reason is not None:
-        misuse(f"'{command}' cannot be scheduled: {reason}")
-
-
-def _every(session: Session) -> str:
-    """:raises Usage: it makes no sense; said on stderr."""
-    text: str = session.options.get("every")
     word = text.strip().lower()
     word = _WORDS.get(word, word)
     if word in PERIODS:
@@ -168,16 +125,8 @@ def _every(session: Session) -> str:
     return str(round(seconds))
 
 
-def _shortest(kept: Retention) -> str:
-    """How often there must be a snapshot for what is to be kept."""
-    for period in PERIODS:
-        if getattr(kept, period):
-            return period
-    misuse("Please specify a retention, such as --hourly 24 --daily 30, or --every")
-
-
-def _at(session: Session, every: str) -> At:
-    text = session.options.get("at")
+def moment(text: str | None, every: str) -> At:
+    """The time within the period that the value of ``--at`` names."""
     if text is None:
         return At()
     at = parse_at(text, every)
@@ -202,13 +151,15 @@ def _refuse_at(text: str, every: str) -> NoReturn:
 # ---- listing
 
 
-def _print(session: Session, planned: Sequence[Planned]) -> None:
+def show(session: Session, *, raw: bool, as_json: bool) -> None:
+    """Prints the schedules of both kinds."""
+    planned = sorted(_known(session), key=lambda one: (one.subject, one.name))
     now = time.time()
-    if session.options.json:
+    if as_json:
         print_json([_document(one, now) for one in planned])
         return
     out = sys.stdout.write
-    if session.options.raw:
+    if raw:
         for one in planned:
             done, following = round(one.run.due), round(one.schedule.next(now))
             out(f"{name_text(one.name)} {done} {following} {one.schedule.every} {_what(one.schedule)}\n")

@@ -1,4 +1,4 @@
-"""What a command of dog works with: the sheep it talks to, its options, and how it ends.
+"""What a command of dog works with: the sheep it talks to, and how it ends.
 
 Messages that many commands share are printed here, in the words that scripts know.
 """
@@ -21,7 +21,6 @@ from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.inert import inert
 from sheepdog.model.limits import NAME_BYTES_MAX
 from sheepdog.wire.results import Result
-from sheepdog_cli.dog.table import Command, Nested
 
 if TYPE_CHECKING:
     import socket
@@ -104,29 +103,6 @@ def decode_map(body: bytes | bytearray | memoryview) -> dict[str, Any] | None:  
     return found if isinstance(found, dict) else None
 
 
-class Options:
-    """The options of one invocation; what was not given is None or False."""
-
-    def __init__(self) -> None:
-        self.raw = False
-        self.verbose = False
-        self.time = False
-        self.json = False
-        self.force = False
-        self.values: dict[str, Any] = {}  # Any: each option has its own type, made by sheepdog_cli.dog.values
-
-    def __contains__(self, name: str) -> bool:
-        return name in self.values
-
-    def get(self, name: str, default: Any = None) -> Any:  # Any: as above
-        return self.values.get(name, default)
-
-    def target(self) -> str:
-        """`` -a HOST -p PORT`` as far as given, for commands that a message proposes: they go to the same sheep."""
-        host, port = self.get("address"), self.get("port") or self.get("address port")
-        return (f" -a {host}" if host else "") + (f" -p {port}" if port else "")
-
-
 class Session:
     """One invocation of dog.
 
@@ -136,18 +112,18 @@ class Session:
 
     def __init__(
         self,
-        command: Command,
-        nested: Sequence[Nested],
-        options: Options,
-        arguments: Sequence[str],
         host: str,
         port: int,
         connect: Callable[[str], socket.socket] = open_socket,
+        *,
+        target: str = "",
+        certificate: str | None = None,
     ) -> None:
-        self.command = command
-        self.nested = [word.name for word in nested]
-        self.options = options
-        self.arguments = list(arguments)
+        """:param target: `` -a HOST -p PORT`` as far as they were typed, for commands that a message proposes.
+        :param certificate: the value of ``--certificate``, for programs that the command starts.
+        """
+        self.target = target
+        self.certificate = certificate
         self.host = host
         self.port = port
         self.address = format_address(host, port)
@@ -159,10 +135,6 @@ class Session:
         self._reached = False
         self._hinted = False
         self._unreachable: dict[str, ConnectError] = {}  # found out by _reach_all, not said yet
-
-    def argument(self, index: int) -> str | None:
-        """The argument at ``index``; None if there is none."""
-        return self.arguments[index] if index < len(self.arguments) else None
 
     def open(self, address: str | None = None) -> Connection:
         """A connection of the caller's own, to the contacted sheep or another.

@@ -10,10 +10,13 @@ import os
 import sys
 from struct import Struct
 
+from typer import Typer
+
 from sheepdog.errors import TransportError
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
-from sheepdog_cli.dog.session import Quit, Session, Usage, complain, describe, fail
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.session import Quit, Session, complain, describe, fail
 
 TRACE_FILE = os.path.join(os.environ.get("TMPDIR") or "/tmp", "tracefile")
 BUFFER_BYTES = 1 << 20
@@ -21,15 +24,21 @@ STATUS_BYTES = 1 << 20
 RETURN = 1
 _ITEM = Struct("<i20si36sQQ")
 
+app = Typer(name="trace")
+graph = Typer(name="graph", help="Show the function trace.", context_settings=classic("aph"))
+app.add_typer(graph)
 
-def run(session: Session) -> None:
-    name = session.command.name
-    if name == "graph":
-        _graph(session)
-    elif name == "status":
-        _status(session)
-    else:
-        _switch(session, session.arguments[0], enable=name == "enable")
+
+@app.command("enable", context_settings=classic("aph"))
+def enable(session: Session, tracer: str) -> None:
+    """Start a tracer."""
+    _switch(session, tracer, enable=True)
+
+
+@app.command("disable", context_settings=classic("aph"))
+def disable(session: Session, tracer: str) -> None:
+    """Stop a tracer and fetch its trace."""
+    _switch(session, tracer, enable=False)
 
 
 def _result(session: Session, opcode: int, body: bytes | None = None) -> int:
@@ -68,7 +77,9 @@ def _fetch(session: Session) -> None:
         raise Quit(1) from None
 
 
-def _status(session: Session) -> None:
+@app.command("status", context_settings=classic("aph"))
+def status(session: Session) -> None:
+    """Show the tracers."""
     try:
         response = session.call(Op.TRACE_STATUS, data_length=STATUS_BYTES)
     except TransportError:
@@ -79,9 +90,7 @@ def _status(session: Session) -> None:
     sys.stdout.write(bytes(response.body).split(b"\0", 1)[0].decode("utf-8", "replace"))
 
 
-def _graph(session: Session) -> None:
-    if not session.nested:
-        raise Usage
+def _items() -> list[tuple[int, bytes, int, bytes, int, int]]:
     try:
         with open(TRACE_FILE, "rb") as source:
             data = source.read()
@@ -92,17 +101,17 @@ def _graph(session: Session) -> None:
     items = list(_ITEM.iter_unpack(data[: len(data) // _ITEM.size * _ITEM.size]))
     if not items:
         fail("trace file is empty")
-    if session.nested[0] == "cat":
-        _cat(items)
-    else:
-        _stat(items)
+    return items
 
 
 def _text(raw: bytes) -> str:
     return raw.split(b"\0", 1)[0].decode("utf-8", "replace")
 
 
-def _cat(items: list[tuple[int, bytes, int, bytes, int, int]]) -> None:
+@graph.command("cat")
+def cat() -> None:
+    """Print every call."""
+    items = _items()
     out = sys.stdout.write
     out("   Thread Name      |  Time(us)  |  Function Graph\n" + "-" * 50 + "\n")
     for kind, thread, depth, function, entered, returned in items:
@@ -115,7 +124,10 @@ def _cat(items: list[tuple[int, bytes, int, bytes, int, int]]) -> None:
         out("   " * max(depth, 0) + ("}" if kind == RETURN else f"{_text(function)}() {{") + "\n")
 
 
-def _stat(items: list[tuple[int, bytes, int, bytes, int, int]]) -> None:
+@graph.command("stat")
+def stat() -> None:
+    """Print the time per function."""
+    items = _items()
     totals: dict[str, tuple[int, int]] = {}
     for kind, _, _, function, entered, returned in items:
         if kind == RETURN:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from sheepdog import __version__
-from sheepdog_cli.dog.table import COMMANDS, SINGLE, Command, Nested, options_of
+from sheepdog_cli.dog.commands import Subject, all_commands
+from sheepdog_cli.dog.declarations import Command
 from sheepdog_cli.getopt import Option
 
 COLUMN = 24
@@ -26,31 +25,31 @@ def overview() -> str:
         "",
         "Available commands:",
     ]
-    lines += [_row(command.title, command.help) for command in (*COMMANDS, *SINGLE)]
+    lines += [_row(command.title, command.help) for command in all_commands()]
     lines += ["", f"{OPTIONS} Commands that contact a sheep also accept --certificate <file> to use TLS."]
     return "\n".join(lines) + "\n"
 
 
-def family_commands(family: str) -> list[str]:
-    return [f"Available {family} commands:"] + [f"  {family} {row.name}" for row in COMMANDS if row.family == family]
+def subject_commands(subject: Subject) -> str:
+    """The list of the commands that begin with one word."""
+    return "\n".join([f"Available {subject.name} commands:", *(f"  {subject.name} {name}" for name in subject.sources)])
 
 
-def usage(command: Command, nested: Sequence[Nested] = ()) -> str:
-    """The usage block of a subcommand, ``nested`` being the nested words that were recognized."""
-    options = options_of(command)
-    inner = nested[-1].nested if nested else command.nested
-    words = ["Usage: dog", command.title, *(word.name for word in nested)]
+def usage(command: Command, word: Command) -> str:
+    """The usage block of a command. ``word`` is the last nested word that was recognized, or the command."""
+    options, inner = command.options(), word.nested
+    words = ["Usage: dog", word.title]
     if len(inner) == 1:
         words.append(inner[0].name)
     elif inner:
-        words.append("{" + "|".join(word.name for word in inner) + "}")
+        words.append("{" + "|".join(one.name for one in inner) + "}")
     words += [_bracket(option) for option in options]
     if command.synopsis:
         words.append(command.synopsis)
     lines = [" ".join(words)]
     if inner:
         lines.append("Available subcommands:")
-        lines += [_row(word.name, word.help) for word in inner]
+        lines += [_row(one.name, one.help) for one in inner]
     lines.append("Options:")
     lines += [_row(_names(option), option.help) for option in options]
     return "\n".join(lines) + "\n"

@@ -6,9 +6,13 @@ import os
 import sys
 from typing import NamedTuple
 
+from typer import Typer
+
 from sheepdog.client import attachments
 from sheepdog.client.attachments import Attachments
 from sheepdog.errors import SheepdogError
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import Session, complain, fail, name_text, pad
 from sheepdog_cli.dog.vdi.attach import document
@@ -16,6 +20,8 @@ from sheepdog_cli.dog.vdi.encrypted import with_payloads
 from sheepdog_cli.dog.vdi.listing import escaped
 from sheepdog_cli.dog.vdi.walk import walk
 from sheepdog_cli.sizes import format_size
+
+app = Typer(name="vm")
 
 
 class _Row(NamedTuple):
@@ -28,7 +34,9 @@ class _Row(NamedTuple):
     attached: Attachments | None
 
 
-def run(session: Session) -> None:
+@app.command("list", context_settings=classic("aprhT"))
+def list_volumes(session: Session, raw: Raw = False, as_json: Json = False) -> None:
+    """List the volumes, their space, and the hosts on which they are in use."""
     try:
         usage, attached = attachments.usage(session.call), attachments.list_attachments(session.call)
     except SheepdogError as error:
@@ -42,9 +50,9 @@ def run(session: Session) -> None:
         hosts = usage.hosts.get(header.vdi_id, ())
         rows.append(_Row(header.name, header.vdi_id, size, own, shared, hosts, attached.get(header.name)))
     rows.sort(key=lambda row: row.name)
-    if session.options.json:
+    if as_json:
         print_json([_document(row) for row in rows])
-    elif session.options.raw:
+    elif raw:
         sys.stdout.writelines(map(_raw_line, rows))
     else:
         _print_table(rows)

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
-from sheepdog_cli.dog.session import Options, misuse
-from sheepdog_cli.dog.table import CERTIFICATE, COMMON, JSON, Command, Nested
+from sheepdog_cli.dog.declarations import COMMON, Command
+from sheepdog_cli.dog.session import misuse
 
 _UNIT = re.compile(r"[KMGTP](i?B)?|B", re.IGNORECASE)
 _NUMBER = re.compile(r"\+?[0-9]*[.,]?[0-9]+")
@@ -19,10 +19,9 @@ _NUMBER = re.compile(r"\+?[0-9]*[.,]?[0-9]+")
 
 def names_first(words: Sequence[str]) -> list[str]:
     """COMMAND and SUBCOMMAND, then the common options that stood before or between them, then the rest."""
-    takers = {f"-{option.letter}" for option in COMMON.values() if option.argument}
-    takers |= {f"--{option.name}" for option in (*COMMON.values(), CERTIFICATE) if option.argument}
-    known = {f"-{option.letter}" for option in COMMON.values()} | {f"--{option.name}" for option in COMMON.values()}
-    known |= {f"--{JSON.name}", f"--{CERTIFICATE.name}"}
+    known = {f"-{option.letter}": option for option in COMMON if option.letter}
+    known |= {f"--{option.name}": option for option in COMMON}
+    takers = {spelling for spelling, option in known.items() if option.argument}
     names: list[str] = []
     early: list[str] = []
     rest = list(words)
@@ -52,39 +51,25 @@ def join_units(arguments: Sequence[str]) -> list[str]:
     return joined
 
 
-def refuse_rest(command: Command, nested: Sequence[Nested], options: Options, arguments: Sequence[str]) -> None:
-    """There are no more arguments than the subcommand takes. Empty ones (``"$UNSET"``) are not counted.
+def refuse_rest(command: Command, word: Command, given: Container[str], arguments: Sequence[str], target: str) -> None:
+    """There are no more arguments than the command takes. Empty ones (``"$UNSET"``) are not counted.
 
+    :param word: the nested word that takes the arguments, or the command itself.
+    :param given: the long names of the options on the command line.
+    :param target: the options that choose the sheep, for the command that the error proposes.
     :raises Usage: there are; said on stderr, with what was probably meant.
     """
-    takes = nested[-1].takes if nested else command.takes
-    rest = [word for word in arguments[takes:] if word]
-    if not rest:
+    takes = len(word.arguments)
+    rest = [one for one in arguments[takes:] if one]
+    if not rest or any(argument.many for argument in word.arguments):
         return
-    name = " ".join(["dog", command.title, *(word.name for word in nested)])
-    lines = [f"'{name}' does not take {' '.join(shlex.quote(word) for word in rest)}; nothing was done"]
-    letters = [letter for letter in _MEANT.get(command.name, "") if command.family == "vdi"]
-    if letters and "snapshot" not in options and "copies" not in options and len(rest) == len(letters):
-        given = " ".join(f"-{letter} {shlex.quote(word)}" for letter, word in zip(letters, rest, strict=True))
-        taken = " ".join(shlex.quote(word) for word in arguments[:takes])
-        lines.append(f"Perhaps you mean: {name}{options.target()} {given} {taken}")
-    elif command.name == "md" and takes:
-        disks = ",".join(shlex.quote(word) for word in arguments)
-        lines.append(f"Perhaps you mean: {name}{options.target()} {disks}")
+    lines = [f"'dog {word.title}' does not take {shlex.join(rest)}; nothing was done"]
+    proposal = f"Perhaps you mean: dog {word.title}{target}"
+    letters = command.style.forgotten
+    typed = {option.letter for option in command.options() if option.name in given}
+    if len(rest) == len(letters) and letters[-1] not in typed:
+        options = " ".join(f"-{letter} {shlex.quote(one)}" for letter, one in zip(letters, rest, strict=True))
+        lines.append(f"{proposal} {options} {shlex.join(arguments[:takes])}")
+    elif command.style.commas and takes:
+        lines.append(f"{proposal} {','.join(map(shlex.quote, arguments))}")
     misuse(*lines)
-
-
-# The options whose arguments people type as bare words behind the name.
-_MEANT = {
-    "snapshot": "s",
-    "rollback": "s",
-    "restore": "s",
-    "check": "s",
-    "track": "s",
-    "object": "s",
-    "lock": "s",
-    "clone": "s",
-    "backup": "Fs",
-    "diff": "Fs",
-    "alter-copy": "c",
-}

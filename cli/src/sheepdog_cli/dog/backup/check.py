@@ -4,21 +4,41 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
+
+from typer import Option, Typer
 
 from sheepdog.model.plural import plural
 from sheepdog_cli.dog.backup.compare import Comparison, against_cluster
-from sheepdog_cli.dog.backup.place import failing, open_backups
+from sheepdog_cli.dog.backup.place import Endpoint, Location, Repository, failing, open_backups
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import Progress, print_json
+from sheepdog_cli.dog.passphrases import PassphraseFile
 from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain
 from sheepdog_cli.sizes import format_size
 
 if TYPE_CHECKING:
     from sheepdog_backup import Cost, Findings, Vault
 
+app = Typer()
 
-def run(session: Session) -> None:
-    vault = open_backups(session)
+
+@app.command("check", context_settings=classic("aphT"))
+def check_backups(
+    session: Session,
+    location: Location,
+    read_all: Annotated[bool, Option("--read-all", help="also read and verify the data")] = False,
+    remove: Annotated[bool, Option("--remove-damaged", help="remove damaged files from the repository")] = False,
+    compare: Annotated[
+        bool, Option("--against-cluster", help="compare the newest backups with their snapshots in the cluster")
+    ] = False,
+    passphrase_file: PassphraseFile = None,
+    endpoint: Endpoint = None,
+    as_json: Json = False,
+) -> None:
+    """Verify backups, and report the data that any damage affects."""
+    vault = open_backups(Repository(location, endpoint, passphrase_file))
     from sheepdog_backup import check
 
     progress = Progress(0)
@@ -29,15 +49,15 @@ def run(session: Session) -> None:
 
     with failing():
         try:
-            found = check(vault, read_all="read-all" in session.options, progress=tell)
+            found = check(vault, read_all=read_all, progress=tell)
         finally:
             progress.end()
-        comparison = against_cluster(session, vault) if "against-cluster" in session.options else None
-        removed = "remove-damaged" in session.options and _remove(vault, found)
-    if session.options.json:
+        comparison = against_cluster(session, vault) if compare else None
+        removed = remove and _remove(vault, found)
+    if as_json:
         print_json(_document(found) | ({} if comparison is None else _compared(comparison)))
     else:
-        _print(found, read="read-all" in session.options, removed=removed)
+        _print(found, read=read_all, removed=removed)
         if comparison is not None:
             _print_comparison(comparison)
     if found.damaged or found.unreadable or (comparison and (comparison.different or comparison.failed)):

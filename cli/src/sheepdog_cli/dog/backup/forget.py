@@ -3,17 +3,32 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Annotated, NamedTuple
+
+from typer import Option, Typer
 
 from sheepdog.model.plural import plural
-from sheepdog_cli.dog.backup.place import cluster_option, failing, open_backups
-from sheepdog_cli.dog.retention import retention
-from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_MISSING, Quit, Session, complain, fail, misuse
-from sheepdog_cli.dog.table import RETENTION
+from sheepdog_cli.dog.backup.place import (
+    Endpoint,
+    Location,
+    OfCluster,
+    Replaced,
+    Repository,
+    cluster_option,
+    failing,
+    open_backups,
+)
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.passphrases import PassphraseFile
+from sheepdog_cli.dog.retention import Daily, Hourly, Last, Monthly, Weekly, Yearly, retention
+from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_MISSING, Quit, complain, fail, misuse
+from sheepdog_cli.dog.vdi.options import OptionalNames
 from sheepdog_cli.sizes import format_size
 
 if TYPE_CHECKING:
     from sheepdog_backup import Vault
+
+app = Typer()
 
 
 class Freed(NamedTuple):
@@ -28,17 +43,34 @@ class Freed(NamedTuple):
     failed: bool = False
 
 
-def run(session: Session) -> None:
-    keep = retention(session)
-    names = [name for name in session.arguments[1:] if name]
-    everything = "all" in session.options
+@app.command("forget", context_settings=classic("hT"))
+def forget_backups(
+    location: Location,
+    volumes: OptionalNames = None,
+    hourly: Hourly = None,
+    daily: Daily = None,
+    weekly: Weekly = None,
+    monthly: Monthly = None,
+    yearly: Yearly = None,
+    last: Last = None,
+    everything: Annotated[bool, Option("--all", help="forget all backups of the named volumes")] = False,
+    replaced: Replaced = False,
+    cluster: OfCluster = None,
+    passphrase_file: PassphraseFile = None,
+    endpoint: Endpoint = None,
+) -> None:
+    """Remove backups according to a retention policy, and free their space."""
+    keep = retention(hourly=hourly, daily=daily, weekly=weekly, monthly=monthly, yearly=yearly, last=last)
+    names = [name for name in volumes or () if name]
     if everything == bool(keep):
-        options = ", ".join(f"--{option.name}" for option in RETENTION)
-        misuse(f"Specify what to keep with {options}, or use --all to forget all backups of the named volumes")
+        misuse(
+            "Specify what to keep with --hourly, --daily, --weekly, --monthly, --yearly, --last, "
+            "or use --all to forget all backups of the named volumes"
+        )
     if everything and not names:
         misuse("With --all, specify the volumes whose backups to forget")
-    cluster = cluster_option(session)
-    vault = open_backups(session)
+    cluster = cluster_option(cluster)
+    vault = open_backups(Repository(location, endpoint, passphrase_file))
     from sheepdog_backup import forget
     from sheepdog_backup.forgetting import forget_unfinished
     from sheepdog_backup.history import ambiguous, by_cluster, histories, of_cluster
@@ -51,7 +83,7 @@ def run(session: Session) -> None:
             if everything and len(series) > 1:
                 fail(f"Nothing was forgotten: {ambiguous(vault, entries)}")
         kept = (lambda times: set()) if everything else keep.kept
-        count = forget(vault, names or None, kept, cluster=cluster, replaced="replaced" in session.options)
+        count = forget(vault, names or None, kept, cluster=cluster, replaced=replaced)
         for name in names if everything else ():
             forget_unfinished(vault, name)
         freed = free_space(vault, count)

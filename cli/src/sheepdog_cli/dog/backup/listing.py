@@ -6,30 +6,58 @@ import sys
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
-from sheepdog_cli.dog.backup.place import cluster_option, failing, open_backups, shown_time
+from typer import Typer
+
+from sheepdog_cli.dog.backup.place import (
+    Endpoint,
+    Location,
+    OfCluster,
+    Repository,
+    cluster_option,
+    failing,
+    open_backups,
+    shown_time,
+)
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
-from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_MISSING, Quit, Session, complain, fail, pad
+from sheepdog_cli.dog.passphrases import PassphraseFile
+from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_MISSING, Quit, complain, fail, pad
+from sheepdog_cli.dog.vdi.options import OptionalName
 from sheepdog_cli.sizes import format_size
 
 if TYPE_CHECKING:
     from sheepdog_backup import Backup, Damaged
 
+app = Typer()
 
-def run(session: Session) -> None:
-    cluster = cluster_option(session)
-    vault = open_backups(session)
+
+@app.command("list", context_settings=classic("rhT"))
+def list_backups(
+    location: Location,
+    name: OptionalName = None,
+    cluster: OfCluster = None,
+    passphrase_file: PassphraseFile = None,
+    endpoint: Endpoint = None,
+    raw: Raw = False,
+    as_json: Json = False,
+) -> None:
+    """List the volumes that have backups, or all backups of one volume."""
+    cluster = cluster_option(cluster)
+    vault = open_backups(Repository(location, endpoint, passphrase_file))
     from sheepdog_backup import newest, of_volume
 
-    name = session.argument(1)
     unread: list[Damaged] = []
     with failing():
         if name:
             found = list(of_volume(vault, name, unread, cluster=cluster))
             if not found and not unread:
                 fail(f"There are no backups of {name}", EXIT_MISSING)
-            _print_one(session, found)
+            _print_one(found, raw=raw, as_json=as_json)
         else:
-            _print_all(session, sorted(newest(vault, unread, cluster=cluster), key=lambda pair: pair[0].name))
+            _print_all(
+                sorted(newest(vault, unread, cluster=cluster), key=lambda pair: pair[0].name), raw=raw, as_json=as_json
+            )
     for error in unread:
         complain(str(error))
     if unread:
@@ -56,33 +84,33 @@ def _cluster_column(backups: Iterable[Backup]) -> Callable[[str], str]:
     return lambda cluster: f"  {cluster or '-'}" if several else ""
 
 
-def _print_one(session: Session, backups: list[Backup]) -> None:
-    if session.options.json:
+def _print_one(backups: list[Backup], *, raw: bool, as_json: bool) -> None:
+    if as_json:
         print_json([_document(backup) for backup in backups])
         return
     column = _cluster_column(backups)
-    if not session.options.raw:
+    if not raw:
         sys.stdout.write(f"Time              Id                         Size     Used{column('Cluster')}\n")
     for backup in backups:
-        size, used = (format_size(number, session.options.raw) for number in (backup.size_bytes, backup.used_bytes))
-        if session.options.raw:
+        size, used = (format_size(number, raw) for number in (backup.size_bytes, backup.used_bytes))
+        if raw:
             sys.stdout.write(f"{round(backup.time)} {backup.run} {size} {used}\n")
         else:
             line = f"{shown_time(backup.time)}  {backup.run:<22}  {size:>7}  {used:>7}"
             sys.stdout.write(f"{line}{column(backup.cluster)}\n")
 
 
-def _print_all(session: Session, found: list[tuple[Backup, int]]) -> None:
-    if session.options.json:
+def _print_all(found: list[tuple[Backup, int]], *, raw: bool, as_json: bool) -> None:
+    if as_json:
         print_json([{**_document(backup), "backups": count} for backup, count in found])
         return
     column = _cluster_column(backup for backup, _ in found)
-    if not session.options.raw:
+    if not raw:
         heading = "Name                         Size     Used  Backups  Newest" + " " * 34 + column("Cluster")
         sys.stdout.write(heading.rstrip() + "\n")
     for backup, count in found:
-        size, used = (format_size(number, session.options.raw) for number in (backup.size_bytes, backup.used_bytes))
-        if session.options.raw:
+        size, used = (format_size(number, raw) for number in (backup.size_bytes, backup.used_bytes))
+        if raw:
             sys.stdout.write(f"{backup.name} {size} {used} {count} {round(backup.time)} {backup.run}\n")
         else:
             line = f"{pad(backup.name, 24)}  {size:>7}  {used:>7}  {count:>7}  {shown_time(backup.time)}  {backup.run}"

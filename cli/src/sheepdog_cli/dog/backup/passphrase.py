@@ -4,19 +4,30 @@ from __future__ import annotations
 
 from functools import cache
 
-from sheepdog_cli.dog.backup.place import failing, place_of
-from sheepdog_cli.dog.passphrases import NEW_OPTION, passphrase
-from sheepdog_cli.dog.session import Session
+from typer import Typer
+
+from sheepdog_cli.dog.backup.place import Endpoint, Location, Repository, failing, place_of
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.passphrases import NEW_OPTION, NewPassphraseFile, PassphraseFile, passphrase
+
+app = Typer()
 
 
-def run(session: Session) -> None:
-    place = place_of(session)
+@app.command("passphrase", context_settings=classic("hT"))
+def change(
+    location: Location,
+    passphrase_file: PassphraseFile = None,
+    new_file: NewPassphraseFile = None,
+    endpoint: Endpoint = None,
+) -> None:
+    """Change the passphrase of an encrypted repository."""
+    repository = Repository(location, endpoint, passphrase_file)
+    place = place_of(repository)
     from sheepdog_backup import change_passphrase
 
-    where = session.arguments[0]
     with failing():
         change_passphrase(
             place,
-            cache(lambda: passphrase(session, f"Passphrase of the backups in {where}")),
-            lambda: passphrase(session, "The new passphrase", option=NEW_OPTION, new=True),
+            cache(repository.passphrase),
+            lambda: passphrase(new_file, location, "The new passphrase", option=NEW_OPTION, new=True),
         )

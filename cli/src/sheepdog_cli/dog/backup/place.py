@@ -7,17 +7,47 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated, NamedTuple
+
+from typer import Argument, Option
 
 from sheepdog.errors import ConfigError, SheepdogError
-from sheepdog_cli.dog.passphrases import OPTION as PASSPHRASE_OPTION
 from sheepdog_cli.dog.passphrases import passphrase
-from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_USAGE, Session, fail, misuse
+from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_USAGE, fail, misuse
 
 if TYPE_CHECKING:
     from sheepdog_backup import Place, Vault
 
 WANTED = "Backups need a package that is not installed here; try: pip install sheepdog-backup"
+
+Location = Annotated[str, Argument(metavar="<repository>")]
+Endpoint = Annotated[
+    str | None,
+    Option(
+        "--endpoint",
+        metavar="url",
+        help="URL of the S3 server (default: AWS_ENDPOINT_URL or the AWS configuration files)",
+    ),
+]
+OfCluster = Annotated[
+    str | None,
+    Option("--cluster", metavar="id", help="use only this cluster's backups, if several clusters share the repository"),
+]
+Replaced = Annotated[
+    bool, Option("--replaced", help="also expire the last backup of an earlier volume with the same name")
+]
+
+
+class Repository(NamedTuple):
+    """What the command line says about a repository."""
+
+    location: str
+    endpoint: str | None
+    passphrase_file: str | None
+
+    def passphrase(self) -> bytes:
+        """From the file, or else from the terminal."""
+        return passphrase(self.passphrase_file, self.location, f"Passphrase of the backups in {self.location}")
 
 
 @contextmanager
@@ -29,8 +59,8 @@ def failing() -> Iterator[None]:
         fail(str(error), EXIT_USAGE if isinstance(error, ConfigError) else EXIT_FAILURE)
 
 
-def place_of(session: Session, *, create: bool = False, absent: str = "") -> Place:
-    """The first argument.
+def place_of(repository: Repository, *, create: bool = False, absent: str = "") -> Place:
+    """The directory or bucket of the repository.
 
     :raises Quit: it cannot be a place for backups; said on stderr.
     """
@@ -40,7 +70,7 @@ def place_of(session: Session, *, create: bool = False, absent: str = "") -> Pla
         missing = getattr(error, "name", None) or ""
         fail(WANTED if missing.startswith("sheepdog") else f"{WANTED} ({error})")
     with failing(), _said_if_absent(absent):
-        return open_place(session.arguments[0], endpoint=session.options.get("endpoint"), create=create)
+        return open_place(repository.location, endpoint=repository.endpoint, create=create)
 
 
 @contextmanager
@@ -55,37 +85,34 @@ def _said_if_absent(absent: str) -> Iterator[None]:
         raise
 
 
-def open_backups(session: Session, *, create: bool = False, absent: str = "") -> Vault:
+def open_backups(repository: Repository, *, create: bool = False, absent: str = "") -> Vault:
     """The place, opened. Of an encrypted one the passphrase is asked for.
 
     :param create: it may be an empty one.
     :param absent: what to say if there are no backups, and ``create`` is off.
     :raises Quit: it cannot be used; said on stderr.
     """
-    place = place_of(session, create=create, absent=absent)
+    place = place_of(repository, create=create, absent=absent)
     from sheepdog_backup import Locked, open_vault
 
-    def ask() -> bytes:
-        return passphrase(session, f"Passphrase of the backups in {session.arguments[0]}")
-
+    given = repository.passphrase_file is not None
     with failing(), _said_if_absent(absent):
         try:
-            return open_vault(place, ask if PASSPHRASE_OPTION in session.options else None, create=create)
+            return open_vault(place, repository.passphrase if given else None, create=create)
         except Locked:
-            if PASSPHRASE_OPTION in session.options:
+            if given:
                 raise
-            return open_vault(place, ask)
+            return open_vault(place, repository.passphrase)
 
 
-def cluster_option(session: Session) -> str | None:
+def cluster_option(text: str | None) -> str | None:
     """The id that ``--cluster`` names.
 
     :raises Usage: it is none; said on stderr.
     """
-    text = session.options.get("cluster")
     if text is None:
         return None
-    identity = str(text).strip().lower()
+    identity = text.strip().lower()
     if not re.fullmatch(r"[0-9a-f]{16}", identity):
         misuse(f"--cluster takes the 16 hex digits that 'dog backup list' shows for a cluster, not {text!r}")
     return identity
@@ -96,14 +123,14 @@ def shown_time(moment: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(moment))
 
 
-def at_option(session: Session) -> Callable[[str], bool]:
+def at_option(text: str) -> Callable[[str], bool]:
     """Which runs ``--at`` means: the one with that id, or those up to that time.
 
     :raises Usage: it is neither; said on stderr.
     """
     from sheepdog_backup import not_later, time_of
 
-    text = str(session.options.get("at", "")).strip()
+    text = text.strip()
     if not text:
         return lambda run: True
     try:

@@ -7,15 +7,30 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
+
+from typer import Option, Typer
 
 from sheepdog.client.orders import Superseded
 from sheepdog.client.states import VolumeStates
 from sheepdog.errors import SheepdogError, VdiExists
 from sheepdog.model.settings import SCHEDULE
-from sheepdog_cli.dog.backup.place import at_option, cluster_option, failing, open_backups, shown_time
+from sheepdog_cli.dog.backup.place import (
+    Endpoint,
+    Location,
+    OfCluster,
+    Repository,
+    at_option,
+    cluster_option,
+    failing,
+    open_backups,
+    shown_time,
+)
+from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.output import Progress
+from sheepdog_cli.dog.passphrases import PassphraseFile
 from sheepdog_cli.dog.session import EXIT_EXISTS, EXIT_FAILURE, EXIT_MISSING, Quit, Session, complain, fail, misuse
+from sheepdog_cli.dog.vdi.options import OptionalNames
 
 if TYPE_CHECKING:
     from sheepdog_backup import Backup, Range, Vault
@@ -23,30 +38,53 @@ if TYPE_CHECKING:
 VOLUMES = 4  # of many, at once
 TRANSFERS = 8  # of all of them
 
+app = Typer()
 
-def run(session: Session) -> None:
-    names = list(dict.fromkeys(name for name in session.arguments[1:] if name))
-    everything = "all" in session.options
-    target = session.options.get("as")
+
+@app.command("restore", context_settings=classic("aphT"))
+def restore(
+    session: Session,
+    location: Location,
+    volumes: OptionalNames = None,
+    at: Annotated[str, Option(metavar="time", help="point in time to restore, or the id of a backup")] = "",
+    target: Annotated[str | None, Option("--as", metavar="vdiname", help="restore the volume under this name")] = None,
+    everything: Annotated[bool, Option("--all", help="restore every volume that has a backup")] = False,
+    damaged_as_zeros: Annotated[
+        bool, Option("--damaged-as-zeros", help="restore a damaged backup, with zeros in place of the lost data")
+    ] = False,
+    snapshots: Annotated[bool, Option("--snapshots", help="also restore the snapshots in the backup")] = False,
+    cluster: OfCluster = None,
+    passphrase_file: PassphraseFile = None,
+    endpoint: Endpoint = None,
+) -> None:
+    """Restore volumes from backups; existing volumes are not changed."""
+    names = list(dict.fromkeys(name for name in volumes or () if name))
     if everything == bool(names):
         misuse("Specify the volumes to restore, or use --all")
     if target is not None and len(names) != 1:
         misuse("--as applies to a single volume")
-    if "snapshots" in session.options and "damaged-as-zeros" in session.options:
+    if snapshots and damaged_as_zeros:
         misuse("A damaged backup cannot be restored with its snapshots: omit --snapshots")
-    vault = open_backups(session)
+    vault = open_backups(Repository(location, endpoint, passphrase_file))
     with failing():
         states = VolumeStates(session.address, connect=session.connect)
         states.reach()
-        found, errors = _choose(session, vault, names, states.identity())
+        found, errors = _choose(vault, names, states.identity(), at, cluster)
         for error in errors:
             complain(error)
         total = sum(backup.used_bytes for backup in found)
-        if "snapshots" in session.options:
+        if snapshots:
             total += sum(snapshot.used_bytes for backup in found for snapshot in backup.snapshots)
         what = found[0].name if len(found) == 1 else f"{len(found)} volumes"
         with states.job(f"restoration of {what} from {vault.place.shown}", total=total) as job:
-            work = _Work(session, vault, states, total, lambda done: setattr(job, "done", done))
+            work = _Work(
+                vault,
+                states,
+                total,
+                lambda done: setattr(job, "done", done),
+                zeros=damaged_as_zeros,
+                snapshots=snapshots,
+            )
             try:
                 with ThreadPoolExecutor(VOLUMES) as pool:
                     codes = set(pool.map(lambda backup: work.restore(backup, target or backup.name), found))
@@ -63,7 +101,9 @@ def run(session: Session) -> None:
         raise Quit(max(codes, key=(0, EXIT_EXISTS, EXIT_FAILURE).index))
 
 
-def _choose(session: Session, vault: Vault, names: Sequence[str], own: str) -> tuple[list[Backup], list[str]]:
+def _choose(
+    vault: Vault, names: Sequence[str], own: str, at: str, cluster: str | None
+) -> tuple[list[Backup], list[str]]:
     """The backups that are meant: of these volumes, or of all. And why there is none of some.
 
     :param own: id of the cluster, whose backups come before those of others with the same name.
@@ -71,8 +111,8 @@ def _choose(session: Session, vault: Vault, names: Sequence[str], own: str) -> t
     from sheepdog_backup import Ambiguous, Backup, Damaged, find, find_all, known
     from sheepdog_backup.manifests import is_run
 
-    fits, cluster = at_option(session), cluster_option(session)
-    prefer = "" if cluster or is_run(str(session.options.get("at", "")).strip()) else own
+    fits, cluster = at_option(at), cluster_option(cluster)
+    prefer = "" if cluster or is_run(at.strip()) else own
     if not names:
         every = list(find_all(vault, fits, cluster=cluster, prefer=prefer))
         if not every:
@@ -89,7 +129,7 @@ def _choose(session: Session, vault: Vault, names: Sequence[str], own: str) -> t
             errors.append(f"{name} was not restored: {error}. Use --at to choose another backup from 'dog backup list'")
         else:
             if backup is None:
-                then = " of that time" if "at" in session.options else " by that cluster"
+                then = " of that time" if at else " by that cluster"
                 fail(
                     f"There is no backup of {name}{then if known(vault, name) else ''}; nothing was restored",
                     EXIT_MISSING,
@@ -102,12 +142,20 @@ class _Work:
     """The volumes that are being restored, several at once."""
 
     def __init__(
-        self, session: Session, vault: Vault, states: VolumeStates, total: int, report: Callable[[int], None]
+        self,
+        vault: Vault,
+        states: VolumeStates,
+        total: int,
+        report: Callable[[int], None],
+        *,
+        zeros: bool,
+        snapshots: bool,
     ) -> None:
         self.progress = Progress(total)
         self.told: list[str] = []
         self.complaints: list[str] = []
-        self._session = session
+        self._zeros = zeros
+        self._snapshots = snapshots
         self._vault = vault
         self._states = states
         self._report = report
@@ -118,7 +166,6 @@ class _Work:
         """The exit code for this volume. What is wrong with it does not keep the others."""
         from sheepdog_backup import Lost, Restoration
 
-        zeros = "damaged-as-zeros" in self._session.options
         if name != backup.name:  # a second one, to look at: what is done to the first need not be done to it
             settings = {subject: text for subject, text in backup.settings.items() if subject != SCHEDULE}
             backup = replace(backup, settings=settings)
@@ -131,9 +178,9 @@ class _Work:
 
         try:
             restoration = Restoration(
-                self._vault, self._states, damaged_as_zeros=zeros, progress=tell, transfers=TRANSFERS
+                self._vault, self._states, damaged_as_zeros=self._zeros, progress=tell, transfers=TRANSFERS
             )
-            lost = restoration.run(backup, name, snapshots="snapshots" in self._session.options)
+            lost = restoration.run(backup, name, snapshots=self._snapshots)
         except VdiExists as error:
             self.complaints.append(f"{error}")
             return EXIT_EXISTS

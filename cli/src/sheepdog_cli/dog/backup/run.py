@@ -8,7 +8,9 @@ import sys
 from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
+
+from typer import Option, Typer
 
 from sheepdog.client import orders
 from sheepdog.client.states import VolumeState, VolumeStates
@@ -19,39 +21,71 @@ from sheepdog.model.plural import plural
 from sheepdog.model.protection import LastGood
 from sheepdog.model.settings import BACKED_UP, LABELS, REPOSITORY, Change
 from sheepdog_cli.dog.backup.forget import free_space
-from sheepdog_cli.dog.backup.place import failing, open_backups
+from sheepdog_cli.dog.backup.place import Endpoint, Location, Replaced, Repository, failing, open_backups
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import Progress, print_json
-from sheepdog_cli.dog.retention import retention
+from sheepdog_cli.dog.passphrases import PassphraseFile
+from sheepdog_cli.dog.retention import Daily, Hourly, Last, Monthly, Weekly, Yearly, retention
 from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_MISSING, Quit, Session, complain, fail
+from sheepdog_cli.dog.vdi.options import Labels, OptionalNames
 from sheepdog_cli.dog.vdi.selection import wanted
 from sheepdog_cli.sizes import format_size
 
 if TYPE_CHECKING:
     from sheepdog_backup import Details, Saved, Vault
 
+app = Typer()
 
-def run(session: Session) -> None:
-    keep = retention(session)
+
+@app.command("run", context_settings=classic("aphT"))
+def run(
+    session: Session,
+    location: Location,
+    volumes: OptionalNames = None,
+    label: Labels = None,
+    passphrase_file: PassphraseFile = None,
+    endpoint: Endpoint = None,
+    hourly: Hourly = None,
+    daily: Daily = None,
+    weekly: Weekly = None,
+    monthly: Monthly = None,
+    yearly: Yearly = None,
+    last: Last = None,
+    read_all: Annotated[
+        bool, Option("--read-all", help="also read unchanged data, and store any chunks that the repository lacks")
+    ] = False,
+    with_snapshots: Annotated[bool, Option("--snapshots", help="also back up the snapshots of each volume")] = False,
+    anew: Annotated[
+        bool,
+        Option(
+            "--new-repository", help="create a new repository at an empty location that held this cluster's backups"
+        ),
+    ] = False,
+    replaced: Replaced = False,
+    as_json: Json = False,
+) -> None:
+    """Back up volumes incrementally to a directory or s3://BUCKET/PREFIX."""
+    keep = retention(hourly=hourly, daily=daily, weekly=weekly, monthly=monthly, yearly=yearly, last=last)
     with failing(), closing(VolumeStates(session.address, connect=session.connect)) as states:
         states.reach()
         listed, unread = states.listed()
-        vault = _open(session, states, listed)
+        vault = _open(Repository(location, endpoint, passphrase_file), states, listed, anew=anew)
         states.remove_orphans(listed)
-        names, code = _chosen(session, states, listed, unread)
+        names, code = _chosen(volumes or (), label, states, listed, unread)
         if not names:
             fail("There is nothing to save", code or EXIT_MISSING)
-        saved = _save(session, vault, states, names, listed)
+        saved = _save(vault, states, names, listed, read_all=read_all, with_snapshots=with_snapshots)
         _complain(saved)
-        if not session.options.json:
+        if not as_json:
             _print(saved)
         from sheepdog_backup import forget
 
-        replaced = "replaced" in session.options
         forgotten, own = 0, states.identity()
         if keep:
             forgotten = forget(vault, saved.volumes, keep.kept, cluster=own, replaced=replaced, spare=saved.run)
         freed = free_space(vault, forgotten) if forgotten else None
-    if session.options.json:
+    if as_json:
         print_json({**_document(saved), "forgotten": forgotten, "freed": freed.size if freed else 0})
     elif freed:
         sys.stdout.write(freed.line)
@@ -61,18 +95,17 @@ def run(session: Session) -> None:
         raise Quit(code)
 
 
-def _open(session: Session, states: VolumeStates, listed: Iterable[VolumeState]) -> Vault:
+def _open(repository: Repository, states: VolumeStates, listed: Iterable[VolumeState], *, anew: bool) -> Vault:
     """The repository. The cluster remembers where it has had one, so that an empty mount point does not become one."""
-    text = session.arguments[0]
-    location = f"{session.options.get('endpoint', '')} {text.rstrip('/')}" if "://" in text else os.path.abspath(text)
+    text = repository.location
+    location = f"{repository.endpoint or ''} {text.rstrip('/')}" if "://" in text else os.path.abspath(text)
     key = hashlib.sha256(os.fsencode(location)).hexdigest().encode()
     _, before = orders.settings(states.call, REPOSITORY).get(key, (0, ""))
-    anew = "new-repository" in session.options
     absent = (
         f"{text} had backups of this cluster, and has none now. If its file system is not mounted, mount it. "
         f"To begin a new repository there, add --new-repository"
     )
-    vault = open_backups(session, create=anew or not before, absent=absent)
+    vault = open_backups(repository, create=anew or not before, absent=absent)
     if vault.identity != before:
         orders.change_settings(states.call, [Change(REPOSITORY, key, vault.identity)])
         for state in listed if anew and before else ():
@@ -83,14 +116,20 @@ def _open(session: Session, states: VolumeStates, listed: Iterable[VolumeState])
 
 
 def _save(
-    session: Session, vault: Vault, states: VolumeStates, names: Sequence[str], listed: Sequence[VolumeState]
+    vault: Vault,
+    states: VolumeStates,
+    names: Sequence[str],
+    listed: Sequence[VolumeState],
+    *,
+    read_all: bool,
+    with_snapshots: bool,
 ) -> Saved:
     from sheepdog_backup import Saving
 
     progress = Progress(0)
     with states.job(f"backup of {_some(names)} to {vault.place.shown}") as job:
-        details, failed = _details(session, states, names, listed)
-        saving = Saving(vault, states, read_all="read-all" in session.options, progress=progress.shared_with(job))
+        details, failed = _details(states, names, listed, with_snapshots=with_snapshots)
+        saving = Saving(vault, states, read_all=read_all, progress=progress.shared_with(job))
         try:
             saved = saving.run(list(details), listed, states.settings(), details)
         finally:
@@ -102,13 +141,13 @@ def _save(
 
 
 def _details(
-    session: Session, states: VolumeStates, names: Sequence[str], listed: Sequence[VolumeState]
+    states: VolumeStates, names: Sequence[str], listed: Sequence[VolumeState], *, with_snapshots: bool
 ) -> tuple[dict[str, Details], dict[str, str]]:
     """What is saved with each volume; and the volumes for which that cannot be had, with the reason."""
     from sheepdog_backup import Details
 
     snapshots: dict[str, list[VolumeState]] = {name: [] for name in names}
-    for state in sorted(listed, key=lambda state: state.snap_id) if "snapshots" in session.options else ():
+    for state in sorted(listed, key=lambda state: state.snap_id) if with_snapshots else ():
         if state.name in snapshots and state.snapshot and not is_temporary(state.tag):
             taken = not state.tag or any(state.tag == other.tag for other in snapshots[state.name])
             snapshots[state.name].append(state._replace(tag=f"snapshot-{state.snap_id}") if taken else state)
@@ -118,14 +157,18 @@ def _details(
 
 
 def _chosen(
-    session: Session, states: VolumeStates, listed: Iterable[VolumeState], unread: Sequence[str]
+    given: Sequence[str],
+    label: Sequence[str] | None,
+    states: VolumeStates,
+    listed: Iterable[VolumeState],
+    unread: Sequence[str],
 ) -> tuple[list[str], int]:
     """The volumes that are meant, and the exit code if there are not all of them."""
     code = 0
     working = {state.name: state for state in listed if not state.snapshot}
     filling = states.incomplete()
-    words = [word for word in session.arguments[1:] if word]
-    asked = wanted(session) if "label" in session.options else None
+    words = [word for word in given if word]
+    asked = wanted(label) if label else None
     found: dict[str, bool] = {}  # whether it was named
     if not words and asked is None:
         found = dict.fromkeys([*working, *unread], False)

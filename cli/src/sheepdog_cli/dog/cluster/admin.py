@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import sys
 
+from typer import Typer
+
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Force
 from sheepdog_cli.dog.output import QUESTION, confirm
-from sheepdog_cli.dog.session import Quit, Session, Usage, describe, fail
+from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, describe, fail
 
 NODE_LIST_BYTES = 6144 * 80
 
@@ -19,36 +23,30 @@ all remaining nodes first. Data stored only on the missing nodes cannot be read.
 
 """
 
+app = Typer()
+recover = Typer(name="recover", help="Control recovery.", context_settings=classic("afphT"))
+app.add_typer(recover)
 
-def run(session: Session) -> None:
-    if session.command.name == "recover":
-        _recover(session)
-        return
-    opcode = Op.SHUTDOWN if session.command.name == "shutdown" else Op.REWEIGHT
+
+@app.command("shutdown", context_settings=classic("aphT"))
+def shutdown(session: Session) -> None:
+    """Shut down all nodes."""
     try:
-        session.simple(opcode)
+        session.simple(Op.SHUTDOWN)
     except (RequestError, TransportError):
-        if opcode == Op.SHUTDOWN:
-            fail("failed to execute request")
-        raise Quit(1) from None
+        fail("failed to execute request")
 
 
-def _recover(session: Session) -> None:
-    if not session.nested:
-        raise Usage
-    word = session.nested[0]
-    if word == "force":
-        _force(session)
-        return
-    try:
-        session.simple(Op.ENABLE_RECOVER if word == "enable" else Op.DISABLE_RECOVER)
-    except (RequestError, TransportError):
-        raise Quit(1) from None
-    sys.stdout.write(f"Cluster recovery: {word}\n")
+@app.command("reweight", context_settings=classic("aphT"))
+def reweight(session: Session) -> None:
+    """Recompute node weights from the current disk sizes."""
+    _request(session, Op.REWEIGHT)
 
 
-def _force(session: Session) -> None:
-    if not session.options.force:
+@recover.command("force")
+def force_start(session: Session, force: Force = False) -> None:
+    """Force a waiting cluster to start with the nodes that are present."""
+    if not force:
         confirm(CAUTION + QUESTION)
     try:
         response = session.call(Op.FORCE_RECOVER, data_length=NODE_LIST_BYTES)
@@ -56,3 +54,24 @@ def _force(session: Session) -> None:
         fail("failed to execute request")
     if response.result != Result.SUCCESS:
         fail(f"failed to execute request, {describe(response.result)}")
+
+
+@recover.command("enable")
+def enable(session: Session) -> None:
+    """Enable automatic recovery."""
+    _request(session, Op.ENABLE_RECOVER)
+    sys.stdout.write("Cluster recovery: enable\n")
+
+
+@recover.command("disable")
+def disable(session: Session) -> None:
+    """Disable automatic recovery."""
+    _request(session, Op.DISABLE_RECOVER)
+    sys.stdout.write("Cluster recovery: disable\n")
+
+
+def _request(session: Session, opcode: int) -> None:
+    try:
+        session.simple(opcode)
+    except (RequestError, TransportError):
+        raise Quit(EXIT_FAILURE) from None

@@ -10,23 +10,30 @@ import re
 import socket
 import sys
 import time
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
+
+from typer import Argument, Option, Typer
 
 from sheepdog.errors import ConfigError
 from sheepdog.model.identity import Identity, Role
+from sheepdog_cli.dog.cluster.options import AuthorityFile
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import (
     EXIT_EXISTS,
     EXIT_FAILURE,
     EXIT_USAGE,
     Quit,
-    Session,
     Usage,
     complain,
     fail,
+    misuse,
     name_bytes,
 )
+from sheepdog_cli.dog.vdi.options import VolumeNames
 from sheepdog_cli.places import AUTHORITY_NAME, NODE_NAME, beside_config, local_certificate
 from sheepdog_cli.sizes import parse_decimal
 
@@ -39,28 +46,116 @@ _BLOCK = re.compile(r"-----BEGIN ([A-Z ]+)-----.*?-----END \1-----", re.DOTALL)
 Files: TypeAlias = tuple[str, str | None, str | None]
 """Certificate, key and authority; one file has all that is None."""
 
+app = Typer(
+    name="certificate",
+    help="Issue, renew and show TLS certificates.",
+    context_settings=classic("h", synopsis="[<file> [<vdiname> ...]]"),
+)
 
-def run(session: Session) -> None:
-    verb = session.nested[0] if session.nested else "show"
-    arguments = session.arguments
+File = Annotated[str, Argument(metavar="<file>")]
+OptionalFile = Annotated[str | None, Argument(metavar="[file]")]
+OptionalFiles = Annotated[list[str] | None, Argument(metavar="[file]")]
+Days = Annotated[str | None, Option("--days", metavar="number", help="validity in days (default 365)")]
+Owner = Annotated[
+    str | None, Option("--name", metavar="text", help="name of the certificate's owner, as shown in logs")
+]
+Hosts = Annotated[
+    str, Option("--host", metavar="names", help="comma-separated host names and addresses that NBD clients connect to")
+]
+
+
+@contextmanager
+def _failing() -> Iterator[None]:
     try:
-        if verb == "authority":
-            _make_authority(arguments[0] if arguments else beside_config(AUTHORITY_NAME))
-        elif verb == "split":
-            _split(arguments)
-        elif verb in ("show", "renew"):
-            files: list[Files] = [(path, None, None) for path in arguments] or [_own()]
-            if verb == "renew":
-                authority, days = _authority(session), _days(session)
-                for path, _, _ in files:
-                    authority.renew(path, days)
-            _show(session, files)
-        else:
-            _make(session, Role(verb), arguments)
+        yield
     except ConfigError as error:
         fail(str(error))
     except ImportError:
         fail("Issuing certificates requires the cryptography library; try: pip install sheepdog-transport-tls")
+
+
+@app.callback(invoke_without_command=True)
+@app.command("show")
+@_failing()
+def show(paths: OptionalFiles = None, as_json: Json = False) -> None:
+    """Show the role, name and expiry of certificates."""
+    _show(_files(paths), as_json=as_json)
+
+
+@app.command("authority")
+@_failing()
+def create_authority(path: OptionalFile = None) -> None:
+    """Create the certificate authority of a cluster."""
+    _make_authority(beside_config(AUTHORITY_NAME) if path is None else path)
+
+
+@app.command("node")
+@_failing()
+def issue_node(
+    path: OptionalFile = None,
+    authority: AuthorityFile = None,
+    days: Days = None,
+    name: Owner = None,
+    hosts: Hosts = "",
+    as_json: Json = False,
+) -> None:
+    """Issue a certificate for a sheep."""
+    path = beside_config(NODE_NAME) if path is None else path
+    _issue(
+        path, Identity(Role.NODE, name or socket.gethostname(), frozenset()), authority, days, hosts, as_json=as_json
+    )
+
+
+@app.command("administrator")
+@_failing()
+def issue_administrator(
+    path: File,
+    authority: AuthorityFile = None,
+    days: Days = None,
+    name: Owner = None,
+    hosts: Hosts = "",
+    as_json: Json = False,
+) -> None:
+    """Issue a certificate for dog."""
+    _issue(
+        path, Identity(Role.ADMINISTRATOR, name or _stem(path), frozenset()), authority, days, hosts, as_json=as_json
+    )
+
+
+@app.command("client")
+@_failing()
+def issue_client(
+    path: File,
+    volumes: VolumeNames = None,
+    authority: AuthorityFile = None,
+    days: Days = None,
+    name: Owner = None,
+    hosts: Hosts = "",
+    as_json: Json = False,
+) -> None:
+    """Issue a certificate that can read and write only the named volumes."""
+    if not volumes:
+        misuse("Specify the volumes that the client certificate may read and write.")
+    identity = Identity(Role.CLIENT, name or _stem(path), frozenset(map(name_bytes, volumes)))
+    _issue(path, identity, authority, days, hosts, as_json=as_json)
+
+
+@app.command("renew")
+@_failing()
+def renew(
+    paths: OptionalFiles = None, authority: AuthorityFile = None, days: Days = None, as_json: Json = False
+) -> None:
+    """Reissue certificates with the same lifetime."""
+    files = _files(paths)
+    issuer, lifetime = _authority(authority), _days(days)
+    for path, _, _ in files:
+        issuer.renew(path, lifetime)
+    _show(files, as_json=as_json)
+
+
+def _files(paths: Sequence[str] | None) -> list[Files]:
+    """The named certificates, or else that of this host."""
+    return [(path, None, None) for path in paths or ()] or [_own()]
 
 
 def _own() -> Files:
@@ -86,32 +181,30 @@ def _make_authority(path: str) -> None:
     )
 
 
-def _make(session: Session, role: Role, arguments: Sequence[str]) -> None:
+def _issue(
+    path: str, identity: Identity, authority: str | None, days: str | None, hosts: str, *, as_json: bool
+) -> None:
     from sheepdog.toolkit.pki.authority import DAYS
     from sheepdog.toolkit.textfiles import write_text
 
-    path = arguments[0] if arguments else beside_config(NODE_NAME)
-    volumes = frozenset(name_bytes(name) for name in arguments[1:])
-    if bool(volumes) != (role is Role.CLIENT):
-        complain("Specify the volumes that the client certificate may read and write.")
-        raise Usage
     _check_new(path)
-    name = session.options.get("name") or (socket.gethostname() if role is Role.NODE else _stem(path))
-    hosts = [host.strip() for host in session.options.get("host", "").split(",") if host.strip()]
-    text = _authority(session).issue(Identity(role, name, volumes), _days(session) or DAYS, hosts)
-    write_text(path, text, mode=0o600)
-    _show(session, [(path, None, None)])
+    names = [host.strip() for host in hosts.split(",") if host.strip()]
+    write_text(path, _authority(authority).issue(identity, _days(days) or DAYS, names), mode=0o600)
+    _show([(path, None, None)], as_json=as_json)
 
 
-def _split(arguments: Sequence[str]) -> None:
-    """Writes the files under the names that QEMU's ``tls-creds-x509`` and libnbd look for."""
+@app.command("split")
+@_failing()
+def split(path: File, directory: Annotated[str | None, Argument(metavar="<directory>")] = None) -> None:
+    """Write a certificate to a directory as the three files that QEMU expects.
+
+    The files have the names that QEMU's ``tls-creds-x509`` and libnbd look for.
+    """
     from sheepdog.toolkit.pki.credentials import Credentials
     from sheepdog.toolkit.textfiles import read_text, write_text
 
-    if len(arguments) != 2:
-        complain("Specify the directory for the three files.")
-        raise Usage
-    path, directory = arguments
+    if directory is None:
+        misuse("Specify the directory for the three files.")
     Credentials(path)  # says what is wrong with the file
     blocks = [f"{found[0]}\n" for found in _BLOCK.finditer(read_text(path))]
     own, *authorities = (block for block in blocks if "BEGIN CERTIFICATE" in block)
@@ -130,10 +223,10 @@ def _check_new(path: str) -> None:
         fail(f"{path} exists already and was not overwritten", EXIT_EXISTS)
 
 
-def _authority(session: Session) -> Authority:
+def _authority(given: str | None) -> Authority:
     from sheepdog.toolkit.pki.authority import Authority
 
-    path = session.options.get("authority") or beside_config(AUTHORITY_NAME)
+    path = given or beside_config(AUTHORITY_NAME)
     if not os.path.exists(path):
         raise ConfigError(
             f"The certificate authority {path} does not exist. 'sheep init' and 'sheep join' install it. Use "
@@ -142,8 +235,7 @@ def _authority(session: Session) -> Authority:
     return Authority.read(path)
 
 
-def _days(session: Session) -> int | None:
-    text = session.options.get("days")
+def _days(text: str | None) -> int | None:
     if text is None:
         return None
     days = parse_decimal(text, 1, DAYS_MAX)
@@ -152,7 +244,7 @@ def _days(session: Session) -> int | None:
     return days
 
 
-def _show(session: Session, files: Sequence[Files]) -> None:
+def _show(files: Sequence[Files], *, as_json: bool) -> None:
     from sheepdog.toolkit.pki.credentials import Credentials
 
     rows: list[dict[str, Any]] = []  # Any: as JSON has it
@@ -173,7 +265,7 @@ def _show(session: Session, files: Sequence[Files]) -> None:
                 "ends": int(found.ends_s),
             }
         )
-    if session.options.json:
+    if as_json:
         print_json(rows)
     else:
         for row in rows:

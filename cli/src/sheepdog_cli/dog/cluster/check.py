@@ -4,13 +4,22 @@ from __future__ import annotations
 
 import sys
 
+from typer import Typer
+
+from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, name_text
 from sheepdog_cli.dog.vdi.check import check_objects, objects_of
+from sheepdog_cli.dog.vdi.options import DryRun
 from sheepdog_cli.dog.vdi.placing import placement_oids
 from sheepdog_cli.dog.vdi.walk import walk
 
+app = Typer()
 
-def run(session: Session) -> None:
+
+@app.command("check", context_settings=classic("aphT"))
+def check(session: Session, dry_run: DryRun = False) -> None:
+    """Check and repair all volumes."""
+    session.load_nodes()
     wrong, placed_as = 0, None
     for walked in walk(session, maps=True, entries=True):
         header = walked.header
@@ -21,9 +30,9 @@ def run(session: Session) -> None:
             sys.stdout.write(f"fix vdi {name}\n")
         try:
             placed_as = placed_as or placement_oids(session)  # after the walk has listed the volumes, so it has all
-            wrong += check_objects(session, header, list(objects_of(walked.inode())), placed_as)
+            wrong += check_objects(session, header, list(objects_of(walked.inode())), placed_as, dry_run=dry_run)
         except Quit:
             wrong += 1
             continue  # said already; the other vdis are checked all the same
-    if wrong and "dry-run" in session.options:
+    if wrong and dry_run:
         raise Quit(EXIT_FAILURE)

@@ -5,23 +5,32 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+from typer import Typer
+
 from sheepdog.errors import TransportError
 from sheepdog.wire import extensions
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Quit, Session, decode_map, describe, fail
 
 ANSWER_BYTES_MAX = 1 << 20
 
+app = Typer(name="driver", help="Show the state of the cluster driver.", context_settings=classic("aprhT"))
 
-def run(session: Session) -> None:
+
+@app.callback(invoke_without_command=True)
+@app.command("status")
+def show_status(session: Session, raw: Raw = False, as_json: Json = False) -> None:
+    """Show the state of the cluster driver (default)."""
     status = _ask(session)
-    if session.options.json:
+    if as_json:
         print_json(status)
     else:
         for label, text in _rows(status):
             word = label.lower().replace(" ", "_")
-            sys.stdout.write(f"{word} {text}\n" if session.options.raw else f"{label + ':':16}{text}\n")
+            sys.stdout.write(f"{word} {text}\n" if raw else f"{label + ':':16}{text}\n")
     if "error" in status:
         raise Quit(EXIT_SYSTEM)
 

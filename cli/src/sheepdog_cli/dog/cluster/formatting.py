@@ -3,48 +3,86 @@
 from __future__ import annotations
 
 import sys
+from typing import Annotated
+
+from typer import Option, Typer
 
 from sheepdog.client import admin
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.node import VnodeMode
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.cluster.options import DefaultCopies
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Force
 from sheepdog_cli.dog.output import QUESTION, confirm, confirm_banner
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Quit, Session, complain, describe, fail
+from sheepdog_cli.dog.suggestions import store_names
+from sheepdog_cli.dog.values import parse_shift
 from sheepdog_cli.dog.vdi.common import choose_redundancy, strips_of
+from sheepdog_cli.dog.vdi.options import SHIFTS, RedundancyPlugin
 
 STORE_LIST_BYTES = 512
 COPIES_DEFAULT = 3
 DEFAULT_STORE = "plain"
 STATUS_OF_ANY_FIXED = "there are vnode strategy of sheep is"
 
+app = Typer()
 
-def run(session: Session) -> None:
-    options = session.options
-    redundancy = options.get("copies")
-    flags = 0
-    for name, flag in (
-        ("strict", admin.FLAG_STRICT),
-        ("lock", admin.FLAG_USE_LOCK),
-        ("recyclevid", admin.FLAG_RECYCLE_VID),
-        ("avoid-diskfull", admin.FLAG_AVOID_DISKFULL),
-        ("thin", admin.FLAG_THIN),
-    ):
-        if name in options:
-            flags |= flag
-    strips = strips_of(redundancy) if "redundancy" in options else 0
+
+@app.command("format", context_settings=classic("bcltaphzTVRfF"))
+def format_command(
+    session: Session,
+    store: Annotated[
+        str, Option("-b", "--store", autocompletion=store_names, help="store driver of all nodes")
+    ] = DEFAULT_STORE,
+    redundancy: DefaultCopies = None,
+    lock: Annotated[bool, Option("-l", "--lock", help="enforce volume locks")] = False,
+    strict: Annotated[
+        bool, Option("-t", "--strict", help="refuse writes while there are fewer zones than replicas")
+    ] = False,
+    shift: Annotated[
+        int,
+        Option(
+            "-z",
+            "--block_size_shift",
+            metavar="shift",
+            parser=parse_shift,
+            autocompletion=SHIFTS,
+            help="default log2 of the object size, 20 to 31",
+        ),
+    ] = 0,
+    fixed: Annotated[bool, Option("-V", "--fixedvnodes", help="use a fixed number of vnodes on every node")] = False,
+    recycle: Annotated[bool, Option("-R", "--recyclevid", help="reuse the ids of deleted volumes")] = False,
+    force: Force = False,
+    avoid_diskfull: Annotated[
+        bool, Option("-F", "--avoid-diskfull", help="skip recovery that would fill a disk")
+    ] = False,
+    plugin: RedundancyPlugin = None,
+    thin: Annotated[bool, Option("--thin", help="store only written blocks, and share them with snapshots")] = False,
+) -> None:
+    """Create a new, empty cluster."""
+    session.load_nodes()
+    flags = {
+        admin.FLAG_STRICT: strict,
+        admin.FLAG_USE_LOCK: lock,
+        admin.FLAG_RECYCLE_VID: recycle,
+        admin.FLAG_AVOID_DISKFULL: avoid_diskfull,
+        admin.FLAG_THIN: thin,
+    }
+    strips = 0 if plugin is None else strips_of(redundancy)
     format_cluster(
         session,
-        store=options.get("store", DEFAULT_STORE),
+        store=store,
         copies=redundancy.copies if redundancy else 0,
         policy=redundancy.policy if redundancy else 0,
-        shift=options.get("block_size_shift", 0),
-        flags=flags,
-        fixed="fixedvnodes" in options,
-        force=options.force,
+        shift=shift,
+        flags=sum(flag for flag, wanted in flags.items() if wanted),
+        fixed=fixed,
+        force=force,
     )
     if strips:
-        choose_redundancy(session, strips, "The cluster is formatted, but cannot use this erasure code")
+        choose_redundancy(session, strips, plugin, "The cluster is formatted, but cannot use this erasure code")
 
 
 def format_cluster(

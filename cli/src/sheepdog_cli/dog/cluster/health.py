@@ -7,13 +7,18 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 
+from typer import Typer
+
 from sheepdog.client import admin
 from sheepdog.client.volume import ObjectReadError
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.health import BROKEN, WORDS, Facts, Member, Problem, judge, serving
 from sheepdog_cli.dog.cluster.ask_members import ask_members, ask_running_cluster
+from sheepdog_cli.dog.cluster.options import Watch
 from sheepdog_cli.dog.cluster.volume_ages import ages, print_ages
+from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.node.health import health
+from sheepdog_cli.dog.options import Json, Raw, Verbose
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Quit, Session
 from sheepdog_cli.dog.vdi.walk import absent, walk
@@ -21,45 +26,62 @@ from sheepdog_cli.dog.vdi.walk import absent, walk
 SPEED_S = 1.0  # between two looks at a recovery
 WATCH_S = 2.0
 
+app = Typer()
 
-def run(session: Session) -> None:
+
+@app.command("health", context_settings=classic("aprhvTw"))
+def report(
+    session: Session, watch: Watch = False, raw: Raw = False, verbose: Verbose = False, as_json: Json = False
+) -> None:
+    """Report problems and remedies; exit code 0 healthy, 1 degraded, 2 broken."""
+    session.load_nodes()
     shown: list[Problem] | None = None
     while True:
         facts = _learn(session)
         problems = judge(facts)
         severity = max((problem.severity for problem in problems), default=0)
         if problems != shown:
-            _print(session, facts, problems, severity)
+            _print(session, facts, problems, severity, watch=watch, raw=raw, verbose=verbose, as_json=as_json)
             sys.stdout.flush()
-        if "watch" not in session.options:
+        if not watch:
             raise Quit(severity)
         shown = problems
         time.sleep(WATCH_S)
         session.load_nodes()
 
 
-def _print(session: Session, facts: Facts, problems: Sequence[Problem], severity: int) -> None:
+def _print(
+    session: Session,
+    facts: Facts,
+    problems: Sequence[Problem],
+    severity: int,
+    *,
+    watch: bool,
+    raw: bool,
+    verbose: bool,
+    as_json: bool,
+) -> None:
     found = ages(session) if facts.zones else []  # else the contacted sheep does not serve
-    if session.options.json:
+    if as_json:
         document: dict[str, object] = {"state": WORDS[severity], "problems": [one._asdict() for one in problems]}
         if found:
             document["volumes"] = [age.document(time.time()) for age in found]
         print_json(document | {"nodes": {member.name: member.health for member in facts.members}})
         return
     out = sys.stdout.write
-    if session.options.raw:
+    if raw:
         out(f"{WORDS[severity]}\n")
         for problem in problems:
             out(f"{problem.severity} {problem.about} {problem.text}\n")
-        print_ages(session, found)
+        print_ages(found, raw=raw, verbose=verbose)
         return
-    when = time.strftime("%H:%M:%S ") if "watch" in session.options else ""
+    when = time.strftime("%H:%M:%S ") if watch else ""
     out(f"{when}The cluster is {WORDS[severity]}.\n")
     for problem in problems:
         out(f"{' *!'[problem.severity]} {problem.text}\n")
         if problem.advice:
             out(f"      {problem.advice}\n")
-    print_ages(session, found)
+    print_ages(found, raw=raw, verbose=verbose)
 
 
 # ---- finding out

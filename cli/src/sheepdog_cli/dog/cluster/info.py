@@ -5,20 +5,35 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Sequence
-from typing import Any
+from typing import Annotated, Any
+
+from typer import Option, Typer
 
 from sheepdog.client import admin
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.epochs import EpochLogEntry
 from sheepdog.model.node import Node, VnodeMode
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.node.health import health
+from sheepdog_cli.dog.options import Json, Raw, Verbose
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Quit, Session, describe
 from sheepdog_cli.dog.values import format_redundancy
 
+app = Typer()
 
-def run(session: Session) -> None:
+
+@app.command("info", context_settings=classic("aprhvTd"))
+def info(
+    session: Session,
+    diff: Annotated[bool, Option("-d", "--diff", help="show what changed from epoch to epoch")] = False,
+    raw: Raw = False,
+    verbose: Verbose = False,
+    as_json: Json = False,
+) -> None:
+    """Show the cluster and its epochs."""
+    session.load_nodes()
     try:
         slots = len(session.nodes)
         stat = admin.epoch_log(session.call, epoch=session.epoch, node_slots=slots, mode=session.mode)
@@ -30,14 +45,13 @@ def run(session: Session) -> None:
         status = "running, auto-recovery " + ("disabled" if disabled else "enabled")
     else:
         status = describe(stat.result)
-    if session.options.json:
+    if as_json:
         _print_json(stat, status, session.mode is VnodeMode.DISK, health(session))
         return
-    raw = session.options.raw
     out = sys.stdout.write
     label = (lambda text: "") if raw else (lambda text: text)
     out(label("Cluster status: ") + status + "\n")
-    if session.options.verbose:
+    if verbose:
         _verbose(stat.result, newest, status, raw)
     else:
         out("\n")
@@ -51,7 +65,7 @@ def run(session: Session) -> None:
         out("Epoch Time           Version [Host:Port:V-Nodes,,,]\n")
     by_disk = session.mode is VnodeMode.DISK
     for at, entry in enumerate(stat.entries):
-        if "diff" in session.options:
+        if diff:
             older = stat.entries[at + 1] if at + 1 < len(stat.entries) else None
             content = _difference(entry, older)
         else:

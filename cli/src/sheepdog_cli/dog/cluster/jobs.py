@@ -6,25 +6,35 @@ import sys
 import time
 from collections.abc import Sequence
 
+from typer import Typer
+
 from sheepdog.model.health import Job, Member, jobs_of
 from sheepdog.model.sizes import format_size
 from sheepdog_cli.dog.cluster.ask_members import ask_members
+from sheepdog_cli.dog.cluster.options import Watch
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, complain, fail, pad
 
 WATCH_S = 2.0
 
+app = Typer()
 
-def run(session: Session) -> None:
+
+@app.command("jobs", context_settings=classic("aprhTw"))
+def list_jobs(session: Session, watch: Watch = False, raw: Raw = False, as_json: Json = False) -> None:
+    """Show long-running jobs and their progress."""
+    session.load_nodes()
     while True:
         members = ask_members(session)
         if not any(member.health for member in members):
             fail("No sheep reported its jobs", EXIT_SYSTEM)
-        _print(session, rows(members))
+        _print(rows(members), raw=raw, as_json=as_json)
         for member in members:
             if member.health is None:
                 complain(f"{member.name} does not answer")
-        if "watch" not in session.options:
+        if not watch:
             return
         sys.stdout.flush()
         time.sleep(WATCH_S)
@@ -45,12 +55,12 @@ def rows(members: Sequence[Member]) -> list[Job]:
     return jobs_of(members) + own
 
 
-def _print(session: Session, jobs: Sequence[Job]) -> None:
-    if session.options.json:
+def _print(jobs: Sequence[Job], *, raw: bool, as_json: bool) -> None:
+    if as_json:
         print_json([row._asdict() for row in jobs])
         return
     out = sys.stdout.write
-    if session.options.raw:
+    if raw:
         for row in jobs:
             out(f"{row.done} {row.total} {row.unit} {round(row.began)} {row.who} {row.what}\n")
         return

@@ -4,17 +4,45 @@ from __future__ import annotations
 
 import sys
 import time
+from typing import Annotated
+
+from typer import Option, Typer
 
 from sheepdog.toolkit.access_file import LOOPBACK, SOCKET
 from sheepdog_cli.dog.cluster.access_orders import NotDone, ask, statuses
+from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, fail, misuse
 
 SPREAD_S = 60.0  # for every member to apply the setting
 LOOK_S = 0.05
 
+app = Typer(
+    name="local-access", help="Show or set how local clients connect to their sheep.", context_settings=classic("aphT")
+)
 
-def run(session: Session) -> None:
-    mode, group = session.nested[0] if session.nested else "", session.options.get("group", "")
+Group = Annotated[str, Option("--group", help="group that may use the NBD socket")]
+
+
+@app.callback(invoke_without_command=True)
+def show(session: Session, group: Group = "") -> None:
+    _switch(session, "", group)
+
+
+@app.command("socket")
+def require_socket(session: Session, group: Group = "") -> None:
+    """Require a Unix socket or a certificate."""
+    _switch(session, SOCKET, group)
+
+
+@app.command("loopback")
+def allow_loopback(session: Session, group: Group = "") -> None:
+    """Also accept any local user over TCP without a certificate."""
+    _switch(session, LOOPBACK, group)
+
+
+def _switch(session: Session, mode: str, group: str) -> None:
+    """Sets the mode unless it is empty, and prints that of every sheep."""
+    session.load_nodes()
     if group and mode != SOCKET:
         misuse(f"--group applies only to '{SOCKET}'")
     found = statuses(session)

@@ -3,30 +3,55 @@
 from __future__ import annotations
 
 import sys
+from typing import Annotated
+
+from typer import Argument, Option, Typer
 
 from sheepdog.client import orders
 from sheepdog.errors import ConfigError, SheepdogError
 from sheepdog.model.identity import name_key
 from sheepdog.model.settings import HOST_CERTIFICATES, REVOKED
 from sheepdog_cli.dog.cluster.access_orders import NotDone, ask
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Force, Json
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import EXIT_MISSING, EXIT_SYSTEM, Quit, Session, complain, fail
 
+app = Typer()
 
-def run(session: Session) -> None:
-    options = session.options
+
+@app.command("revoke", context_settings=classic("afphT", synopsis="[<file> ...]"))
+def revoke(
+    session: Session,
+    paths: Annotated[list[str] | None, Argument(metavar="[file]")] = None,
+    force: Force = False,
+    owner: Annotated[
+        str | None,
+        Option("--name", metavar="text", help="revoke all client and administrator certificates with this name"),
+    ] = None,
+    host: Annotated[
+        str | None, Option(metavar="address", help="revoke the certificates of a retired, lost or stolen host")
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Revoke certificates and close their connections."""
+    session.load_nodes()
     try:
-        keys = [_key_of(path) for path in session.arguments]
-        keys += [name_key(options.get("name"))] if "name" in options else []
-        keys += _keys_of_host(session, options.get("host")) if "host" in options else []
+        keys = [_key_of(path) for path in paths or ()]
+        keys += [] if owner is None else [name_key(owner)]
+        keys += [] if host is None else _keys_of_host(session, host)
         if not keys:
-            _show(session, [name.decode("utf-8", "replace") for name in orders.settings(session.call, REVOKED)], "")
+            _show(
+                [name.decode("utf-8", "replace") for name in orders.settings(session.call, REVOKED)],
+                "",
+                as_json=as_json,
+            )
             return
     except ConfigError as error:
         fail(f"Nothing was revoked: {error}")
     except SheepdogError as error:
         fail(f"Failed to read the settings of the cluster: {error}", EXIT_SYSTEM)
-    _revoke(session, keys)
+    _revoke(session, keys, of_host=host is not None, force=force, as_json=as_json)
 
 
 def _key_of(path: str) -> str:
@@ -52,7 +77,7 @@ def _keys_of_host(session: Session, host: str) -> list[str]:
     return list(dict.fromkeys(key for text in ours for key in text.splitlines()))
 
 
-def _revoke(session: Session, keys: list[str]) -> None:
+def _revoke(session: Session, keys: list[str], *, of_host: bool, force: bool, as_json: bool) -> None:
     answers, unknown = {}, []
     for node in session.nodes:
         try:
@@ -67,15 +92,15 @@ def _revoke(session: Session, keys: list[str]) -> None:
                 f"That is the certificate of {session.address}; contact a sheep that uses another one. Nothing was "
                 "revoked"
             )
-        if members and not session.options.force:
+        if members and not force:
             fail(f"{', '.join(members)} is a member and would stop. Use -f to revoke its certificate anyway")
         if not own["mode"]:
             fail(f"{session.address} accepts clients without a certificate (docs/tls.md). Nothing was revoked")
         ask(session, "revoke", keys=keys)
     except NotDone as error:
         fail(f"Failed to revoke: {error}", EXIT_SYSTEM)
-    _show(session, keys, "Revoked: ")
-    if members or "host" in session.options:
+    _show(keys, "Revoked: ", as_json=as_json)
+    if members or of_host:
         _advise(own["keeps_authority"], own["has_secret"])
     for problem in unknown:
         complain(f"Not every member has confirmed the revocation: {problem}")
@@ -94,8 +119,8 @@ def _advise(keeps_authority: bool, has_secret: bool) -> None:
         complain("It has the secret of the cluster driver. Unless its disks were wiped, run: dog cluster rotate secret")
 
 
-def _show(session: Session, keys: list[str], prefix: str) -> None:
-    if session.options.json:
+def _show(keys: list[str], prefix: str, *, as_json: bool) -> None:
+    if as_json:
         print_json(keys)
     else:
         sys.stdout.writelines(f"{prefix}{key}\n" for key in keys)

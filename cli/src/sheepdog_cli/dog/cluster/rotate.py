@@ -11,11 +11,17 @@ import base64
 import os
 import secrets
 import sys
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Annotated, Any
+
+from typer import Option, Typer
 
 from sheepdog.errors import ConfigError
 from sheepdog.model.identity import authority_key
 from sheepdog_cli.dog.cluster.access_orders import NotDone, ask, statuses
+from sheepdog_cli.dog.cluster.options import AuthorityFile
+from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, fail, misuse
 from sheepdog_cli.places import AUTHORITY_NAME, beside_config
 from sheepdog_cli.reach import opener
@@ -30,17 +36,39 @@ AFTERWARDS = (
     "--show-token' on a member prints TOKEN.\n"
 )
 
+app = Typer(name="rotate", help="Rotate a secret while the cluster runs.", context_settings=classic("aphT"))
 
-def run(session: Session) -> None:
+Prepare = Annotated[
+    bool, Option("--prepare", help="only make the sheep trust the new authority, so that clients can be renewed first")
+]
+
+
+@contextmanager
+def _failing() -> Iterator[None]:
     try:
-        if session.nested == ["secret"]:
-            _secret(session)
-        else:
-            _authority(session)
+        yield
     except (NotDone, ConfigError) as error:
         fail(f"The rotation is not complete: {error}. The cluster keeps working; run the command again", EXIT_SYSTEM)
     except ImportError:
         fail("Issuing certificates requires the cryptography library; try: pip install sheepdog-transport-tls")
+
+
+@app.command("authority")
+def rotate_authority(session: Session, authority: AuthorityFile = None, prepare: Prepare = False) -> None:
+    """Replace the certificate authority and the certificates of all sheep."""
+    session.load_nodes()
+    with _failing():
+        _authority(session, authority or beside_config(AUTHORITY_NAME), prepare=prepare)
+
+
+@app.command("secret")
+def rotate_secret(session: Session, authority: AuthorityFile = None, prepare: Prepare = False) -> None:
+    """Replace the secret of the Raft cluster driver."""
+    session.load_nodes()
+    if prepare or authority is not None:
+        misuse("--prepare and --authority apply only to 'authority'")
+    with _failing():
+        _secret(session)
 
 
 def _step(session: Session, what: str, step: str, **fields: Any) -> None:  # Any: as CBOR has it
@@ -54,8 +82,6 @@ def _step(session: Session, what: str, step: str, **fields: Any) -> None:  # Any
 
 
 def _secret(session: Session) -> None:
-    if "prepare" in session.options or "authority" in session.options:
-        misuse("--prepare and --authority apply only to 'authority'")
     for node, status in statuses(session).items():
         if not status["has_secret"]:
             fail(f"The cluster driver of {node.id.text} has no secret to rotate; only raft has one")
@@ -67,7 +93,7 @@ def _secret(session: Session) -> None:
     sys.stdout.write(f"All {len(session.nodes)} sheep use a new secret, and refuse the old one.\n{AFTERWARDS}")
 
 
-def _authority(session: Session) -> None:
+def _authority(session: Session, path: str, *, prepare: bool) -> None:
     from sheepdog.toolkit.pki.authority import NAME_PREFIX
     from sheepdog_cli.sheep.setup.certificates import show_from_here_on
 
@@ -75,11 +101,10 @@ def _authority(session: Session) -> None:
     for node, status in found.items():
         if not status["mode"] or not status["issuer"].startswith(NAME_PREFIX):
             fail(f"{node.id.text} does not require certificates from an authority that dog created (docs/tls.md)")
-    path = session.options.get("authority") or beside_config(AUTHORITY_NAME)
     new, old = _pending(path + NEXT, {status["issuer"] for status in found.values()})
     fields = {"secret": new.secret, "old": old}
     _step(session, "authority", "accept", **fields)
-    if "prepare" in session.options:
+    if prepare:
         sys.stdout.write(
             "The sheep accept both authorities. Renew the file of each client and administrator with\n\n"
             f"    dog cluster certificate renew --authority {path}{NEXT} FILE\n\n"

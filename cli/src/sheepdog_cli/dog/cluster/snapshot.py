@@ -9,6 +9,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from queue import SimpleQueue
+from typing import Annotated
+
+from typer import Argument, Option, Typer
 
 from sheepdog.client import admin, volume
 from sheepdog.client.connection import Response
@@ -22,12 +25,13 @@ from sheepdog.wire.results import Result
 from sheepdog_cli.dog.cluster.farm import Farm, FarmError
 from sheepdog_cli.dog.cluster.farm_references import LoadedReferences
 from sheepdog_cli.dog.cluster.snapshot_some import has_vdis, load_some
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import Progress, print_json
 from sheepdog_cli.dog.session import (
     EXIT_SYSTEM,
     Quit,
     Session,
-    Usage,
     complain,
     describe,
     fail,
@@ -37,25 +41,29 @@ from sheepdog_cli.dog.session import (
 )
 from sheepdog_cli.dog.vdi.alter_copy import VDI_STATE_VARIANT
 from sheepdog_cli.dog.vdi.common import complain_object, create_like
+from sheepdog_cli.dog.vdi.options import OptionalNames
 from sheepdog_cli.dog.vdi.walk import walk
 from sheepdog_cli.sizes import parse_decimal
 
 VDIS_MAX = (1 << 24) - 1  # numbers are 1 to this
 THREADS = 8
 
+app = Typer(
+    name="snapshot",
+    help="Save or load a snapshot of the whole cluster.",
+    context_settings=classic("aphTm", synopsis="<tag|idx> <path> [vdi1] [vdi2] ..."),
+)
 
-def run(session: Session) -> None:
-    if not session.nested:
-        raise Usage
-    {"save": _save, "list": _list, "show": _show, "load": _load}[session.nested[0]](session)
+Saved = Annotated[str, Argument(metavar="<tag|idx>")]
+FarmPath = Annotated[str, Argument(metavar="<path>")]
+Multithread = Annotated[bool, Option("-m", "--multithread", help="use several threads")]
 
 
-def _arguments(session: Session, word: str) -> tuple[str, str, list[bytes]]:
-    """(tag or index, path, names of vdis)."""
-    tag, path = session.arguments[0], session.argument(1)
+def _names(path: str, volumes: Sequence[str] | None, verb: str) -> list[bytes]:
+    """The names of the volumes as they are stored, provided that a path stood before them."""
     if not path:
-        misuse(f"Please specify the path to {word} snapshot.")
-    return tag, path, [name_bytes(name) for name in session.arguments[2:]]
+        misuse(f"Please specify the path to {verb} snapshot.")
+    return [name_bytes(name) for name in volumes or ()]
 
 
 def _open_farm(path: str, last_line: str | None) -> Farm:
@@ -73,10 +81,19 @@ def _open_farm(path: str, last_line: str | None) -> Farm:
 # --- save ---
 
 
-def _save(session: Session) -> None:
-    if session.arguments[0][:1].isdigit():
+@app.command("save")
+def save_snapshot(
+    session: Session,
+    tag: Annotated[str, Argument()],
+    path: FarmPath = "",
+    volumes: OptionalNames = None,
+    multithread: Multithread = False,
+) -> None:
+    """Save all snapshots of the cluster."""
+    session.load_nodes()
+    if tag[:1].isdigit():
         misuse("Tag should not start with number.")
-    tag, path, names = _arguments(session, "save")
+    names = _names(path, volumes, "save")
     failed = f"Fail to save snapshot to path: {path}."
     farm = _open_farm(path, failed)
     if farm.find(name_bytes(tag)) is not None:
@@ -106,7 +123,7 @@ def _save(session: Session) -> None:
         objects[inode_oid(header.vdi_id)] = header
     try:
         info = admin.cluster_info(session.call)
-        entries = _save_objects(session, farm, objects)
+        entries = _save_objects(session, farm, objects, multithread=multithread)
         _check_saved(farm, entries, objects)
         defaults = SnapshotLog(info.copies, info.copy_policy, info.block_size_shift)
         farm.add(defaults, name_bytes(tag), int(time.time()), entries)
@@ -117,9 +134,11 @@ def _save(session: Session) -> None:
         fail(failed, EXIT_SYSTEM)
 
 
-def _save_objects(session: Session, farm: Farm, objects: dict[int, InodeHeader]) -> list[TrunkEntry]:
+def _save_objects(
+    session: Session, farm: Farm, objects: dict[int, InodeHeader], *, multithread: bool
+) -> list[TrunkEntry]:
     progress = Progress(len(objects), count=True)
-    threads = THREADS if "multithread" in session.options else 1
+    threads = THREADS if multithread else 1
     calls = _Calls(session, threads)
     entries = []
 
@@ -177,10 +196,12 @@ class _Calls:
 # --- list, show ---
 
 
-def _list(session: Session) -> None:
-    farm = _open_farm(session.arguments[0], None)
+@app.command("list")
+def list_snapshots(path: FarmPath, as_json: Json = False) -> None:
+    """List the saved cluster snapshots."""
+    farm = _open_farm(path, None)
     records = farm.log.records
-    if session.options.json:
+    if as_json:
         print_json([{"index": one.index, "tag": os.fsdecode(one.tag), "time": one.time} for one in records])
         return
     out = sys.stdout.write
@@ -200,40 +221,21 @@ def _inodes(farm: Farm, entries: Sequence[TrunkEntry]) -> Iterator[tuple[TrunkEn
         yield entry, InodeHeader.unpack(farm.load_head(entry.digest))
 
 
-def _show(session: Session) -> None:
-    failed = "Fail to show snapshot"
-    text, path, names = _arguments(session, "show")
-    farm = _open_farm(path, failed)
-    record = _find(farm, text)
-    if record is None:
-        complain("Snapshot index or tag does not exist.")
-        fail(failed, EXIT_SYSTEM)
-    try:
-        headers = [header for _, header in _inodes(farm, farm.trunk(record)) if header.name]
-        if names:
-            headers = [header for header in headers if header.name in names]
-    except (FarmError, ProtocolError) as error:
-        complain(str(error))
-        fail(failed, EXIT_SYSTEM)
-    if session.options.json:
-        print_json(
-            [{"vid": f"{one.vdi_id:x}", "name": os.fsdecode(one.name), "tag": os.fsdecode(one.tag)} for one in headers]
-        )
-        return
-    for number, header in enumerate(headers, 1):
-        complain(f"{number}. VDI id: {header.vdi_id:x}, name: {name_text(header.name)}, tag: {name_text(header.tag)}")
-
-
 # --- load ---
 
 
-def _load(session: Session) -> None:
+@app.command("load")
+def load_snapshot(
+    session: Session, text: Saved, path: FarmPath = "", volumes: OptionalNames = None, multithread: Multithread = False
+) -> None:
+    """Load a cluster snapshot into a new cluster."""
     from sheepdog.client.admin import FLAG_THIN
     from sheepdog_cli.dog.cluster.formatting import DEFAULT_STORE, format_cluster
     from sheepdog_cli.dog.vdi.placing import is_thin
 
+    session.load_nodes()
     failed = "Fail to load snapshot"
-    text, path, names = _arguments(session, "save")
+    names = _names(path, volumes, "save")
     farm = _open_farm(path, failed)
     record = _find(farm, text)
     if record is None:
@@ -268,7 +270,7 @@ def _load(session: Session) -> None:
         force=False,
     )
     try:
-        _load_objects(session, farm, entries)
+        _load_objects(session, farm, entries, multithread=multithread)
         loaded = [headers[entry.oid] for entry in entries if entry.oid in headers]
         _bury(session, loaded)
         _resume(session, loaded)
@@ -277,6 +279,35 @@ def _load(session: Session) -> None:
         if not isinstance(error, TransportError):
             complain(str(error))
         fail(failed, EXIT_SYSTEM)
+
+
+@app.command("show")
+def show_snapshot(
+    session: Session, text: Saved, path: FarmPath = "", volumes: OptionalNames = None, as_json: Json = False
+) -> None:
+    """List the volumes in a cluster snapshot."""
+    session.load_nodes()
+    failed = "Fail to show snapshot"
+    names = _names(path, volumes, "show")
+    farm = _open_farm(path, failed)
+    record = _find(farm, text)
+    if record is None:
+        complain("Snapshot index or tag does not exist.")
+        fail(failed, EXIT_SYSTEM)
+    try:
+        headers = [header for _, header in _inodes(farm, farm.trunk(record)) if header.name]
+        if names:
+            headers = [header for header in headers if header.name in names]
+    except (FarmError, ProtocolError) as error:
+        complain(str(error))
+        fail(failed, EXIT_SYSTEM)
+    if as_json:
+        print_json(
+            [{"vid": f"{one.vdi_id:x}", "name": os.fsdecode(one.name), "tag": os.fsdecode(one.tag)} for one in headers]
+        )
+        return
+    for number, header in enumerate(headers, 1):
+        complain(f"{number}. VDI id: {header.vdi_id:x}, name: {name_text(header.name)}, tag: {name_text(header.tag)}")
 
 
 def _select(
@@ -297,13 +328,13 @@ def _no_call(*_: object, **__: object) -> Response:
     raise ProtocolError("an inode from a cluster snapshot cannot be read through a cluster")
 
 
-def _load_objects(session: Session, farm: Farm, entries: Sequence[TrunkEntry]) -> None:
+def _load_objects(session: Session, farm: Farm, entries: Sequence[TrunkEntry], *, multithread: bool) -> None:
     references = LoadedReferences()
     for entry in entries:
         if is_inode(entry.oid):
             references.add(farm.load_object(entry.digest))
     progress = Progress(len(entries), count=True)
-    threads = THREADS if "multithread" in session.options else 1
+    threads = THREADS if multithread else 1
     announced: dict[int, TrunkEntry] = {}
     for entry in entries:
         announced.setdefault(vid_of(references.oid(entry.oid)), entry)

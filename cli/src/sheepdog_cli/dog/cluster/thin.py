@@ -6,6 +6,8 @@ import sys
 import time
 from typing import Any
 
+from typer import Typer
+
 from sheepdog.client import admin
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.node import Node
@@ -13,6 +15,8 @@ from sheepdog.model.plural import plural
 from sheepdog.wire.extensions import THIN, ThinOrder
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.cluster.ask_members import ask_members
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Force, Json
 from sheepdog_cli.dog.output import QUESTION, Progress, confirm, print_json
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, decode_map, describe, fail
 
@@ -20,14 +24,31 @@ ANSWER_BYTES_MAX = 1 << 20
 LOOK_S = 0.2
 AGAIN = "run 'dog cluster thin convert' again to continue"
 
+app = Typer(name="thin", help="Show whether the cluster is thin, or convert it.", context_settings=classic("afphT"))
 
-def run(session: Session) -> None:
-    converts = session.nested[:1] == ["convert"]
-    if converts:
-        _convert(session)
+
+@app.callback(invoke_without_command=True)
+@app.command("status")
+def show_status(session: Session, as_json: Json = False) -> None:
+    """Show the kind of cluster, and the progress of a conversion (default)."""
+    session.load_nodes()
+    _report(session, as_json=as_json)
+
+
+@app.command("convert")
+def convert(session: Session, force: Force = False, as_json: Json = False) -> None:
+    """Convert a classic cluster while it runs; can be interrupted and repeated."""
+    session.load_nodes()
+    _convert(session, force=force)
+    if _report(session, as_json=as_json):
+        fail(f"The conversion is not complete. See 'dog cluster health' and the logs of these nodes, then {AGAIN}")
+
+
+def _report(session: Session, *, as_json: bool) -> int:
+    """Prints the kind of cluster, and returns how many objects are left to move."""
     thin = _ask(session, ThinOrder.STATUS)["thin"]
     left = {node.id.text: _ask(session, ThinOrder.STATUS, node)["left"] if thin else 0 for node in session.nodes}
-    if session.options.json:
+    if as_json:
         print_json({"thin": thin, "objects_left": left})
     elif not thin:
         sys.stdout.write("The cluster is classic. 'dog cluster thin convert' converts it.\n")
@@ -36,18 +57,17 @@ def run(session: Session) -> None:
         for name, count in left.items():
             if count:
                 sys.stdout.write(f"{name} has {plural(count, 'object')} left to move.\n")
-    if converts and any(left.values()):
-        fail(f"The conversion is not complete. See 'dog cluster health' and the logs of these nodes, then {AGAIN}")
+    return sum(left.values())
 
 
-def _convert(session: Session) -> None:
+def _convert(session: Session, *, force: bool) -> None:
     try:
         info = admin.cluster_info(session.call)
     except (RequestError, TransportError) as error:
         fail(f"Failed to get cluster information: {error}", EXIT_SYSTEM)
     if info.disable_recovery:
         fail("Recovery moves the objects, and it is disabled. Run 'dog cluster recover enable' first")
-    if not info.flags & admin.FLAG_THIN and not session.options.force:
+    if not info.flags & admin.FLAG_THIN and not force:
         confirm(f"The conversion cannot be undone, and releases up to 1.1.0 cannot join a thin cluster.\n{QUESTION}")
     if old := _ask(session, ThinOrder.CONVERT)["old"]:
         fail(f"Upgrade and restart these nodes first: {', '.join(old)}")

@@ -50,11 +50,11 @@ def ages(session: Session) -> list[Age]:
     return sorted(found, key=lambda age: (age.last.time < future, age.last.time, age.name))
 
 
-def print_ages(session: Session, found: Sequence[Age]) -> None:
+def print_ages(found: Sequence[Age], *, raw: bool, verbose: bool) -> None:
     """As lines of the report with severity 0."""
-    now, options = time.time(), session.options
-    shown = found if options.raw or options.verbose else found[:SHOWN_MAX]
+    now = time.time()
+    shown = found if raw or verbose else found[:SHOWN_MAX]
     for age in shown:
-        sys.stdout.write(f"0 {age.kind} {age.text(now)}\n" if options.raw else f"  {age.text(now)}\n")
+        sys.stdout.write(f"0 {age.kind} {age.text(now)}\n" if raw else f"  {age.text(now)}\n")
     if len(shown) < len(found):
         sys.stdout.write(f"  and {plural(len(found) - len(shown), 'newer one')}; use -v to show all\n")

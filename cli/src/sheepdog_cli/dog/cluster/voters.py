@@ -3,24 +3,39 @@
 from __future__ import annotations
 
 import sys
+from typing import Annotated
+
+from typer import Argument, Typer
 
 from sheepdog.errors import TransportError
 from sheepdog.wire import extensions
 from sheepdog.wire.results import Result
-from sheepdog_cli.dog.session import EXIT_SYSTEM, Quit, Session, Usage, decode_map, describe, fail
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.session import EXIT_SYSTEM, Quit, Session, decode_map, describe, fail
 
 ANSWER_BYTES_MAX = 4096
 
+app = Typer()
 
-def run(session: Session) -> None:
-    adds = session.command.name == "add-voter"
-    if len(session.arguments) != (1 if adds else 2):
-        raise Usage
-    voters = change(session, None if adds else session.arguments[0], session.arguments[-1])
+
+@app.command("add-voter", context_settings=classic("aphT"))
+def add_voter(session: Session, new: Annotated[str, Argument(metavar="<host:port>")]) -> None:
+    """Add a Raft server to the voters."""
+    voters = change(session, None, new)
     sys.stdout.write(f"The voters are {voters}\n")
     count = len(voters.split(", "))
-    if adds and count % 2 == 0:
+    if count % 2 == 0:
         sys.stdout.write(f"Add one more: {count} voters tolerate no more failures than {count - 1}.\n")
+
+
+@app.command("replace-voter", context_settings=classic("aphT"))
+def replace_voter(
+    session: Session,
+    old: Annotated[str, Argument(metavar="<old host:port>")],
+    new: Annotated[str, Argument(metavar="<new host:port>")],
+) -> None:
+    """Replace a Raft voter with another server."""
+    sys.stdout.write(f"The voters are {change(session, old, new)}\n")
 
 
 def change(session: Session, old: str | None, new: str) -> str:

@@ -4,44 +4,33 @@ from __future__ import annotations
 
 import os
 import sys
+from typing import Annotated
+
+from typer import Argument, Typer
 
 from sheepdog.client import admin
 from sheepdog.errors import ProtocolError, TransportError
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.node.health import health
 from sheepdog_cli.dog.node.info import percent
+from sheepdog_cli.dog.options import AllNodes, Force, Json, Raw
 from sheepdog_cli.dog.output import confirm_banner, print_json
-from sheepdog_cli.dog.session import Session, Usage, complain, describe, fail, name_text
+from sheepdog_cli.dog.session import Session, complain, describe, fail, name_text
 from sheepdog_cli.sizes import format_size
 
+app = Typer(
+    name="md", help="List, add or remove disks.", context_settings=classic("aprAfhT", synopsis="[disks]", commas=True)
+)
 
-def run(session: Session) -> None:
-    if not session.nested:
-        raise Usage
-    word = session.nested[0]
-    if word == "info":
-        _info(session)
-        return
-    if not session.options.force:
-        confirm_banner(
-            "Caution! The directories to be plugged will be purged."
-            if word == "plug"
-            else "Caution! Recovery will be triggered after unplugging."
-        )
-    body = os.fsencode(session.arguments[0]) + b"\0"
-    failure = "Failed to execute request, look for sheep.log for more information"
-    try:
-        response = session.call(Op.MD_PLUG if word == "plug" else Op.MD_UNPLUG, body=body)
-    except TransportError:
-        fail(failure)
-    if response.result != Result.SUCCESS:
-        fail(failure)
+Disks = Annotated[str, Argument(metavar="<disks>")]
 
 
-def _info(session: Session) -> None:
-    raw, as_json = session.options.raw, session.options.json
-    every = "all" in session.options
+@app.command("info")
+def info(session: Session, every: AllNodes = False, raw: Raw = False, as_json: Json = False) -> None:
+    """Show the disks."""
+    session.load_nodes()
     out = sys.stdout.write
     if not (raw or as_json):
         out("Id\tSize\tUsed\tAvail\tUse%\tPath\n")
@@ -88,3 +77,29 @@ def _disks(session: Session, node: object) -> list[admin.Disk]:
     except TransportError:
         pass  # said already
     fail(failure + describe(Result.EIO))
+
+
+@app.command("plug")
+def plug(session: Session, disks: Disks, force: Force = False) -> None:
+    """Add disks."""
+    if not force:
+        confirm_banner("Caution! The directories to be plugged will be purged.")
+    _change(session, Op.MD_PLUG, disks)
+
+
+@app.command("unplug")
+def unplug(session: Session, disks: Disks, force: Force = False) -> None:
+    """Remove disks."""
+    if not force:
+        confirm_banner("Caution! Recovery will be triggered after unplugging.")
+    _change(session, Op.MD_UNPLUG, disks)
+
+
+def _change(session: Session, opcode: int, disks: str) -> None:
+    failure = "Failed to execute request, look for sheep.log for more information"
+    try:
+        response = session.call(opcode, body=os.fsencode(disks) + b"\0")
+    except TransportError:
+        fail(failure)
+    if response.result != Result.SUCCESS:
+        fail(failure)

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import sys
 
+from typer import Typer
+
 from sheepdog.client import admin
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.wire.opcodes import Op
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, fail
 from sheepdog_cli.dog.vdi.walk import walk
 from sheepdog_cli.sizes import format_size
+
+app = Typer()
 
 
 def percent(used: int, size: int) -> int:
@@ -18,9 +24,10 @@ def percent(used: int, size: int) -> int:
     return used * 100 // size if size else 0
 
 
-def run(session: Session) -> None:
-    raw = session.options.raw
-    as_json = session.options.json
+@app.command("info", context_settings=classic("aprhT"))
+def info(session: Session, raw: Raw = False, as_json: Json = False) -> None:
+    """Show the disk usage of each node."""
+    session.load_nodes()
     out = sys.stdout.write
     if not (raw or as_json):
         out("Id\tSize\tUsed\tAvail\tUse%\n")

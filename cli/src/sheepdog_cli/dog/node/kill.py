@@ -2,15 +2,27 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from typer import Argument, Option, Typer
+
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.wire.opcodes import Op
+from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.session import EXIT_USAGE, Session, fail
 from sheepdog_cli.sizes import parse_decimal
 
+app = Typer()
 
-def run(session: Session) -> None:
-    text = session.argument(0)
-    local = "local" in session.options
+
+@app.command("kill", context_settings=classic("aprhlT"))
+def kill(
+    session: Session,
+    text: Annotated[str | None, Argument(metavar="<node id>")] = None,
+    local: Annotated[bool, Option("-l", "--local", help="apply to the contacted node")] = False,
+) -> None:
+    """Stop a node."""
+    session.load_nodes()
     node = None
     if text is None:
         if not local:

@@ -4,13 +4,22 @@ from __future__ import annotations
 
 import sys
 
+from typer import Typer
+
 from sheepdog.model.node import VnodeMode
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import Session
 
+app = Typer()
 
-def run(session: Session) -> None:
-    if session.options.json:
+
+@app.command("list", context_settings=classic("aprhT"))
+def list_nodes(session: Session, raw: Raw = False, as_json: Json = False) -> None:
+    """List the nodes."""
+    session.load_nodes()
+    if as_json:
         print_json(
             [
                 {
@@ -27,10 +36,10 @@ def run(session: Session) -> None:
         )
         return
     lines = []
-    if not session.options.raw:
+    if not raw:
         lines.append("  Id   Host:Port         V-Nodes       Zone")
     for index, node in enumerate(session.nodes):
-        if session.options.raw:
+        if raw:
             lines.append(f"{index} {node.id.text} {node.vnodes} {node.zone}")
         else:
             lines.append(f"{index:4d}   {node.id.text:<20}\t{node.vnodes:2d}{node.zone:11d}")

@@ -2,27 +2,24 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from typer import Argument, Typer
+
 from sheepdog.errors import TransportError
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import print_json
-from sheepdog_cli.dog.session import EXIT_DAEMON_REFUSED, Quit, Session, Usage, complain, describe, fail
+from sheepdog_cli.dog.session import EXIT_DAEMON_REFUSED, Quit, Session, complain, describe, fail
+from sheepdog_cli.dog.suggestions import one_of
 
 LEVELS = ("emerg", "alert", "crit", "err", "warning", "notice", "info", "debug")
 
-
-def run(session: Session) -> None:
-    if len(session.nested) < 2:
-        raise Usage
-    word = session.nested[1]
-    if word == "list" and session.options.json:
-        print_json([{"level": name, "number": number} for number, name in enumerate(LEVELS)])
-    elif word == "list":
-        _list()
-    elif word == "get":
-        _get(session)
-    else:
-        _set(session, session.arguments[0])
+app = Typer(name="log", help="Show or set the log level.", context_settings=classic("aphT"))
+level = Typer(name="level", help="Show or set the log level of the sheep.")
+app.add_typer(level)
 
 
 def _list() -> None:
@@ -30,22 +27,11 @@ def _list() -> None:
         complain(f"{name}\t({number})")
 
 
-def _get(session: Session) -> None:
-    try:
-        response = session.call(Op.GET_LOGLEVEL, data_length=4)
-    except TransportError:
-        fail("Failed to execute request", EXIT_DAEMON_REFUSED)
-    number = int.from_bytes(response.body[:4], "little")
-    if response.result != Result.SUCCESS or number >= len(LEVELS):
-        complain(describe(response.result))
-        fail("Failed to execute request", EXIT_DAEMON_REFUSED)
-    if session.options.json:
-        print_json({"level": LEVELS[number], "number": number})
-        return
-    complain(f"{LEVELS[number]} ({number})")
-
-
-def _set(session: Session, name: str) -> None:
+@level.command("set")
+def set_level(
+    session: Session, name: Annotated[str, Argument(metavar="<level>", autocompletion=one_of(LEVELS))]
+) -> None:
+    """Change the level."""
     if name.lower() not in LEVELS:
         complain(f"invalid loglevel: {name}")
         complain("available loglevels:")
@@ -58,3 +44,29 @@ def _set(session: Session, name: str) -> None:
     if response.result != Result.SUCCESS:
         complain(describe(response.result))
         fail("Failed to execute request", EXIT_DAEMON_REFUSED)
+
+
+@level.command("get")
+def get_level(session: Session, as_json: Json = False) -> None:
+    """Show the level."""
+    try:
+        response = session.call(Op.GET_LOGLEVEL, data_length=4)
+    except TransportError:
+        fail("Failed to execute request", EXIT_DAEMON_REFUSED)
+    number = int.from_bytes(response.body[:4], "little")
+    if response.result != Result.SUCCESS or number >= len(LEVELS):
+        complain(describe(response.result))
+        fail("Failed to execute request", EXIT_DAEMON_REFUSED)
+    if as_json:
+        print_json({"level": LEVELS[number], "number": number})
+        return
+    complain(f"{LEVELS[number]} ({number})")
+
+
+@level.command("list")
+def list_levels(as_json: Json = False) -> None:
+    """List all levels."""
+    if as_json:
+        print_json([{"level": name, "number": number} for number, name in enumerate(LEVELS)])
+    else:
+        _list()

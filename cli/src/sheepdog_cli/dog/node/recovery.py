@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import sys
 import time
+from typing import Annotated
+
+from typer import Argument, Option, Typer
 
 from sheepdog.client import admin
 from sheepdog.errors import ProtocolError, TransportError
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import Progress, print_json
 from sheepdog_cli.dog.session import EXIT_DAEMON_REFUSED, EXIT_USAGE, Quit, Session, complain, describe, fail
 from sheepdog_cli.sizes import parse_decimal
@@ -18,17 +23,27 @@ POLL_S = 1.0
 PREPARING, RECOVERING, NOTIFYING = 0, 1, 2
 HEADING = "Nodes In Recovery:\n  Id   Host:Port         V-Nodes       Zone       Progress\n"
 
+app = Typer(
+    name="recovery",
+    help="Show or throttle recovery.",
+    context_settings=classic("aphPrT", synopsis="[<max> <interval>]"),
+)
 
-def run(session: Session) -> None:
-    word = session.nested[0] if session.nested else "info"
-    if word == "set-throttle":
-        _set_throttle(session)
-    elif word == "get-throttle":
-        _get_throttle(session)
-    elif "progress" in session.options:
+
+@app.callback(invoke_without_command=True)
+@app.command("info")
+def info(
+    session: Session,
+    progress: Annotated[bool, Option("-P", "--progress", help="show the progress of the node's recovery")] = False,
+    raw: Raw = False,
+    as_json: Json = False,
+) -> None:
+    """Show the nodes in recovery (default)."""
+    session.load_nodes()
+    if progress:
         _follow(session)
     else:
-        _info(session)
+        _info(session, raw=raw, as_json=as_json)
 
 
 def _state(session: Session, node: object = None) -> admin.RecoveryState:
@@ -45,8 +60,7 @@ def _state(session: Session, node: object = None) -> admin.RecoveryState:
     raise Quit(1)
 
 
-def _info(session: Session) -> None:
-    raw, as_json = session.options.raw, session.options.json
+def _info(session: Session, *, raw: bool, as_json: bool) -> None:
     out = sys.stdout.write
     if not (raw or as_json):
         out(HEADING)
@@ -103,8 +117,14 @@ def _follow(session: Session) -> None:
         out.write("\n")
 
 
-def _set_throttle(session: Session) -> None:
-    count_text, interval_text = session.argument(0), session.argument(1)
+@app.command("set-throttle")
+def set_throttle(
+    session: Session,
+    count_text: Annotated[str | None, Argument(metavar="<max>")] = None,
+    interval_text: Annotated[str | None, Argument(metavar="<interval>")] = None,
+) -> None:
+    """Throttle recovery."""
+    session.load_nodes()
     if count_text is None or interval_text is None:
         shown = [text if text is not None else "(null)" for text in (count_text, interval_text)]
         fail(f"Invalid interval max ({shown[0]}), interval ({shown[1]})", EXIT_USAGE)
@@ -126,7 +146,10 @@ def _set_throttle(session: Session) -> None:
         fail("Failed to execute request", EXIT_DAEMON_REFUSED)
 
 
-def _get_throttle(session: Session) -> None:
+@app.command("get-throttle")
+def get_throttle(session: Session, as_json: Json = False) -> None:
+    """Show the throttle."""
+    session.load_nodes()
     try:
         response = session.call(Op.GET_RECOVERY, data_length=STATE_BYTES)
         if response.result != Result.SUCCESS:
@@ -135,7 +158,7 @@ def _get_throttle(session: Session) -> None:
         throttle = admin.unpack_throttle(response.body)
     except (TransportError, ProtocolError):
         fail("Failed to execute request", EXIT_DAEMON_REFUSED)
-    if session.options.json:
+    if as_json:
         print_json({"max": throttle.max_exec_count, "interval_ms": throttle.interval_ms, "on": throttle.on})
         return
     complain(f"max ({throttle.max_exec_count}), interval ({throttle.interval_ms})")

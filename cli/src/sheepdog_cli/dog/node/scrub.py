@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Sequence
 from struct import Struct
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
+
+from typer import Option, Typer
 
 from sheepdog.errors import TransportError
 from sheepdog.wire import extensions
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import AllNodes, Json, Raw
 from sheepdog_cli.dog.output import print_json
-from sheepdog_cli.dog.session import EXIT_SYSTEM, Quit, Session, complain, decode_map, describe, fail
-from sheepdog_cli.sizes import format_size
+from sheepdog_cli.dog.session import EXIT_SYSTEM, EXIT_USAGE, Quit, Session, complain, decode_map, describe, fail
+from sheepdog_cli.sizes import RATE_MAX, format_size, parse_decimal
 
 if TYPE_CHECKING:
     from sheepdog.model.node import Node
@@ -22,29 +27,65 @@ ANSWER_BYTES_MAX = 1 << 20
 _COMMAND = Struct("<II")
 _WORDS = {"status": 0, "start": 1, "stop": 2}
 
+app = Typer(name="scrub", help="Detect and repair corrupt objects.", context_settings=classic("aprARhT"))
 
-def run(session: Session) -> None:
-    word = session.nested[0] if session.nested else "status"
-    every = "all" in session.options
-    nodes: list[Node | None] = [None]
-    if every:
-        if not session.nodes:
-            session.load_nodes()
-        nodes = [node for node in session.nodes if node.vnodes]  # a gateway stores nothing
+
+def _rate(text: str) -> int:
+    rate = parse_decimal(text, 1, RATE_MAX)
+    if rate is None:
+        fail(f"Invalid rate '{text}': must be an integer between 1 and {RATE_MAX} (MB/s)", EXIT_USAGE)
+    return rate
+
+
+@app.command("status")
+def show_status(session: Session, every: AllNodes = False, raw: Raw = False, as_json: Json = False) -> None:
+    """Show the progress and findings of the scrub (default)."""
+    session.load_nodes()
+    report(session, every, raw, as_json)
+
+
+@app.callback(invoke_without_command=True)
+def report(session: Session, every: AllNodes = False, raw: Raw = False, as_json: Json = False) -> None:
     documents = []
-    for node in nodes:
-        status = _ask(session, node, _WORDS[word], session.options.get("rate", 0))
-        if word != "status":
-            continue
-        if session.options.json:
+    for node in _nodes(session, every=every):
+        status = _ask(session, node, _WORDS["status"], 0)
+        if as_json:
             documents.append({"node": node.id.text, **status} if node is not None else status)
-        else:
-            if node is not None and not session.options.raw:
-                sys.stdout.write(f"Node {node.id.text}\n")
-            prefix = f"{node.id.text} " if node is not None and session.options.raw else ""
-            _show(status, prefix, session.options.raw)
-    if word == "status" and session.options.json:
+            continue
+        if node is not None and not raw:
+            sys.stdout.write(f"Node {node.id.text}\n")
+        _show(status, f"{node.id.text} " if node is not None and raw else "", raw)
+    if as_json:
         print_json(documents if every else documents[0])
+
+
+@app.command("start")
+def start(
+    session: Session,
+    every: AllNodes = False,
+    rate: Annotated[int, Option("-R", "--rate", metavar="MB/s", parser=_rate, help="maximum read rate in MB/s")] = 0,
+) -> None:
+    """Start a scrub of all stored objects."""
+    session.load_nodes()
+    for node in _nodes(session, every=every):
+        _ask(session, node, _WORDS["start"], rate)
+
+
+@app.command("stop")
+def stop(session: Session, every: AllNodes = False) -> None:
+    """Stop the running scrub."""
+    session.load_nodes()
+    for node in _nodes(session, every=every):
+        _ask(session, node, _WORDS["stop"], 0)
+
+
+def _nodes(session: Session, *, every: bool) -> Sequence[Node | None]:
+    """The nodes that store objects, or ``None`` for the contacted one."""
+    if not every:
+        return [None]
+    if not session.nodes:
+        session.load_nodes()
+    return [node for node in session.nodes if node.vnodes]  # a gateway stores nothing
 
 
 def _ask(session: Session, node: Node | None, command: int, rate: int) -> dict[str, Any]:  # Any: a CBOR map

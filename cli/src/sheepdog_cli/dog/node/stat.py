@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import sys
 import time
+from typing import Annotated
+
+from typer import Option, Typer
 
 from sheepdog.client import admin
 from sheepdog.errors import ProtocolError, TransportError
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import Session, complain, describe, fail
 from sheepdog_cli.sizes import format_size
@@ -16,6 +21,8 @@ from sheepdog_cli.sizes import format_size
 HEADING = "Request\tActive\tTotal\tWrite\tRead\tRemove\tFlush\tAll WR\tAll RD"
 RATE_HEADING = "\tWRBW\tRDBW\tRPS"
 INTERVAL_S = 1.0
+
+app = Typer()
 
 
 class Row:
@@ -28,17 +35,24 @@ class Row:
         self.sent = sent
 
 
-def run(session: Session) -> None:
-    if session.options.json:
+@app.command("stat", context_settings=classic("aprwhT"))
+def stat(
+    session: Session,
+    watch: Annotated[bool, Option("-w", "--watch", help="repeat every second")] = False,
+    raw: Raw = False,
+    as_json: Json = False,
+) -> None:
+    """Show the counters of a node."""
+    if as_json:
         print_json(_counters(session)._asdict())
         return
-    if "watch" not in session.options:
-        _print(rows(_counters(session)), None, session.options.raw)
+    if not watch:
+        _print(rows(_counters(session)), None, raw)
         return
     before: list[Row] | None = None
     while True:
         now = rows(_counters(session))
-        _print(now, before or now, session.options.raw)
+        _print(now, before or now, raw)
         sys.stdout.flush()
         before = now
         time.sleep(INTERVAL_S)

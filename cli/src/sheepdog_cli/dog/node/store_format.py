@@ -3,21 +3,32 @@
 from __future__ import annotations
 
 import os
+from typing import Annotated
 
-from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, fail, misuse
+from typer import Argument, Typer
+
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.session import EXIT_SYSTEM, fail, misuse
+from sheepdog_cli.dog.suggestions import one_of
 
 STORES = ("plain", "tree")
 CONFIG_NAME = "node_config"
 CONFIG_BYTES = 16
 
+app = Typer()
 
-def run(session: Session) -> None:
-    store = session.argument(1)
+
+@app.command("format", context_settings=classic("aphT"))
+def set_store_format(
+    directory: Annotated[str, Argument(metavar="<directory of sheep>")],
+    store: Annotated[str, Argument(metavar="<a name of store format>", autocompletion=one_of(STORES))] = "",
+) -> None:
+    """Set the store format of a node."""
     if not store:
         misuse("specify store format")
     if store not in STORES:
         fail("expected store format: " + ", ".join(STORES), EXIT_SYSTEM)
-    path = os.path.join(session.arguments[0], CONFIG_NAME)
+    path = os.path.join(directory, CONFIG_NAME)
     try:
         os.stat(path)
     except FileNotFoundError:

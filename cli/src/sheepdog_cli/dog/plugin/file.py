@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import sys
+from typing import Annotated
 
-from sheepdog_cli.dog.session import Session, fail
+from typer import Argument, Typer
+
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.session import fail
+
+app = Typer()
 
 
-def run(session: Session) -> None:
+@app.command("file", context_settings=classic("h"))
+def print_file(plugin: str, wanted: Annotated[str, Argument(metavar="[file]")] = "") -> None:
+    """Print a file shipped with a plugin, such as alert rules; without <file>, list the files."""
     from sheepdog.errors import PluginError
     from sheepdog.plugins import plugin_files
 
-    plugin, wanted = session.arguments[0], session.argument(1)
     try:
         files = plugin_files(plugin)
     except PluginError as error:

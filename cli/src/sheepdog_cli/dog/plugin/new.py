@@ -13,21 +13,35 @@ import shlex
 from importlib.resources import files
 from importlib.resources.abc import Traversable
 from pathlib import Path
+from typing import Annotated
 
-from sheepdog_cli.dog.session import EXIT_EXISTS, Session, complain, fail, misuse
+from typer import Argument, Typer
+
+from sheepdog.plugins import KINDS, list_plugins, plugin_packages
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.session import EXIT_EXISTS, complain, fail, misuse
+from sheepdog_cli.dog.suggestions import one_of
 
 PROJECTS = files("sheepdog_cli") / "plugin_projects"
 SHEEPDOG = "sheepdog-cli[all]"  # what the project's CI installs, unless we know better
 LEFT_OUT = ("__pycache__", ".pyc")
 
+app = Typer()
 
-def run(session: Session) -> None:
-    kind = understood_kind(session.arguments[0])
-    if len(session.arguments) < 2:
+
+@app.command("new", context_settings=classic("h"))
+def new(
+    kind: Annotated[str, Argument(metavar=f"<{'|'.join(KINDS)}>", autocompletion=one_of(KINDS))],
+    word: Annotated[str | None, Argument(metavar="<name>")] = None,
+    place: Annotated[str, Argument(metavar="[directory]")] = "",
+) -> None:
+    """Generate a working project for a new plugin."""
+    kind = understood_kind(kind)
+    if word is None:
         misuse(f"Specify a name for the plugin, for example: dog plugin new {kind} mystore")
-    name = understood_name(kind, session.arguments[1])
+    name = understood_name(kind, word)
     refuse_taken(kind, name)
-    directory = Path(session.argument(2) or distribution(kind, name))
+    directory = Path(place or distribution(kind, name))
     if directory.exists() and not (directory.is_dir() and not any(directory.iterdir())):
         fail(f"{directory} exists already; name another directory: dog plugin new {kind} {name} DIRECTORY", EXIT_EXISTS)
     try:
@@ -45,8 +59,6 @@ def understood_kind(word: str) -> str:
     :raises Usage: there is none of that name; said on stderr.
     """
     import difflib
-
-    from sheepdog.plugins import KINDS
 
     kind = re.sub(r"[-_\s]", "", word).lower()
     if kind in KINDS:
@@ -79,8 +91,6 @@ def refuse_taken(kind: str, name: str) -> None:
 
     :raises Quit: one has; said on stderr.
     """
-    from sheepdog.plugins import list_plugins, plugin_packages
-
     for row in list_plugins([kind]):
         if row.name == name:
             fail(f"{row.distribution} has a {kind} plugin {name} already; choose another name", EXIT_EXISTS)

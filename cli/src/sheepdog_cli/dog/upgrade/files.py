@@ -9,11 +9,13 @@ builds left out the 24 reserved bytes in front.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from typing import Annotated
+
+from typer import Argument, Option, Typer
 
 from sheepdog.errors import SheepdogError
-from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_SYSTEM, EXIT_USAGE, Session, complain, fail
-from sheepdog_cli.dog.upgrade import store as upgrade_store
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_SYSTEM, EXIT_USAGE, complain, fail
 from sheepdog_cli.dog.values import parse_oid
 
 NODE_BYTES = 80
@@ -24,30 +26,34 @@ CONFIG_VERSION = 6
 OLD_CONFIG_VERSIONS = (2, 4)
 DEFAULT_SHIFT = 22
 
-
-def run(session: Session) -> None:
-    tasks: dict[str, Callable[[Session], None]] = {
-        "inode-convert": _inode,
-        "epoch-convert": _epoch,
-        "config-convert": _config,
-        "object-location": _location,
-        "store-convert": upgrade_store.convert,
-    }
-    tasks[session.command.name](session)
+app = Typer()
 
 
-def _target(session: Session) -> str:
-    path = session.argument(1)
+def _release(text: str) -> str:
+    if text not in ("v0.7", "v0.8"):
+        complain(f"unknown original version: {text}")
+        fail("valid versions are v0.7 or v0.8")
+    return text
+
+
+OldFile = Annotated[str, Argument(metavar="<old file>")]
+NewFile = Annotated[str, Argument(metavar="<new file>")]
+Release = Annotated[
+    str | None,
+    Option(
+        "-o", "--orig-version", metavar="version", parser=_release, help="version that wrote the file, v0.7 or v0.8"
+    ),
+]
+
+
+def _need_target(path: str) -> None:
     if not path:
         fail("please specify destination file path", EXIT_USAGE)
-    return path
 
 
-def _version(session: Session, what: str, code: int) -> str:
-    version: str | None = session.options.get("orig-version")
+def _need_version(version: str | None, what: str, code: int) -> None:
     if version is None:
         fail(f"please specify original version of {what} file", code)
-    return version
 
 
 def _read(path: str, message: str) -> bytes:
@@ -66,7 +72,9 @@ def _write(path: str, data: bytes) -> None:
         fail(f"failed to create {path}: {os.strerror(error.errno or 0)}", EXIT_SYSTEM)
 
 
-def _inode(session: Session) -> None:
+@app.command("inode-convert", context_settings=classic("ohT"))
+def convert_inode(source: OldFile, target: NewFile = "", version: Release = None) -> None:
+    """Convert an inode object."""
     from sheepdog.model.inode import (
         BTREE_COUNTER_OFFSET,
         HEADER_BYTES,
@@ -76,9 +84,9 @@ def _inode(session: Session) -> None:
         InodeHeader,
     )
 
-    target = _target(session)
-    version = _version(session, "inode", EXIT_FAILURE)
-    old = _read(session.arguments[0], "failed to open original inode file")
+    _need_target(target)
+    _need_version(version, "inode", EXIT_FAILURE)
+    old = _read(source, "failed to open original inode file")
     if len(old) < HEADER_BYTES:
         fail(f"failed to read original inode file: {os.strerror(0)}", EXIT_SYSTEM)
     if InodeHeader.unpack(old).is_snapshot:
@@ -93,13 +101,15 @@ def _inode(session: Session) -> None:
     _write(target, bytes(new))
 
 
-def _epoch(session: Session) -> None:
+@app.command("epoch-convert", context_settings=classic("ohT"))
+def convert_epoch(source: OldFile, target: NewFile = "", version: Release = None) -> None:
+    """Convert an epoch file."""
     from sheepdog.model.node import unpack_nodes
     from sheepdog_cli.dog.vdi.lock import node_text
 
-    target = _target(session)
-    _version(session, "epoch", EXIT_USAGE)
-    old = _read(session.arguments[0], "failed to open epoch log file")
+    _need_target(target)
+    _need_version(version, "epoch", EXIT_USAGE)
+    old = _read(source, "failed to open epoch log file")
     records, time = old[:-TIME_BYTES], old[-TIME_BYTES:]
     if len(time) < TIME_BYTES or not records:
         fail("invalid epoch log file size", EXIT_SYSTEM)
@@ -117,9 +127,11 @@ def _epoch(session: Session) -> None:
     complain("please supply the above numbers to sheeps with -V option")
 
 
-def _config(session: Session) -> None:
-    target = _target(session)
-    old = _read(session.arguments[0], "failed to open config file")
+@app.command("config-convert", context_settings=classic("hT"))
+def convert_config(source: OldFile, target: NewFile = "") -> None:
+    """Convert a config file."""
+    _need_target(target)
+    old = _read(source, "failed to open config file")
     if len(old) != CONFIG_BYTES:
         fail(f"original config file has invalid size: {len(old)}", EXIT_USAGE)
     version = int.from_bytes(old[30:32], "little")
@@ -133,17 +145,19 @@ def _config(session: Session) -> None:
     _write(target, bytes(new))
 
 
-def _location(session: Session) -> None:
+@app.command("object-location", context_settings=classic("hT"))
+def object_location(
+    path: Annotated[str, Argument(metavar="<epoch file>")], text: Annotated[str, Argument(metavar="<oid>")] = ""
+) -> None:
+    """Show the first replica node of an object."""
     from sheepdog.model.epochs import EpochRecord
     from sheepdog.model.node import mode_of_records
     from sheepdog.model.ring import Ring
     from sheepdog_cli.dog.vdi.lock import node_text
 
-    text = session.argument(1)
     oid = parse_oid(text) if text else None
     if oid is None:
         fail("please specify object id in hex format", EXIT_USAGE)
-    path = session.arguments[0]
     try:
         with open(path, "rb") as source:
             raw = source.read()

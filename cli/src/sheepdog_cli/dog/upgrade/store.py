@@ -9,14 +9,21 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from typing import Annotated
+
+from typer import Argument, Typer
 
 from sheepdog.errors import ConfigError
 from sheepdog.model.plural import plural
 from sheepdog.toolkit.directories import sync_directory
-from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_SYSTEM, EXIT_USAGE, Session, complain, fail
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_SYSTEM, EXIT_USAGE, complain, fail
+from sheepdog_cli.dog.suggestions import one_of
 
 STORES = ("plain", "tree")
 META = "meta"
+
+app = Typer()
 
 
 def place(store: str, oid: int) -> str:
@@ -33,14 +40,20 @@ def places(store: str) -> tuple[str, ...]:
     return (META, *(f"{low:02x}" for low in range(256))) if store == "tree" else ()
 
 
-def convert(session: Session) -> None:
-    """The arguments are PATH as given to ``sheep`` (BASE or BASE,DISK,...) and the name of the store."""
+@app.command("store-convert", context_settings=classic("hT"))
+def convert_store(
+    text: Annotated[str, Argument(metavar="<path>")],
+    target: Annotated[str, Argument(metavar="<plain|tree>", autocompletion=one_of(STORES))] = "",
+) -> None:
+    """Convert the objects of a stopped sheep to another store.
+
+    The path is the one given to ``sheep``: BASE or BASE,DISK,...
+    """
     from sheepdog.daemon.storage.storedir import StoreDirectory, is_base, parse_path
 
-    target = session.argument(1)
     if target not in STORES:
         fail(f"please specify the store to convert to: {' or '.join(STORES)}", EXIT_USAGE)
-    path = parse_path(session.arguments[0])
+    path = parse_path(text)
     if not is_base(path.base):
         fail(f"{path.base} is not the directory of a sheep", EXIT_USAGE)
     for disk in path.disks:

@@ -6,11 +6,16 @@ import sys
 from dataclasses import replace
 from struct import Struct
 
+from typer import Typer
+
+from sheepdog.model.policy import CopyPolicy
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.output import QUESTION, confirm, confirm_banner
 from sheepdog_cli.dog.session import Session, complain, describe, fail, misuse, name_bytes
 from sheepdog_cli.dog.vdi.common import failing_with, open_inode
+from sheepdog_cli.dog.vdi.options import Copies, ForceOpen, VolumeName
 from sheepdog_cli.dog.vdi.walk import walk
 
 COPIES_DEFAULT = 3
@@ -18,13 +23,14 @@ COPIES_DEFAULT = 3
 # old_vid, new_vid, copies, set_bitmap, copy_policy, block_size_shift
 VDI_STATE_VARIANT = Struct("<IIBBBB")
 
+app = Typer()
 
-def wanted_copies(session: Session, what: str) -> int:
+
+def wanted_copies(session: Session, what: str, redundancy: CopyPolicy | None, *, force: bool) -> int:
     """The number of copies asked for, after the questions about it.
 
     :raises Quit: an erasure code was asked for, or the number declined.
     """
-    redundancy = session.options.get("copies")
     if redundancy is None:
         sys.stdout.write(f"The {what}'s redundancy level is not specified, use {COPIES_DEFAULT} as default.\n")
         copies = COPIES_DEFAULT
@@ -33,14 +39,16 @@ def wanted_copies(session: Session, what: str) -> int:
     else:
         copies = redundancy.copies
     nodes = len(session.nodes)
-    if copies > nodes and not session.options.force:
+    if copies > nodes and not force:
         confirm(f"Number of copies ({copies}) is larger than number of nodes ({nodes}).\n{QUESTION}")
     return copies
 
 
-def run(session: Session) -> None:
-    shown = session.arguments[0]
-    copies = wanted_copies(session, "vdi")
+@app.command("alter-copy", context_settings=classic("caphTf", forgotten="c"))
+def alter_copy(session: Session, shown: VolumeName, redundancy: Copies = None, force: ForceOpen = False) -> None:
+    """Change the number of replicas of a volume."""
+    session.load_nodes()
+    copies = wanted_copies(session, "vdi", redundancy, force=force)
     inode = open_inode(session, shown, header_only=True, then=f"Reading {shown}'s vdi object failure.")
     header = inode.header
     if header.copy_policy:
@@ -56,7 +64,7 @@ def run(session: Session) -> None:
     if relatives or header.parent_vdi_id:
         complain("Only standalone vdi supports changing redundancy level.")
         fail(f"Please clone {shown} with -n (--no-share) option first.")
-    if not session.options.force:
+    if not force:
         confirm_banner(
             "Caution! Changing VDI's redundancy level will affect", "the VDI itself only and trigger recovery."
         )

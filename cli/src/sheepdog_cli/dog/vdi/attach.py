@@ -4,56 +4,104 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Annotated
+
+from typer import Argument, Option, Typer
 
 from sheepdog.client import attachments
 from sheepdog.client.attachments import Attachments
 from sheepdog.errors import InvalidParameters, SheepdogError, VdiNotFound
+from sheepdog_cli.dog.contact import resolve, split_address
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import EXIT_MISSING, EXIT_USAGE, Session, fail, misuse, name_bytes, name_text, pad
-from sheepdog_cli.dog.values import resolve, split_address
 from sheepdog_cli.dog.vdi.listing import escaped
+from sheepdog_cli.dog.vdi.options import OptionalName, VolumeName
 
 UNRESTRICTED = "unrestricted"
 
-
-def run(session: Session) -> None:
-    action, shown = session.command.name, session.argument(0)
-    try:
-        if shown is None:
-            found: dict[bytes, Attachments | None] = dict(attachments.list_attachments(session.call))
-        else:
-            found = {name_bytes(shown): _carry_out(session, action, name_bytes(shown))}
-    except SheepdogError as error:
-        what = "list the attachments" if action == "attachments" else action
-        of = "" if shown is None else f" of {shown}" if action == "attachments" else f" {shown}"
-        if isinstance(error, VdiNotFound):
-            fail(f"Failed to {what}{of}: no such volume; 'dog vdi list' shows the volumes", EXIT_MISSING)
-        fail(f"Failed to {what}{of}: {error}", EXIT_USAGE if isinstance(error, InvalidParameters) else error.exit_code)
-    if session.options.json:
-        documents = [{"name": os.fsdecode(name), **document(its)} for name, its in found.items()]
-        print_json(documents if action == "attachments" else documents[0])
-    elif action == "attachments":
-        _list(found, raw=session.options.raw)
-    else:
-        sys.stdout.write(f"{shown} {_sentence(*found.values())}\n")
+app = Typer()
 
 
-def _carry_out(session: Session, action: str, name: bytes) -> Attachments | None:
-    """The attachments of the volume after the command."""
-    call, host = session.call, _host(session.argument(1))
-    if action == "attach":
-        return attachments.attach(call, name, host, shared="shared" in session.options)
-    if action == "unrestrict":
-        attachments.unrestrict(call, name)
-        return None
-    if action == "attachments":
-        return attachments.attachments_of(call, name)
-    if (host is None) != ("all" in session.options):
+@app.command("attach", context_settings=classic("aphT"))
+def attach(
+    session: Session,
+    shown: VolumeName,
+    host: Annotated[str | None, Argument()] = None,
+    shared: Annotated[
+        bool, Option("--shared", help="allow further shared attachments, as for a live migration")
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Let a host (default: this one) write to a volume, and refuse unattached hosts."""
+    with _failing(f"attach {shown}"):
+        its = attachments.attach(session.call, name_bytes(shown), _host(host), shared=shared)
+    _print(shown, its, as_json=as_json)
+
+
+@app.command("detach", context_settings=classic("aphT"))
+def detach(
+    session: Session,
+    shown: VolumeName,
+    host: Annotated[str | None, Argument()] = None,
+    every: Annotated[bool, Option("--all", help="detach all hosts of the volume")] = False,
+    as_json: Json = False,
+) -> None:
+    """Revoke the write access of a host, even if it is frozen or unreachable."""
+    name, address = name_bytes(shown), _host(host)
+    if (address is None) != every:
         misuse("Please specify either the host to detach or --all")
-    if host is not None:
-        return attachments.detach(call, name, host)
-    attachments.detach_all(call, name)
-    return Attachments()
+    its: Attachments | None = Attachments()
+    with _failing(f"detach {shown}"):
+        if address is None:
+            attachments.detach_all(session.call, name)
+        else:
+            its = attachments.detach(session.call, name, address)
+    _print(shown, its, as_json=as_json)
+
+
+@app.command("unrestrict", context_settings=classic("aphT"))
+def unrestrict(session: Session, shown: VolumeName, as_json: Json = False) -> None:
+    """Let every host write to a detached volume again."""
+    with _failing(f"unrestrict {shown}"):
+        attachments.unrestrict(session.call, name_bytes(shown))
+    _print(shown, None, as_json=as_json)
+
+
+@app.command("attachments", context_settings=classic("aprhT"))
+def list_attachments(session: Session, shown: OptionalName = None, raw: Raw = False, as_json: Json = False) -> None:
+    """List the hosts to which volumes are attached."""
+    found: dict[bytes, Attachments | None]
+    if shown is None:
+        with _failing("list the attachments"):
+            found = dict(attachments.list_attachments(session.call))
+    else:
+        with _failing(f"list the attachments of {shown}"):
+            found = {name_bytes(shown): attachments.attachments_of(session.call, name_bytes(shown))}
+    if as_json:
+        print_json([{"name": os.fsdecode(name), **document(its)} for name, its in found.items()])
+    else:
+        _list(found, raw=raw)
+
+
+@contextmanager
+def _failing(what: str) -> Iterator[None]:
+    try:
+        yield
+    except VdiNotFound:
+        fail(f"Failed to {what}: no such volume; 'dog vdi list' shows the volumes", EXIT_MISSING)
+    except SheepdogError as error:
+        fail(f"Failed to {what}: {error}", EXIT_USAGE if isinstance(error, InvalidParameters) else error.exit_code)
+
+
+def _print(shown: str, its: Attachments | None, *, as_json: bool) -> None:
+    if as_json:
+        print_json({"name": shown, **document(its)})
+    else:
+        sys.stdout.write(f"{shown} {_sentence(its)}\n")
 
 
 def _host(given: str | None) -> str | None:

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import sys
+from typing import Annotated
+
+from typer import Argument, Option, Typer
 
 from sheepdog.client import volume
 from sheepdog.errors import ProtocolError, TransportError
@@ -11,6 +14,7 @@ from sheepdog.model.ids import attribute_oid
 from sheepdog.model.limits import ATTRIBUTE_VALUE_BYTES_MAX
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.output import print_bytes
 from sheepdog_cli.dog.session import (
     EXIT_EXISTS,
@@ -25,29 +29,33 @@ from sheepdog_cli.dog.session import (
     misuse,
     name_bytes,
 )
+from sheepdog_cli.dog.vdi.options import DeleteKey, VolumeName
+
+Key = Annotated[str, Argument(metavar="<key>")]
+
+app = Typer()
 
 
-def run(session: Session) -> None:
-    if not session.argument(1):
-        misuse("Please specify the attribute key")
-    if session.command.name == "setattr":
-        _set(session)
-    else:
-        _get(session)
-
-
-def _request(session: Session, value: bytes, flags: int) -> tuple[int, volume.FoundVdi]:
-    attribute = Attribute(name=name_bytes(session.arguments[0]), key=name_bytes(session.arguments[1]), value=value)
+def _request(session: Session, shown: str, key: str, value: bytes, flags: int) -> tuple[int, volume.FoundVdi]:
+    attribute = Attribute(name=name_bytes(shown), key=name_bytes(key), value=value)
     response = session.call(Op.GET_VDI_ATTR, flags=flags, variant=bytes(32), body=attribute.pack())
     return response.result, volume.unpack_vdi_reply(response)
 
 
-def _set(session: Session) -> None:
-    key = session.arguments[1]
-    delete = "delete" in session.options
+@app.command("setattr", context_settings=classic("dxaphT"))
+def set_attribute(
+    session: Session,
+    shown: VolumeName,
+    key: Key = "",
+    text: Annotated[str | None, Argument(metavar="[value]")] = None,
+    delete: DeleteKey = False,
+    exclusive: Annotated[bool, Option("-x", "--exclusive", help="fail if the key exists")] = False,
+) -> None:
+    """Store an attribute."""
+    if not key:
+        misuse("Please specify the attribute key")
     value = b""
     if not delete:
-        text = session.argument(2)
         if text is None:
             value = sys.stdin.buffer.read(ATTRIBUTE_VALUE_BYTES_MAX + 1)
         else:
@@ -57,10 +65,10 @@ def _set(session: Session) -> None:
         if len(value) > ATTRIBUTE_VALUE_BYTES_MAX:
             fail(f"The value of an attribute has at most {ATTRIBUTE_VALUE_BYTES_MAX} bytes", EXIT_USAGE)
     flags = Flag.DEL if delete else Flag.CREAT
-    if "exclusive" in session.options and not delete:
+    if exclusive and not delete:
         flags |= Flag.EXCL
     try:
-        result, _ = _request(session, value, flags)
+        result, _ = _request(session, shown, key, value, flags)
     except TransportError:
         fail(f"Failed to set attribute: {describe(Result.EIO)}")
     if result == Result.SUCCESS:
@@ -74,10 +82,13 @@ def _set(session: Session) -> None:
     fail(f"Failed to set attribute: {describe(result)}", EXIT_FAILURE)
 
 
-def _get(session: Session) -> None:
-    key = session.arguments[1]
+@app.command("getattr", context_settings=classic("aphT"))
+def get_attribute(session: Session, shown: VolumeName, key: Key = "") -> None:
+    """Print an attribute."""
+    if not key:
+        misuse("Please specify the attribute key")
     try:
-        result, found = _request(session, b"", 0)
+        result, found = _request(session, shown, key, b"", 0)
     except TransportError:
         fail(f"Failed to find attribute oid: {describe(Result.EIO)}", EXIT_MISSING)
     if result == Result.NO_OBJ:

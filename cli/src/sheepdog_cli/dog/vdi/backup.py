@@ -6,21 +6,31 @@ import os
 import sys
 from collections.abc import Iterator
 
+from typer import Typer
+
 from sheepdog.client import volume
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.backup import BackupRecord, Buffer, difference, write_backup
 from sheepdog.model.ids import data_oid
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.output import Progress
 from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_SYSTEM, Session, fail, misuse
+from sheepdog_cli.dog.values import NO_SELECTOR
 from sheepdog_cli.dog.vdi.common import complain_object, open_inode
+from sheepdog_cli.dog.vdi.options import BaseSnapshot, Snapshot, VolumeName
+
+app = Typer()
 
 
-def run(session: Session) -> None:
-    base, target = session.options.get("from"), session.options.get("snapshot")
+@app.command("backup", context_settings=classic("sFaphT", forgotten="Fs"))
+def backup(
+    session: Session, name: VolumeName, target: Snapshot = NO_SELECTOR, base: BaseSnapshot = NO_SELECTOR
+) -> None:
+    """Write the difference between two snapshots to stdout."""
+    session.load_nodes()
     if not base or not target:
         misuse("Please specify snapshots with '-F' and '-s' options")
-    name = session.arguments[0]
     old = open_inode(session, name, base)
     new = open_inode(session, name, target)
     sys.stdout.flush()

@@ -4,19 +4,34 @@ from __future__ import annotations
 
 import os
 import sys
+from typing import Annotated
+
+from typer import Argument, Typer
 
 from sheepdog.client.orders import change_volume_settings, settings
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.settings import CACHE, WRITE_BACK, WRITE_THROUGH, Change
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, fail, misuse, name_bytes
+from sheepdog_cli.dog.suggestions import one_of
 from sheepdog_cli.dog.vdi.common import check_there, open_inode
+from sheepdog_cli.dog.vdi.options import VolumeName
 
 REPLICATED_ONLY = "Write-back caching needs a replicated volume, not an erasure-coded one"
 
+app = Typer()
 
-def run(session: Session) -> None:
-    shown, mode = session.arguments[0], session.argument(1)
+
+@app.command("cache", context_settings=classic("aphT"))
+def cache(
+    session: Session,
+    shown: VolumeName,
+    mode: Annotated[str | None, Argument(autocompletion=one_of([WRITE_BACK, WRITE_THROUGH]))] = None,
+    as_json: Json = False,
+) -> None:
+    """Set or show the cache mode of a volume: write-through (default) or write-back."""
     if mode not in (None, WRITE_BACK, WRITE_THROUGH):
         misuse(f"Invalid cache mode '{mode}': use {WRITE_BACK} or {WRITE_THROUGH}")
     check_there(session, [shown])
@@ -27,7 +42,7 @@ def run(session: Session) -> None:
         return
     name = name_bytes(shown)
     mode = WRITE_BACK if name in write_back_volumes(session) else WRITE_THROUGH
-    if session.options.json:
+    if as_json:
         print_json({"name": os.fsdecode(name), "cache": mode})
     else:
         sys.stdout.write(f"{mode}\n")

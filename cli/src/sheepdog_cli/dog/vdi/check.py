@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
+
+from typer import Option, Typer
 
 from sheepdog.errors import TransportError
 from sheepdog.model.ids import data_oid, format_oid, object_bytes, vmstate_oid
@@ -12,11 +14,13 @@ from sheepdog.model.inode import InodeHeader, object_count
 from sheepdog.model.ring import Ring
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.output import Progress
 from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain, describe, name_text
 from sheepdog_cli.dog.values import NO_SELECTOR
 from sheepdog_cli.dog.vdi.checker import Checker
 from sheepdog_cli.dog.vdi.common import open_inode
+from sheepdog_cli.dog.vdi.options import DryRun, Snapshot, VolumeName
 from sheepdog_cli.dog.vdi.placing import placement_oids
 
 if TYPE_CHECKING:
@@ -24,16 +28,25 @@ if TYPE_CHECKING:
 
 OIDS_PER_REQUEST = 1 << 18
 
+app = Typer()
 
-def run(session: Session) -> None:
-    shown = session.arguments[0]
-    selector = session.options.get("snapshot", NO_SELECTOR)
+
+@app.command("check", context_settings=classic("seaphT", forgotten="s"))
+def check(
+    session: Session,
+    shown: VolumeName,
+    selector: Snapshot = NO_SELECTOR,
+    exist: Annotated[bool, Option("-e", "--exist", help="only check that the objects exist")] = False,
+    dry_run: DryRun = False,
+) -> None:
+    """Compare the replicas of a volume and repair them."""
+    session.load_nodes()
     inode = open_inode(session, shown, selector, then="FATAL: no inode objects")
     oids = list(objects_of(inode))
-    if "exist" in session.options:
+    if exist:
         _check_existence(session, shown, inode.header, oids)
         return
-    if check_objects(session, inode.header, oids, placement_oids(session)) and "dry-run" in session.options:
+    if check_objects(session, inode.header, oids, placement_oids(session), dry_run=dry_run) and dry_run:
         raise Quit(EXIT_FAILURE)
 
 
@@ -49,7 +62,9 @@ def objects_of(inode: volume.Inode) -> Iterator[int]:
             yield vmstate_oid(header.vdi_id, number)
 
 
-def check_objects(session: Session, header: InodeHeader, oids: list[int], placed_as: Callable[[int], int]) -> int:
+def check_objects(
+    session: Session, header: InodeHeader, oids: list[int], placed_as: Callable[[int], int], *, dry_run: bool
+) -> int:
     """The objects were compared and repaired, and that was said; with --dry-run only compared.
 
     Returns how many were not as they should be.
@@ -57,7 +72,6 @@ def check_objects(session: Session, header: InodeHeader, oids: list[int], placed
     :param placed_as: from ``placement_oids``.
     :raises Quit: one could not be looked at; said on stderr.
     """
-    dry_run = "dry-run" in session.options
     progress = Progress(sum(object_bytes(oid, header.block_size_shift) for oid in oids))
     checker = Checker(session, header, placed_as, progress, dry_run=dry_run)
     checker.check(oids)

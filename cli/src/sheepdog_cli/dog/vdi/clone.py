@@ -5,6 +5,9 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Annotated
+
+from typer import Argument, Option, Typer
 
 from sheepdog.client import orders, volume
 from sheepdog.client.claims import Claim, new_note
@@ -17,33 +20,48 @@ from sheepdog.model.policy import redundancy_text
 from sheepdog.model.settings import DETAILS
 from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Raw, Verbose
 from sheepdog_cli.dog.output import Progress
 from sheepdog_cli.dog.session import Quit, Session, complain, describe, fail, misuse, name_bytes, name_text
+from sheepdog_cli.dog.suggestions import volume_names
 from sheepdog_cli.dog.termination import cleaning_up_on_signals
+from sheepdog_cli.dog.values import NO_SELECTOR
 from sheepdog_cli.dog.vdi.common import create_like, failing_with, open_inode
 from sheepdog_cli.dog.vdi.delete import NotOpened, delete
+from sheepdog_cli.dog.vdi.options import Prealloc, Snapshot
 from sheepdog_cli.dog.vdi.placing import is_thin
 
+app = Typer()
 
-def run(session: Session) -> None:
-    source, target = session.arguments[0], session.argument(1)
+
+@app.command("clone", context_settings=classic("sPnaphrvT", forgotten="s"))
+def clone(
+    session: Session,
+    source: Annotated[str, Argument(metavar="<src vdi>", autocompletion=volume_names)],
+    target: Annotated[str, Argument(metavar="<dst vdi>")] = "",
+    selector: Snapshot = NO_SELECTOR,
+    prealloc: Prealloc = False,
+    alone: Annotated[bool, Option("-n", "--no-share", help="copy the objects instead of sharing them")] = False,
+    raw: Raw = False,
+    verbose: Verbose = False,
+) -> None:
+    """Create a volume from a snapshot."""
     if not target:
         misuse("Destination VDI name must be specified")
-    selector = session.options.get("snapshot")
     if not selector:
         misuse("Only snapshot VDIs can be cloned", "Please specify the '-s' option")
-    alone = "no-share" in session.options
     inode = open_inode(session, source, selector)
     with cleaning_up_on_signals():
         if alone:
-            vid = _copy(session, inode, target)
+            vid = _copy(session, inode, target, prealloc=prealloc)
         else:
             vid = _create(session, inode.header, target, inode.vid)
-            if "prealloc" in session.options:
+            if prealloc:
                 with failing_with(None):
                     _fill(session, inode, vid, holes=True)
-    if session.options.verbose:
-        prefix = "" if session.options.raw else "VDI ID of newly created clone: "
+    if verbose:
+        prefix = "" if raw else "VDI ID of newly created clone: "
         sys.stdout.write(f"{prefix}{vid:x}\n")
 
 
@@ -64,7 +82,7 @@ def _create(session: Session, like: InodeHeader, target: str, base_vid: int) -> 
         return create_like(session, name_bytes(target), like, base_vid=base_vid).vid
 
 
-def _copy(session: Session, source: volume.Inode, target: str) -> int:
+def _copy(session: Session, source: volume.Inode, target: str, *, prealloc: bool) -> int:
     """A volume that shares no object with the snapshot. Clients cannot open it until it has all of them."""
     header = source.header
     claim: Claim | None
@@ -75,7 +93,7 @@ def _copy(session: Session, source: volume.Inode, target: str) -> int:
         claim, vid = None, _create(session, header, target, 0)
     try:
         with failing_with(None):
-            _fill(session, source, vid, holes="prealloc" in session.options)
+            _fill(session, source, vid, holes=prealloc)
             if claim is not None:
                 _complete(session, source, claim, target)
     except (Quit, KeyboardInterrupt):

@@ -182,17 +182,16 @@ def strips_of(redundancy: CopyPolicy | None) -> int:
     return redundancy.policy
 
 
-def choose_redundancy(session: Session, policy: int, failure: str) -> None:
-    """The cluster knows which plugin makes the strips of new volumes: that of ``--redundancy``, or the only one.
+def choose_redundancy(session: Session, policy: int, name: str | None, failure: str) -> None:
+    """The cluster knows which plugin makes the strips of new volumes: the one called ``name``, or the only one.
 
     :param failure: what did not come about if it cannot know, the begin of the line that says why.
     :raises Quit: it cannot.
     """
     from sheepdog.client.orders import order
 
-    name = session.options.get("redundancy", "")
     try:
-        answer = order(session.call, "coding", policy=policy, plugin=name)
+        answer = order(session.call, "coding", policy=policy, plugin=name or "")
     except RequestError as error:
         fail(f"{failure}: {error}")
     except TransportError:

@@ -5,22 +5,28 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Annotated, NamedTuple
+
+from typer import Argument, Option, Typer
 
 from sheepdog.client import admin, volume
 from sheepdog.encryption.mark import header_bytes, stored_bytes
 from sheepdog.errors import ConfigError, ProtocolError, RequestError, TransportError
 from sheepdog.model.inode import ENCRYPTED, object_count
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, HYPERVOLUME_SHIFT, flat_bytes_max
+from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.settings import WRITE_BACK
 from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Raw, Verbose
 from sheepdog_cli.dog.output import Progress
-from sheepdog_cli.dog.passphrases import passphrase, warn_of_loss
+from sheepdog_cli.dog.passphrases import PassphraseFile, passphrase, warn_of_loss
 from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain, describe, fail, misuse, name_bytes
 from sheepdog_cli.dog.vdi.cache import REPLICATED_ONLY, set_mode
 from sheepdog_cli.dog.vdi.common import check_meant, choose_redundancy, complain_object, strips_of, volume_size
 from sheepdog_cli.dog.vdi.label import set_labels
+from sheepdog_cli.dog.vdi.options import Copies, Encrypted, NewLabels, Prealloc, RedundancyPlugin, Shift, VolumeName
 from sheepdog_cli.dog.vdi.selection import wanted
 from sheepdog_cli.sizes import disk_bytes, format_size
 
@@ -32,6 +38,8 @@ if TYPE_CHECKING:
 
 SHIFT_MAX = 31
 
+app = Typer()
+
 
 class Made(NamedTuple):
     """A new vdi. ``secret`` is its passphrase, empty if it is not encrypted."""
@@ -40,44 +48,75 @@ class Made(NamedTuple):
     secret: bytes
 
 
-def run(session: Session) -> None:
-    options = session.options
-    text = session.argument(1)
+class NewVolume(NamedTuple):
+    """What the command line says about a volume that is to be created."""
+
+    name: str
+    copies: CopyPolicy | None
+    shift: int | None
+    plugin: str | None
+    encrypted: bool
+    passphrase_file: str | None
+    label: list[str] | None
+    hyper: bool = False
+
+
+@app.command("create", context_settings=classic("PycaphrvzT", sizes=True))
+def create(
+    session: Session,
+    shown: VolumeName,
+    text: Annotated[str | None, Argument(metavar="<size>")] = None,
+    prealloc: Prealloc = False,
+    hyper: Annotated[bool, Option("-y", "--hyper", help="create a hyper volume (up to 16 PB)")] = False,
+    copies: Copies = None,
+    shift: Shift = None,
+    plugin: RedundancyPlugin = None,
+    encrypted: Encrypted = False,
+    passphrase_file: PassphraseFile = None,
+    label: NewLabels = None,
+    write_back: Annotated[
+        bool,
+        Option("--write-back", help="acknowledge writes from memory, and make them durable when the guest flushes"),
+    ] = False,
+    raw: Raw = False,
+    verbose: Verbose = False,
+) -> None:
+    """Create a volume."""
+    session.load_nodes()
     if text is None:
         misuse("Please specify the VDI size")
     size = disk_bytes(text, volume_size(text))
-    if "write-back" in options and _policy(session):
+    if write_back and (copies.policy if copies else _cluster_info(session, shown).copy_policy):
         fail(REPLICATED_ONLY)
-    made = make(session, size, lambda: check_meant(text, size))
-    if "write-back" in options:
-        shown = session.arguments[0]
+    new = NewVolume(shown, copies, shift, plugin, encrypted, passphrase_file, label, hyper)
+    made = make(session, new, size, lambda: check_meant(text, size))
+    if write_back:
         set_mode(session, shown, WRITE_BACK, f"Volume {shown} was created, but not as write-back")
-    if "prealloc" in options:
+    if prealloc:
         _preallocate(session, made.vid)
-    if options.verbose:
-        sys.stdout.write(f"{made.vid:x}\n" if options.raw else f"VDI ID of newly created VDI: {made.vid:x}\n")
+    if verbose:
+        sys.stdout.write(f"{made.vid:x}\n" if raw else f"VDI ID of newly created VDI: {made.vid:x}\n")
 
 
-def make(session: Session, disk_size: int, check: Callable[[], None] = lambda: None, *, fitting: bool = False) -> Made:
-    """The vdi that the first argument names exists, as the options want it.
+def make(
+    session: Session, new: NewVolume, disk_size: int, check: Callable[[], None] = lambda: None, *, fitting: bool = False
+) -> Made:
+    """The volume that ``new`` describes exists.
 
     :param disk_size: bytes that a guest sees.
     :param check: is called before anything is asked or made, if the size is possible.
     :param fitting: its objects are larger than usual if it needs that.
     :raises Quit: there is none; said on stderr.
     """
-    options = session.options
-    shown = session.arguments[0]
+    shown, hyper, encrypted, redundancy = new.name, new.hyper, new.encrypted, new.copies
     name = name_bytes(shown)
-    hyper = "hyper" in options
-    given_shift: int = options.get("block_size_shift", 0)
+    given_shift = new.shift or 0
     if hyper and given_shift:
         fail("Don't specify both -y and -z options, please")
     if hyper:
         shift = HYPERVOLUME_SHIFT
     else:
         shift = given_shift or _default_shift(session, shown)
-    encrypted = "encrypted" in options
 
     def stored(shift: int) -> int:
         return stored_bytes(disk_size, header_bytes(1 << shift)) if encrypted else disk_size
@@ -88,12 +127,11 @@ def make(session: Session, disk_size: int, check: Callable[[], None] = lambda: N
     size = stored(shift)
     _check_size(size, hyper, shift)
     check()
-    labels = wanted(session)
+    labels = wanted(new.label)
     # All that can go wrong with passphrases goes wrong before there is a vdi.
-    secret, changes = _encryption(session, shown, 1 << shift) if encrypted else (b"", [])
-    redundancy = options.get("copies")
-    if "redundancy" in options:
-        choose_redundancy(session, strips_of(redundancy), f"Failed to create VDI {shown}")
+    secret, changes = _encryption(session, shown, new.passphrase_file, 1 << shift) if encrypted else (b"", [])
+    if new.plugin is not None:
+        choose_redundancy(session, strips_of(redundancy), new.plugin, f"Failed to create VDI {shown}")
     try:
         created = volume.create_vdi(
             session.call,
@@ -109,7 +147,8 @@ def make(session: Session, disk_size: int, check: Callable[[], None] = lambda: N
         fail(f"Failed to create VDI {shown}: {describe(Result.EIO)}")
     except RequestError as error:
         if error.result == Result.INVALID_PARMS and redundancy and redundancy.policy:
-            choose_redundancy(session, redundancy.policy, f"Failed to create VDI {shown}")  # perhaps it can say more
+            # Perhaps this can say more.
+            choose_redundancy(session, redundancy.policy, new.plugin, f"Failed to create VDI {shown}")
         fail(f"Failed to create VDI {shown}: {error}")
     if changes:
         _encrypt(session, shown, created.vid, changes)
@@ -118,12 +157,12 @@ def make(session: Session, disk_size: int, check: Callable[[], None] = lambda: N
     return Made(created.vid, secret)
 
 
-def _encryption(session: Session, shown: str, object_bytes: int) -> tuple[bytes, list[Change]]:
+def _encryption(session: Session, shown: str, source: str | None, object_bytes: int) -> tuple[bytes, list[Change]]:
     """The passphrase, and what there is to write of the header of the new vdi."""
     from sheepdog.encryption.luks import Header
 
     warn_of_loss(session, shown)
-    secret = passphrase(session, f"Passphrase of VDI {shown}", new=True)
+    secret = passphrase(source, shown, f"Passphrase of VDI {shown}", new=True)
     try:
         return secret, Header.make(secret, header_bytes(object_bytes), os.urandom)[1]
     except ConfigError as error:
@@ -144,12 +183,6 @@ def _encrypt(session: Session, shown: str, vid: int, changes: list[Change]) -> N
             volume.delete_vdi(session.call, name_bytes(shown))
         complain_object(error)
         fail(f"Failed to create VDI {shown}: its keys cannot be written")
-
-
-def _policy(session: Session) -> int:
-    """The erasure code that the new volume gets; 0 for replicas."""
-    redundancy = session.options.get("copies")
-    return int(redundancy.policy if redundancy else _cluster_info(session, session.arguments[0]).copy_policy)
 
 
 def _cluster_info(session: Session, shown: str) -> ClusterInfo:

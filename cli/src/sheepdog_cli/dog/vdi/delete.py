@@ -7,16 +7,20 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
+from typing import Annotated, NamedTuple
+
+from typer import Option, Typer
 
 from sheepdog.client import orders, volume
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.output import QUESTION, confirm
 from sheepdog_cli.dog.session import (
     EXIT_FAILURE,
     EXIT_MISSING,
     EXIT_SUCCESS,
-    Options,
     Quit,
     Session,
     Usage,
@@ -26,40 +30,72 @@ from sheepdog_cli.dog.session import (
     name_bytes,
     name_text,
 )
-from sheepdog_cli.dog.values import NO_SELECTOR, Selector
+from sheepdog_cli.dog.values import NO_SELECTOR, Selector, parse_count
 from sheepdog_cli.dog.vdi.common import as_tag, complain_object, open_failure
+from sheepdog_cli.dog.vdi.options import Batch, ForceOpen, Interval, Labels, Snapshot, VolumeNames
 from sheepdog_cli.dog.vdi.selection import chosen
 
 NOT_FOUND = (Result.NO_VDI, Result.NO_TAG)
 
+app = Typer()
 
-def run(session: Session) -> None:
-    names = chosen(session, session.arguments) if "label" in session.options else _named(session)
-    selector = session.options.get("snapshot", NO_SELECTOR)
-    if "label" in session.options and not session.options.force:
+
+class Pace(NamedTuple):
+    """How fast the space of a deleted volume is reclaimed: ``-B`` and ``-I``."""
+
+    batch: int | None = None
+    pause_s: int = 0
+
+
+FULL_SPEED = Pace()
+
+
+@app.command("delete", context_settings=classic("safphTBIm"))
+def delete_volumes(
+    session: Session,
+    given: VolumeNames = None,
+    selector: Snapshot = NO_SELECTOR,
+    force: ForceOpen = False,
+    batch: Batch = None,
+    pause_s: Interval = 0,
+    entries_max: Annotated[
+        int | None,
+        Option(
+            "-m",
+            "--max-reclaim",
+            metavar="max",
+            parser=partial(parse_count, what="maximum number of reclamation"),
+            help="maximum number of block map entries to reclaim",
+        ),
+    ] = None,
+    label: Labels = None,
+) -> None:
+    """Delete a volume or a snapshot."""
+    if label:
+        names = chosen(session, given, label)
+    elif given:
+        names = list(dict.fromkeys(name for name in given if name)) or given[:1]
+    else:
+        raise Usage
+    if label and not force:
         confirm(f"This deletes {', '.join(names)}.\n{QUESTION}")
     if len(names) > 1:
         _check_all_there(session, names, selector)
-    codes = [_delete_one(session, name, selector) for name in names]
+    codes = [_delete_one(session, name, selector, entries_max, Pace(batch, pause_s), force=force) for name in names]
     if any(codes):
         raise Quit(next(code for code in codes if code))
 
 
-def _named(session: Session) -> list[str]:
-    if not session.arguments:
-        raise Usage
-    return list(dict.fromkeys(name for name in session.arguments if name)) or session.arguments[:1]
-
-
-def _delete_one(session: Session, shown: str, selector: Selector) -> int:
+def _delete_one(
+    session: Session, shown: str, selector: Selector, entries_max: int | None, pace: Pace, *, force: bool
+) -> int:
     """The exit code. One that cannot be deleted does not keep the others."""
-    entries_max = session.options.get("max-reclaim")
     try:
         if entries_max is None:
-            if not delete(session, shown, selector, force=session.options.force, temporary=not selector):
+            if not delete(session, shown, selector, force=force, temporary=not selector, pace=pace):
                 return EXIT_FAILURE
         else:
-            _clear_some(session, shown, selector, entries_max)
+            _clear_some(session, shown, selector, entries_max, pace=pace, force=force)
     except NotOpened as error:
         return EXIT_MISSING if error.result == Result.NO_VDI else EXIT_FAILURE
     except Quit as quit_:
@@ -101,6 +137,7 @@ def delete(
     missing_ok: bool = False,
     inode: volume.Inode | None = None,
     temporary: bool = False,
+    pace: Pace = FULL_SPEED,
 ) -> bool:
     """The vdi or snapshot is gone, and what it alone held is free; False if that last is not known, as ``wait_freed``.
 
@@ -111,7 +148,6 @@ def delete(
     :raises NotOpened: there is none, or it cannot be opened; said on stderr.
     :raises Quit: refused; said on stderr.
     """
-    options: Options = session.options
     try:
         vid = orders.delete(
             session.call,
@@ -119,13 +155,13 @@ def delete(
             snap_id=selector.snap_id,
             tag=selector.tag,
             force=force,
-            batch=options.get("nr-batched-reclamation", 0),
-            pause_s=options.get("reclamation-interval", 0),
+            batch=pace.batch or 0,
+            pause_s=pace.pause_s,
         )
     except RequestError as error:
         tagged = as_tag(session, shown, selector, error)
         if tagged is not None:
-            return delete(session, shown, tagged, force=force, missing_ok=missing_ok)
+            return delete(session, shown, tagged, force=force, missing_ok=missing_ok, pace=pace)
         if isinstance(error, orders.OrderRefused):
             if error.result == Result.VDI_LOCKED:
                 fail(f"Failed to delete {shown}: {error}. Use -f to delete it anyway.")
@@ -141,7 +177,7 @@ def delete(
         return wait_freed(session, shown, vid) and (not temporary or _delete_temporary(session, shown))
     inode = inode or _open(session, shown, selector, missing_ok)
     if inode is not None:
-        _delete_in_steps(session, shown, _of_inode(selector, inode), inode)
+        _delete_in_steps(session, shown, _of_inode(selector, inode), inode, pace=pace)
     return True
 
 
@@ -193,32 +229,30 @@ def _not_opened(shown: str, selector: Selector, error: RequestError, missing_ok:
 # ---- with the protocol's own requests
 
 
-def _delete_in_steps(session: Session, shown: str, selector: Selector, inode: volume.Inode) -> None:
-    options: Options = session.options
+def _delete_in_steps(session: Session, shown: str, selector: Selector, inode: volume.Inode, *, pace: Pace) -> None:
     with _failing(shown):
         # The daemon itself removes the objects of a hypervolume; its map has no references to drop.
         if not inode.header.is_hypervolume:
             volume.clear_map(
                 inode,
-                batch=options.get("nr-batched-reclamation", volume.RECLAIM_ENTRIES),
-                pause_s=options.get("reclamation-interval", 0),
+                batch=pace.batch or volume.RECLAIM_ENTRIES,
+                pause_s=pace.pause_s,
             )
         volume.delete_vdi(session.call, name_bytes(shown), snap_id=selector.snap_id, tag=selector.tag)
 
 
-def _clear_some(session: Session, shown: str, selector: Selector, entries_max: int) -> None:
+def _clear_some(session: Session, shown: str, selector: Selector, entries_max: int, *, pace: Pace, force: bool) -> None:
     """``-m``: only that many map entries go, the vdi stays."""
-    options: Options = session.options
     inode = _open(session, shown, selector, missing_ok=False)
     assert inode is not None, "a vdi that is missing is an error here"
     selector = _of_inode(selector, inode)
     with _failing(shown):
-        if not options.force:
+        if not force:
             refuse_used(session, shown, selector, f"Failed to delete {shown}", "Use -f to proceed anyway.")
         volume.clear_map(
             inode,
-            batch=options.get("nr-batched-reclamation", volume.RECLAIM_ENTRIES),
-            pause_s=options.get("reclamation-interval", 0),
+            batch=pace.batch or volume.RECLAIM_ENTRIES,
+            pause_s=pace.pause_s,
             entries_max=entries_max,
         )
 

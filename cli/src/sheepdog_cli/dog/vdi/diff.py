@@ -5,36 +5,51 @@ from __future__ import annotations
 import os
 import sys
 
+from typer import Typer
+
 from sheepdog.client.snapshot_diff import changed_blocks
 from sheepdog.errors import SheepdogError
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import Session, fail, misuse
-from sheepdog_cli.dog.values import Selector
+from sheepdog_cli.dog.values import NO_SELECTOR, Selector
 from sheepdog_cli.dog.vdi.common import open_inode
+from sheepdog_cli.dog.vdi.options import BaseSnapshot, Snapshot, VolumeName
 from sheepdog_cli.sizes import format_size
 
+app = Typer()
 
-def run(session: Session) -> None:
-    options, name = session.options, session.arguments[0]
-    if not options.get("from") or not options.get("snapshot"):
+
+@app.command("diff", context_settings=classic("sFaprhT", forgotten="Fs"))
+def diff(
+    session: Session,
+    name: VolumeName,
+    newer: Snapshot = NO_SELECTOR,
+    older: BaseSnapshot = NO_SELECTOR,
+    raw: Raw = False,
+    as_json: Json = False,
+) -> None:
+    """List the ranges that differ between two snapshots."""
+    if not older or not newer:
         misuse("Specify the two snapshots to compare: -F for the older one, and -s for the newer one")
-    base, snapshot = (_resolve(session, name, options.get(option)) for option in ("from", "snapshot"))
+    base, snapshot = _resolve(session, name, older), _resolve(session, name, newer)
     try:
         changes = changed_blocks(session.call, name, base=base, snapshot=snapshot)
     except SheepdogError as error:
         fail(f"Failed to compare the snapshots of {name}: {error}")
-    if options.json:
+    if as_json:
         sizes = {"size": changes.size_bytes, "from_size": changes.base_size_bytes, "changed": changes.changed_bytes}
         ranges = [one._asdict() for one in changes.ranges]
         print_json({"name": name, "from": base, "snapshot": snapshot, **sizes, "ranges": ranges})
         return
     out = sys.stdout.write
-    row = "{} {} {}\n" if options.raw else "{:>16} {:>16}  {}\n"
-    if not options.raw:
+    row = "{} {} {}\n" if raw else "{:>16} {:>16}  {}\n"
+    if not raw:
         out(row.format("Offset", "Length", "Content"))
     for offset, length, zero in changes.ranges:
         out(row.format(offset, length, "zero" if zero else "data"))
-    if not options.raw:
+    if not raw:
         out(f"{format_size(changes.changed_bytes)} of {format_size(changes.size_bytes)} changed\n")
 
 

@@ -10,7 +10,9 @@ import secrets
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
+
+from typer import Argument, Option, Typer
 
 from sheepdog.client import orders
 from sheepdog.client.remote_volumes import ClusterVolumes
@@ -18,20 +20,24 @@ from sheepdog.errors import RequestError, SheepdogError
 from sheepdog.model.timestamps import unix_time
 from sheepdog.wire.remote_volumes import DATA_BYTES_MAX
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.images.qemu import QemuFailed
 from sheepdog_cli.dog.images.saving import STDOUT, Place, check_room, open_place, place_of
 from sheepdog_cli.dog.images.targets import CannotWrite
-from sheepdog_cli.dog.passphrases import header_of, passphrase
+from sheepdog_cli.dog.passphrases import PassphraseFile, header_of, passphrase
 from sheepdog_cli.dog.session import EXIT_EXISTS, EXIT_FAILURE, EXIT_SYSTEM, Session, complain, fail, misuse, name_bytes
 from sheepdog_cli.dog.termination import cleaning_up_on_signals
 from sheepdog_cli.dog.transfer import Meter, side_by_side
 from sheepdog_cli.dog.values import NO_SELECTOR, Selector
 from sheepdog_cli.dog.vdi.common import open_inode
+from sheepdog_cli.dog.vdi.options import Snapshot, VolumeName
 from sheepdog_cli.dog.vdi.remote_disks import OpenDisk, open_remote, volumes_of
 from sheepdog_cli.dog.vdi.walk import walk
 
 TAG = b"dog-vdi-export-"  # of our own snapshots, which go on with something that nobody else draws
 ABANDONED_S = 60.0  # after that a snapshot that nobody has open is not one that is about to be opened
+
+app = Typer()
 
 
 class Piece(NamedTuple):
@@ -42,19 +48,32 @@ class Piece(NamedTuple):
     before: int
 
 
-def run(session: Session) -> None:
-    shown, word = session.arguments[0], session.argument(1)
+@app.command("export", context_settings=classic("saphT"))
+def export(
+    session: Session,
+    shown: VolumeName,
+    word: Annotated[str, Argument(metavar="<file>")] = "",
+    selector: Snapshot = NO_SELECTOR,
+    force: Annotated[
+        bool, Option("-f", "--force", help="overwrite an existing file, and skip the check for free space")
+    ] = False,
+    kind: Annotated[
+        str, Option("--format", help="image format: raw, qcow2, vmdk, vhdx, vdi or vhd (default: from the file name)")
+    ] = "",
+    passphrase_file: PassphraseFile = None,
+) -> None:
+    """Write a volume or snapshot as an image: to a file, or - for stdout."""
+    session.load_nodes()
     if not word:
         misuse("Specify the destination: a file, or - for stdout")
-    options = session.options
     where = "stdout" if word == STDOUT else word
     try:
-        place = place_of(word, options.get("format", ""), force=options.force)
-        volumes = volumes_of(session)
+        place = place_of(word, kind, force=force)
+        volumes = volumes_of(session, "dog vdi export")
         with cleaning_up_on_signals(), closing(volumes), volumes.job(f"export of {shown} to {where}") as job:
             meter = Meter(job, data_on_stdout=word == STDOUT)
-            with _frozen(session, volumes, shown, options.get("snapshot", NO_SELECTOR)) as opened:
-                _copy(opened, place, meter, force=options.force)
+            with _frozen(session, volumes, shown, selector, passphrase_file) as opened:
+                _copy(opened, place, meter, force=force)
     except FileExistsError:
         fail(f"{word} exists already; -f replaces it", EXIT_EXISTS)
     except (CannotWrite, QemuFailed) as error:
@@ -69,16 +88,18 @@ def run(session: Session) -> None:
 
 
 @contextmanager
-def _frozen(session: Session, volumes: ClusterVolumes, shown: str, selector: Selector) -> Iterator[OpenDisk]:
+def _frozen(
+    session: Session, volumes: ClusterVolumes, shown: str, selector: Selector, source: str | None
+) -> Iterator[OpenDisk]:
     """The vdi or snapshot is open, and nobody changes it."""
     inode = open_inode(session, shown, selector)
     if selector:
-        with _closed(open_remote(session, volumes, shown, selector, read_only=True)) as opened:
+        with _closed(open_remote(session, volumes, shown, selector, source=source, read_only=True)) as opened:
             yield opened
         return
     name = name_bytes(shown)
     # Asked for before the moment that the image shows.
-    secret = passphrase(session, f"Passphrase of VDI {shown}") if header_of(session, inode) is not None else None
+    secret = passphrase(source, shown, f"Passphrase of VDI {shown}") if header_of(inode) is not None else None
     if inode.header.is_hypervolume:
         users = orders.users(volumes.call, name)
         if users:

@@ -15,7 +15,9 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace
-from typing import NoReturn
+from typing import Annotated, NoReturn
+
+from typer import Argument, Option, Typer
 
 from sheepdog.client import orders, volume
 from sheepdog.client.encryption_record import write_record
@@ -27,17 +29,20 @@ from sheepdog.model.inode import PLAIN
 from sheepdog.model.limits import flat_bytes_max
 from sheepdog.wire.remote_volumes import DATA_BYTES_MAX
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.images.contents import Chunk, Content
 from sheepdog_cli.dog.images.opening import How, open_image, shown
 from sheepdog_cli.dog.images.qemu import QemuFailed
 from sheepdog_cli.dog.images.saving import FORMATS
 from sheepdog_cli.dog.images.streams import CannotRead
 from sheepdog_cli.dog.images.zeros import runs
+from sheepdog_cli.dog.passphrases import PassphraseFile
 from sheepdog_cli.dog.session import EXIT_EXISTS, EXIT_FAILURE, Quit, Session, complain, fail, misuse, name_bytes
 from sheepdog_cli.dog.termination import cleaning_up_on_signals
 from sheepdog_cli.dog.transfer import Meter, side_by_side
-from sheepdog_cli.dog.vdi.create import make
+from sheepdog_cli.dog.vdi.create import NewVolume, make
 from sheepdog_cli.dog.vdi.label import set_labels
+from sheepdog_cli.dog.vdi.options import Copies, Encrypted, NewLabels, RedundancyPlugin, Shift
 from sheepdog_cli.dog.vdi.remote_disks import OpenDisk, open_remote, volumes_of
 from sheepdog_cli.dog.vdi.selection import wanted
 from sheepdog_cli.dog.vdi.unfinished import Note, drop_note, known_of, put_note
@@ -45,44 +50,78 @@ from sheepdog_cli.dog.vdi.unfinished import Note, drop_note, known_of, put_note
 SECTOR_BYTES = 512
 AHEAD_MAX = 16  # chunks that were read of a stream without a known end, and wait until the vdi is large enough
 
+app = Typer()
 
-def run(session: Session) -> None:
-    word, name = session.arguments[0], session.argument(1)
+
+@app.command("import", context_settings=classic("caphzT"))
+def import_image(
+    session: Session,
+    word: Annotated[str, Argument(metavar="<image>")],
+    name: Annotated[str, Argument(metavar="<vdiname>")] = "",
+    copies: Copies = None,
+    shift: Shift = None,
+    force: Annotated[bool, Option("-f", "--force", help="discard an interrupted import and start again")] = False,
+    kind: Annotated[
+        str | None,
+        Option("--format", help="image format: raw, qcow2, vmdk, vhdx, ... (default: detected from the content)"),
+    ] = None,
+    linked: Annotated[
+        bool, Option("--linked", help="also read files that the image refers to, such as its backing file")
+    ] = False,
+    plugin: RedundancyPlugin = None,
+    encrypted: Encrypted = False,
+    passphrase_file: PassphraseFile = None,
+    label: NewLabels = None,
+) -> None:
+    """Create a volume from an image: a file, a URL, or - for stdin."""
+    session.load_nodes()
     if not name:
         misuse("Specify a name for the new VDI")
-    session.arguments = [name]  # from here on the command is about the vdi
+    new = NewVolume(name, copies, shift, plugin, encrypted, passphrase_file, label)
     try:
-        volumes = volumes_of(session)
+        volumes = volumes_of(session, "dog vdi import")
         with cleaning_up_on_signals(), closing(volumes), volumes.job(f"import of {shown(word)} to {name}") as job:
-            _Import(session, volumes, word, Meter(job)).run()
+            _Import(session, volumes, word, new, Meter(job), kind=kind, force=force).run(linked=linked)
     except (CannotRead, QemuFailed) as error:
         complain(f"Failed to import {shown(word)}: {error}")
         if not os.path.exists(word) and os.path.isfile(name):
-            complain(f"Perhaps you mean: dog vdi import{session.options.target()} {shlex.quote(name)} NAME")
+            complain(f"Perhaps you mean: dog vdi import{session.target} {shlex.quote(name)} NAME")
         raise Quit(EXIT_FAILURE) from None
     except SheepdogError as error:
         fail(f"Failed to import {shown(word)}: {error}", error.exit_code)
 
 
 class _Import:
-    """One import, into the vdi that the first argument names."""
+    """One import, into a new volume."""
 
-    def __init__(self, session: Session, volumes: ClusterVolumes, word: str, meter: Meter) -> None:
+    def __init__(
+        self,
+        session: Session,
+        volumes: ClusterVolumes,
+        word: str,
+        new: NewVolume,
+        meter: Meter,
+        *,
+        kind: str | None,
+        force: bool,
+    ) -> None:
         self._session = session
+        self._new = new
+        self._kind = kind
+        self._force = force
         self._volumes = volumes
         self._word = word
         self._meter = meter
-        self._shown = session.arguments[0]
+        self._shown = new.name
         self._name = name_bytes(self._shown)
         self._note = Note(shown(word), "", time.time())
         self._version = 0  # of the note that it replaces
         self._begun = 0  # the vdi that it goes on with
         self._ours = 0  # the vdi that would be a part of an image if this failed
 
-    def run(self) -> None:
-        options = self._session.options
-        kind = options.get("format", "").lower()
-        how = How(FORMATS.get(kind, kind), "linked" in options)
+    def run(self, *, linked: bool) -> None:
+        kind = (self._kind or "").lower()
+        how = How(FORMATS.get(kind, kind), linked)
         with open_image(self._word, how, self._meter, self._identified) as content:
             try:
                 opened = self._open(content)
@@ -101,10 +140,10 @@ class _Import:
 
         :raises Quit: there is a vdi; said on stderr.
         """
-        call, options = self._volumes.call, self._session.options
+        call, new = self._volumes.call, self._new
         if identity:
             # Another import of the same image is not this one, either.
-            how = [options.get(name) for name in ("encrypted", "block_size_shift", "copies", "redundancy", "format")]
+            how = [new.encrypted or None, new.shift, new.copies, new.plugin, self._kind]
             identity = hashlib.sha256(os.fsencode(f"{identity} {how}")).hexdigest()
         self._note = self._note._replace(identity=identity)
         known = known_of(call, self._name)
@@ -122,7 +161,7 @@ class _Import:
         if before is None or users:
             by = f" by {', '.join(users)}" if users else ""
             fail(f"VDI {self._shown} {known.why}{by}", EXIT_EXISTS)
-        if options.force:
+        if self._force:
             orders.delete(call, self._name, vid=vid)
             self._version = 0
         elif identity and identity == before.identity:
@@ -152,22 +191,31 @@ class _Import:
         if self._begun:
             return self._open_begun()
         try:
-            made = make(self._session, _whole(content.size or 0) or SECTOR_BYTES, fitting=True)
+            made = make(self._session, self._new, _whole(content.size or 0) or SECTOR_BYTES, fitting=True)
         except BaseException:
             drop_note(self._volumes.call, self._note)
             raise
         self._ours = made.vid
         self._record_plain(made.vid)
-        return open_remote(self._session, self._volumes, self._shown, vid=made.vid, secret=made.secret or None)
+        return open_remote(
+            self._session,
+            self._volumes,
+            self._shown,
+            vid=made.vid,
+            source=self._new.passphrase_file,
+            secret=made.secret or None,
+        )
 
     def _open_begun(self) -> OpenDisk:
         """What fails here loses nothing: a passphrase can be wrong."""
         self._record_plain(self._begun)
-        opened = open_remote(self._session, self._volumes, self._shown, vid=self._begun)
-        if "encrypted" in self._session.options and not opened.begin:
+        opened = open_remote(
+            self._session, self._volumes, self._shown, vid=self._begun, source=self._new.passphrase_file
+        )
+        if self._new.encrypted and not opened.begin:
             opened.disk.close()
             fail(f"VDI {self._shown} has no keys yet: use -f to start again", EXIT_EXISTS)
-        labels = wanted(self._session)
+        labels = wanted(self._new.label)
         if labels:
             set_labels(self._session, self._shown, labels)
         self._ours = self._begun
@@ -175,7 +223,7 @@ class _Import:
 
     def _record_plain(self, vid: int) -> None:
         """An image that begins like an encrypted vdi does not become one."""
-        if "encrypted" not in self._session.options:
+        if not self._new.encrypted:
             write_record(self._volumes.call, vid, PLAIN)
 
     def _remove(self) -> None:

@@ -4,15 +4,28 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
+
+from typer import Argument, Typer
 
 from sheepdog.client import volume
 from sheepdog.client.orders import order
 from sheepdog.errors import ConfigError, InvalidParameters, RequestError, TransportError
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import print_json
-from sheepdog_cli.dog.passphrases import NEW_OPTION, header_of, not_encrypted, passphrase, unlocked
-from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_USAGE, Quit, Session, complain, fail, misuse
+from sheepdog_cli.dog.passphrases import (
+    NEW_OPTION,
+    NewPassphraseFile,
+    PassphraseFile,
+    header_of,
+    not_encrypted,
+    passphrase,
+    unlocked,
+)
+from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_USAGE, Quit, Session, complain, fail
 from sheepdog_cli.dog.vdi.common import failing_with, open_inode
+from sheepdog_cli.dog.vdi.options import VolumeName
 from sheepdog_cli.dog.vdi.walk import walk
 
 if TYPE_CHECKING:
@@ -20,24 +33,28 @@ if TYPE_CHECKING:
 
     from sheepdog.encryption.luks import Change, Header
 
+app = Typer(
+    name="key", help="Manage the keys of an encrypted volume.", context_settings=classic("aphT", synopsis="<vdiname>")
+)
 
-def run(session: Session) -> None:
-    if not session.nested:
-        misuse("Specify a key subcommand")
-    shown = session.arguments[0]
+
+def _open(session: Session, shown: str) -> tuple[volume.Inode, Header]:
     inode = open_inode(session, shown)
-    header = header_of(session, inode)
+    header = header_of(inode)
     if header is None:
         not_encrypted(shown)
-    _ACTIONS[session.nested[0]](session, inode, header)
+    return inode, header
 
 
-def _list(session: Session, inode: volume.Inode, header: Header) -> None:
+@app.command("list")
+def list_keys(session: Session, shown: VolumeName, as_json: Json = False) -> None:
+    """List the keys, and show whether the sheep has one loaded."""
+    _, header = _open(session, shown)
     loaded = _ask_sheep(session, header)
     slots = header.slots()
-    if session.options.json:
+    if as_json:
         keys = [{"slot": slot, "kdf": fields["kdf"]["type"]} for slot, fields in slots.items()]
-        print_json({"name": session.arguments[0], "uuid": header.uuid, "loaded": loaded, "keys": keys})
+        print_json({"name": shown, "uuid": header.uuid, "loaded": loaded, "keys": keys})
         return
     sys.stdout.write(f"LUKS2 {header.uuid}\n")
     for slot, fields in slots.items():
@@ -45,46 +62,63 @@ def _list(session: Session, inode: volume.Inode, header: Header) -> None:
     sys.stdout.write(f"The sheep at {session.address} {'has' if loaded else 'does not have'} its key in memory.\n")
 
 
-def _add(session: Session, inode: volume.Inode, header: Header) -> None:
-    _, key = unlocked(session, inode, header)
-    _store(session, header, lambda: header.add(_new(session), key, os.urandom))
+@app.command("add")
+def add(
+    session: Session, shown: VolumeName, source: PassphraseFile = None, new_source: NewPassphraseFile = None
+) -> None:
+    """Add a passphrase."""
+    inode, header = _open(session, shown)
+    _, key = unlocked(inode, header, source)
+    _store(session, shown, header, lambda: header.add(_new(new_source, shown), key, os.urandom))
 
 
-def _change(session: Session, inode: volume.Inode, header: Header) -> None:
-    slot, key = unlocked(session, inode, header)
+@app.command("change")
+def change(
+    session: Session, shown: VolumeName, source: PassphraseFile = None, new_source: NewPassphraseFile = None
+) -> None:
+    """Replace a passphrase."""
+    inode, header = _open(session, shown)
+    slot, key = unlocked(inode, header, source)
     # The new key first: the volume has a good one at any time.
-    _store(session, header, lambda: header.add(_new(session), key, os.urandom))
-    _store(session, header, lambda: header.remove(slot, os.urandom))
+    _store(session, shown, header, lambda: header.add(_new(new_source, shown), key, os.urandom))
+    _store(session, shown, header, lambda: header.remove(slot, os.urandom))
     _tell_of_snapshots(session, inode)
 
 
-def _remove(session: Session, inode: volume.Inode, header: Header) -> None:
-    text = session.argument(1)
+@app.command("remove")
+def remove(
+    session: Session,
+    shown: VolumeName,
+    text: Annotated[str | None, Argument(metavar="[number]")] = None,
+    source: PassphraseFile = None,
+) -> None:
+    """Remove a key, by passphrase or by number."""
+    inode, header = _open(session, shown)
     if text is None:
-        slot, _ = unlocked(session, inode, header)
+        slot, _ = unlocked(inode, header, source)
     elif text.isascii() and text.isdecimal() and int(text) in header.slots():
         slot = int(text)
     else:
         fail(f"There is no key {text}; 'dog vdi key list' shows the keys", EXIT_USAGE)
     if len(header.slots()) == 1:
         fail("This is the last key, and the VDI cannot be opened without one. Add another key first", EXIT_USAGE)
-    _store(session, header, lambda: header.remove(slot, os.urandom))
+    _store(session, shown, header, lambda: header.remove(slot, os.urandom))
     _tell_of_snapshots(session, inode)
 
 
-def _new(session: Session) -> bytes:
-    return passphrase(session, f"New passphrase of VDI {session.arguments[0]}", option=NEW_OPTION, new=True)
+def _new(source: str | None, shown: str) -> bytes:
+    return passphrase(source, shown, f"New passphrase of VDI {shown}", option=NEW_OPTION, new=True)
 
 
-def _store(session: Session, header: Header, change: Callable[[], list[Change]]) -> None:
+def _store(session: Session, shown: str, header: Header, change: Callable[[], list[Change]]) -> None:
     """The header has the change, unless the volume or its keys have changed while dog asked for a passphrase."""
     from sheepdog.client.plain import write_changes
 
     try:
         before = header.revision
         changes = change()
-        inode = open_inode(session, session.arguments[0])
-        now = header_of(session, inode)
+        inode = open_inode(session, shown)
+        now = header_of(inode)
         if now is None or now.revision != before:
             fail(
                 "Another command changed the VDI or its keys in the meantime; check the keys and run this command again"
@@ -106,20 +140,26 @@ def _tell_of_snapshots(session: Session, inode: volume.Inode) -> None:
 # ---- the key in the memory of a sheep
 
 
-def _load(session: Session, inode: volume.Inode, header: Header) -> None:
+@app.command("load")
+def load(session: Session, shown: VolumeName, source: PassphraseFile = None) -> None:
+    """Load the key into the sheep, which can then serve the volume until it exits."""
+    inode, header = _open(session, shown)
     if not session.is_private():
         fail(
             f"The key would cross the network to {session.host} unencrypted. Load it on that sheep's host, use TLS, "
             "or start the sheep with --volume-keys",
             EXIT_USAGE,
         )
-    _, key = unlocked(session, inode, header)
+    _, key = unlocked(inode, header, source)
     _ask_sheep(session, header, key=key)
 
 
-def _unload(session: Session, inode: volume.Inode, header: Header) -> None:
+@app.command("unload")
+def unload(session: Session, shown: VolumeName) -> None:
+    """Remove the key from the sheep's memory."""
+    _, header = _open(session, shown)
     if not _ask_sheep(session, header, key=b""):
-        complain(f"The sheep at {session.address} had no key for VDI {session.arguments[0]}")
+        complain(f"The sheep at {session.address} had no key for VDI {shown}")
 
 
 def _ask_sheep(session: Session, header: Header, **fields: Any) -> bool:  # Any: as of ``order``
@@ -133,6 +173,3 @@ def _ask_sheep(session: Session, header: Header, **fields: Any) -> bool:  # Any:
     if answer is None and fields:
         fail("This sheep runs a release that does not support encrypted VDIs", EXIT_FAILURE)
     return answer is not None and bool(answer["had"])
-
-
-_ACTIONS = {"list": _list, "add": _add, "change": _change, "remove": _remove, "load": _load, "unload": _unload}

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
+from typing import Annotated
+
+from typer import Argument, Typer
 
 from sheepdog.client.orders import OrderRefused, change_volume_settings, settings
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model import labels
 from sheepdog.model.settings import LABELS, Change
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import (
     EXIT_MISSING,
@@ -21,10 +26,20 @@ from sheepdog_cli.dog.session import (
     name_bytes,
 )
 from sheepdog_cli.dog.vdi.common import check_there
+from sheepdog_cli.dog.vdi.options import DeleteKey, VolumeName
+
+app = Typer()
 
 
-def run(session: Session) -> None:
-    shown, *words = session.arguments
+@app.command("label", context_settings=classic("daphT"))
+def label(
+    session: Session,
+    shown: VolumeName,
+    words: Annotated[list[str] | None, Argument(metavar="[label]")] = None,
+    delete: DeleteKey = False,
+    as_json: Json = False,
+) -> None:
+    """Set or show the labels of a volume, such as team=web."""
     name = name_bytes(shown)
     try:
         check_there(session, [shown])
@@ -32,11 +47,11 @@ def run(session: Session) -> None:
             version, text = settings(session.call, LABELS).get(name, (0, None))
             now = labels.unpack(text)
             if not words:
-                _print(session, now)
+                _print(now, as_json=as_json)
                 return
             try:
                 change_volume_settings(
-                    session.call, [Change(LABELS, name, labels.pack(_changed(session, now, words)), version)]
+                    session.call, [Change(LABELS, name, labels.pack(_changed(now, words, delete=delete)), version)]
                 )
                 return
             except OrderRefused as error:
@@ -59,11 +74,11 @@ def set_labels(session: Session, shown: str, wanted: Mapping[str, str]) -> None:
         fail(f"VDI {shown} was created without its labels: {error}")
 
 
-def _changed(session: Session, now: Mapping[str, str], words: list[str]) -> dict[str, str]:
+def _changed(now: Mapping[str, str], words: list[str], *, delete: bool) -> dict[str, str]:
     """:raises Usage: a word is no label; said on stderr."""
     try:
         asked = dict(labels.parse(word) for word in words)
-        if "delete" not in session.options:
+        if not delete:
             after = {**now, **asked}
             labels.pack(after)
             return after
@@ -75,8 +90,8 @@ def _changed(session: Session, now: Mapping[str, str], words: list[str]) -> dict
     return {key: value for key, value in now.items() if key not in asked}
 
 
-def _print(session: Session, now: Mapping[str, str]) -> None:
-    if session.options.json:
+def _print(now: Mapping[str, str], *, as_json: bool) -> None:
+    if as_json:
         print_json(dict(sorted(now.items())))
         return
     for key, value in sorted(now.items()):

@@ -7,7 +7,9 @@ import sys
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
+
+from typer import Option, Typer
 
 from sheepdog.client.orders import OrderRefused, change_volume_settings, settings
 from sheepdog.errors import ProtocolError, RequestError, TransportError
@@ -15,6 +17,8 @@ from sheepdog.model.rates import BURST_S_MAX, Rate, parse_bandwidth, parse_iops,
 from sheepdog.model.settings import LIMIT, Change
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.cluster.ask_members import ask_members
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import (
     EXIT_SYSTEM,
@@ -27,9 +31,10 @@ from sheepdog_cli.dog.session import (
     pad,
 )
 from sheepdog_cli.dog.vdi.common import check_there
+from sheepdog_cli.dog.vdi.options import Labels, OptionalNames
 from sheepdog_cli.dog.vdi.selection import chosen
 
-OPTIONS = ("iops", "bandwidth", "burst")
+app = Typer()
 
 
 class Felt(NamedTuple):
@@ -40,33 +45,57 @@ class Felt(NamedTuple):
     seconds: float = 0.0
 
 
-def run(session: Session) -> None:
-    given = any(option in session.options for option in OPTIONS)
-    named = chosen(session, session.arguments) if session.arguments or "label" in session.options else []
+class Asked(NamedTuple):
+    """The limits on the command line, as they were typed."""
+
+    iops: str | None
+    bandwidth: str | None
+    burst: str | None
+
+
+@app.command("limit", context_settings=classic("aprhT"))
+def limit(
+    session: Session,
+    volumes: OptionalNames = None,
+    iops: Annotated[str | None, Option(metavar="number", help="requests per second, or none for no limit")] = None,
+    bandwidth: Annotated[
+        str | None, Option(metavar="size", help="bytes per second, such as 50M, or none for no limit")
+    ] = None,
+    burst: Annotated[
+        str | None, Option(metavar="time", help="let unused allowance accumulate for this long, such as 10s")
+    ] = None,
+    label: Labels = None,
+    raw: Raw = False,
+    as_json: Json = False,
+) -> None:
+    """Set or show the IOPS and bandwidth limits of a volume."""
+    asked = Asked(iops, bandwidth, burst)
+    given = any(text is not None for text in asked)
+    named = chosen(session, volumes, label) if volumes or label else []
     if given and not named:
         misuse("Please specify the vdi, or --label")
     try:
         check_there(session, named)
         names = [name_bytes(shown) for shown in named]
         if given:
-            _change(session, names)
+            _change(session, names, asked)
             return
         known = {name: unpack_rate(text) for name, (_, text) in settings(session.call, LIMIT).items()}
     except TransportError:
         raise Quit(EXIT_SYSTEM) from None
     except (RequestError, ProtocolError) as error:
         fail(f"Failed to change the limits of vdis: {error}")
-    _print(session, {name: known.get(name, Rate()) for name in names or sorted(known)}, _felt(session))
+    _print({name: known.get(name, Rate()) for name in names or sorted(known)}, _felt(session), raw=raw, as_json=as_json)
 
 
-def _change(session: Session, names: Sequence[bytes]) -> None:
+def _change(session: Session, names: Sequence[bytes], asked: Asked) -> None:
     """What another operator sets at the same time stays, where the options do not name it."""
     while True:
         known = settings(session.call, LIMIT)
         changes = []
         for name in names:
             version, text = known.get(name, (0, None))
-            changes.append(Change(LIMIT, name, _wanted(session, unpack_rate(text) if text else Rate()).pack(), version))
+            changes.append(Change(LIMIT, name, _wanted(asked, unpack_rate(text) if text else Rate()).pack(), version))
         try:
             change_volume_settings(session.call, changes)
             return
@@ -75,28 +104,27 @@ def _change(session: Session, names: Sequence[bytes]) -> None:
                 raise
 
 
-def _wanted(session: Session, rate: Rate) -> Rate:
+def _wanted(asked: Asked, rate: Rate) -> Rate:
     """The rate as the options change it.
 
     :raises Usage: one makes no sense; said on stderr.
     """
-    options = session.options
-    if "iops" in options:
-        iops = parse_iops(options.get("iops"))
+    if asked.iops is not None:
+        iops = parse_iops(asked.iops)
         if iops is None:
-            misuse(f"Invalid number of requests '{options.get('iops')}': use a number such as 500 or 20k, or none")
+            misuse(f"Invalid number of requests '{asked.iops}': use a number such as 500 or 20k, or none")
         rate = replace(rate, iops=iops)
-    if "bandwidth" in options:
-        bandwidth = parse_bandwidth(options.get("bandwidth"))
+    if asked.bandwidth is not None:
+        bandwidth = parse_bandwidth(asked.bandwidth)
         if bandwidth is None:
-            misuse(f"Invalid bandwidth '{options.get('bandwidth')}': use a rate such as 50M or 1.5 GB/s, or none")
+            misuse(f"Invalid bandwidth '{asked.bandwidth}': use a rate such as 50M or 1.5 GB/s, or none")
         if 0 < bandwidth < 1024:
-            misuse(f"{options.get('bandwidth')} means {bandwidth} bytes per second: type M for megabytes")
+            misuse(f"{asked.bandwidth} means {bandwidth} bytes per second: type M for megabytes")
         rate = replace(rate, bandwidth=bandwidth)
-    if "burst" in options:
-        seconds = parse_seconds(options.get("burst"))
+    if asked.burst is not None:
+        seconds = parse_seconds(asked.burst)
         if seconds is None or not 0.01 <= seconds <= BURST_S_MAX:
-            misuse(f"Invalid time '{options.get('burst')}': use a duration such as 10s, 500ms or 2m, up to one day")
+            misuse(f"Invalid time '{asked.burst}': use a duration such as 10s, 500ms or 2m, up to one day")
         rate = replace(rate, burst_s=seconds)
         if not rate:
             misuse("--burst requires a limit: add --iops or --bandwidth")
@@ -113,8 +141,8 @@ def _felt(session: Session) -> Mapping[bytes, Felt]:
     return found
 
 
-def _print(session: Session, limits: Mapping[bytes, Rate], felt: Mapping[bytes, Felt]) -> None:
-    if session.options.json:
+def _print(limits: Mapping[bytes, Rate], felt: Mapping[bytes, Felt], *, raw: bool, as_json: bool) -> None:
+    if as_json:
         print_json(
             [
                 {
@@ -129,7 +157,7 @@ def _print(session: Session, limits: Mapping[bytes, Rate], felt: Mapping[bytes, 
         )
         return
     out = sys.stdout.write
-    if session.options.raw:
+    if raw:
         for name, rate in limits.items():
             waits = felt.get(name, Felt())
             numbers = (

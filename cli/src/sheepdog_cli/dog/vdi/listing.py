@@ -12,17 +12,22 @@ import sys
 import time
 from collections.abc import Mapping
 
+from typer import Typer
+
 from sheepdog.client.absence import AbsentVdi
 from sheepdog.client.volume import ObjectReadError
 from sheepdog.model.ids import index_of, is_data, vid_of
 from sheepdog.model.labels import matches
 from sheepdog.model.settings import WRITE_BACK, WRITE_THROUGH
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain, name_bytes, name_text, pad
 from sheepdog_cli.dog.values import format_redundancy
 from sheepdog_cli.dog.vdi.cache import write_back_volumes
 from sheepdog_cli.dog.vdi.common import flag_of
 from sheepdog_cli.dog.vdi.encrypted import with_payloads
+from sheepdog_cli.dog.vdi.options import Labels, Oid, OptionalName
 from sheepdog_cli.dog.vdi.selection import known, wanted
 from sheepdog_cli.dog.vdi.space import add_space
 from sheepdog_cli.dog.vdi.walk import WalkedVdi, absent, walk
@@ -30,19 +35,27 @@ from sheepdog_cli.sizes import format_size
 
 HEADING = "  Name        Id    Size    Used  Shared    Creation time   VDI id  Copies  Tag   Block Size Shift\n"
 
+app = Typer()
 
-def run(session: Session) -> None:
-    options = session.options
-    given = session.argument(0)
+
+@app.command("list", context_settings=classic("aprhoT"))
+def list_volumes(
+    session: Session,
+    given: OptionalName = None,
+    oid: Oid = None,
+    label: Labels = None,
+    raw: Raw = False,
+    as_json: Json = False,
+) -> None:
+    """List volumes and snapshots."""
     name = None if given is None else name_bytes(given)
-    oid: int | None = options.get("oid")
-    if not (options.raw or options.json):
+    if not (raw or as_json):
         sys.stdout.write(HEADING)
     if oid is not None and not is_data(oid):
         raise Quit(EXIT_FAILURE)
-    asked = wanted(session)
-    labelled = known(session) if options.json or asked else {}
-    cached = write_back_volumes(session) if options.json else set()
+    asked = wanted(label)
+    labelled = known(session) if as_json or asked else {}
+    cached = write_back_volumes(session) if as_json else set()
     documents = []
     unread: dict[int, ObjectReadError] = {}
     vdis = walk(session, name=name, maps=True, entries=oid is not None, unread=unread)
@@ -54,22 +67,22 @@ def run(session: Session) -> None:
         its = labelled.get(walked.header.name, {})
         if asked and (walked.header.is_snapshot or not matches(its, asked)):
             continue
-        if options.json:
+        if as_json:
             documents.append(_document(walked, payload, its, walked.header.name in cached))
         else:
-            sys.stdout.write(_row(walked, payload, options.raw))
+            sys.stdout.write(_row(walked, payload, raw))
     for vdi in absent(session, unread):
         if oid is not None or (name is not None and vdi.name != name):
             continue
         if asked and (vdi.snapshot or not matches(labelled.get(vdi.name, {}), asked)):
             continue
-        if options.json:
+        if as_json:
             documents.append(_absent_document(vdi))
         else:
-            sys.stdout.write(_absent_row(vdi, options.raw))
+            sys.stdout.write(_absent_row(vdi, raw))
             if vdi.away:
                 complain(f"{name_text(vdi.name)} (vid={vdi.vid:x}) is on nodes that are down: {', '.join(vdi.away)}")
-    if options.json:
+    if as_json:
         add_space(session, documents)
         print_json(documents)
 

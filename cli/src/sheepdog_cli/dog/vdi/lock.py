@@ -4,42 +4,42 @@ from __future__ import annotations
 
 import sys
 
+from typer import Typer
+
 from sheepdog.client import admin, volume
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.node import NodeId
 from sheepdog.model.vdi_state import LockState, SharedState, VdiState
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import (
     EXIT_SYSTEM,
     Quit,
     Session,
-    Usage,
     complain,
     describe,
     fail,
-    misuse,
     name_bytes,
     name_text,
     pad,
 )
 from sheepdog_cli.dog.values import NO_SELECTOR, Selector
 from sheepdog_cli.dog.vdi.common import as_tag, flag_of
+from sheepdog_cli.dog.vdi.options import Snapshot, VolumeName
 from sheepdog_cli.dog.vdi.walk import walk
 
 LOCK_NORMAL = 0
 LOCK_SHARED = 1
 HEADING = "  Name         Id  VDI id  Tag            Owner node(s)\n"
 
-
-def run(session: Session) -> None:
-    if not session.nested:
-        raise Usage
-    if session.nested[0] == "list":
-        _list(session)
-    else:
-        _unlock(session)
+app = Typer(
+    name="lock",
+    help="List or release volume locks.",
+    context_settings=classic("saphT", synopsis="<vdiname>", forgotten="s"),
+)
 
 
 def node_text(node: NodeId) -> str:
@@ -65,10 +65,12 @@ def _owners(state: VdiState) -> list[tuple[NodeId, str]]:
     return [(one.node, names[one.state]) for one in state.participants]
 
 
-def _list(session: Session) -> None:
+@app.command("list")
+def list_locks(session: Session, as_json: Json = False) -> None:
+    """List the locked volumes."""
     states = _states(session)
     out = sys.stdout.write
-    if not session.options.json:
+    if not as_json:
         out(HEADING)
     documents = []
     for walked in walk(session, maps=True):
@@ -79,7 +81,7 @@ def _list(session: Session) -> None:
         snap_id = header.snap_id if header.is_snapshot else 0
         name, tag = name_text(header.name), name_text(header.tag)
         owners = _owners(state)
-        if session.options.json:
+        if as_json:
             documents.append(
                 {
                     "name": name,
@@ -95,7 +97,7 @@ def _list(session: Session) -> None:
         for node, word in owners:
             out(f" {node_text(node)}" + (f"({word})" if word else ""))
         out("\n")
-    if session.options.json:
+    if as_json:
         print_json(documents)
 
 
@@ -110,18 +112,15 @@ def _description(name: str, selector: Selector, vid: int | None) -> str:
     return f"{name} ({', '.join(parts)})" if parts else name
 
 
-def _unlock(session: Session) -> None:
-    name = session.argument(0)
-    if not name:
-        misuse("VDI name must be specified")
-    selector = session.options.get("snapshot", NO_SELECTOR)
+@app.command("unlock")
+def unlock(session: Session, name: VolumeName, selector: Snapshot = NO_SELECTOR) -> None:
+    """Release a lock by force."""
     try:
         vid = volume.find_vdi(session.call, name_bytes(name), snap_id=selector.snap_id, tag=selector.tag).vid
     except RequestError as error:
         tagged = as_tag(session, name, selector, error)
         if tagged is not None:
-            session.options.values["snapshot"] = tagged
-            _unlock(session)
+            unlock(session, name, tagged)
             return
         fail(f"Failed to find VDI {_description(name, selector, None)}: {error}")
     except TransportError:

@@ -4,6 +4,11 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Annotated
+
+from typer import Argument, Option, Typer
 
 from sheepdog.client.connection import parse_address
 from sheepdog.client.mapping.host import Mapped, Mappings
@@ -12,6 +17,8 @@ from sheepdog.client.mapping.records import DeviceBusy, Endpoint, MappingConflic
 from sheepdog.errors import ConfigError, SheepdogError, TransportError
 from sheepdog.model.inert import inert
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import (
     EXIT_EXISTS,
@@ -24,22 +31,24 @@ from sheepdog_cli.dog.session import (
     misuse,
     name_bytes,
 )
-from sheepdog_cli.dog.values import NO_SELECTOR
+from sheepdog_cli.dog.values import NO_SELECTOR, Selector
 from sheepdog_cli.dog.vdi.local_endpoint import local_endpoint
+from sheepdog_cli.dog.vdi.options import Snapshot, VolumeName
 from sheepdog_cli.reach import VARIABLE
 from sheepdog_cli.sizes import format_size, parse_decimal
 
 TIMEOUT_S_MAX = 365 * 24 * 3600
 
+app = Typer()
 
-def run(session: Session) -> None:
-    verb = session.command.name
+
+@contextmanager
+def _failing(what: str) -> Iterator[None]:
     try:
-        {"map": _map, "unmap": _unmap, "mapped": _list}[verb](session, Mappings())
+        yield
     except BrokenPipeError:
         raise
     except (SheepdogError, OSError) as error:
-        what = "list the mappings" if verb == "mapped" else f"{verb} {session.arguments[0]}"
         advice, code = _advice(error)
         fail(inert(f"Failed to {what}: {error}{advice}"), code)
 
@@ -59,25 +68,46 @@ def _advice(error: Exception) -> tuple[str, int]:
     return "", EXIT_FAILURE
 
 
-def _map(session: Session, mappings: Mappings) -> None:
-    options, volume = session.options, session.arguments[0]
+@app.command("map", context_settings=classic("saphT"))
+def map_volume(
+    session: Session,
+    volume: VolumeName,
+    selector: Snapshot = NO_SELECTOR,
+    read_only: Annotated[bool, Option("--read-only", help="make the device read-only")] = False,
+    persistent: Annotated[
+        bool, Option("--persistent", help="map the volume again at each boot (needs systemd)")
+    ] = False,
+    name: Annotated[
+        str | None,
+        Option("--as", metavar="name", help="name of the link in /dev/sheepdog (default: that of the volume)"),
+    ] = None,
+    timeout: Annotated[
+        str | None, Option(metavar="seconds", help="fail I/O after this long without a connection (default: wait)")
+    ] = None,
+    nbd: Annotated[
+        str | None, Option(metavar="address", help="NBD address of the sheep (default: from this host's configuration)")
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Attach a volume or snapshot to this host as a block device in /dev/sheepdog."""
     if not name_bytes(volume):
         misuse("Please specify the name of a volume")
-    timeout_s = parse_decimal(str(options.get("timeout")), 1, TIMEOUT_S_MAX) if "timeout" in options else None
-    if "timeout" in options and timeout_s is None:
+    timeout_s = None if timeout is None else parse_decimal(timeout, 1, TIMEOUT_S_MAX)
+    if timeout is not None and timeout_s is None:
         misuse(f"Invalid --timeout: specify a number of seconds from 1 to {TIMEOUT_S_MAX}")
-    if options.get("as") is True:
+    if name == "":
         misuse("Invalid --as: the name is empty")
-    mapped = mappings.map(
-        _endpoint(session),
-        volume,
-        _snapshot(session),
-        name=options.get("as"),
-        read_only="read-only" in options,
-        persistent="persistent" in options,
-        timeout_s=timeout_s,
-    )
-    if options.json:
+    with _failing(f"map {volume}"):
+        mapped = Mappings().map(
+            _endpoint(session, nbd),
+            volume,
+            _snapshot(selector),
+            name=name,
+            read_only=read_only,
+            persistent=persistent,
+            timeout_s=timeout_s,
+        )
+    if as_json:
         print_json(_document(mapped))
     else:
         sys.stdout.write(f"{mapped.link}\n")
@@ -88,16 +118,14 @@ def _map(session: Session, mappings: Mappings) -> None:
         )
 
 
-def _snapshot(session: Session) -> str | int | None:
-    selector = session.options.get("snapshot", NO_SELECTOR)
-    if "snapshot" in session.options and not selector:
+def _snapshot(selector: Selector) -> str | int | None:
+    if selector is not NO_SELECTOR and not selector:
         misuse("Please specify the id or the tag of a snapshot")
     return selector.snap_id or os.fsdecode(selector.tag) or None
 
 
-def _endpoint(session: Session) -> Endpoint:
+def _endpoint(session: Session, nbd: str | None) -> Endpoint:
     """:raises ConfigError: the NBD address of the sheep is unknown."""
-    nbd = session.options.get("nbd")
     local = local_endpoint(session.host, session.port)
     if nbd is None:
         if local is None or not local.nbd:
@@ -107,25 +135,38 @@ def _endpoint(session: Session) -> Endpoint:
             )
         return local
     try:
-        place = parse_address(str(nbd))
+        place = parse_address(nbd)
     except ValueError:
         misuse("Invalid --nbd: specify HOST:PORT or unix:PATH")
     addresses = (f"unix:{os.path.abspath(place)}" if isinstance(place, str) else nbd,)
     if local is not None:
         return Endpoint(local.sheep, addresses, service=local.service)
-    certificate = session.options.get("certificate", os.environ.get(VARIABLE))
+    certificate = os.environ.get(VARIABLE) if session.certificate is None else session.certificate
     return Endpoint(session.address, addresses, os.path.abspath(certificate) if certificate else "")
 
 
-def _unmap(session: Session, mappings: Mappings) -> None:
-    snapshot = _snapshot(session)
-    mapped = mappings.find(session.arguments[0] + (f"@{snapshot}" if snapshot else ""))
-    mappings.unmap(mapped.mapping.name, force=session.options.force)
+@app.command("unmap", context_settings=classic("shT"))
+def unmap(
+    name: Annotated[str, Argument(metavar="<vdiname|device>")],
+    selector: Snapshot = NO_SELECTOR,
+    force: Annotated[
+        bool, Option("-f", "--force", help="also remove a device that is in use; its users get I/O errors")
+    ] = False,
+) -> None:
+    """Remove the block device of a mapped volume, also for later boots."""
+    snapshot = _snapshot(selector)
+    with _failing(f"unmap {name}"):
+        mappings = Mappings()
+        mapped = mappings.find(name + (f"@{snapshot}" if snapshot else ""))
+        mappings.unmap(mapped.mapping.name, force=force)
 
 
-def _list(session: Session, mappings: Mappings) -> None:
-    found = mappings.list()
-    if session.options.json:
+@app.command("mapped", context_settings=classic("hT"))
+def list_mappings(as_json: Json = False) -> None:
+    """List the volumes that are mapped on this host."""
+    with _failing("list the mappings"):
+        found = Mappings().list()
+    if as_json:
         print_json([_document(mapped) for mapped in found])
         return
     rows = [("Link", "Device", "Size", "Mode", "Persistent", "State", "Volume"), *map(_row, found)]

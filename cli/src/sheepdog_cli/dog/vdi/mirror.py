@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Collection
-from typing import NoReturn
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from typing import Annotated, NoReturn
+
+from typer import Argument, Option, Typer
 
 from sheepdog.client.connection import DEFAULT_PORT, format_address
 from sheepdog.client.mirrors import Mirror, copies, promote_all
 from sheepdog.client.states import VolumeStates
 from sheepdog.errors import ConfigError, RequestError, SheepdogError, VdiExists, VdiNotFound
 from sheepdog.model.protection import format_age
+from sheepdog_cli.dog.contact import resolve, split_address
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import Progress, print_json
 from sheepdog_cli.dog.session import (
     EXIT_EXISTS,
@@ -20,25 +26,36 @@ from sheepdog_cli.dog.session import (
     EXIT_USAGE,
     Quit,
     Session,
-    Usage,
     complain,
     fail,
     misuse,
     pad,
 )
-from sheepdog_cli.dog.values import format_redundancy, resolve, split_address
+from sheepdog_cli.dog.suggestions import volume_names
+from sheepdog_cli.dog.values import format_redundancy
+from sheepdog_cli.dog.vdi.options import Copies, Labels, VolumeNames
 from sheepdog_cli.dog.vdi.selection import chosen
 from sheepdog_cli.reach import opener
 from sheepdog_cli.sizes import format_size
 
 CODES: dict[type, int] = {VdiExists: EXIT_EXISTS, VdiNotFound: EXIT_MISSING}
 
+app = Typer(
+    name="mirror",
+    help="Mirror volumes to another cluster.",
+    context_settings=classic("caphT", synopsis="<vdiname> ..."),
+)
 
-def run(session: Session) -> None:
-    if not session.nested:
-        raise Usage
+To = Annotated[str | None, Option("--to", metavar="host[:port]", help="address of a sheep in the other cluster")]
+ToCertificate = Annotated[
+    str | None, Option("--to-certificate", metavar="file", help="certificate to present to the other cluster")
+]
+
+
+@contextmanager
+def _failing() -> Iterator[None]:
     try:
-        {"run": _run, "list": _list, "promote": _promote}[session.nested[0]](session)
+        yield
     except RequestError as error:
         _quit([error])
     except ConfigError as error:
@@ -56,27 +73,39 @@ def _reached(cluster: VolumeStates) -> VolumeStates:
     return cluster
 
 
-def _there(session: Session) -> VolumeStates:
+def _there(text: str | None, certificate: str | None) -> VolumeStates:
     """The cluster of ``--to``."""
-    text = session.options.get("to")
     if text is None:
         misuse("Specify the target cluster with --to HOST[:PORT], the address of one of its sheep")
-    host, port = split_address(str(text))
+    host, port = split_address(text)
     address = format_address(resolve(host), port or DEFAULT_PORT)
-    return _reached(VolumeStates(address, connect=opener(session.options.get("to-certificate"))))
+    return _reached(VolumeStates(address, connect=opener(certificate)))
 
 
-def _run(session: Session) -> None:
-    names = chosen(session, session.arguments)
-    wanted = session.options.get("copies")
+@app.command("run")
+@_failing()
+def run(
+    session: Session,
+    volumes: VolumeNames = None,
+    wanted: Copies = None,
+    to: To = None,
+    to_certificate: ToCertificate = None,
+    replace: Annotated[
+        bool, Option("--replace", help="overwrite a target volume that was written to; its changes are lost")
+    ] = False,
+    label: Labels = None,
+    as_json: Json = False,
+) -> None:
+    """Update the mirrors of these volumes in another cluster."""
+    names = chosen(session, volumes, label)
     redundancy = None if wanted is None else format_redundancy(wanted.copies, wanted.policy)
-    here, there = _here(session), _there(session)
+    here, there = _here(session), _there(to, to_certificate)
     progress = Progress(0)
     what = names[0] if len(names) == 1 else f"{len(names)} volumes"
-    with here.job(f"copy of {what} to {session.options.get('to')}") as job:
+    with here.job(f"copy of {what} to {to}") as job:
         mirror = Mirror(here, there, progress=progress.shared_with(job))
         try:
-            sent = mirror.run(names, redundancy=redundancy, replace="replace" in session.options)
+            sent = mirror.run(names, redundancy=redundancy, replace=replace)
         except RequestError as error:
             if error not in mirror.failed.values():
                 raise
@@ -88,7 +117,7 @@ def _run(session: Session) -> None:
         if done := [name for name in names if name not in mirror.failed]:
             complain(f"These mirrors are up to date: {', '.join(done)}")
         _quit(mirror.failed.values())
-    if session.options.json:
+    if as_json:
         print_json({"vdis": names, "objects": sent.objects, "sent": sent.sent_bytes})
     else:
         sys.stdout.write(f"{what}: {format_size(sent.sent_bytes)} sent\n")
@@ -102,11 +131,14 @@ def _quit(errors: Collection[RequestError]) -> NoReturn:
     raise Quit(codes.pop() if len(codes) == 1 else EXIT_FAILURE)
 
 
-def _list(session: Session) -> None:
-    cluster = _there(session) if "to" in session.options else _here(session)
+@app.command("list")
+@_failing()
+def list_mirrors(session: Session, to: To = None, to_certificate: ToCertificate = None, as_json: Json = False) -> None:
+    """List the mirrors in a cluster and their lag."""
+    cluster = _here(session) if to is None else _there(to, to_certificate)
     found = copies(cluster)
     now = time.time()
-    if session.options.json:
+    if as_json:
         print_json(
             [
                 {
@@ -130,8 +162,13 @@ def _list(session: Session) -> None:
         sys.stdout.write(f"{pad(copy.name, 24)}  {size:>7}  {since:<16}  {lag:>6}{more}\n")
 
 
-def _promote(session: Session) -> None:
-    results = promote_all(_here(session), list(dict.fromkeys(session.arguments)))
+@app.command("promote")
+@_failing()
+def promote(
+    session: Session, names: Annotated[list[str], Argument(metavar="<vdiname>", autocompletion=volume_names)]
+) -> None:
+    """Turn a mirror into an ordinary volume."""
+    results = promote_all(_here(session), list(dict.fromkeys(names)))
     for name, copy in results.items():
         if not isinstance(copy, RequestError):
             when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(copy.since))

@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
+
+from typer import Argument, Typer
 
 from sheepdog.errors import ProtocolError, TransportError
 from sheepdog.model.ids import data_oid, format_oid
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import print_json
-from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, Usage, complain, describe, fail
+from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain, describe, fail
 from sheepdog_cli.dog.values import NO_SELECTOR
 from sheepdog_cli.dog.vdi.common import open_inode
+from sheepdog_cli.dog.vdi.options import Index, Snapshot, VolumeName
 from sheepdog_cli.dog.vdi.placing import placement_oids
 
 if TYPE_CHECKING:
@@ -21,20 +26,11 @@ if TYPE_CHECKING:
 
 INDEX_LIMIT = 1 << 32
 
-
-def run(session: Session) -> None:
-    word = session.nested[0]
-    name = session.argument(0)
-    if not name:
-        raise Usage
-    if word == "dump-inode":
-        _dump(name)
-        return
-    index: int | None = session.options.get("index")
-    if word == "map":
-        _map(session, name, index)
-    else:
-        _location(session, name, index)
+app = Typer(
+    name="object",
+    help="Inspect the objects of a volume.",
+    context_settings=classic("isaphT", synopsis="<vdiname>", forgotten="s"),
+)
 
 
 def check_index(index: int | None) -> None:
@@ -44,24 +40,15 @@ def check_index(index: int | None) -> None:
         raise Quit(EXIT_FAILURE)
 
 
-def _map(session: Session, name: str, index: int | None) -> None:
-    check_index(index)
-    selector = session.options.get("snapshot", NO_SELECTOR)
-    inode = open_inode(session, name, selector, then=f"FATAL: {name} not found")
-    rows = inode.map.items() if index is None else iter([(index, inode.map.get(index))])
-    if session.options.json:
-        print_json([{"index": at, "vid": f"{vid:x}"} for at, vid in rows])
-        return
-    sys.stdout.write("Index       VID\n")
-    for at, vid in rows:
-        sys.stdout.write(f"{at:08d} {vid:8x}\n")
-
-
-def _location(session: Session, name: str, index: int | None) -> None:
+@app.command("location")
+def location(
+    session: Session, name: VolumeName, index: Index = None, selector: Snapshot = NO_SELECTOR, as_json: Json = False
+) -> None:
+    """Show which nodes hold an object."""
     from sheepdog.model.ring import Ring
 
+    session.load_nodes()
     check_index(index)
-    selector = session.options.get("snapshot", NO_SELECTOR)
     inode = open_inode(session, name, selector, then="FATAL: no inode objects")
     header = inode.header
     count = len(session.nodes)
@@ -76,7 +63,7 @@ def _location(session: Session, name: str, index: int | None) -> None:
         oid, epoch = data_oid(owner, index), session.epoch
     ring = Ring(session.nodes)
     wanted = [node.id.text for node in ring.holders(placement_oids(session)(oid), header.nr_copies)]
-    if session.options.json:
+    if as_json:
         answers = {node.id.text: _has(session, node, oid, epoch) for node in session.nodes}
         print_json({"oid": format_oid(oid), "copies": header.nr_copies, "nodes": answers, "placement": wanted})
         return
@@ -119,7 +106,25 @@ def _has(session: Session, node: Node, oid: int, epoch: int) -> bool | None:
     return None
 
 
-def _dump(path: str) -> None:
+@app.command("map")
+def show_map(
+    session: Session, name: VolumeName, index: Index = None, selector: Snapshot = NO_SELECTOR, as_json: Json = False
+) -> None:
+    """Show which objects are allocated."""
+    check_index(index)
+    inode = open_inode(session, name, selector, then=f"FATAL: {name} not found")
+    rows = inode.map.items() if index is None else iter([(index, inode.map.get(index))])
+    if as_json:
+        print_json([{"index": at, "vid": f"{vid:x}"} for at, vid in rows])
+        return
+    sys.stdout.write("Index       VID\n")
+    for at, vid in rows:
+        sys.stdout.write(f"{at:08d} {vid:8x}\n")
+
+
+@app.command("dump-inode")
+def dump_inode(path: Annotated[str, Argument(metavar="<file>")]) -> None:
+    """Print an inode object from a file."""
     from sheepdog.model.inode import INODE_BYTES, InodeHeader, allocated, map_view, refs_view
     from sheepdog_cli.dog.session import name_text
 

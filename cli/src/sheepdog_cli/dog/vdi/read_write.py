@@ -7,7 +7,9 @@ import shlex
 import stat
 import sys
 from contextlib import suppress
-from typing import BinaryIO, NoReturn
+from typing import Annotated, BinaryIO, NoReturn
+
+from typer import Argument, Option, Typer
 
 from sheepdog.client import volume
 from sheepdog.client.encryption_record import set_record
@@ -16,35 +18,47 @@ from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.inode import ENCRYPTED, PLAIN
 from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.images.containers import LOOK_BYTES, advice, recognize
 from sheepdog_cli.dog.images.streams import Stream, rest_of
 from sheepdog_cli.dog.output import Progress
-from sheepdog_cli.dog.passphrases import OPTION as PASSPHRASE_OPTION
-from sheepdog_cli.dog.passphrases import header_of, not_encrypted, open_disk, unlocked
+from sheepdog_cli.dog.passphrases import PassphraseFile, header_of, not_encrypted, open_disk, unlocked
 from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_SYSTEM, Session, complain, fail
 from sheepdog_cli.dog.values import NO_SELECTOR
 from sheepdog_cli.dog.vdi.common import complain_object, open_inode, volume_size
+from sheepdog_cli.dog.vdi.options import Snapshot, VolumeName
 
 REQUEST_BYTES_MAX = 4 << 20  # larger objects are moved in several requests
 
+Offset = Annotated[str | None, Argument(metavar="[offset]")]
+Length = Annotated[str | None, Argument(metavar="[len]")]
+AsStored = Annotated[
+    bool, Option("--encrypted", help="transfer the LUKS2 image of an encrypted volume instead of its plaintext")
+]
+SYNOPSIS = "<vdiname> [<offset> [<len>]]"
 
-def run(session: Session) -> None:
-    if session.command.name == "read":
-        _read(session)
-    else:
-        _write(session)
+app = Typer()
 
 
-def _range(session: Session) -> tuple[int, int | None]:
-    offset_text, length_text = session.argument(1), session.argument(2)
+def _range(offset_text: str | None, length_text: str | None) -> tuple[int, int | None]:
     offset = 0 if offset_text is None else volume_size(offset_text)
     return offset, None if length_text is None else volume_size(length_text)
 
 
-def _read(session: Session) -> None:
-    offset, length = _range(session)
-    inode = open_inode(session, session.arguments[0], session.options.get("snapshot", NO_SELECTOR))
-    disk = _as_stored(session, inode) if "encrypted" in session.options else open_disk(session, inode)
+@app.command("read", context_settings=classic("saphT", synopsis=SYNOPSIS, sizes=True))
+def read(
+    session: Session,
+    shown: VolumeName,
+    offset_text: Offset = None,
+    length_text: Length = None,
+    selector: Snapshot = NO_SELECTOR,
+    as_stored: AsStored = False,
+    passphrase_file: PassphraseFile = None,
+) -> None:
+    """Copy data from a volume to stdout."""
+    offset, length = _range(offset_text, length_text)
+    inode = open_inode(session, shown, selector)
+    disk = _as_stored(shown, inode, passphrase_file) if as_stored else open_disk(inode, passphrase_file)
     if offset > disk.size:
         fail("Read offset is beyond the end of the VDI", EXIT_FAILURE)
     length = disk.size - offset if length is None else min(length, disk.size - offset)
@@ -73,16 +87,16 @@ def _read(session: Session) -> None:
             progress.advance(part.length)
 
 
-def _as_stored(session: Session, inode: volume.Inode) -> volume.Volume:
+def _as_stored(shown: str, inode: volume.Inode, source: str | None) -> volume.Volume:
     """The LUKS2 disk: as it is, or with a passphrase so that other tools find zeros where nothing was written."""
-    header = header_of(session, inode)
+    header = header_of(inode)
     if header is None:
-        not_encrypted(session.arguments[0])
-    if PASSPHRASE_OPTION not in session.options:
+        not_encrypted(shown)
+    if source is None:
         return volume.Volume(inode)
     from sheepdog.client.plain import WholeImage
 
-    return WholeImage(inode, header, unlocked(session, inode, header)[1])
+    return WholeImage(inode, header, unlocked(inode, header, source)[1])
 
 
 def _parts(piece: volume.Piece) -> list[volume.Piece]:
@@ -106,7 +120,7 @@ class _Source(Stream):
             fail(f"Failed to read from stdin: {os.strerror(error.errno or 0)}", EXIT_SYSTEM)
 
 
-def _refuse_container(session: Session, head: bytes) -> None:
+def _refuse_container(session: Session, shown: str, head: bytes) -> None:
     """The input is what shall be on the disk.
 
     :raises Quit: it is a file that contains a disk; said on stderr, with the way to its content.
@@ -118,22 +132,34 @@ def _refuse_container(session: Session, head: bytes) -> None:
     with suppress(OSError):
         if stat.S_ISREG(os.fstat(sys.stdin.fileno()).st_mode):
             path = os.path.relpath(os.readlink(f"/proc/self/fd/{sys.stdin.fileno()}"))
-    write = f"dog vdi write{session.options.target()} {shlex.quote(session.arguments[0])}"
+    write = f"dog vdi write{session.target} {shlex.quote(shown)}"
     complain(
         f"The input is a {kind.name} file, not a raw disk: nothing was written. To write the disk that it contains, run"
     )
     complain(f"  {advice(kind, path, write)}")
     image = shlex.quote(path or "IMAGE")
-    complain(f"or create a new VDI from it: dog vdi import{session.options.target()} {image} NAME")
+    complain(f"or create a new VDI from it: dog vdi import{session.target} {image} NAME")
     fail("Use --raw to write the file itself to the volume.", EXIT_FAILURE)
 
 
-def _write(session: Session) -> None:
-    offset, length = _range(session)
-    inode = open_inode(session, session.arguments[0])
-    flags = Flag.CACHE if "writeback" in session.options else 0
-    as_stored = "encrypted" in session.options
-    disk = volume.Volume(inode, flags=flags) if as_stored else open_disk(session, inode, flags=flags)
+@app.command("write", context_settings=classic("apwhT", synopsis=SYNOPSIS, sizes=True))
+def write(
+    session: Session,
+    shown: VolumeName,
+    offset_text: Offset = None,
+    length_text: Length = None,
+    writeback: Annotated[bool, Option("-w", "--writeback", help="allow write-back caching")] = False,
+    raw: Annotated[
+        bool, Option("--raw", help="write the input unchanged, even if it is a qcow2 or compressed file")
+    ] = False,
+    as_stored: AsStored = False,
+    passphrase_file: PassphraseFile = None,
+) -> None:
+    """Copy data from stdin to a volume."""
+    offset, length = _range(offset_text, length_text)
+    inode = open_inode(session, shown)
+    flags = Flag.CACHE if writeback else 0
+    disk = volume.Volume(inode, flags=flags) if as_stored else open_disk(inode, passphrase_file, flags=flags)
     if offset > disk.size:
         fail("Write offset is beyond the end of the VDI", EXIT_FAILURE)
     room = disk.size - offset
@@ -141,12 +167,12 @@ def _write(session: Session) -> None:
     waiting = rest_of(sys.stdin.buffer)
     if offset == 0 and as_stored:
         _refuse_unmarked(source.look(MARK_BYTES))
-    elif offset == 0 and not session.options.raw:
-        _refuse_container(session, source.look(LOOK_BYTES if length is None else min(length, LOOK_BYTES)))
+    elif offset == 0 and not raw:
+        _refuse_container(session, shown, source.look(LOOK_BYTES if length is None else min(length, LOOK_BYTES)))
     if length is None and waiting != sys.maxsize:
         length = waiting
     if length is not None and length > room:
-        _does_not_fit(session, offset, disk.size, f"{length} bytes", "nothing was written")
+        _does_not_fit(shown, offset, disk.size, f"{length} bytes", "nothing was written")
     _record_encryption(disk, source, offset, length, as_stored=as_stored)
     progress = Progress(min(room if length is None else length, waiting))
     try:
@@ -156,7 +182,7 @@ def _write(session: Session) -> None:
     finally:
         progress.end()
     if length is None and not _is_endless(sys.stdin.buffer) and source.fill(memoryview(bytearray(1))):
-        _does_not_fit(session, offset, disk.size, "all of the input", f"the first {room} bytes were written")
+        _does_not_fit(shown, offset, disk.size, "all of the input", f"the first {room} bytes were written")
 
 
 def _record_encryption(
@@ -189,8 +215,7 @@ def _refuse_unmarked(head: bytes) -> None:
         fail("  cryptsetup config --subsystem sheepdog FILE", EXIT_FAILURE)
 
 
-def _does_not_fit(session: Session, offset: int, size: int, what: str, written: str) -> NoReturn:
-    name = session.arguments[0]
+def _does_not_fit(name: str, offset: int, size: int, what: str, written: str) -> NoReturn:
     fail(
         f"VDI {name} ends at {size} bytes and has no room for {what} from {offset} on: {written}. "
         f"'dog vdi resize' makes it larger",

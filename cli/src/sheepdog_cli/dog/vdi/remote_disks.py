@@ -21,12 +21,13 @@ class OpenDisk(NamedTuple):
     begin: int
 
 
-def volumes_of(session: Session) -> ClusterVolumes:
+def volumes_of(session: Session, command: str) -> ClusterVolumes:
     """The volumes of the cluster that the command is about.
 
+    :param command: what other users see as the holder of an open volume.
     :raises SheepdogError: its sheep does not open volumes for others.
     """
-    user = whoever(f"dog {session.command.title}")
+    user = whoever(command)
     volumes = ClusterVolumes(session.address, user=user, connect=session.connect)
     volumes.check()
     return volumes
@@ -39,24 +40,26 @@ def open_remote(
     selector: Selector = NO_SELECTOR,
     *,
     vid: int = 0,
+    source: str | None = None,
     secret: bytes | None = None,
     read_only: bool = False,
 ) -> OpenDisk:
     """The vdi or snapshot is open, as it is stored: a sheep needs no key, and shows what is not complete yet.
 
     :param vid: its number, without which nobody finds one that is not complete.
+    :param source: the value of ``--passphrase-file``.
     :param secret: its passphrase, if it is encrypted and was asked for already.
     :raises Quit: it is not; said on stderr.
     :raises SheepdogError: likewise, not said yet.
     """
     inode = volume.Inode.read(volumes.call, vid) if vid else open_inode(session, shown, selector)
     snapshot = inode.header.snap_id if selector else None
-    header = header_of(session, inode)
+    header = header_of(inode)
     if header is None:
         return OpenDisk(volumes.open(shown, snapshot=snapshot, read_only=read_only, as_stored=True), inode, 0)
     from sheepdog.client.plain import PlainDisk
 
-    key = unlocked(session, inode, header, secret)[1]
+    key = unlocked(inode, header, source, secret)[1]
     stored = volumes.open(shown, snapshot=snapshot, read_only=read_only, as_stored=True)
     disk = PlainDisk(stored, header, key)
     return OpenDisk(disk, inode, header.payload_offset)

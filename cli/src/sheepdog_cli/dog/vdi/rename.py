@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from typer import Argument, Typer
+
 from sheepdog.client.orders import order
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.session import (
     EXIT_EXISTS,
     EXIT_FAILURE,
@@ -16,12 +21,16 @@ from sheepdog_cli.dog.session import (
     misuse,
     name_bytes,
 )
+from sheepdog_cli.dog.vdi.options import VolumeName
 
 CODES = {Result.VDI_EXIST: EXIT_EXISTS, Result.NO_VDI: EXIT_MISSING}
 
+app = Typer()
 
-def run(session: Session) -> None:
-    shown, target = session.arguments[0], session.argument(1)
+
+@app.command("rename", context_settings=classic("aphT"))
+def rename(session: Session, shown: VolumeName, target: Annotated[str, Argument(metavar="<new name>")] = "") -> None:
+    """Rename a volume and its snapshots."""
     if not target:
         misuse("Please specify the new name")
     try:

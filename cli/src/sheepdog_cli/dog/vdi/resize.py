@@ -3,23 +3,33 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Annotated
+
+from typer import Argument, Typer
 
 from sheepdog.encryption.mark import stored_bytes
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, flat_bytes_max
+from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.passphrases import header_of
 from sheepdog_cli.dog.session import Session, misuse
 from sheepdog_cli.dog.vdi.common import check_meant, failing_with, open_inode, volume_size
+from sheepdog_cli.dog.vdi.options import VolumeName
 from sheepdog_cli.sizes import disk_bytes, doubt
 
+app = Typer()
 
-def run(session: Session) -> None:
-    text = session.argument(1)
+
+@app.command("resize", context_settings=classic("aphT", sizes=True))
+def resize(
+    session: Session, shown: VolumeName, text: Annotated[str | None, Argument(metavar="<new size>")] = None
+) -> None:
+    """Enlarge a volume."""
     if text is None:
         misuse("Please specify the new size for the VDI")
     size = disk_bytes(text, volume_size(text))
-    inode = open_inode(session, session.arguments[0], header_only=True)
+    inode = open_inode(session, shown, header_only=True)
     header = inode.header
-    luks = header_of(session, inode)
+    luks = header_of(inode)
     base = 0 if luks is None else luks.payload_offset
     more = text.lstrip().startswith("+")
     if more:

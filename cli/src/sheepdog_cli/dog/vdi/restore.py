@@ -16,6 +16,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from typer import Typer
+
 from sheepdog.client import orders, volume
 from sheepdog.client.encryption_record import set_record
 from sheepdog.client.volume_state import is_temporary
@@ -26,6 +28,7 @@ from sheepdog.model.inode import PLAIN, InodeHeader
 from sheepdog.model.settings import ATTACHED, INCOMPLETE, OF_VOLUMES, Change
 from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.output import Progress
 from sheepdog_cli.dog.passphrases import header_of
 from sheepdog_cli.dog.session import (
@@ -45,14 +48,20 @@ from sheepdog_cli.dog.termination import cleaning_up_on_signals
 from sheepdog_cli.dog.values import NO_SELECTOR
 from sheepdog_cli.dog.vdi.closed_names import STREAM_RESTORE, ClosedName
 from sheepdog_cli.dog.vdi.common import complain_object, create_like, open_inode
-from sheepdog_cli.dog.vdi.delete import NotOpened, delete, refuse_used
+from sheepdog_cli.dog.vdi.delete import NotOpened, Pace, delete, refuse_used
+from sheepdog_cli.dog.vdi.options import Batch, Interval, Snapshot, VolumeName
 
 HEADER_BYTES = 8
 
+app = Typer()
 
-def run(session: Session) -> None:
-    shown = session.arguments[0]
-    selector = session.options.get("snapshot")
+
+@app.command("restore", context_settings=classic("saphTBI", forgotten="s"))
+def restore(
+    session: Session, shown: VolumeName, selector: Snapshot = NO_SELECTOR, batch: Batch = None, pause_s: Interval = 0
+) -> None:
+    """Create a snapshot from the output of 'dog vdi backup'."""
+    session.load_nodes()
     if not selector:
         misuse("We can restore a backup file only to snapshots", "Please specify the '-s' option")
     if sys.stdin.isatty():
@@ -76,7 +85,7 @@ def run(session: Session) -> None:
     current = _current(session, shown)
     try:
         with cleaning_up_on_signals():
-            made = _restore(session, shown, base, current, read)
+            made = _restore(session, shown, base, current, read, pace=Pace(batch, pause_s))
     except (RequestError, TransportError, ProtocolError) as error:
         fail(f"Failed to restore {shown}: {error}")
     _say_where(session, shown, made)
@@ -89,12 +98,14 @@ def _refuse_restricted(session: Session, shown: str) -> None:
             fail(f"Failed to restore {shown}: it is restricted to attached hosts; run 'dog vdi unrestrict' first")
 
 
-def _restore(session: Session, shown: str, base: volume.Inode, current: volume.Inode | None, read: object) -> int:
+def _restore(
+    session: Session, shown: str, base: volume.Inode, current: volume.Inode | None, read: object, *, pace: Pace
+) -> int:
     """The number of the restored snapshot."""
     name = ClosedName(session.call, name_bytes(shown))
     ours = _takes_orders(session, shown)
     settings = _settings(session, shown) if ours else []  # they go with the working vdi, if that is deleted
-    resume = _make_room(session, shown, current, careful=ours)
+    resume = _make_room(session, shown, current, careful=ours, pace=pace)
     orders.change_settings(session.call, settings)
     resume_vid = resume.vid if resume else 0
     made = _create(session, shown, base.header, base_vid=base.vid, snapshot=resume_vid == _vid_of(current))
@@ -105,7 +116,7 @@ def _restore(session: Session, shown: str, base: volume.Inode, current: volume.I
             name.close(made, f"{STREAM_RESTORE}; if that was interrupted, this brings the volume back: {back}")
         _apply(session, base, made, read)
     except (Quit, KeyboardInterrupt):
-        _undo(session, shown, like, resume_vid, settings)
+        _undo(session, shown, like, resume_vid, settings, pace=pace)
         raise
     _create(session, shown, like, base_vid=resume_vid or made, snapshot=True)
     name.open()
@@ -135,7 +146,7 @@ def _say_where(session: Session, shown: str, made: int) -> None:
     advise(
         f"The restored state is {f'snapshot {number}' if number != 'ID' else 'the newest snapshot'} of {shown}.",
         "The volume itself is unchanged. To roll back to the restored state:",
-        f"  dog vdi rollback{session.options.target()} -s {number} {shlex.quote(shown)}",
+        f"  dog vdi rollback{session.target} -s {number} {shlex.quote(shown)}",
     )
 
 
@@ -172,7 +183,9 @@ class _Resume(NamedTuple):
     snap_id: int
 
 
-def _make_room(session: Session, shown: str, current: volume.Inode | None, *, careful: bool) -> _Resume | None:
+def _make_room(
+    session: Session, shown: str, current: volume.Inode | None, *, careful: bool, pace: Pace
+) -> _Resume | None:
     """``None`` stands for the restored snapshot itself.
 
     :param careful: the parent is read too: it may be deleted, or have objects that the working vdi has discarded.
@@ -191,7 +204,7 @@ def _make_room(session: Session, shown: str, current: volume.Inode | None, *, ca
             return kept
         snap_id = parent.header.snap_id
     try:
-        delete(session, shown, inode=current)
+        delete(session, shown, inode=current, pace=pace)
     except (NotOpened, Quit):
         fail("Failed to delete the current state")
     return _Resume(header.parent_vdi_id, snap_id)
@@ -216,7 +229,7 @@ def _apply(session: Session, base: volume.Inode, vid: int, read: object) -> None
     try:
         for record in read_backup(read):  # type: ignore[arg-type]  # a function of one int
             _check(record, disk)
-            if not record.index and SUBSYSTEM in bytes(record.data[:HEAD_BYTES]) and header_of(session, base) is None:
+            if not record.index and SUBSYSTEM in bytes(record.data[:HEAD_BYTES]) and header_of(base) is None:
                 set_record(disk.inode, PLAIN)  # a guest wrote that, and a stream has no place for the record
             disk.write_piece(volume.Piece(record.index, record.offset, len(record.data)), record.data)
             progress.set(min((record.index + 1) * disk.inode.object_bytes, disk.size))
@@ -239,10 +252,12 @@ def _check(record: BackupRecord, disk: volume.Volume) -> None:
         raise ProtocolError(f"a backup record for object {record.index} does not fit the vdi")
 
 
-def _undo(session: Session, shown: str, like: InodeHeader, resume_vid: int, settings: Sequence[Change]) -> None:
+def _undo(
+    session: Session, shown: str, like: InodeHeader, resume_vid: int, settings: Sequence[Change], *, pace: Pace
+) -> None:
     """After a failure: the half restored vdi is gone and the name has its working vdi back."""
     try:
-        delete(session, shown)
+        delete(session, shown, pace=pace)
         if resume_vid:
             _create(session, shown, like, base_vid=resume_vid, snapshot=False)
             orders.change_settings(session.call, settings)

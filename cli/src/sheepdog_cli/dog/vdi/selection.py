@@ -11,13 +11,13 @@ from sheepdog.model.settings import LABELS
 from sheepdog_cli.dog.session import EXIT_MISSING, EXIT_SYSTEM, Session, Usage, fail, misuse, name_text
 
 
-def wanted(session: Session) -> dict[str, str]:
+def wanted(label: Sequence[str] | None) -> dict[str, str]:
     """The labels of ``--label``.
 
     :raises Usage: one is none; said on stderr.
     """
     try:
-        return dict(labels.parse(text) for text in session.options.get("label", []))
+        return dict(labels.parse(text) for text in label or ())
     except ValueError as error:
         misuse(str(error))
 
@@ -35,15 +35,15 @@ def known(session: Session) -> dict[bytes, dict[str, str]]:
         fail(f"Failed to get the labels of vdis: {error}", EXIT_SYSTEM)
 
 
-def chosen(session: Session, names: Sequence[str]) -> list[str]:
+def chosen(session: Session, names: Sequence[str] | None, label: Sequence[str] | None) -> list[str]:
     """The names, and then those of all vdis with the labels of ``--label``, each once.
 
     :raises Usage: neither was given, or a label is none.
     :raises Quit: no vdi has the labels; said on stderr.
     """
-    found = [name for name in names if name]
-    if "label" in session.options:
-        asked = wanted(session)
+    found = [name for name in names or () if name]
+    if label:
+        asked = wanted(label)
         labelled = sorted(name for name, its in known(session).items() if labels.matches(its, asked))
         if not labelled:
             fail(f"No vdi has the label {labels.shown(asked)}", EXIT_MISSING)

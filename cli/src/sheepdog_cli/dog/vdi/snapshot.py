@@ -5,44 +5,60 @@ from __future__ import annotations
 import shlex
 import sys
 from collections.abc import Sequence
+from typing import Annotated
+
+from typer import Option, Typer
 
 from sheepdog.client import volume
 from sheepdog.client.orders import order
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Raw, Verbose
 from sheepdog_cli.dog.session import Session, Usage, complain, describe, fail, misuse, name_bytes
 from sheepdog_cli.dog.values import NO_SELECTOR, Selector
 from sheepdog_cli.dog.vdi.common import create_like, failing_with, open_inode
+from sheepdog_cli.dog.vdi.options import Labels, Snapshot, VolumeNames
 from sheepdog_cli.dog.vdi.selection import chosen
 
+app = Typer()
 
-def run(session: Session) -> None:
-    names = chosen(session, session.arguments) if "label" in session.options else _named(session)
-    selector = session.options.get("snapshot", NO_SELECTOR)
+
+@app.command("snapshot", context_settings=classic("saphrvTR"))
+def snapshot(
+    session: Session,
+    given: VolumeNames = None,
+    selector: Snapshot = NO_SELECTOR,
+    if_changed: Annotated[
+        bool, Option("-R", "--reduce-identical-snapshots", help="no snapshot if nothing changed since the last one")
+    ] = False,
+    label: Labels = None,
+    raw: Raw = False,
+    verbose: Verbose = False,
+) -> None:
+    """Snapshot a volume, or several volumes at the same point in time."""
+    names = chosen(session, given, label) if label else given
+    if not names:
+        raise Usage
     if selector.snap_id:
         misuse("Please specify a non-integer value for a snapshot tag name")
     if len(names) == 1:
-        _of_one(session, names[0], selector)
+        _of_one(session, names[0], selector, if_changed=if_changed, raw=raw, verbose=verbose)
         return
     if not selector.tag:
         lines = ["Snapshots of several volumes require a tag: -s TAG; nothing was done"]
         if len(names) == 2:
             typed = f"-s {shlex.quote(names[1])} {shlex.quote(names[0])}"
-            lines.append(f"Perhaps you mean: dog vdi snapshot{session.options.target()} {typed}")
+            lines.append(f"Perhaps you mean: dog vdi snapshot{session.target} {typed}")
         misuse(*lines)
-    _of_several(session, names, selector.tag)
+    _of_several(session, names, selector.tag, if_changed=if_changed, raw=raw, verbose=verbose)
 
 
-def _named(session: Session) -> list[str]:
-    if not session.arguments:
-        raise Usage
-    return list(session.arguments)
-
-
-def _of_several(session: Session, names: Sequence[str], tag: bytes) -> None:
-    options = session.options
-    if "reduce-identical-snapshots" in options and not any(_has_own_objects(session, shown) for shown in names):
-        if options.verbose:
+def _of_several(
+    session: Session, names: Sequence[str], tag: bytes, *, if_changed: bool, raw: bool, verbose: bool
+) -> None:
+    if if_changed and not any(_has_own_objects(session, shown) for shown in names):
+        if verbose:
             complain(f"{', '.join(names)} don't have their own objects, skipping creation of snapshots")
         return
     shown = ", ".join(names)
@@ -54,9 +70,9 @@ def _of_several(session: Session, names: Sequence[str], tag: bytes) -> None:
         fail(f"Failed to create snapshots of {shown}: {describe(Result.EIO)}")
     if answer is None:
         fail("This sheep runs a release that can snapshot only one volume at a time")
-    if options.verbose:
+    if verbose:
         for name, (vid, frozen) in zip(names, answer["vids"], strict=True):
-            if options.raw:
+            if raw:
                 sys.stdout.write(f"{vid:x} {frozen:x}\n")
             else:
                 sys.stdout.write(
@@ -64,10 +80,10 @@ def _of_several(session: Session, names: Sequence[str], tag: bytes) -> None:
                 )
 
 
-def _of_one(session: Session, shown: str, selector: Selector) -> None:
+def _of_one(session: Session, shown: str, selector: Selector, *, if_changed: bool, raw: bool, verbose: bool) -> None:
     name = name_bytes(shown)
-    if "reduce-identical-snapshots" in session.options and not _has_own_objects(session, shown):
-        if session.options.verbose:
+    if if_changed and not _has_own_objects(session, shown):
+        if verbose:
             complain(f"VDI {shown} doesn't have its own objects, skipping creation of snapshot")
         return
     _check_tag_is_free(session, shown, name, selector.tag)
@@ -84,10 +100,10 @@ def _of_one(session: Session, shown: str, selector: Selector) -> None:
         fail(f"Failed to create snapshot for {shown}: {error}")
     except TransportError:
         fail(f"Failed to create snapshot for {shown}: {describe(Result.EIO)}")
-    if session.options.verbose:
+    if verbose:
         # If somebody else was quicker, the snapshot is of what was the working vdi by then, and the sheep says its id.
         frozen = made.attr_id or header.vdi_id
-        if session.options.raw:
+        if raw:
             sys.stdout.write(f"{made.vid:x} {frozen:x}\n")
         else:
             sys.stdout.write(_made(made.vid, frozen))

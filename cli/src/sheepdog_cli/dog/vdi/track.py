@@ -4,26 +4,39 @@ from __future__ import annotations
 
 import sys
 
+from typer import Typer
+
 from sheepdog.client import admin
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.ids import data_oid, format_oid
 from sheepdog.model.ring import Ring
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Quit, Session, complain, describe
 from sheepdog_cli.dog.values import NO_SELECTOR
 from sheepdog_cli.dog.vdi.common import open_inode
 from sheepdog_cli.dog.vdi.objects import check_index
+from sheepdog_cli.dog.vdi.options import Index, Oid, Snapshot, VolumeName
 from sheepdog_cli.dog.vdi.placing import placement_oids
 
+app = Typer()
 
-def run(session: Session) -> None:
-    options = session.options
-    index: int | None = options.get("index")
-    given: int | None = options.get("oid")
+
+@app.command("track", context_settings=classic("isaphoT", forgotten="s"))
+def track(
+    session: Session,
+    shown: VolumeName,
+    index: Index = None,
+    selector: Snapshot = NO_SELECTOR,
+    given: Oid = None,
+    as_json: Json = False,
+) -> None:
+    """Show where an object was in each epoch."""
+    session.load_nodes()
     check_index(index)
-    selector = options.get("snapshot", NO_SELECTOR)
-    inode = open_inode(session, session.arguments[0], selector, then="FATAL: no inode objects")
+    inode = open_inode(session, shown, selector, then="FATAL: no inode objects")
     header = inode.header
     vid, copies, count = header.vdi_id, header.nr_copies, len(session.nodes)
     if given is not None:
@@ -48,7 +61,7 @@ def run(session: Session) -> None:
         raise Quit(EXIT_SYSTEM)
     placed_as = placement_oids(session)(oid)
     places = [(entry.epoch, _places(Ring(entry.nodes), placed_as, copies)) for entry in stat.entries]
-    if options.json:
+    if as_json:
         print_json(
             {
                 "oid": format_oid(oid),

@@ -8,7 +8,11 @@ import sys
 import time
 from collections.abc import Iterator
 
+from typer import Typer
+
 from sheepdog.model.inode import InodeHeader
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import Session, name_text, pad
 from sheepdog_cli.dog.vdi.walk import walk
@@ -17,6 +21,8 @@ from sheepdog_cli.sizes import format_size
 HERE = "(you are here)"
 BOLD, PLAIN = "\033[1m", "\033[0m"
 INDENT_LEVELS_MAX = 64  # of JSON; the indentation of a thousand levels would be most of the output
+
+app = Typer()
 
 
 class Branch:
@@ -29,12 +35,11 @@ class Branch:
         self.children: list[Branch] = []
 
 
-def run(session: Session) -> None:
-    if session.command.name == "graph":
-        _graph(session)
-        return
+@app.command("tree", context_settings=classic("aphT"))
+def tree(session: Session, as_json: Json = False) -> None:
+    """Show snapshots as a tree."""
     roots = grow([walked.header for walked in walk(session)])
-    if session.options.json:
+    if as_json:
         _write_json(roots)
         return
     bold = sys.stdout.isatty()
@@ -126,7 +131,9 @@ def _fields(header: InodeHeader) -> dict[str, object]:
     }
 
 
-def _graph(session: Session) -> None:
+@app.command("graph", context_settings=classic("aphT"))
+def graph(session: Session) -> None:
+    """Print the snapshot and clone graph in Graphviz format."""
     out = sys.stdout.write
     out('digraph G {\n  node [shape = "box", fontname = "Courier"];\n\n')
     out('  "0" [shape = "ellipse", label = "root"];\n\n')

@@ -146,7 +146,7 @@ def _format(settings: Settings, copies: CopyPolicy) -> None:
         raise ConfigError(f"the sheep at {address} stopped responding; run the same command again to resume")
     if found["epoch"]:
         return
-    made = session(settings, "format")
+    made = session(settings)
     try:
         make(
             made,
@@ -174,7 +174,7 @@ def token(host: Host) -> Token:
     authority = certificates.read(host.config).secret if settings.encrypts else None
     health = sheep.health(format_address(settings.address, settings.port)) or {}
     sockets_only = settings.sockets_only or health.get("local_access") == SOCKET
-    made = session(settings, "info")
+    made = session(settings)
     try:
         return Token(
             driver.shared(settings.cluster, voters),

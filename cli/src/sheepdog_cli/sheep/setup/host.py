@@ -12,8 +12,7 @@ from sheepdog.daemon.storage.identity_files import forget_host_files
 from sheepdog.errors import ConfigError
 from sheepdog.toolkit import textfiles
 from sheepdog.toolkit.net.socket_paths import UNIX_PATH_BYTES_MAX
-from sheepdog_cli.dog.session import Options, Session
-from sheepdog_cli.dog.table import find
+from sheepdog_cli.dog.session import Session
 from sheepdog_cli.places import CONFIG_VARIABLE, config_path, nbd_socket
 from sheepdog_cli.reach import opener
 from sheepdog_cli.sheep.setup import account, files, sheep
@@ -172,15 +171,13 @@ def without_sockets(settings: Settings, given: Given) -> Settings:
     return settings
 
 
-def session(settings: Settings, command: str) -> Session:
-    """As ``dog cluster COMMAND`` has it. The sheep of this host is a member, and has listed the members.
+def session(settings: Settings) -> Session:
+    """A session with the sheep of this host, which is a member, and has listed the members.
 
     :raises Quit: the sheep does not answer; said on stderr.
     :raises ConfigError: the cluster has not admitted the sheep after a while.
     """
-    row = find("cluster", command)
-    assert row is not None, command
-    made = Session(row, (), Options(), (), settings.address, settings.port, opener())
+    made = Session(settings.address, settings.port, opener())
     try:
         if sheep.wait_for(lambda: sheep.members(made), START_S) is None:
             raise ConfigError(

@@ -44,7 +44,7 @@ def join(given: Given, rest: Sequence[str]) -> None:
         certificates.show_from_here_on(authority)
     settings = host.interrupted(given) or _begin(host, given, token, authority)
     host.start(settings)
-    made = session(settings, "add-voter")
+    made = session(settings)
     try:
         electorate = voters.balance(made) if driver.uses_raft(settings.cluster) else None
     finally:

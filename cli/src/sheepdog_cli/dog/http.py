@@ -6,7 +6,9 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import NoReturn
+from typing import Annotated, NoReturn
+
+from typer import Argument, Option, Typer
 
 from sheepdog.client import volume
 from sheepdog.errors import ConfigError, ProtocolError, RequestError, TransportError
@@ -24,8 +26,10 @@ from sheepdog.model.http_users import (
 )
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
-from sheepdog_cli.dog.session import EXIT_EXISTS, EXIT_MISSING, EXIT_SYSTEM, Session, Usage, describe, fail, misuse, pad
+from sheepdog_cli.dog.session import EXIT_EXISTS, EXIT_MISSING, EXIT_SYSTEM, Session, describe, fail, misuse, pad
 
 VOLUME = VOLUME_NAME.encode()
 EDITING = b"editing"  # the attribute that exists while somebody changes the list
@@ -34,26 +38,46 @@ KEY_CHARACTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567"
 SECRET_CHARACTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"
 SECRET_MIN = 8
 
+app = Typer(name="http")
+user_commands = Typer(
+    name="user", help="Manage S3 and Swift users.", context_settings=classic("aprhT", synopsis="<name>")
+)
+app.add_typer(user_commands)
 
-def run(session: Session) -> None:
-    if not session.nested:
-        raise Usage
+UserName = Annotated[str, Argument(metavar="<name>")]
+
+
+@contextmanager
+def _failing() -> Iterator[None]:
     try:
-        {"add": _add, "remove": _remove, "list": _list}[session.nested[0]](session)
+        yield
     except TransportError:
         fail(f"Failed to access the list of users: {describe(Result.EIO)}", EXIT_SYSTEM)
     except (RequestError, ProtocolError) as error:
         fail(f"Failed to access the list of users: {error}", EXIT_SYSTEM)
 
 
-def _add(session: Session) -> None:
-    name = _name(session)
-    options = session.options
-    secret = _given_secret(options.get("secret-file")) if "secret-file" in options else _drawn(SECRET_CHARACTERS, 40)
-    account = options.get("account") or ACCOUNT_DEFAULT
+@user_commands.command("add")
+@_failing()
+def add(
+    session: Session,
+    name: UserName,
+    account: Annotated[str, Option(help="account whose containers the user can access (default s3)")] = "",
+    access_key: Annotated[str, Option(metavar="key", help="access key to use (default: a random one)")] = "",
+    secret_file: Annotated[
+        str | None,
+        Option(metavar="file", help="read the secret key from a file, or - for stdin (default: a random one)"),
+    ] = None,
+    read_only: Annotated[bool, Option("--read-only", help="give the user read-only access")] = False,
+    as_json: Json = False,
+) -> None:
+    """Add a user and print its keys."""
+    _check_name(name)
+    secret = _drawn(SECRET_CHARACTERS, 40) if secret_file is None else _given_secret(secret_file)
+    account = account or ACCOUNT_DEFAULT
     if "/" in account:
         misuse("An account name cannot contain a slash")
-    key = options.get("access-key") or _drawn(KEY_CHARACTERS, 20)
+    key = access_key or _drawn(KEY_CHARACTERS, 20)
     if not key.isascii() or not key.isprintable() or any(mark in key for mark in " ,/="):
         misuse("An access key must be printable ASCII, without spaces, commas, slashes or '='")
     with _editing(session) as users:
@@ -61,20 +85,23 @@ def _add(session: Session) -> None:
             fail(f"User {name} exists: remove it first to give it another key", EXIT_EXISTS)
         if any(user.access_key == key for user in users):
             fail(f"Access key {key} belongs to another user", EXIT_EXISTS)
-        made = HttpUser(name, key, secret, account, "read-only" in options)
+        made = HttpUser(name, key, secret, account, read_only)
         users.append(made)
     told = {"user": name, "account": account, "access_key": key}
-    if "secret-file" not in options:
+    if secret_file is None:
         told["secret_key"] = secret  # once: no listing shows it
-    if options.json:
+    if as_json:
         print_json(told)
         return
     for label, value in told.items():
         sys.stdout.write(f"{label.replace('_', ' ') + ':':<12} {value}\n")
 
 
-def _remove(session: Session) -> None:
-    name = _name(session)
+@user_commands.command("remove")
+@_failing()
+def remove(session: Session, name: UserName) -> None:
+    """Remove a user."""
+    _check_name(name)
     with _editing(session) as users:
         left = [user for user in users if user.name != name]
         if len(left) == len(users):
@@ -82,9 +109,12 @@ def _remove(session: Session) -> None:
         users[:] = left
 
 
-def _list(session: Session) -> None:
+@user_commands.command("list")
+@_failing()
+def list_users(session: Session, raw: Raw = False, as_json: Json = False) -> None:
+    """List the users."""
     users = sorted(_read(session), key=lambda user: user.name)
-    if session.options.json:
+    if as_json:
         print_json(
             [
                 {"user": one.name, "account": one.account, "access_key": one.access_key, "read_only": one.read_only}
@@ -92,24 +122,20 @@ def _list(session: Session) -> None:
             ]
         )
         return
-    if not session.options.raw:
+    if not raw:
         sys.stdout.write("User              Account           Access key            May\n")
     for one in users:
         may = "read" if one.read_only else "write"
         row = (one.name, one.account, one.access_key, may)
-        if session.options.raw:
+        if raw:
             sys.stdout.write(" ".join(row) + "\n")
         else:
             sys.stdout.write("  ".join((pad(row[0], 16), pad(row[1], 16), pad(row[2], 20), may)) + "\n")
 
 
-def _name(session: Session) -> str:
-    name = session.argument(0)
-    if not name:
-        misuse("Please specify the name of the user")
+def _check_name(name: str) -> None:
     if ":" in name or not name.isprintable() or any(character.isspace() for character in name):
         misuse("A user name cannot contain a space or a colon")
-    return name
 
 
 def _given_secret(path: str) -> str:
