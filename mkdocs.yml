@@ -39,6 +39,7 @@ nav:
           - Use a thin cluster: thin.md
           - Monitor a cluster: monitoring.md
           - Use the web page: web.md
+          - Manage a cluster from Python: management-api.md
           - Troubleshoot: troubleshooting.md
       - Volumes:
           - Manage volumes and nodes: dog.md
@@ -65,6 +66,7 @@ nav:
           - Cluster driver options: reference/cluster-drivers.md
           - Commands of dog: reference/dog.md
           - Conventions of dog: reference/dog-conventions.md
+          - Management API: reference/management-api.md
       - Behaviour:
           - Durability: durability.md
           - Behaviour under faults: faults.md

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Writes docs/api.md from the docstrings of everything that ``sheepdog.api`` offers to plugins.
+"""Writes docs/api.md and docs/reference/management-api.md from the docstrings of the plugin and the management API.
 
     .venv/bin/python tools/apireference.py
 
@@ -21,6 +21,7 @@ from typing import NamedTuple
 CHECKOUT = Path(__file__).resolve().parent.parent
 SOURCES = CHECKOUT / "core" / "src"
 PAGE = CHECKOUT / "docs" / "api.md"
+MANAGEMENT_PAGE = CHECKOUT / "docs" / "reference" / "management-api.md"
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -55,6 +56,7 @@ CHAPTERS = {
         "sheepdog.contracts.overview",
         "sheepdog.model.attachments",
         "sheepdog.contracts.orders",
+        "sheepdog.contracts.commands",
         "sheepdog.contracts.measurements",
         "sheepdog.contracts.hypervolumes",
         "sheepdog.contracts.changed_blocks",
@@ -87,6 +89,28 @@ HEAD = """\
 `sheepdog.api` exports everything on this page, and a plugin imports nothing else from Sheepdog. The
 [plugin guide](plugins.md) shows how the parts fit together, and which compatibility they promise. A *mutator* is a
 method of a store that changes a shard; core never runs two of them at once for one key.
+"""
+
+# The modules of ``sheepdog.management`` with operations, by their headings.
+OPERATIONS = {
+    "Volumes": "volumes",
+    "Snapshots and clones": "snapshots",
+    "Labels, limits and caching": "volume_settings",
+    "Attachments": "attachments",
+    "Schedules": "schedules",
+    "Nodes and health": "cluster",
+    "Jobs": "jobs",
+    "Tokens": "tokens",
+}
+
+MANAGEMENT_HEAD = """\
+<!-- Made by tools/apireference.py from the docstrings; changes are lost. -->
+
+# Management API
+
+`sheepdog.client.management` exports everything on this page. `Client` has each operation as a blocking method, and
+`AsyncClient` and `Management` have it as a coroutine. The [guide](../management-api.md) explains ids, retries and
+errors.
 """
 
 
@@ -255,17 +279,46 @@ def page() -> str:
         parts.append(f"## {chapter}\n")
         for module in modules:
             for name in shown_of(module):
-                first, *members = entries(name, module)
-                above = f", from `{first.bases[0]}`" if first.bases else ""
-                parts.append(f"### {name}\n\n`{first.form}`{above}\n\n{markdown(first.text)}\n")
-                for member in members:
-                    said = textwrap.indent(markdown(member.text), "    ")  # MkDocs needs four spaces
-                    parts.append(f"* **`{member.form}`**\n\n{said}\n")
+                parts += section(name, module)
+    return "\n".join(parts)
+
+
+def section(name: str, module: str) -> Iterator[str]:
+    """The paragraphs about one name."""
+    first, *members = entries(name, module)
+    above = f", from `{first.bases[0]}`" if first.bases else ""
+    yield f"### {name}\n\n`{first.form}`{above}\n\n{markdown(first.text)}\n"
+    for member in members:
+        said = textwrap.indent(markdown(member.text), "    ")  # MkDocs needs four spaces
+        yield f"* **`{member.form}`**\n\n{said}\n"
+
+
+def management_page() -> str:
+    """The whole reference of the management API."""
+    public = "sheepdog.client.management"
+    parts = [MANAGEMENT_HEAD, "## Clients\n"]
+    for name in ("Client", "AsyncClient"):
+        parts += section(name, public)
+    for heading, short in OPERATIONS.items():
+        module = f"sheepdog.management.{short}"
+        parts.append(f"## {heading}\n")
+        (group,) = (name for name in definitions(module) if name.endswith("Operations"))
+        for entry in list(entries(group, module))[1:]:
+            parts.append(f"### {entry.name.partition('.')[2]}\n\n`{entry.form}`\n\n{markdown(entry.text)}\n")
+    names, _ = definitions(public)["__all__"]
+    assert isinstance(names, ast.Assign)
+    homes = {name: imports(public).get(name) for name in ast.literal_eval(names.value) if name != "Management"}
+    for heading, errors in (("Records", False), ("Errors", True)):
+        parts.append(f"## {heading}\n")
+        for name, home in homes.items():
+            if home is not None and home.endswith(".errors") == errors:
+                parts += section(name, home)
     return "\n".join(parts)
 
 
 def main() -> None:
-    """The file is as the sources say."""
+    """The files are as the sources say."""
+    MANAGEMENT_PAGE.write_text(management_page(), encoding="utf-8")
     PAGE.write_text(page(), encoding="utf-8")
 
 

@@ -28,6 +28,7 @@ from sheepdog.contracts.cluster import (
     Left,
     Updated,
 )
+from sheepdog.contracts.commands import CommandChannel
 from sheepdog.contracts.frontend import FrontEnd, FrontEndContext
 from sheepdog.contracts.hookspecs import hookimpl
 from sheepdog.contracts.hypervolumes import HeldMap, Hypervolume, Hypervolumes
@@ -258,6 +259,7 @@ __all__ = [
     "ClusterSession",
     "ClusterState",
     "ClusterUnavailable",
+    "CommandChannel",
     "Comparison",
     "ConfigError",
     "Credentials",

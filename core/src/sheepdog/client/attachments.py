@@ -14,35 +14,15 @@ from typing import Any
 
 from sheepdog.client.admin import Call
 from sheepdog.client.orders import SETTINGS_BYTES_MAX, OrderRefused, SheepTooOld, order, settings, vid_and_users
-from sheepdog.errors import RequestError, SheepdogError, VdiLocked
+from sheepdog.errors import RequestError, SheepdogError
+from sheepdog.management.errors import AttachmentConflict as AttachmentConflict
+from sheepdog.management.errors import FencingIncomplete as FencingIncomplete
+from sheepdog.management.errors import MemberTooOld as MemberTooOld
+from sheepdog.management.errors import Unrestricted as Unrestricted
 from sheepdog.model.attachments import Attachments as Attachments
 from sheepdog.model.attachments import canonical_host
 from sheepdog.model.settings import ATTACHED
-from sheepdog.wire.results import Result, error_for
-
-
-class AttachmentConflict(VdiLocked):
-    """The present attachments of the volume exclude the request. The message names their hosts."""
-
-
-class Unrestricted(RequestError):
-    """Every host may write to the volume, so no host can be detached from it."""
-
-    result = Result.VDI_NOT_LOCKED
-
-
-class MemberTooOld(RequestError):
-    """A member of the cluster runs a release that does not enforce attachments. The message names it."""
-
-    result = Result.NO_SUPPORT
-
-
-class FencingIncomplete(RequestError):
-    """The change is recorded, but writes of a revoked host may still be applied. Repeat the call."""
-
-    result = Result.AGAIN
-    retryable = True
-
+from sheepdog.wire.results import error_for
 
 _REFUSALS: dict[int, type[RequestError]] = {
     error.result: error for error in (AttachmentConflict, Unrestricted, MemberTooOld, FencingIncomplete)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from sheepdog.client import admin
@@ -25,7 +25,7 @@ SILENCE_S = 35.0  # longer than a change waits for somebody else's lock
 CALLS_KEPT = 4  # connections for questions that are kept open
 
 # The sheep has understood, and cannot do it now; another one may.
-_ELSEWHERE = frozenset(
+ELSEWHERE = frozenset(
     {
         Result.SYSTEM_ERROR, Result.STARTUP, Result.SHUTDOWN, Result.WAIT_FOR_FORMAT, Result.WAIT_FOR_JOIN,
         Result.NETWORK_ERROR, Result.KILLED, Result.CLUSTER_ERROR,
@@ -37,19 +37,27 @@ class Gateways:
     """The sheep of a cluster, one of which is in use."""
 
     def __init__(
-        self, address: str, *, connect: Callable[[str], socket.socket] = open_socket, calls: int = CALLS_KEPT
+        self,
+        address: str,
+        *,
+        connect: Callable[[str], socket.socket] = open_socket,
+        calls: int = CALLS_KEPT,
+        others: Sequence[str] = (),
     ) -> None:
         """
         :param address: ``host:port`` of the first; nothing is connected yet.
         :param calls: so many threads have questions at once, as a rule.
+        :param others: further sheep to try, besides the members that the cluster names.
         """
         self._calls = calls
         self.patience_s = PATIENCE_S
         self.turn = 0
         """Another number each time that the sheep in use is left."""
+        self.unanswered = 0
+        """Counts the requests that were sent and got no answer, and so may have been carried out."""
         self._open = connect
-        self._named = address
-        self._known = [address]  # the first is in use
+        self._named = [address, *others]
+        self._known = list(self._named)  # the first is in use
         self._learn_at = 0.0  # when the members are asked for again
         self._lock = threading.Lock()
         self._idle: list[tuple[int, Connection]] = []
@@ -63,7 +71,7 @@ class Gateways:
     def address(self, address: str) -> None:
         with self._lock:
             self.turn += 1
-            self._named = address
+            self._named = [address]
             self._known = [address]
             self._learn_at = 0.0
 
@@ -89,17 +97,21 @@ class Gateways:
         return stream
 
     def _learn(self) -> None:
-        """The members of today come behind the sheep in use, and the one that was named behind them."""
-        self._learn_at = time.monotonic() + LEARN_S
+        """The members of today come behind the sheep in use, and those that were named behind them.
+
+        :raises TransportError: the sheep does not answer, so the next one is asked.
+        """
         turn = self.turn
         try:
             nodes = admin.node_list(lambda opcode, /, **fields: self._ask(opcode, fields))
-        except (RequestError, ProtocolError, TransportError):
+        except (RequestError, ProtocolError):
             return  # those of before will do
+        finally:
+            self._learn_at = time.monotonic() + LEARN_S if turn == self.turn else 0.0
         others = [format_address(node.id.host, node.id.port) for node in nodes]
         with self._lock:
             if turn == self.turn:
-                self._known = list(dict.fromkeys([self._known[0], *others, self._named]))
+                self._known = list(dict.fromkeys([self._known[0], *others, *self._named]))
 
     def leave(self, turn: int) -> None:
         """The sheep of that turn is not in use any more; harmless when that was so already."""
@@ -114,15 +126,14 @@ class Gateways:
         :param attempt: is repeated; leaves the sheep that it used when that does not answer.
         :raises TransportError: nobody could for ``patience_s``.
         """
-        begin = time.monotonic()
-        deadline = begin + self.patience_s
-        if begin > self._learn_at:
-            self._learn()
+        deadline = time.monotonic() + self.patience_s
         while True:
             turn = self.turn
             try:
+                if time.monotonic() > self._learn_at:
+                    self._learn()
                 response = attempt()
-                if response.result not in _ELSEWHERE:
+                if response.result not in ELSEWHERE:
                     return response
                 error: SheepdogError = error_for(response.result)
                 self.leave(turn)
@@ -145,6 +156,7 @@ class Gateways:
             response = connection.request(opcode, **fields)
         except (TransportError, ProtocolError):
             connection.close()
+            self.unanswered += 1
             self.leave(turn)
             raise
         if len(self._idle) < self._calls:

@@ -6,25 +6,22 @@ A sheep of the original, or of release 0.1.0, knows no orders. Then the protocol
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from sheepdog.client.admin import Call, refused
 from sheepdog.client.volume import unwritten
-from sheepdog.errors import ConfigError, ProtocolError, RequestError, VdiNotFound
-from sheepdog.model.settings import ANY_VOLUME, CHANGE_BYTES_MAX, Change
+from sheepdog.errors import ProtocolError, RequestError, VdiNotFound
+from sheepdog.management.errors import OLDER as OLDER
+from sheepdog.management.errors import SheepTooOld as SheepTooOld
+from sheepdog.model.settings import ANY_VOLUME, Change, batches, batches_by, change_bytes
 from sheepdog.wire import extensions
 from sheepdog.wire.results import Result
-
-T = TypeVar("T")
-
 
 # Released names of what ``sheepdog.wire`` declares.
 OP_VOLUME_ORDER = extensions.VOLUME_ORDER
 RESULT_SUCCESS = Result.SUCCESS
 RESULT_INVALID_PARMS = Result.INVALID_PARMS
-
-OLDER = "the sheep is older than this program; update it first"
 
 ANSWER_BYTES_MAX = 4096
 SETTINGS_BYTES_MAX = 80 * 1024  # of one answer
@@ -64,7 +61,8 @@ def order(
         raise ProtocolError("the response to a management command is not a map")
     if "result" in answer:
         refusal = OrderRefused(str(answer.get("why", "")), result=int(answer["result"]))
-        raise refusal from (unwritten(int(answer["unwritten"]), refusal.result) if answer.get("unwritten") else None)
+        refusal.unwritten = int(answer.get("unwritten", 0))
+        raise refusal from (unwritten(refusal.unwritten, refusal.result) if refusal.unwritten else None)
     return answer
 
 
@@ -146,27 +144,8 @@ def change_settings(call: Call, changes: Iterable[Change]) -> None:
     :raises OrderRefused: AGAIN if one has another version by now.
     :raises RequestError: as ``order``.
     """
-    for batch in _batches(changes, _length):
+    for batch in batches(changes):
         _change(call, batch)
-
-
-def _batches(items: Iterable[T], length: Callable[[T], int]) -> Iterator[list[T]]:
-    """Splits the items into lists of at most ``CHANGE_BYTES_MAX``; a longer item gets a list of its own."""
-    batch: list[T] = []
-    size = 0
-    for item in items:
-        item_size = length(item)
-        if batch and size + item_size > CHANGE_BYTES_MAX:
-            yield batch
-            batch, size = [], 0
-        batch.append(item)
-        size += item_size
-    if batch:
-        yield batch
-
-
-def _length(change: Change) -> int:
-    return len(change.subject) + len(change.name) + len((change.text or "").encode()) + 32
 
 
 def _change(call: Call, changes: Sequence[Change]) -> None:
@@ -175,13 +154,6 @@ def _change(call: Call, changes: Sequence[Change]) -> None:
 
 
 # ---- compare-and-swap
-
-
-class SheepTooOld(ConfigError):
-    """The sheep is of a release that does not know what this program needs. Nothing was done."""
-
-    def __init__(self) -> None:
-        super().__init__(OLDER)
 
 
 class Expected(NamedTuple):
@@ -232,7 +204,7 @@ def change_each(call: Call, wanted: Mapping[Expected, Sequence[Change]]) -> list
     :raises RequestError: as ``order``.
     """
     differ: list[bytes] = []
-    for batch in _batches(wanted, lambda one: sum(map(_length, wanted[one]))):
+    for batch in batches_by(wanted, lambda one: sum(map(change_bytes, wanted[one]))):
         while batch:
             try:
                 conditional(call, batch, [change for one in batch for change in wanted[one]])

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from sheepdog.client.headers import VolumeHeader
 from sheepdog.model.policy import redundancy_text
+from sheepdog.model.stable_ids import stable_id
 from sheepdog.toolkit.volume_info import decode_name
 
 _TEMPORARY = re.compile(r"(backup|mirror)\.[0-9a-f]{16}\.(.*\.)?[0-9]{8}T[0-9]{6}-\w{6}|dog-vdi-export-[0-9a-f]{16}")
@@ -39,7 +40,7 @@ class VolumeState(NamedTuple):
     @property
     def identity(self) -> str:
         """Survives renames, and no other state of the cluster ever has it, even where vids are recycled."""
-        return f"{self.vid:06x}{self.created:016x}"
+        return stable_id(self.vid, self.created)
 
     @property
     def span(self) -> int:

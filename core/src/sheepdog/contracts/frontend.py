@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from sheepdog.contracts.changed_blocks import ChangedBlocks
+from sheepdog.contracts.commands import CommandChannel
 from sheepdog.contracts.hypervolumes import Hypervolumes
 from sheepdog.contracts.measurements import Measure, nothing_measured
 from sheepdog.contracts.orders import Orders
@@ -46,6 +47,8 @@ class FrontEndContext:
     await (since API 1.2)."""
     changed_blocks: ChangedBlocks | None = None
     """Compares snapshots; always set inside a node (since API 1.2)."""
+    commands: CommandChannel = field(default_factory=CommandChannel)
+    """Gives the whole management API, as ``Management(context.commands)`` (since API 1.2)."""
 
 
 class FrontEnd(ABC):

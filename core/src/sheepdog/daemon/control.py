@@ -21,9 +21,8 @@ from sheepdog.daemon.catalog.attachments import VolumeAttachments
 from sheepdog.daemon.catalog.attributes import Attributes
 from sheepdog.daemon.catalog.cache_modes import CacheModes
 from sheepdog.daemon.catalog.commands import Commands, How, Which
-from sheepdog.daemon.catalog.front_end_commands import FrontEndCommands
 from sheepdog.daemon.catalog.header_writes import HeaderWrites
-from sheepdog.daemon.catalog.interface import ListedVdi, VolumeListener
+from sheepdog.daemon.catalog.interface import ListedVdi, VolumeContents, VolumeListener
 from sheepdog.daemon.catalog.locks import Locks
 from sheepdog.daemon.catalog.map_leases import Party
 from sheepdog.daemon.catalog.object_search import ObjectSearch
@@ -41,6 +40,11 @@ from sheepdog.daemon.cluster.sections import Sections
 from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.cluster.transfer import BARRIER, FETCH_STATE
 from sheepdog.daemon.interfaces import Backend, Gateway, Lifecycle, Objects, PeerCaller, Spawn
+from sheepdog.daemon.management.channel import LocalChannel
+from sheepdog.daemon.management.creation import Creation
+from sheepdog.daemon.management.listing import Listing
+from sheepdog.daemon.management.orders import ManagedOrders
+from sheepdog.daemon.management.status import Status
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.tracing import Tracers
 from sheepdog.daemon.requests.trust import distrusted
@@ -48,6 +52,7 @@ from sheepdog.daemon.schemes import Schemes
 from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ClusterUnavailable, SheepdogError
+from sheepdog.management.api import Management
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.ids import is_attribute, is_data
 from sheepdog.model.inode import InodeHeader
@@ -94,6 +99,7 @@ class Control:
         repairs: Repairs | None = None,
         health: HealthSources | None = None,
         before_shutdown: Callable[[], Awaitable[None]] | None = None,
+        contents: Callable[[], VolumeContents] = VolumeContents,
     ) -> None:
         """:param auto_vnodes: the sheep was started without ``-V``."""
         clock = services.clock
@@ -143,10 +149,31 @@ class Control:
             state, self.membership, backend, peers, clock, self.health, self.headers, self.vdis, self.absence,
             self.space,
         )  # fmt: skip
-        self.front_end_orders = FrontEndCommands(self.vdis, self.commands, self.header_writes)
+        listing = Listing(self.vdis, self.headers, keys, contents)
+        creation = Creation(self.vdis, self.commands, self.header_writes, listing, contents, services.random)
+        self._add_commands(listing, creation, Status(self.vdis, self.overview, peers))
+        self.channel = LocalChannel(self.commands, services)
+        self.front_end_orders = ManagedOrders(Management(self.channel))
         self.disks = DiskOperations(backend)
         self.tracers = Tracers(dispatcher, clock)
         self._register(dispatcher)
+
+    def _add_commands(self, listing: Listing, creation: Creation, status: Status) -> None:
+        for command, handler in (
+            ("describe", listing.describe),
+            ("list", listing.page),
+            ("changes", listing.changes),
+            ("defaults", creation.defaults),
+            ("create", creation.create),
+            ("clone", creation.clone),
+            ("take", creation.take),
+            ("resize", creation.resize),
+            ("jobs", status.jobs),
+            ("wait", status.wait),
+        ):
+            self.commands.add(command, handler)
+        self.commands.add("health", status.health, any_status=True)
+        self.commands.add("nodes", status.nodes, any_status=True)
 
     def _register(self, dispatcher: Dispatcher) -> None:
         vdis, locks, admin, info, disks = self.vdis, self.locks, self.admin, self.info, self.disks
@@ -205,7 +232,7 @@ class Control:
             (Op.MD_UNPLUG, disks.md_unplug),
         ):
             dispatcher.task(opcode, task)
-        dispatcher.task(VOLUME_ORDER, self.commands.serve)
+        dispatcher.task(VOLUME_ORDER, self.commands.serve, force=True)
         dispatcher.task(VOLUMES_AWAY, self.absence.volumes_away)
         dispatcher.task(VOLUME_HEADERS, self.headers.serve)
         dispatcher.task(VOLUME_HEADERS_HERE, self.headers.serve_here, unlimited=True)

@@ -63,7 +63,7 @@ from sheepdog.daemon.storage.backend import LocalBackend
 from sheepdog.daemon.storage.disk_watch import DiskWatch
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.volume_io.comparisons import GatewayChangedBlocks
-from sheepdog.daemon.volume_io.encrypted_commands import EncryptedCommands
+from sheepdog.daemon.volume_io.contents import GatewayContents
 from sheepdog.daemon.volume_io.encryption import PlainVolumes
 from sheepdog.daemon.volume_io.hypervolumes import GatewayHypervolumes
 from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes
@@ -218,6 +218,7 @@ class Sheep:
             gateway=self.gateway, dispatcher=self.dispatcher, lifecycle=self, services=services, spawn=self.spawn,
             auto_vnodes=config.vnodes is None, schemes=schemes, keys=keys, version=config.version, repairs=repairs,
             health=health, before_shutdown=lambda: self.directories.generations.advance_all(),
+            contents=lambda: self._contents,
         )  # fmt: skip
         membership = self.control.membership
         probes = Probes(self.state, self.peers, self.dispatcher)
@@ -246,6 +247,8 @@ class Sheep:
         self.plain_volumes = PlainVolumes(
             self.volumes, self.gateway, keys, services.executor, self.control.refuse_incomplete, self.control.present
         )
+        self._changed_blocks = GatewayChangedBlocks(self.volumes, self.plain_volumes, path.changed_ranges.find)
+        self._contents: GatewayContents = GatewayContents(self.volumes, self.plain_volumes, self._changed_blocks)
         self.hypervolumes = GatewayHypervolumes(self.volumes, self.gateway, self.control)
         self.control.follow(self.volumes)
         remote = RemoteOpens(self.plain_volumes, self.volumes, self.spawn, self.outbox)
@@ -420,10 +423,8 @@ class Sheep:
                 services = replace(self.parts.services, transport=front, shares_ports=self.config.shares_ports)
                 context = FrontEndContext(
                     services, TracedVolumes(self.plain_volumes, self.spans), self.measuring.measure,
-                    self.control.overview,
-                    EncryptedCommands(self.control.front_end_orders, self.plain_volumes, self.control.lookup),
-                    self.hypervolumes, self._trace, self.outbox,
-                    GatewayChangedBlocks(self.volumes, self.plain_volumes, self.data_path.changed_ranges.find),
+                    self.control.overview, self.control.front_end_orders, self.hypervolumes, self._trace, self.outbox,
+                    self._changed_blocks, self.control.channel,
                 )  # fmt: skip
                 addresses = [address for listener in listeners for address in listener.addresses]
                 ports = [(tuple(addresses), permitted(transport.proof))]

@@ -114,13 +114,31 @@ class Job(NamedTuple):
 
 def jobs_of(members: Sequence[Member]) -> list[Job]:
     """What programs outside report to any of them, the oldest first."""
+    return list(_reported_jobs(members).values())
+
+
+def all_jobs(members: Sequence[Member]) -> dict[str, Job]:
+    """By id, the jobs of programs, and then those of the sheep themselves."""
+    found = _reported_jobs(members)
+    for member in members:
+        health, name = member.health or {}, member.name
+        recovery = health.get("recovery", {})
+        if recovery.get("active"):
+            found[f"recovery-{name}"] = Job("recovery", name, 0, "objects", recovery["finished"], recovery["total"])
+        done, total = health.get("freed", (0, 0))
+        if total:
+            found[f"freeing-{name}"] = Job("freeing what was deleted", name, 0, "objects", done, total)
+    return found
+
+
+def _reported_jobs(members: Sequence[Member]) -> dict[str, Job]:
     found: dict[str, Job] = {}  # who went on to another sheep is heard of by two
     for member in members:
         for told in (member.health or {}).get("jobs", []):
             job = Job(told["what"], told["who"], told["began"], told["unit"], told["done"], told["total"])
             if told["id"] not in found or found[told["id"]].done < job.done:
                 found[told["id"]] = job
-    return sorted(found.values(), key=lambda job: job.began)
+    return dict(sorted(found.items(), key=lambda item: item[1].began))
 
 
 def _answers(facts: Facts) -> Iterator[tuple[str, dict[str, Any]]]:  # Any: as in Member

@@ -10,6 +10,7 @@ from sheepdog.errors import ProtocolError
 from sheepdog.model.sizes import format_size, parse_size
 
 BURST_S = 0.1  # unless said; less, and whoever waits loses what a sleeping event loop does not notice
+BURST_S_MIN = 0.01
 BURST_S_MAX = 24 * 3600.0
 PER_SECOND_MAX = 1 << 50
 

@@ -6,6 +6,8 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, fields
 
+COUNT_MAX = 100_000  # of each kind
+
 _PERIODS: dict[str, Callable[[time.struct_time], tuple[int, ...]]] = {
     "hourly": lambda when: (*when[:4], when.tm_gmtoff),  # an hour comes twice when summer time ends
     "daily": lambda when: when[:3],
@@ -38,6 +40,11 @@ class Retention:
         """Such as ``hourly 24, daily 30``."""
         counts = ((field.name, getattr(self, field.name)) for field in fields(self))
         return ", ".join(f"{name} {count}" for name, count in counts if count)
+
+    @property
+    def shortest_period(self) -> str | None:
+        """How often there must be a snapshot for what is to be kept; ``None`` if no period is named."""
+        return next((period for period in _PERIODS if getattr(self, period)), None)
 
     def kept(self, times: Iterable[float]) -> set[float]:
         """Those of the times (seconds since 1970) whose snapshots stay.

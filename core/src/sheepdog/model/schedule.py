@@ -13,11 +13,16 @@ from dataclasses import asdict, dataclass, field
 from datetime import datetime, timedelta
 from fnmatch import translate
 
-from sheepdog.errors import ProtocolError
+from sheepdog.errors import InvalidParameters, ProtocolError
+from sheepdog.model.rates import parse_seconds
 from sheepdog.model.retention import Retention
 
 PERIODS = ("hourly", "daily", "weekly", "monthly", "yearly")
 INTERVAL_S_MIN = 10
+INTERVAL_S_MAX = 10 * 366 * 24 * 3600
+EVERY_HINT = "use hour, day, week, month, year, or a duration such as 15m"
+_WORDS = dict(zip(("hour", "day", "week", "month", "year"), PERIODS, strict=True))
+_AT_FORMS = dict(zip(PERIODS, (":30", "02:30", "sun 02:30", "15 02:30 (1 to 28)", "02:30"), strict=True))
 
 TAG_PREFIX = "auto-"
 _MINUTE = f"{TAG_PREFIX}%Y-%m-%dT%H:%MZ"
@@ -60,6 +65,36 @@ def parse_at(text: str, every: str) -> At | None:
         else:
             return None
     return At(minute, int(hour or 0), number)
+
+
+def parse_every(text: str) -> str:
+    """One of ``PERIODS``, or a number of seconds, for a period as an operator types it.
+
+    :raises InvalidParameters: it is not a period.
+    """
+    word = text.strip().lower()
+    word = _WORDS.get(word, word)
+    if word in PERIODS:
+        return word
+    seconds = parse_seconds(word)
+    if seconds is None or seconds > INTERVAL_S_MAX:
+        raise InvalidParameters(f"Invalid period '{text}': {EVERY_HINT}")
+    if seconds < INTERVAL_S_MIN:
+        raise InvalidParameters(f"Invalid period '{text}': the minimum is {INTERVAL_S_MIN} seconds")
+    return str(round(seconds))
+
+
+def time_in(text: str, every: str) -> At:
+    """As ``parse_at``; an empty text is the start of the period.
+
+    :raises InvalidParameters: the period has no such time.
+    """
+    at = parse_at(text, every) if text else At()
+    if at is not None:
+        return at
+    if every not in PERIODS:
+        raise InvalidParameters(f"--at {text} cannot be combined with --every {every} seconds")
+    raise InvalidParameters(f"Invalid time '{text}': with the period {every}, use the form {_AT_FORMS[every]}")
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple, TypeVar
+
+T = TypeVar("T")
 
 NAME_BYTES_MAX = 255
 TEXT_BYTES_MAX = 4096
@@ -13,6 +16,7 @@ LABELS = "labels"
 LIMIT = "limit"
 CACHE = "cache"  # WRITE_BACK, or no setting
 WRITE_BACK, WRITE_THROUGH = "write-back", "write-through"
+REPLICATED_ONLY = "Write-back caching needs a replicated volume, not an erasure-coded one"
 SCHEDULE = "schedule"  # snapshots; named by the volume, or by a pattern of names
 TASK = "task"  # commands of dog that are scheduled
 RUN = "-run"  # behind the two: how the one of that name got on
@@ -20,6 +24,7 @@ INCOMPLETE = "incomplete"
 """Why nobody can open the volume now, as it follows on its name: ``is being restored from a backup``. Behind
 ``DETAILS`` stands what only whoever fills it understands."""
 DETAILS = "\n"
+STREAM_RESTORE = "is being restored from a stream"  # the one such note that a rollback removes
 
 RENAMING = "renaming"  # a volume's name -> the one that it is getting
 RENAMED = "renamed"  # a volume's name -> numbers that its hash does not lead to
@@ -27,9 +32,10 @@ FORMER = "former"  # a name that no volume has any more -> the one that it was c
 
 REVOKED = "revoked"  # named by an entry of the revocation list
 LOCAL_ACCESS = "local-access"  # one setting with an empty name: the mode, and the group of the NBD socket
+TOKEN = "token"  # the name of a token of the REST API -> its digest and what it allows, as JSON
 HOST_CERTIFICATES = "host-certificates"  # a sheep's address -> the revocation keys of its last certificates, as lines
 
-IDENTITY = "identity"  # the id of a volume, which it gets when a program first needs one
+IDENTITY = "identity"  # the id of a volume, as ``model.stable_ids`` describes it
 BACKED_UP = "backed-up"  # its last good backup, as ``model.protection`` packs it
 MIRRORED = "mirrored"  # its last complete mirror state, likewise
 REPOSITORY = "repository"  # a digest of a location for backups -> the id of the repository that was there last
@@ -53,3 +59,28 @@ class Change(NamedTuple):
     name: bytes
     text: str | None
     version: int | None = None
+
+
+def change_bytes(change: Change) -> int:
+    """How much of ``CHANGE_BYTES_MAX`` a change takes."""
+    return len(change.subject) + len(change.name) + len((change.text or "").encode()) + 32
+
+
+def batches(changes: Iterable[Change]) -> Iterator[list[Change]]:
+    """Splits changes into lists that can each be made at once."""
+    return batches_by(changes, change_bytes)
+
+
+def batches_by(items: Iterable[T], length: Callable[[T], int]) -> Iterator[list[T]]:
+    """Splits the items into lists of at most ``CHANGE_BYTES_MAX``; a longer item gets a list of its own."""
+    batch: list[T] = []
+    size = 0
+    for item in items:
+        item_size = length(item)
+        if batch and size + item_size > CHANGE_BYTES_MAX:
+            yield batch
+            batch, size = [], 0
+        batch.append(item)
+        size += item_size
+    if batch:
+        yield batch

@@ -88,6 +88,7 @@ class Result(IntEnum):
     NOT_PERMITTED = 0xD0  # ours; only those who have shown a certificate get it
     KEY_MISSING = 0xD1  # ours; only those get it who open volumes by OPEN_VOLUME
     NOT_ATTACHED = 0xD2  # ours; only for changes of volumes that were attached
+    QUOTA_EXCEEDED = 0xD3  # ours; only for management commands with a scope
 
 
 _TEXT: dict[int, str] = {
@@ -141,6 +142,7 @@ _TEXT: dict[int, str] = {
     Result.NOT_PERMITTED: "The certificate does not permit this",
     Result.KEY_MISSING: "VDI is encrypted, and this sheep has no key for it, or only for TLS and its own host",
     Result.NOT_ATTACHED: "VDI is not attached to this host; see 'dog vdi attachments'",
+    Result.QUOTA_EXCEEDED: "The quota is exceeded",
 }
 
 

@@ -49,6 +49,24 @@ async def test_who_was_away():
         await world.until(lambda: all(texts(one) == {b"a": "new"} for one in sheep), "the newer settings")
 
 
+async def test_who_was_away_for_long(monkeypatch):
+    """A removed setting does not come back from an old file, even after the cluster has forgotten the removal."""
+    monkeypatch.setattr("sheepdog.daemon.cluster.settings.GONE_MAX", 2)
+    async with machines() as world:
+        first, second = await world.start_all(0, 1)
+        await first.format(copies=2)
+        await first.control.settings.change([Change(LABELS, b"gone", "old"), Change(LABELS, b"kept", "old")])
+        await world.stop(first)
+        for name in (b"gone", *(b"%d" % number for number in range(6))):
+            await second.control.settings.change([Change(LABELS, name, None)])
+
+        (first,) = await world.start_all(0)
+        await world.agreed(first, second)
+        await first.control.settings.change([Change(LABELS, b"last", "new")])  # waits until the file is brought in
+
+        assert texts(first) == texts(second) == {b"kept": "old", b"last": "new"}
+
+
 async def test_two_change_one():
     """The second is told, and changes nothing."""
     async with machines() as world:

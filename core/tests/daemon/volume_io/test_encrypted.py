@@ -8,10 +8,8 @@ import threading
 import anyio
 import pytest
 
-from sheepdog.contracts.orders import Orders
 from sheepdog.contracts.services import completed
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
-from sheepdog.daemon.volume_io.encrypted_commands import EncryptedCommands
 from sheepdog.daemon.volume_io.encryption import PlainVolumes
 from sheepdog.encryption.luks import Header
 from sheepdog.encryption.mark import HEADER_BYTES_MIN
@@ -19,7 +17,6 @@ from sheepdog.encryption.passphrases import Passphrases
 from sheepdog.errors import InvalidParameters, KeyMissing, StoreError
 from sheepdog.testing.fakes.volumes import VolumesKit
 from sheepdog.testing.kits.frontend import ThreadExecutor
-from sheepdog.toolkit.volume_info import info_of
 
 from .conftest import Control
 from .test_kit import GatewayCase
@@ -258,22 +255,3 @@ async def test_unreadable_beginning(make_cluster):
     with pytest.raises(StoreError, match="to see whether it is encrypted"):
         await volumes.open("vm")
     assert await read(await volumes.open("vm", read_only=True), 8 * MiB, 4) == b"rest"
-
-
-async def test_orders_of_front_ends(make_cluster):
-    """A volume that a front end makes larger has the size that was asked for behind its header."""
-    cluster, stored = make_cluster()
-    cluster.create_vdi("vm", BASE + 8 * MiB)
-    cluster.create_vdi("open", 8 * MiB)
-    await put_header(stored, "vm")
-
-    class Plain(Orders):
-        async def resize(self, name, size_bytes):
-            cluster.put_header(cluster.working(name), vdi_size=size_bytes)
-            return info_of(cluster.header(cluster.working(name)))
-
-    orders = EncryptedCommands(Plain(), plain(stored, cluster), cluster.lookup)
-
-    assert (await orders.resize("vm", 10 * MiB)).size_bytes == 10 * MiB
-    assert (await orders.resize("open", 10 * MiB)).size_bytes == 10 * MiB
-    assert cluster.header(cluster.working("vm")).vdi_size == BASE + 10 * MiB

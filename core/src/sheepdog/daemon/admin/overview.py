@@ -39,7 +39,7 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
 from sheepdog.model.attachments import Attachments
 from sheepdog.model.epochs import EpochRecord
-from sheepdog.model.health import WORDS, AbsentVdi, Facts, Member, jobs_of, judge, serving, worth_asking
+from sheepdog.model.health import WORDS, AbsentVdi, Facts, Job, Member, all_jobs, jobs_of, judge, serving, worth_asking
 from sheepdog.model.node import Node
 from sheepdog.model.policy import redundancy_text
 from sheepdog.model.settings import ATTACHED
@@ -96,6 +96,7 @@ class ClusterOverview(Overview):
         self._space = space
         self._looking = anyio.Lock()
         self._last = ClusterState()
+        self._jobs: dict[str, Job] = {}
         self._asked = -FRESH_S
         self._copied: tuple[float, int] | None = None
         self._readable = Readable()
@@ -107,6 +108,11 @@ class ClusterOverview(Overview):
                 self._last = await self._look()
                 self._asked = self._clock.monotonic()
             return self._last
+
+    async def jobs(self) -> dict[str, Job]:
+        """Returns all long work in the cluster by id, as fresh as ``look``."""
+        await self.look()
+        return self._jobs
 
     async def history(self, count: int) -> Sequence[EpochState]:
         newest = self._state.epoch
@@ -148,6 +154,7 @@ class ClusterOverview(Overview):
             facts.unread = await self._unread() if facts.gone else ()
             facts.speed = self._speed(members)
         problems = judge(facts)
+        self._jobs = all_jobs(members)
         freed = [member.health.get("freed", (0, 0)) for member in members if member.health]
         awaited = [node.text for node in self._membership.awaited()] if self._membership.admitted else []
         return ClusterState(

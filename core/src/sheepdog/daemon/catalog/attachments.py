@@ -24,7 +24,7 @@ import anyio
 import cbor2
 
 from sheepdog.daemon.catalog.deletions import to_delete
-from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.transfer import RETRY_S, WAIT_S
@@ -124,6 +124,7 @@ class VolumeAttachments:
         await self._settings.complete()
         async with self._vdis.sections.exclusive() as section:
             vid = to_delete(await self._vdis.lookup(section, name))  # also of a volume whose inode is unavailable
+            expect_vid(messages.integer(fields, "vid"), vid)
             before = self.of(name)
             after = change(before)
             text = None if after is None else after.pack()

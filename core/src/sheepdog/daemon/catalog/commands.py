@@ -1,49 +1,7 @@
 """VOLUME_ORDER: management commands that the sheep applies to the present state, under the cluster-wide lock.
 
-Requests and answers are CBOR maps. ``do`` says what is wanted; the volume or snapshot is ``name``, ``tag`` and ``id``
-as in the protocol's requests. An answer with ``result`` is a refusal, ``why`` its reason, and ``unwritten`` the object
-that could not be written, if there is one. What the protocol's own requests can say is not repeated here: creation,
-snapshots, sizes and copies.
-
-======== =================================== ==========================================================
-do       more fields                         what is true with the answer
-======== =================================== ==========================================================
-users                                        ``users`` have the volume open
-delete   force, batch, pause                 ``vid`` does not exist any more, and its name is free
-rollback force, batch, pause                 ``vid`` is the working volume, on top of the snapshot named;
-                                             ``gone`` was it before, and is deleted; ``keys``: whose passphrases
-                                             open it, ``current`` or ``snapshot``, if it is encrypted
-wait     vid                                 ``left``: that deleted volume still holds something
-coding   policy, plugin                      volumes with that policy byte are made by ``plugin``, for good;
-                                             without a plugin in the request by the one that knows the byte
-key      mark, key                           this sheep, and no other, opens encrypted volumes with that mark by
-                                             ``key``; it ``had`` one before. An empty key: it has none any more;
-                                             no key: nothing changes
-rename   new                                 the volume and its snapshots are called ``new``
-attributes number or numbers, after          between sheep: ``oids`` of attributes that are stored there
-objects  numbers, after                      likewise, of data objects
-find-attributes numbers, after               ``oids`` of attributes in the whole cluster; ``more``: not all
-if       expect, unused, changes, then       a step that is done only if the volumes are as expected
-                                             (``conditional_commands``)
-snapshot names, tag, incomplete              each of the volumes has a snapshot ``tag`` of the same moment; ``vids``:
-                                             [new number of the volume, number of the snapshot] in their order.
-                                             ``incomplete``: also of volumes that are being filled
-settings subject, after                      ``settings`` of that subject are in force: [name, version, text], by name,
-                                             from the one behind ``after`` on; ``more``: these are not all
-job      id, what, who, unit, done, total,   work outside of the sheep is that far; ``seconds`` since it began
-         seconds, ended
-set      changes                             [subject, name, text, version] each stands, on this sheep's disk too
-attach   host, shared                        the host may write to the volume, and hosts that are not attached are
-                                             fenced; ``attached`` is the text of the setting (``attachments``)
-detach   host or all                         likewise, without that host. Without ``host``, both mean the sender's
-unrestrict                                   every host may write to the volume again
-hosts    after                               ``hosts``: [vid, hosts that have it open], from the vid behind ``after``
-                                             on; ``more``: not all; ``silent``: members that did not tell
-======== =================================== ==========================================================
-
-``vid`` with ``delete`` and ``rollback``: only if the volume has that number.
-``force``: also if a client has the volume open. ``batch``, ``pause``: map entries cleared at once, and milliseconds
-between two such writes, while what the volume held is freed.
+Requests and answers are CBOR maps, and docs/reference/wire-protocol.md#management-commands lists their fields. ``do``
+names the command. An answer with ``result`` is a refusal. Packages above this one register theirs with ``add``.
 """
 
 from __future__ import annotations
@@ -61,26 +19,27 @@ from sheepdog.daemon.catalog.group_snapshots import GroupSnapshots
 from sheepdog.daemon.catalog.renames import Renames
 from sheepdog.daemon.catalog.rollback_keys import Keys, keep_keys
 from sheepdog.daemon.catalog.unmapped_objects import UnmappedObjects
-from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.codings import Codings
 from sheepdog.daemon.cluster.settings import requested_changes
-from sheepdog.errors import InvalidParameters, ProtocolError, RequestError, SheepdogError, TagNotFound
+from sheepdog.errors import InvalidParameters, ProtocolError, SheepdogError, TagNotFound
+from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.inode import InodeHeader
-from sheepdog.model.settings import ATTACHED, INCOMPLETE
+from sheepdog.model.settings import ATTACHED, INCOMPLETE, TOKEN
 from sheepdog.model.vdi_lookup import Outcome
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
-WAIT_S = 1.0  # an answer to ``wait`` comes after so long at the latest
 WHY_BYTES_MAX = 2000
 SETTINGS_BYTES_MAX = 64 * 1024  # in one answer
 U32_MAX = 0xFFFFFFFF
 
 Fields: TypeAlias = dict[str, Any]  # Any: what CBOR carries
+Handler: TypeAlias = Callable[[Fields], Awaitable[Fields]]
 
 
 class Which(NamedTuple):
@@ -101,8 +60,7 @@ class How(NamedTuple):
 
     def check(self, vid: int) -> None:
         """:raises RequestError: this is another volume."""
-        if self.vid not in (0, vid):
-            raise RequestError("it was changed in the meantime: check its state and try again", result=Result.AGAIN)
+        expect_vid(self.vid, vid)
 
 
 class RolledBack(NamedTuple):
@@ -133,11 +91,11 @@ class Commands:
         self.renames = renames
         self._unmapped = unmapped
         self._keys = keys
-        self._known: dict[str, Callable[[Fields], Awaitable[Fields]]] = {
+        self._any_status: set[str] = set()
+        self._known: dict[str, Handler] = {
             "users": self._users,
             "delete": self._delete,
             "rollback": self._rollback,
-            "wait": self._wait,
             "coding": self._coding,
             "key": self._key,
             "rename": self._rename,
@@ -155,28 +113,57 @@ class Commands:
             "hosts": attachments.hosts,
         }
 
+    def add(self, command: str, handler: Handler, *, any_status: bool = False) -> None:
+        """Makes ``await handler(fields)`` answer a command.
+
+        :param any_status: also while the cluster is unformatted, or waits for members.
+        """
+        assert command not in self._known, f"the command {command} has two handlers"
+        self._known[command] = handler
+        if any_status:
+            self._any_status.add(command)
+
+    def handler(self, command: str) -> Handler | None:
+        """What answers a command; ``None`` if it is unknown."""
+        return self._known.get(command)
+
+    def refusal(self, command: str) -> int:
+        """The result code with which the status of the sheep refuses a command; 0 if it does not."""
+        state = self._vdis.state
+        if state.status in (ClusterStatus.SHUTDOWN, ClusterStatus.KILLED):
+            return Result.SHUTDOWN
+        if state.status is ClusterStatus.OK or command in self._any_status:
+            return 0
+        return Result.WAIT_FOR_JOIN if state.formatted else Result.WAIT_FOR_FORMAT
+
     async def serve(self, request: Request) -> Response:
         """VOLUME_ORDER."""
         try:
             fields = cbor2.loads(request.body)
         except (cbor2.CBORDecodeError, ValueError, RecursionError) as error:
             raise InvalidParameters(f"a management command is not CBOR: {error}") from None
-        order = self._known.get(str(fields.get("do"))) if isinstance(fields, dict) else None
+        command = str(fields.get("do")) if isinstance(fields, dict) else ""
+        if refusal := self.refusal(command):
+            return Response(refusal)
+        order = self._known.get(command)
         if order is None:
             raise InvalidParameters("unknown management command")
         try:
             answer = await order(fields)
         except SheepdogError as error:
-            logger.info("command=%s name=%r was refused: %s", fields["do"], fields.get("name"), error)
-            answer = {"result": error.result, "why": str(error)[:WHY_BYTES_MAX]}
+            level = logging.DEBUG if command == "describe" else logging.INFO
+            logger.log(level, "command=%s name=%r was refused: %s", command, fields.get("name"), error)
+            why = str(error).encode("utf-8", "replace")[:WHY_BYTES_MAX].decode("utf-8", "ignore")
+            answer = {"result": error.result, "why": why}
             if error.unwritten:
                 answer["unwritten"] = error.unwritten
         return Response(body=cbor2.dumps(answer))
 
-    async def users(self, which: Which) -> tuple[int, list[str]]:
+    async def users(self, which: Which, expected_vid: int = 0) -> tuple[int, list[str]]:
         """The number of the volume or snapshot, and who has it open."""
         async with self._vdis.sections.exclusive() as section:
             vid = to_delete(await self._vdis.lookup(section, *which))
+            expect_vid(expected_vid, vid)
             return vid, await self._vdis.users.of(vid)
 
     async def delete(self, which: Which, how: How) -> int:
@@ -196,9 +183,10 @@ class Commands:
                 await self._unmapped.free(vid)
         return vid
 
-    async def roll_back(self, which: Which, how: How) -> RolledBack:
+    async def roll_back(self, which: Which, how: How, base: int = 0) -> RolledBack:
         """The name has a new working volume on top of that snapshot.
 
+        :param base: the vid that the snapshot must have; 0 for any.
         :raises VdiLocked: a client has it open.
         """
         vdis = self._vdis
@@ -206,6 +194,7 @@ class Commands:
             _, snapshot = (await vdis.lookup(section, *which)).found()
             if not snapshot.is_snapshot:
                 raise TagNotFound("no snapshot was specified for the rollback")
+            expect_vid(base, snapshot.vdi_id)
             now = await vdis.lookup(section, snapshot.name)
             if now.outcome is Outcome.FOUND:
                 now.found()  # it has to be read, to become a snapshot on the way
@@ -224,22 +213,19 @@ class Commands:
     # ---- as fields
 
     async def _users(self, fields: Fields) -> Fields:
-        vid, users = await self.users(_which(fields))
+        vid, users = await self.users(_which(fields), _how(fields).vid)
         return {"vid": vid, "users": users[:10]}
 
     async def _delete(self, fields: Fields) -> Fields:
         return {"vid": await self.delete(_which(fields), _how(fields))}
 
     async def _rollback(self, fields: Fields) -> Fields:
-        header, gone, keys = await self.roll_back(_which(fields), _how(fields))
+        header, gone, keys = await self.roll_back(_which(fields), _how(fields), _number(fields, "base"))
         return {"vid": header.vdi_id, "gone": gone} | ({"keys": str(keys)} if keys else {})
 
     async def _coding(self, fields: Fields) -> Fields:
         coding = await self._codings.bind(_number(fields, "policy"), messages.text(fields, "plugin"))
         return {"plugin": coding.plugin, "form": coding.form}
-
-    async def _wait(self, fields: Fields) -> Fields:
-        return {"left": not await self._vdis.deletions.wait(_number(fields, "vid"), WAIT_S)}
 
     async def _key(self, fields: Fields) -> Fields:
         mark = messages.octets(fields, "mark")
@@ -253,7 +239,7 @@ class Commands:
         return {"had": had}
 
     async def _rename(self, fields: Fields) -> Fields:
-        await self.renames.rename(messages.octets(fields, "name"), messages.octets(fields, "new"))
+        await self.renames.rename(messages.octets(fields, "name"), messages.octets(fields, "new"), _how(fields).vid)
         return {}
 
     async def _snapshot(self, fields: Fields) -> Fields:
@@ -268,9 +254,12 @@ class Commands:
 
     async def _settings(self, fields: Fields) -> Fields:
         subject = messages.text(fields, "subject")
-        if subject == ATTACHED:
+        if subject in (ATTACHED, TOKEN):
             await self._vdis.settings.complete()
         known = self._vdis.settings.of(subject)
+        if "name" in fields:
+            only = messages.octets(fields, "name")
+            known = {only: known[only]} if only in known else {}
         after = messages.octets(fields, "after") if "after" in fields else None
         found: list[Any] = []
         room = SETTINGS_BYTES_MAX
@@ -284,6 +273,7 @@ class Commands:
 
     async def _set(self, fields: Fields) -> Fields:
         await self._vdis.settings.change(requested_changes(fields.get("changes")))
+        await self._vdis.barrier.wait()
         return {}
 
 

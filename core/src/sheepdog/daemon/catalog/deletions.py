@@ -123,6 +123,10 @@ class Deletions:
         progress = self._reclaimer.progress.values()
         return sum(done for done, _ in progress), sum(total for _, total in progress)
 
+    def progress(self, vid: int) -> tuple[int, int]:
+        """As ``freed``, for one volume; zeros unless this sheep is freeing it now."""
+        return self._reclaimer.progress.get(vid, (0, 0))
+
     async def finished(self, vid: int) -> None:
         """The deleted volume holds nothing any more, or this sheep stops serving."""
         while self._state.status is ClusterStatus.OK and not await self.wait(vid, LOOK_S):

@@ -9,7 +9,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
+from sheepdog.contracts.services import VolumeInfo
+from sheepdog.encryption.luks import Header
+from sheepdog.errors import InvalidParameters
 from sheepdog.model.inode import InodeHeader
+from sheepdog.model.snapshot_diff import ChangedRange
 
 
 class ListedVdi(NamedTuple):
@@ -21,6 +25,29 @@ class ListedVdi(NamedTuple):
     own: int | None = None
     shared: int | None = None
     first: int | None = None
+
+
+class VolumeContents:
+    """What management commands need of the data in volumes. This base class has no data path: nothing is encrypted."""
+
+    async def luks(self, vdi: ListedVdi, *, quick: bool = False) -> Header | None:
+        """The header of an encrypted volume or snapshot; ``None`` for a plain one.
+
+        :param quick: reads little, and takes a damaged header for none.
+        """
+        return None
+
+    async def read_start(self, header: InodeHeader, length: int) -> bytes:
+        """The first bytes of a working volume, as they are stored."""
+        raise InvalidParameters("this sheep cannot read volumes")
+
+    async def write_start(self, header: InodeHeader, data: bytes) -> None:
+        """Makes these the first bytes of a working volume, durably."""
+        raise InvalidParameters("this sheep cannot write volumes")
+
+    async def changes(self, snapshot: VolumeInfo, base: VolumeInfo, offset: int) -> tuple[Sequence[ChangedRange], int]:
+        """Some of the ranges that differ between two snapshots, and the offset to go on from; 0 at the end."""
+        raise InvalidParameters("this sheep cannot compare snapshots")
 
 
 class VdiControl(Protocol):

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from sheepdog.daemon.catalog.object_search import ObjectSearch
-from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section
@@ -44,9 +44,10 @@ class Renames:
         vdis.settings.follow(RENAMED, self._strayed)
         vdis.settle_names = self._settle
 
-    async def rename(self, name: bytes, target: bytes) -> None:
+    async def rename(self, name: bytes, target: bytes, vid: int = 0) -> None:
         """The volume and its snapshots are called ``target``.
 
+        :param vid: that the volume must have; 0 for any.
         :raises VdiExists: others are called so.
         :raises SheepdogError: nothing has changed, or it will be ended by the next section.
         """
@@ -57,6 +58,7 @@ class Renames:
             found = await vdis.lookup(section, name)
             if not found.vid:
                 found.found()
+            expect_vid(vid, found.vid)
             if target == name:
                 return
             if (await vdis.lookup(section, target)).vid or self._called(target):

@@ -284,7 +284,12 @@ class Settings:
             while self._brought == ctime:
                 try:
                     data = await self._backend.executor.run(self._backend.storedir.read_settings)
-                    newer = [(key, setting) for key, setting in _unpack(data, ctime) if self._is_news(key, setting)]
+                    forgotten = self._forgotten_up_to()
+                    newer = [
+                        (key, setting)
+                        for key, setting in _unpack(data, ctime)
+                        if self._is_news(key, setting) and (key in self._settings or setting.version > forgotten)
+                    ]
                     for some in _pieces(newer):
                         await self._sections.submit(KNOWN, ctime=ctime, settings=some)
                     if not self._state.settings_complete:
@@ -294,6 +299,14 @@ class Settings:
                     logger.info("the stored settings have not reached the cluster yet: %s", error)
                     await anyio.sleep(RETRY_S)
         await self.store()
+
+    def _forgotten_up_to(self) -> int:
+        """An unknown setting up to this version was removed so long ago that the cluster has forgotten it.
+
+        Only complete settings allow that conclusion. During a restart of all sheep, its owner may just be late.
+        """
+        removed = [setting.version for setting in self._settings.values() if setting.text is None]
+        return min(removed) if self._state.settings_complete and len(removed) >= GONE_MAX else 0
 
     async def store(self) -> None:
         """The file has what is set now, or the log says why not. The other members have the settings too."""

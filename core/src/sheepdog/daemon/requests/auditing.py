@@ -34,10 +34,13 @@ AUDITED = frozenset(
 )  # fmt: skip
 
 # Orders that change nothing.
-_QUERIES = ("users", "wait", "attributes", "find-attributes", "objects", "job", "settings", "status", "hosts")
+_QUERIES = (
+    "users", "wait", "attributes", "find-attributes", "objects", "job", "settings", "status", "hosts", "describe",
+    "list", "changes", "defaults", "health", "nodes", "jobs",
+)  # fmt: skip
 _FIELDS = (
     "then", "name", "names", "new", "tag", "id", "force", "policy", "plugin", "step", "keys", "mode", "group", "host",
-    "shared", "all",
+    "shared", "all", "volumes", "snapshot", "size",
 )  # fmt: skip
 
 

@@ -1,4 +1,4 @@
-"""Compares snapshots for the front ends in this sheep, in the same way as ``client.snapshot_diff`` does for dog."""
+"""Compares snapshots for the front ends in this sheep, and for the management API."""
 
 from __future__ import annotations
 
@@ -19,6 +19,8 @@ from sheepdog.model.snapshot_diff import ChangedRange, SnapshotDiff, SnapshotMap
 from sheepdog.wire.changed_ranges import Ranges
 
 INDEXES_MAX = 1024  # objects that one call looks at, so that it holds the loop for about a millisecond
+STEPS_MAX = 2000  # for one page of ranges, so that it takes a few seconds at most
+RANGES_MAX = 10_000  # of one page
 
 FindRanges: TypeAlias = Callable[[int, int], Awaitable[Ranges]]  # ``ChangedRanges.find``
 
@@ -31,13 +33,33 @@ class GatewayChangedBlocks(ChangedBlocks):
         self._plain = plain
         self._find = find
 
-    async def compare(self, snapshot: VolumeInfo, base: VolumeInfo, *, user: str = "") -> Comparison:
+    async def compare(self, snapshot: VolumeInfo, base: VolumeInfo, *, user: str = "") -> _Comparison:
         async with AsyncExitStack() as opens:
             devices = [await self._open(info, user, opens) for info in (snapshot, base)]
             new, old = [await self._map_of(device) for device in devices]
             if new.size_bytes != snapshot.size_bytes:  # its header was unreadable when the caller opened it
                 raise InvalidParameters(f"the snapshot {snapshot.snap_id} of {snapshot.name} must be opened again")
             return _Comparison(SnapshotDiff(new, old), devices, self._find, opens.pop_all())
+
+    async def ranges(
+        self, snapshot: VolumeInfo, base: VolumeInfo, offset: int, *, user: str
+    ) -> tuple[Sequence[ChangedRange], int]:
+        """As ``VolumeContents.changes``."""
+        comparison = await self.compare(snapshot, base, user=user)
+        found: list[ChangedRange] = []
+        try:
+            for _ in range(STEPS_MAX):
+                if offset >= snapshot.size_bytes:
+                    return found, 0
+                changed, end = await comparison.step(offset, snapshot.size_bytes - offset)
+                if len(found) + len(changed) > RANGES_MAX:
+                    found += changed[: RANGES_MAX - len(found)]
+                    return found, found[-1].offset + found[-1].length
+                extend_merged(found, changed)
+                offset = end
+            return found, offset
+        finally:
+            await comparison.aclose()
 
     async def _open(self, info: VolumeInfo, user: str, opens: AsyncExitStack) -> BlockDevice:
         if not info.snapshot:
@@ -72,6 +94,11 @@ class _Comparison(Comparison):
         self._last: tuple[int, Ranges] = (-1, ())  # QEMU asks for one extent at a time, so an object comes up again
 
     async def extents(self, offset: int, length: int) -> Sequence[tuple[int, bool]]:
+        changed, end = await self.step(offset, length)
+        return _extents(changed, offset, end)
+
+    async def step(self, offset: int, length: int) -> tuple[Sequence[ChangedRange], int]:
+        """The changed ranges in the first part of these bytes, and the offset at which that part ends."""
         diff = self._diff
         if offset < 0 or length <= 0 or offset + length > diff.size_bytes:
             raise InvalidParameters(f"bytes {offset}+{length} of a snapshot of {diff.size_bytes} bytes")
@@ -85,7 +112,9 @@ class _Comparison(Comparison):
         for device in self._devices:
             if device.ended is not None:  # the answer may be about another volume that has got its vid
                 raise device.ended
-        return _extents(changed, offset, min(offset + length, diff.start_of(index + 1)))
+        end = min(offset + length, diff.start_of(index + 1))
+        cut = ((max(one.offset, offset), min(one.offset + one.length, end), one.zero) for one in changed)
+        return [ChangedRange(begin, stop - begin, zero) for begin, stop, zero in cut if begin < stop], end
 
     async def _ask(self, index: int, question: tuple[int, int]) -> Ranges:
         last = self._last
@@ -101,8 +130,6 @@ def _extents(changed: Sequence[ChangedRange], at: int, end: int) -> list[tuple[i
     """The (length, changed) extents that cover the bytes from ``at`` to before ``end``."""
     extents = []
     for one in changed:
-        begin, stop = max(one.offset, at), min(one.offset + one.length, end)
-        if begin < stop:
-            extents += [(begin - at, False), (stop - begin, True)]
-            at = stop
+        extents += [(one.offset - at, False), (one.length, True)]
+        at = one.offset + one.length
     return [extent for extent in (*extents, (end - at, False)) if extent[0]]

@@ -88,7 +88,7 @@ class PlainVolumes:
                     seen[key] = self._seen[key]
                     continue
                 try:
-                    seen[key] = await self._read(vdi.header, vdi.first, many=True)
+                    seen[key] = await self.read_luks(vdi.header, vdi.first, many=True)
                 except SheepdogError as error:
                     logger.debug("cannot read the start of vid=%x: %s", vdi.vid, error)
 
@@ -112,7 +112,7 @@ class PlainVolumes:
 
         :raises SheepdogError: it cannot be read.
         """
-        return await self._read(await read_header(self._io, vid))
+        return await self.read_luks(await read_header(self._io, vid))
 
     async def settle(self, vid: int) -> bool:
         """Whether the working volume is encrypted. Its inode records that, so a client may write to a plain one.
@@ -126,8 +126,9 @@ class PlainVolumes:
         """A volume as guests see it, by what is stored."""
         return self._info(info, await self.header(info.vid))
 
-    async def _read(self, header: InodeHeader, owner: int | None = None, *, many: bool = False) -> Header | None:
-        """
+    async def read_luks(self, header: InodeHeader, owner: int | None = None, *, many: bool = False) -> Header | None:
+        """The LUKS2 header of the volume with that inode, if it is encrypted.
+
         :param owner: of the first object, if that is known.
         :param many: as of most volumes little is read, and a damaged header is taken for none.
         """

@@ -329,7 +329,7 @@ class GatewayVolumes(VolumeListener):
 
     def hosts(self) -> Sequence[tuple[int, str]]:
         working = (opened for opened in self._opened.values() if not opened.device.snapshot)
-        return [(opened.device.vid, user.host) for opened in working for user in opened.users]
+        return [(opened.device.coming or opened.device.vid, user.host) for opened in working for user in opened.users]
 
     @asynccontextmanager
     async def _serialized(self, key: bytes | int) -> AsyncIterator[None]:

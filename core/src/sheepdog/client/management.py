@@ -1,0 +1,196 @@
+"""The management API for programs (docs/management-api.md).
+
+    with Client(["10.0.0.1", "10.0.0.2"], certificate="admin.pem") as cluster:
+        volume = cluster.create_volume("alice", 20 << 30)
+        cluster.take_snapshot(volume, "empty")
+
+``Client`` blocks, and ``AsyncClient`` has the same methods as coroutines, for asyncio and trio. Both run the operations
+of ``sheepdog.management``, and move on to another sheep when one does not answer.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Coroutine, Sequence
+from functools import wraps
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+
+from sheepdog.client.admin import Call
+from sheepdog.client.command_channels import BlockingChannel, ThreadChannel, gateways_for
+from sheepdog.client.gateways import PATIENCE_S
+from sheepdog.management.api import Management
+from sheepdog.management.errors import (
+    AttachmentConflict,
+    Changed,
+    FencingIncomplete,
+    MemberTooOld,
+    NameTaken,
+    NotFound,
+    NotPermitted,
+    QuotaExceeded,
+    SheepTooOld,
+    Unrestricted,
+)
+from sheepdog.management.records import (
+    ById,
+    Disk,
+    Extent,
+    Finding,
+    Health,
+    Job,
+    Node,
+    Page,
+    Rollback,
+    Schedule,
+    Snapshot,
+    SnapshotRef,
+    Usage,
+    Volume,
+    VolumeRef,
+)
+from sheepdog.management.tokens import Token
+from sheepdog.model.attachments import Attachments
+from sheepdog.model.rates import Rate
+from sheepdog.model.retention import Retention
+from sheepdog.model.scopes import Scope
+
+__all__ = [
+    "AsyncClient", "AttachmentConflict", "Attachments", "ById", "Changed", "Client", "Disk", "Extent",
+    "FencingIncomplete", "Finding", "Health", "Job", "Management", "MemberTooOld", "NameTaken", "Node", "NotFound",
+    "NotPermitted", "Page", "QuotaExceeded", "Rate", "Retention", "Rollback", "Schedule", "Scope", "SheepTooOld",
+    "Snapshot", "SnapshotRef", "Token", "Unrestricted", "Usage", "Volume", "VolumeRef",
+]  # fmt: skip
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def _blocking(
+    operation: Callable[Concatenate[Management, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Client, P], T]:
+    """An operation as a method of ``Client``. Its channel blocks, so the coroutine ends without an event loop."""
+
+    @wraps(operation)
+    def method(self: Client, /, *arguments: P.args, **options: P.kwargs) -> T:
+        try:
+            operation(self._management, *arguments, **options).send(None)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        raise AssertionError(f"{operation.__name__} has awaited something other than its channel")
+
+    return method
+
+
+class Client:
+    """The management API with blocking calls. Several threads may use one client at once."""
+
+    def __init__(
+        self,
+        addresses: str | Sequence[str] | Call = "127.0.0.1",
+        *,
+        certificate: str | None = None,
+        patience_s: float = PATIENCE_S,
+        scope: Scope | None = None,
+        connect: Callable[[str], socket.socket] | None = None,
+    ) -> None:
+        """Nothing is connected before the first call.
+
+        :param addresses: one or more sheep, as ``host``, ``host:port``, ``[v6]:port`` or ``unix:PATH``. The client also
+            learns the other members. In their place, ``Connection.request`` binds it to one connection, without
+            failover.
+        :param certificate: the path of an administrator's certificate, for a cluster with TLS.
+        :param patience_s: how long a call keeps trying while no sheep can serve it.
+        :param scope: restricts this client to some volumes.
+        :param connect: opens the socket for an address, in place of ``certificate``.
+        :raises ConfigError: an address or the certificate is invalid.
+        """
+        self._channel = BlockingChannel(
+            addresses if callable(addresses) else gateways_for(addresses, certificate, patience_s, connect)
+        )
+        self._management = Management(self._channel, scope)
+
+    def close(self) -> None:
+        """Closes the idle connections. A later call opens new ones."""
+        self._channel.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    create_volume = _blocking(Management.create_volume)
+    get_volume = _blocking(Management.get_volume)
+    list_volumes = _blocking(Management.list_volumes)
+    page_of_volumes = _blocking(Management.page_of_volumes)
+    resize_volume = _blocking(Management.resize_volume)
+    rename_volume = _blocking(Management.rename_volume)
+    delete_volume = _blocking(Management.delete_volume)
+    volume_users = _blocking(Management.volume_users)
+
+    take_snapshot = _blocking(Management.take_snapshot)
+    take_group_snapshot = _blocking(Management.take_group_snapshot)
+    get_snapshot = _blocking(Management.get_snapshot)
+    list_snapshots = _blocking(Management.list_snapshots)
+    page_of_snapshots = _blocking(Management.page_of_snapshots)
+    clone_snapshot = _blocking(Management.clone_snapshot)
+    roll_back = _blocking(Management.roll_back)
+    delete_snapshot = _blocking(Management.delete_snapshot)
+    snapshot_users = _blocking(Management.snapshot_users)
+    changed_blocks = _blocking(Management.changed_blocks)
+    page_of_changed_blocks = _blocking(Management.page_of_changed_blocks)
+
+    set_labels = _blocking(Management.set_labels)
+    set_limits = _blocking(Management.set_limits)
+    set_write_back = _blocking(Management.set_write_back)
+
+    attach = _blocking(Management.attach)
+    detach = _blocking(Management.detach)
+    unrestrict = _blocking(Management.unrestrict)
+    list_attachments = _blocking(Management.list_attachments)
+    usage = _blocking(Management.usage)
+
+    schedule_snapshots = _blocking(Management.schedule_snapshots)
+    schedule_command = _blocking(Management.schedule_command)
+    list_schedules = _blocking(Management.list_schedules)
+    remove_schedules = _blocking(Management.remove_schedules)
+
+    health = _blocking(Management.health)
+    list_nodes = _blocking(Management.list_nodes)
+
+    list_jobs = _blocking(Management.list_jobs)
+    get_job = _blocking(Management.get_job)
+    wait = _blocking(Management.wait)
+
+    create_token = _blocking(Management.create_token)
+    list_tokens = _blocking(Management.list_tokens)
+    revoke_token = _blocking(Management.revoke_token)
+    check_token = _blocking(Management.check_token)
+
+
+class AsyncClient(Management):
+    """The management API with coroutines. A cancelled call returns at once, and may still be carried out."""
+
+    def __init__(
+        self,
+        addresses: str | Sequence[str] = "127.0.0.1",
+        *,
+        certificate: str | None = None,
+        patience_s: float = PATIENCE_S,
+        scope: Scope | None = None,
+        connect: Callable[[str], socket.socket] | None = None,
+    ) -> None:
+        """The parameters are those of ``Client``."""
+        self._threads = ThreadChannel(gateways_for(addresses, certificate, patience_s, connect))
+        super().__init__(self._threads, scope)
+
+    async def aclose(self) -> None:
+        """Closes the idle connections. A later call opens new ones."""
+        self._threads.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()

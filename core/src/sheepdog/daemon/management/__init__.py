@@ -1,0 +1,6 @@
+"""The sheep's side of the management API (``sheepdog.management``): the commands that ``catalog.commands`` lacks.
+
+``listing`` describes volumes and snapshots, ``creation`` makes and grows them, and ``status`` reports nodes, health and
+jobs. ``channel`` lets front ends send commands without a connection, and ``orders`` offers them the interface of
+API 1.1 on top. ``control.Control`` constructs all of them.
+"""

@@ -1,0 +1,331 @@
+"""The commands that create, clone, snapshot and grow volumes (docs/reference/wire-protocol.md#management-commands).
+
+Each checks its preconditions and the quota under the cluster-wide lock, and can be repeated: if the result exists
+already, the answer describes it.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from sheepdog.daemon.catalog.commands import Commands, How, Which
+from sheepdog.daemon.catalog.header_writes import HeaderWrites
+from sheepdog.daemon.catalog.interface import ListedVdi, VolumeContents
+from sheepdog.daemon.catalog.vdi import Vdis, child_of
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.cluster.sections import Section
+from sheepdog.daemon.management.listing import Listing, visible_bytes
+from sheepdog.encryption.luks import Header
+from sheepdog.encryption.mark import payload_bytes, stored_bytes
+from sheepdog.errors import (
+    InvalidParameters,
+    ProtocolError,
+    RequestError,
+    SheepdogError,
+    TagNotFound,
+    VdiExists,
+    VdiNotFound,
+)
+from sheepdog.model import labels
+from sheepdog.model.ids import inode_oid
+from sheepdog.model.inode import ENCRYPTED, ENCRYPTION_OFFSET, InodeHeader, check_name
+from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, HYPERVOLUME_SHIFT, flat_bytes_max
+from sheepdog.model.scopes import Scope
+from sheepdog.model.settings import CACHE, IDENTITY, INCOMPLETE, LABELS, REPLICATED_ONLY, WRITE_BACK, Change
+from sheepdog.model.sizes import format_size
+from sheepdog.model.stable_ids import random_id
+from sheepdog.model.vdi_lookup import Outcome
+from sheepdog.toolkit.volume_info import decode_name
+from sheepdog.wire.payloads import VdiRequest
+from sheepdog.wire.results import Result
+
+BEING_ENCRYPTED = "is being created; if that was interrupted, repeat the command or delete the volume"
+
+
+class _Exists(Exception):
+    """What the command wants to make is there."""
+
+    def __init__(self, *headers: InodeHeader) -> None:
+        super().__init__()
+        self.headers = headers
+
+
+class Creation:
+    """Serves ``create``, ``clone``, ``take``, ``resize`` and ``defaults``."""
+
+    def __init__(
+        self,
+        vdis: Vdis,
+        commands: Commands,
+        header_writes: HeaderWrites,
+        listing: Listing,
+        contents: Callable[[], VolumeContents],
+        dice: random.Random,
+    ) -> None:
+        self._vdis = vdis
+        self._settings = vdis.settings
+        self._commands = commands
+        self._header_writes = header_writes
+        self._listing = listing
+        self._contents = contents
+        self._dice = dice
+
+    async def defaults(self, fields: Fields) -> Fields:
+        """The command ``defaults``."""
+        return {"object": 1 << self._vdis.state.block_size_shift}
+
+    # ---- new volumes
+
+    async def create(self, fields: Fields) -> Fields:
+        """The command ``create``."""
+        state, hyper, start = self._vdis.state, bool(fields.get("hyper")), messages.octets(fields, "luks")
+        size, luks = messages.integer(fields, "size"), Header.read(start)
+        if start and luks is None:
+            raise InvalidParameters("the encryption header is invalid")
+        wanted = VdiRequest(
+            vdi_size=size if luks is None else stored_bytes(size, luks.payload_offset),
+            copies=messages.integer(fields, "copies"),
+            copy_policy=messages.integer(fields, "policy"),
+            store_policy=int(hyper),
+            block_size_shift=messages.integer(fields, "shift") or (HYPERVOLUME_SHIFT if hyper else 0),
+        )
+        _check_size(wanted.vdi_size, hyper, min(wanted.block_size_shift, 63) or state.block_size_shift)
+        if fields.get("write_back") and (wanted.copy_policy if wanted.copies else state.copy_policy):
+            raise InvalidParameters(REPLICATED_ONLY)
+        size = size if luks is None else payload_bytes(wanted.vdi_size, luks.payload_offset)
+        name = _name(fields)
+        await self._remove_interrupted(name, Scope.unpack(fields.get("scope")))
+        try:
+            header, identity = await self._make(name, wanted, size, fields, BEING_ENCRYPTED if start else None)
+        except _Exists as exists:
+            (header,) = exists.headers
+            row = await self._existing(header, fields, _is_like(header, wanted))
+            if (row["size"], row["encrypted"], CACHE in row["settings"]) != (
+                size,
+                bool(start),
+                fields.get("write_back"),
+            ):
+                raise _taken(name) from None
+            return row | ({"luks": await self._contents().read_start(header, len(start))} if start else {})
+        if start:
+            await self._encrypt(header, identity, start)
+        return await self._listing.describe({"identity": identity})
+
+    async def clone(self, fields: Fields) -> Fields:
+        """The command ``clone``."""
+        snapshot, scope = messages.text(fields, "snapshot"), Scope.unpack(fields.get("scope"))
+        base = await self._listing.snapshot(snapshot, scope)
+        luks = await self._contents().luks(ListedVdi(base.vdi_id, base))
+        stored = self._stored_size(base, luks, messages.integer(fields, "size") or visible_bytes(base, luks))
+        wanted = replace(child_of(base), vdi_size=stored)
+        size = visible_bytes(replace(base, vdi_size=stored), luks)
+        try:
+            _, identity = await self._make(
+                _name(fields), wanted, size, fields, None, lambda: self._listing.snapshot(snapshot, scope)
+            )
+        except _Exists as exists:
+            (header,) = exists.headers
+            return await self._existing(
+                header, fields, (header.parent_vdi_id, header.vdi_size) == (base.vdi_id, stored)
+            )
+        return await self._listing.describe({"identity": identity})
+
+    async def _make(
+        self,
+        name: bytes,
+        wanted: VdiRequest,
+        size: int,
+        fields: Fields,
+        note: str | None,
+        check: Callable[[], Awaitable[object]] | None = None,
+    ) -> tuple[InodeHeader, str]:
+        """Makes a volume with its settings. Returns its header and its id.
+
+        The settings are stored first, so that the volume is in its scope from its first moment.
+
+        :param size: as a guest sees it.
+        :param note: why the volume is incomplete.
+        :param check: runs under the cluster-wide lock, and may refuse by raising.
+        :raises _Exists: a volume has the name.
+        """
+        scope, identity = Scope.unpack(fields.get("scope")), random_id(self._dice)
+        texts = {
+            IDENTITY: identity,
+            LABELS: labels.pack(labels.unpack(messages.text(fields, "labels") or None)),
+            CACHE: WRITE_BACK if fields.get("write_back") else None,
+        } | ({INCOMPLETE: note} if note else {})
+
+        async def prepare(section: Section) -> None:
+            found = await self._vdis.lookup(section, name)
+            if found.outcome is Outcome.FOUND and found.header is not None:
+                raise _Exists(found.header) if found.unreadable is None else _taken(name)
+            if found.vid and scope.labels:
+                raise VdiExists("snapshots of that name exist")  # the labels would bring them into the scope
+            if check is not None:
+                await check()
+            await self._listing.check_quota(scope, size)
+            await self._store(name, texts)
+
+        await self._settings.complete()
+        try:
+            return (await self._vdis.make(name, wanted, prepare=prepare))[0], identity
+        except SheepdogError:
+            if self._settings.text(IDENTITY, name) == identity:
+                with suppress(SheepdogError):
+                    await self._forget(name, identity, dict.fromkeys(texts))
+            raise
+
+    async def _store(self, name: bytes, texts: dict[str, str | None]) -> None:
+        changed = [subject for subject, text in texts.items() if text != self._settings.text(subject, name)]
+        await self._settings.change([Change(subject, name, texts[subject]) for subject in changed])
+
+    async def _forget(self, name: bytes, identity: str, nothing: dict[str, str | None]) -> None:
+        """Removes the settings of a volume that was not made, so that no later volume inherits them."""
+        async with self._vdis.sections.exclusive() as section:
+            missing = (await self._vdis.lookup(section, name)).outcome is not Outcome.FOUND
+            if missing and self._settings.text(IDENTITY, name) == identity:
+                await self._store(name, nothing)
+
+    async def _existing(self, header: InodeHeader, fields: Fields, alike: bool) -> Fields:
+        """The row of a volume that has the wanted name, if it can be the result of the same command."""
+        if alike and not fields.get("exclusive"):
+            with suppress(VdiNotFound):
+                row = await self._listing.describe({"name": header.name, "scope": fields.get("scope")})
+                its, wanted = row["settings"], labels.unpack(messages.text(fields, "labels") or None)
+                if INCOMPLETE not in its and labels.matches(labels.unpack(its.get(LABELS)), wanted):
+                    return row
+        raise _taken(header.name)
+
+    async def _encrypt(self, header: InodeHeader, identity: str, start: bytes) -> None:
+        """Writes the LUKS2 header of a new volume, which no client can open before."""
+        try:
+            await self._contents().write_start(header, start)
+            await self._vdis.objects.write(inode_oid(header.vdi_id), ENCRYPTION_OFFSET, ENCRYPTED)
+            async with self._vdis.sections.exclusive():
+                if self._settings.text(IDENTITY, header.name) != identity:
+                    raise VdiExists("another command has renamed, deleted or replaced the new volume")
+                await self._store(header.name, {INCOMPLETE: None})
+        except SheepdogError:
+            with suppress(SheepdogError):
+                await self._commands.delete(Which(header.name), How(force=True, vid=header.vdi_id))
+            raise
+        await self._vdis.barrier.wait()
+
+    async def _remove_interrupted(self, name: bytes, scope: Scope) -> None:
+        """Deletes the volume of an earlier ``create`` that has not written its LUKS2 header. It has no data."""
+        if self._settings.text(INCOMPLETE, name) == BEING_ENCRYPTED and self._listing.contains(scope, name):
+            async with self._vdis.sections.exclusive() as section:
+                found = await self._vdis.lookup(section, name)
+                if self._settings.text(INCOMPLETE, name) != BEING_ENCRYPTED:
+                    return
+                if found.outcome is Outcome.FOUND:
+                    await self._vdis.deletions.begin(section, found)
+                else:
+                    await self._store(name, {INCOMPLETE: None})
+
+    # ---- snapshots and sizes
+
+    async def take(self, fields: Fields) -> Fields:
+        """The command ``take``."""
+        volumes, tag = _volumes(fields), check_name(messages.octets(fields, "tag"), "tag")
+        scope = Scope.unpack(fields.get("scope"))
+
+        async def prepare(section: Section) -> None:
+            working = [await self._working(section, name, identity, scope) for name, identity in volumes]
+            found = [await self._vdis.lookup(section, name, tag) for name, _ in volumes] if tag else []
+            taken = [one.found()[1] for one in found if one.outcome is Outcome.FOUND]
+            if len(taken) == len(volumes) and not fields.get("exclusive"):
+                raise _Exists(*taken)
+            if scope.quota_bytes is not None and not taken:
+                luks = await self._listing.encryption([ListedVdi(one.vdi_id, one) for one in working])
+                await self._listing.check_quota(scope, sum(visible_bytes(one, luks.get(one.vdi_id)) for one in working))
+
+        try:
+            twins = await self._commands.together.make(
+                [name for name, _ in volumes], [tag] * len(volumes), prepare=prepare
+            )
+            vids, successors = [twin.frozen.vdi_id for twin in twins], [twin.child.vdi_id for twin in twins]
+        except _Exists as exists:
+            vids, successors = [header.vdi_id for header in exists.headers], [0] * len(volumes)
+        rows = await self._listing.rows(vids)
+        if len(rows) < len(vids):
+            raise TagNotFound("the snapshots were taken, and another command has deleted or renamed one of them")
+        return {"rows": [row | {"successor": vid} for row, vid in zip(rows, successors, strict=True)]}
+
+    async def _working(self, section: Section, name: bytes, identity: str, scope: Scope) -> InodeHeader:
+        """The header of a volume that can have a snapshot now."""
+        found = await self._vdis.lookup(section, name)
+        if identity and identity != self._settings.text(IDENTITY, name):
+            raise RequestError("the volume was renamed or deleted in the meantime", result=Result.AGAIN)
+        if found.outcome is Outcome.NO_VDI or not self._listing.contains(scope, name):
+            raise VdiNotFound(f"{decode_name(name)}: no vdi of that name")
+        self._vdis.refuse_incomplete(name, b"", 0)
+        _, header = found.found()
+        if header.is_hypervolume:
+            raise InvalidParameters("creating a snapshot of hypervolume is not supported")
+        return header
+
+    async def resize(self, fields: Fields) -> Fields:
+        """The command ``resize``."""
+        name = _name(fields)
+        async with self._vdis.sections.exclusive() as section:
+            vid, header = (await self._vdis.lookup(section, name)).found()
+            How(vid=messages.integer(fields, "vid")).check(vid)
+            self._vdis.refuse_incomplete(name, b"", 0)
+            luks = await self._contents().luks(ListedVdi(vid, header))
+            stored = self._stored_size(header, luks, messages.integer(fields, "size"))
+            await self._listing.check_quota(Scope.unpack(fields.get("scope")), stored - header.vdi_size)
+            identity = self._settings.text(IDENTITY, name)
+            await self._header_writes.grow(section, vid, header, stored)
+        await self._vdis.barrier.wait()
+        return await self._listing.describe({"identity": identity} if identity else {"name": name})
+
+    def _stored_size(self, header: InodeHeader, luks: Header | None, size: int) -> int:
+        """The size in the inode of a volume that grows to ``size``."""
+        stored = size if luks is None else stored_bytes(size, luks.payload_offset)
+        _check_size(stored, header.is_hypervolume, header.block_size_shift)
+        if stored < header.vdi_size:
+            now = format_size(visible_bytes(header, luks))
+            raise InvalidParameters(f"Shrinking VDIs is not implemented, and it has {now} now")
+        return stored
+
+
+def _name(fields: Fields) -> bytes:
+    name = check_name(messages.octets(fields, "name"))
+    if not name:
+        raise InvalidParameters("a volume needs a name")
+    return name
+
+
+def _volumes(fields: Fields) -> Sequence[tuple[bytes, str]]:
+    found = []
+    for one in messages.sequence(fields, "volumes"):
+        match one:
+            case [bytes(name), str(identity)] if name:
+                found.append((check_name(name), identity))
+            case _:
+                raise ProtocolError(f"{one!r:.100} does not name a volume")
+    return found
+
+
+def _check_size(stored: int, hyper: bool, shift: int) -> None:
+    limit = HYPERVOLUME_BYTES_MAX if hyper else flat_bytes_max(shift)
+    if stored > limit:
+        raise InvalidParameters(f"New VDI size is too large. This volume's max size is {format_size(limit)}")
+
+
+def _is_like(header: InodeHeader, wanted: VdiRequest) -> bool:
+    """Whether a volume has the layout that the request names."""
+    return (
+        header.store_policy == wanted.store_policy
+        and wanted.block_size_shift in (0, header.block_size_shift)
+        and (not wanted.copies or (wanted.copies, wanted.copy_policy) == (header.nr_copies, header.copy_policy))
+    )
+
+
+def _taken(name: bytes) -> VdiExists:
+    return VdiExists(f"another volume has the name {decode_name(name)}")

@@ -1,0 +1,314 @@
+"""The commands that describe volumes and snapshots (docs/reference/wire-protocol.md#management-commands).
+
+A *row* describes one of them. It is put together without an await after the volume table has confirmed that the vid
+still has that name, so its settings never belong to another volume of the same name. A volume gets its stable id when
+it is first described. A command with ``scope`` treats everything outside it as missing.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+
+import anyio
+import cbor2
+
+from sheepdog.daemon.admin.headers import VolumeHeaders
+from sheepdog.daemon.catalog.interface import ListedVdi, VolumeContents
+from sheepdog.daemon.catalog.unavailable_volumes import presumed
+from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.catalog.volume_keys import VolumeKeys
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.encryption.luks import Header
+from sheepdog.errors import InvalidParameters, RequestError, SheepdogError, TagNotFound, VdiNotFound
+from sheepdog.model import labels
+from sheepdog.model.inode import InodeHeader
+from sheepdog.model.scopes import Scope
+from sheepdog.model.settings import ATTACHED, CACHE, IDENTITY, INCOMPLETE, LABELS, LIMIT, Change, batches
+from sheepdog.model.stable_ids import stable_id, vid_in
+from sheepdog.model.vdi_state import VdiState
+from sheepdog.toolkit.volume_info import decode_name, info_of
+from sheepdog.wire.results import Result
+
+ROWS_MAX = 1000
+PAGE_BYTES_MAX = 240 * 1024
+LOOKS_MAX = 32  # volumes whose first bytes are read at once
+ATTEMPTS_MAX = 20  # to describe a volume that keeps changing
+SUBJECTS = (IDENTITY, LABELS, LIMIT, CACHE, ATTACHED, INCOMPLETE)
+
+
+class Listing:
+    """Serves ``describe``, ``list`` and ``changes``."""
+
+    def __init__(
+        self, vdis: Vdis, headers: VolumeHeaders, keys: VolumeKeys, contents: Callable[[], VolumeContents]
+    ) -> None:
+        self._vdis = vdis
+        self._state = vdis.state
+        self._settings = vdis.settings
+        self._headers = headers
+        self._keys = keys
+        self._contents = contents
+
+    # ---- commands
+
+    async def describe(self, fields: Fields) -> Fields:
+        """The command ``describe``."""
+        scope = Scope.unpack(fields.get("scope"))
+        snapshot = "snapshot" in fields or bool(fields.get("tag") or fields.get("id"))
+        await self._settings.complete()
+        for _ in range(ATTEMPTS_MAX):
+            if "snapshot" in fields:
+                vid = (await self.snapshot(messages.text(fields, "snapshot"), scope)).vdi_id
+            elif "identity" in fields:
+                vid = await self._find_id(messages.text(fields, "identity"), scope)
+            else:
+                name, tag = messages.octets(fields, "name"), messages.octets(fields, "tag")
+                vid = await self._find(name, tag, messages.integer(fields, "id"), scope)
+            for row in await self.rows([vid]):
+                same = "identity" not in fields or row["settings"].get(IDENTITY) == fields["identity"]
+                if same and row["snapshot"] == snapshot and self.contains(scope, row["name"]):
+                    return row
+            await anyio.sleep(0.05)  # a snapshot or a rename is in progress
+        raise RequestError("other operations keep changing the volume; try again", result=Result.AGAIN)
+
+    async def page(self, fields: Fields) -> Fields:
+        """The command ``list``."""
+        await self._settings.complete()
+        await self._learn_names()
+        limit = min(messages.integer(fields, "limit", 1) or 1, ROWS_MAX)
+        if self._vdis.half_done.known:  # a volume is between two vids, and the table shows neither as working
+            async with self._vdis.sections.exclusive() as section:
+                await self._vdis.half_done.settle(section)
+                chosen = heapq.nsmallest(limit + 1, self._matching(fields))
+        else:
+            chosen = heapq.nsmallest(limit + 1, self._matching(fields))
+        return _page(await self._rows_of_page(chosen[:limit], fields), chosen, limit)
+
+    async def changes(self, fields: Fields) -> Fields:
+        """The command ``changes``."""
+        scope = Scope.unpack(fields.get("scope"))
+        new, old = [await self.snapshot(messages.text(fields, key), scope) for key in ("snapshot", "base")]
+        ranges, end = await self._contents().changes(info_of(new), info_of(old), messages.integer(fields, "offset"))
+        return {"ranges": [tuple(one) for one in ranges], "next": end}
+
+    # ---- finding
+
+    def contains(self, scope: Scope, name: bytes) -> bool:
+        """Whether the volume of that name is in the scope, and with it its snapshots."""
+        its = labels.unpack(self._settings.text(LABELS, name)) if scope.labels else {}
+        return scope.contains(decode_name(name), its)
+
+    async def snapshot(self, identity: str, scope: Scope) -> InodeHeader:
+        """The snapshot with that stable id. If its inode is unavailable, the header has only what the table knows.
+
+        :raises TagNotFound: there is none in the scope.
+        """
+        known = self._live(vid_in(identity))
+        header = await self._header(known) if known is not None and known.snapshot else None
+        known = self._live(vid_in(identity))  # during a rename, only the table's name has the labels
+        if header is not None and header.name and known is not None and self.contains(scope, known.name or header.name):
+            unavailable = not header.create_time
+            if unavailable or stable_id(header.vdi_id, header.create_time) == identity:
+                return header
+        raise TagNotFound(f"there is no snapshot with the id {identity[:64]}")
+
+    async def _find_id(self, identity: str, scope: Scope) -> int:
+        def name_now() -> bytes:
+            return next((name for name, its in self._settings.of(IDENTITY).items() if its.text == identity), b"")
+
+        while True:
+            name = name_now()
+            try:
+                return await self._find(name, b"", 0, scope)
+            except VdiNotFound:
+                if name_now() == name:  # else it was renamed meanwhile
+                    raise VdiNotFound(f"there is no volume with the id {identity[:64]}") from None
+
+    async def _find(self, name: bytes, tag: bytes, number: int, scope: Scope) -> int:
+        missing = f"there is no volume {decode_name(name)}"
+        if not name or not self.contains(scope, name):
+            raise VdiNotFound(missing)
+        try:
+            return (await self._vdis.find(name, tag, number, incomplete=True))[0]
+        except VdiNotFound:
+            raise VdiNotFound(missing) from None
+        except TagNotFound:
+            raise TagNotFound(f"the volume {decode_name(name)} has no snapshot {decode_name(tag) or number}") from None
+        except RequestError as error:
+            if error.result != Result.VDI_READ:
+                raise
+        async with self._vdis.sections.exclusive() as section:  # its inode is unavailable
+            return (await self._vdis.lookup(section, name, tag, number)).vid
+
+    def _live(self, vid: int) -> VdiState | None:
+        table = self._state.vdis
+        return (
+            table.get(vid) if vid in table.in_use and vid not in table.deleted and vid not in table.half_done else None
+        )
+
+    def members(self, scope: Scope) -> Iterator[VdiState]:
+        """The volumes and snapshots in the scope."""
+        for known in self._state.vdis.states():
+            if known.name and self._live(known.vid) and self.contains(scope, known.name):
+                yield known
+
+    def _matching(self, fields: Fields) -> Iterator[tuple[bytes, int]]:
+        """The sort key and the vid of everything that a command ``list`` selects."""
+        after, prefix, name = (messages.octets(fields, key) for key in ("after", "prefix", "name"))
+        labelled = Scope(labels=labels.unpack(messages.text(fields, "labels") or None))
+        snapshots = bool(fields.get("snapshots"))
+        for known in self.members(Scope.unpack(fields.get("scope"))):
+            if known.snapshot == snapshots and known.name.startswith(prefix) and name in (b"", known.name):
+                key = known.name + b"\0" + (known.snap_id.to_bytes(4) + known.vid.to_bytes(3) if snapshots else b"")
+                if key > after and self.contains(labelled, known.name):
+                    yield key, known.vid
+
+    async def _learn_names(self) -> None:
+        """The table has the names of volumes that a sheep of the original has made."""
+        table = self._state.vdis
+        unnamed = [known.vid for known in table.states() if not known.name and self._live(known.vid)]
+        for vdi in await self.read(unnamed):
+            table.learn(vdi.vid, vdi.header.name, vdi.header.snap_id)
+
+    # ---- rows
+
+    async def _rows_of_page(self, chosen: Sequence[tuple[bytes, int]], fields: Fields) -> dict[bytes, Fields]:
+        """The rows by their sort keys, without those that were deleted or renamed meanwhile."""
+        scope, snapshots = Scope.unpack(fields.get("scope")), bool(fields.get("snapshots"))
+        by_vid = {row["vid"]: row for row in await self.rows([vid for _, vid in chosen])}
+        found = {}
+        for key, vid in chosen:
+            row, name = by_vid.get(vid), key.partition(b"\0")[0]
+            if not snapshots and (row is None or row["snapshot"]):
+                row = None
+                with suppress(VdiNotFound):  # else a snapshot or rollback has given the volume a new vid
+                    row = await self.describe({"name": name})
+            if row is not None and row["name"] == name and self.contains(scope, name):
+                found[key] = row
+        return found
+
+    async def read(self, vids: Sequence[int]) -> Sequence[ListedVdi]:
+        """The headers of those that are not deleted. One whose inode is unavailable has no time of creation."""
+        told = await self._headers.read(vids) if vids else {}
+        found = []
+        for vid in vids:
+            vdi = told.get(vid)
+            if vdi is None and (known := self._live(vid)) is not None:
+                header = await self._header(known)
+                vdi = None if header is None else ListedVdi(vid, header)
+            if vdi is not None and vdi.header.name:
+                found.append(vdi)
+        return found
+
+    async def _header(self, known: VdiState) -> InodeHeader | None:
+        """``None`` while the volume is being made."""
+        try:
+            return await self._vdis.complete_header(known.vid)
+        except SheepdogError as error:
+            if error.result not in (Result.NO_OBJ, Result.EIO):
+                raise
+            return presumed(known)
+
+    async def encryption(self, vdis: Sequence[ListedVdi]) -> dict[int, Header]:
+        """The LUKS2 headers of those that are encrypted, by vid, as far as they can be read."""
+        found: dict[int, Header] = {}
+        rest = iter(vdis)
+
+        async def look() -> None:
+            for vdi in rest:  # shared by all tasks
+                with suppress(SheepdogError):
+                    if (header := await self._contents().luks(vdi, quick=True)) is not None:
+                        found[vdi.vid] = header
+
+        async with anyio.create_task_group() as tasks:
+            for _ in range(min(LOOKS_MAX, len(vdis))):
+                tasks.start_soon(look)
+        return found
+
+    async def rows(self, vids: Sequence[int]) -> Sequence[Fields]:
+        """The rows of those that still exist, and are not between two names or vids."""
+        vdis = await self.read(vids)
+        luks = await self.encryption(vdis)
+        await self._identify([vdi.header for vdi in vdis])
+        # no await from here on
+        rows = [self._row(vdi, luks.get(vdi.vid)) for vdi in vdis if self._is_current(vdi.header)]
+        return [row for row in rows if row["snapshot"] or IDENTITY in row["settings"]]
+
+    def _is_current(self, header: InodeHeader) -> bool:
+        self._state.vdis.learn(header.vdi_id, header.name, header.snap_id)
+        known = self._live(header.vdi_id)
+        return known is not None and (known.name, known.snapshot) == (header.name, header.is_snapshot)
+
+    async def _identify(self, headers: Sequence[InodeHeader]) -> None:
+        """Gives the working volumes among these an id, if they have none."""
+
+        def missing() -> Sequence[Change]:
+            return [
+                Change(IDENTITY, header.name, stable_id(header.vdi_id, header.create_time))
+                for header in headers
+                if not header.is_snapshot
+                and header.name not in self._settings.of(IDENTITY)
+                and self._is_current(header)
+            ]
+
+        if missing():
+            async with self._vdis.sections.exclusive():
+                for batch in batches(missing()):
+                    await self._settings.change(batch)
+            await self._vdis.barrier.wait()
+
+    def _row(self, vdi: ListedVdi, luks: Header | None) -> Fields:
+        header, info = vdi.header, info_of(vdi.header)
+        texts = (
+            {} if header.is_snapshot else {subject: self._settings.text(subject, header.name) for subject in SUBJECTS}
+        )
+        return {
+            "name": header.name, "tag": header.tag, "number": header.snap_id, "snapshot": header.is_snapshot,
+            "vid": vdi.vid, "parent": header.parent_vdi_id, "identity": stable_id(vdi.vid, header.create_time),
+            "since": info.since, "size": visible_bytes(header, luks), "object": info.object_bytes,
+            "redundancy": info.copies, "hyper": header.is_hypervolume, "unavailable": not header.create_time,
+            "own": None if vdi.own is None else vdi.own * info.object_bytes,
+            "shared": None if vdi.shared is None else vdi.shared * info.object_bytes,
+            "encrypted": luks is not None, "locked": luks is not None and not self._keys.can_open(luks.mark, info.name),
+            "settings": {subject: text for subject, text in texts.items() if text is not None},
+        }  # fmt: skip
+
+    async def check_quota(self, scope: Scope, more_bytes: int) -> None:
+        """Checks that the scope can grow by so much. The caller holds the cluster-wide lock.
+
+        :raises RequestError: QUOTA_EXCEEDED.
+        """
+        if scope.quota_bytes is None or not more_bytes:
+            return
+        vdis = await self.read([known.vid for known in self.members(scope)])
+        if not all(vdi.header.create_time for vdi in vdis):
+            raise InvalidParameters("the quota cannot be checked while volumes are unavailable")
+        luks = await self.encryption(vdis)
+        used = sum(visible_bytes(vdi.header, luks.get(vdi.vid)) for vdi in vdis)
+        if used + more_bytes > scope.quota_bytes:
+            raise RequestError(
+                f"volumes and snapshots use {used} bytes of a quota of {scope.quota_bytes}, which leaves no room for "
+                f"{more_bytes} more; delete some, or ask for a larger quota",
+                result=Result.QUOTA_EXCEEDED,
+            )
+
+
+def visible_bytes(header: InodeHeader, luks: Header | None) -> int:
+    """The size that a guest sees."""
+    return header.vdi_size if luks is None else luks.payload_bytes(header.vdi_size)
+
+
+def _page(rows: dict[bytes, Fields], chosen: Sequence[tuple[bytes, int]], limit: int) -> Fields:
+    """The rows that fit into one answer, and the sort key behind which the next page begins."""
+    fitting: list[Fields] = []
+    room, last = PAGE_BYTES_MAX, b""
+    for key, row in rows.items():
+        room -= len(cbor2.dumps(row))
+        if room < 0:
+            return {"rows": fitting, "next": last}
+        fitting.append(row)
+        last = key
+    return {"rows": fitting, "next": chosen[limit - 1][0] if len(chosen) > limit else b""}

@@ -1,0 +1,103 @@
+"""The commands that report health, nodes and jobs (docs/reference/wire-protocol.md#management-commands)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+import anyio
+import cbor2
+
+from sheepdog.contracts.overview import MemberState
+from sheepdog.daemon.admin.overview import ClusterOverview
+from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.interfaces import PeerCaller
+from sheepdog.errors import TransportError
+from sheepdog.wire.extensions import VOLUME_ORDER
+from sheepdog.wire.header import FLAG_WRITE, Request
+from sheepdog.wire.opcodes import SHEEP_PROTO_VER
+
+WAIT_MS_MAX = 1000
+PAGE_BYTES_MAX = 240 * 1024
+
+
+class Status:
+    """Serves ``health``, ``nodes``, ``jobs`` and ``wait``."""
+
+    def __init__(self, vdis: Vdis, overview: ClusterOverview, peers: PeerCaller) -> None:
+        self._vdis = vdis
+        self._overview = overview
+        self._peers = peers
+
+    async def health(self, fields: Fields) -> Fields:
+        """The command ``health``."""
+        state = await self._overview.look()
+        disks = [disk for member in state.members for disk in member.disks if not disk.failure]
+        problems = [[one.severity, one.about, _bytes(one.text), _bytes(one.advice)] for one in state.problems]
+        return {
+            "state": state.health, "problems": _fitting(problems), "serving": state.serving, "epoch": state.epoch,
+            "redundancy": state.copies, "size_bytes": sum(disk.size_bytes for disk in disks),
+            "free_bytes": sum(disk.free_bytes for disk in disks),
+        }  # fmt: skip
+
+    async def nodes(self, fields: Fields) -> Fields:
+        """The command ``nodes``."""
+        state = await self._overview.look()
+        absent = {"state": "absent", "zone": None}
+        rows = [_node(member) for member in state.members]
+        rows += [_node(MemberState(one.name, 0)) | absent | {"absent_since": one.since} for one in state.absent]
+        rest = rows[messages.integer(fields, "skip") :]
+        page = _fitting(rest)
+        return {"rows": page, "more": len(page) < len(rest)}
+
+    async def jobs(self, fields: Fields) -> Fields:
+        """The command ``jobs``."""
+        await anyio.sleep(_wait_s(fields, 0))
+        return {"jobs": _fitting([{"id": key, **job._asdict()} for key, job in (await self._overview.jobs()).items()])}
+
+    async def wait(self, fields: Fields) -> Fields:
+        """The command ``wait``."""
+        vid, state = messages.integer(fields, "vid"), self._vdis.state
+        if await self._vdis.deletions.wait(vid, _wait_s(fields, WAIT_MS_MAX)):
+            return {"left": False}
+        runner = state.vdis.going[vid].runner
+        if "wait" not in fields:  # as dog of release 1.1 asks
+            return {"left": True}
+        if runner != state.me.id and not fields.get("here"):
+            body = cbor2.dumps({"do": "wait", "vid": vid, "wait": 0, "here": True, "room": bytes(64)})
+            request = Request(VOLUME_ORDER, proto=SHEEP_PROTO_VER, flags=FLAG_WRITE, body=body)
+            # After a failure another node takes the job over, and reports next time.
+            with anyio.move_on_after(WAIT_MS_MAX / 1000), suppress(TransportError, cbor2.CBORDecodeError, KeyError):
+                answer = cbor2.loads((await self._peers.call(runner, request)).body)
+                return {"left": True, "progress": answer["progress"]}
+        return {"left": True, "progress": self._vdis.deletions.progress(vid)}
+
+
+def _wait_s(fields: Fields, default_ms: int) -> float:
+    return min(messages.integer(fields, "wait", default_ms), WAIT_MS_MAX) / 1000
+
+
+def _node(member: MemberState) -> Fields:
+    return {
+        "name": member.name, "state": "serving" if member.serving else "waiting" if member.answers else "silent",
+        "zone": member.zone, "gateway": member.gateway, "version": member.version,
+        "disks": [[_bytes(disk.path), disk.size_bytes, disk.free_bytes, disk.failure] for disk in member.disks],
+        "recovering": member.recovery.active, "absent_since": 0.0,
+    }  # fmt: skip
+
+
+def _bytes(text: str) -> bytes:
+    """Text that may contain names or paths that are not UTF-8."""
+    return text.encode("utf-8", "surrogateescape")
+
+
+def _fitting(rows: Sequence[object]) -> Sequence[object]:
+    """The first rows, as far as they fit into one answer."""
+    room = PAGE_BYTES_MAX
+    for count, row in enumerate(rows):
+        room -= len(cbor2.dumps(row))
+        if room < 0:
+            return rows[: max(count, 1)]
+    return rows

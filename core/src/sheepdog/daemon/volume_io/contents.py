@@ -1,0 +1,54 @@
+"""Reads and writes what the management commands need of a volume's data."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+
+from sheepdog.contracts.services import VolumeInfo, completed
+from sheepdog.daemon.catalog.interface import ListedVdi, VolumeContents
+from sheepdog.daemon.volume_io.comparisons import GatewayChangedBlocks
+from sheepdog.daemon.volume_io.encryption import PlainVolumes
+from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes, OpenVolume
+from sheepdog.encryption.luks import Header
+from sheepdog.errors import VdiExists
+from sheepdog.model.inode import InodeHeader
+from sheepdog.model.snapshot_diff import ChangedRange
+from sheepdog.toolkit.volume_info import decode_name
+
+USER = "a management command"
+
+
+class GatewayContents(VolumeContents):
+    """Through the gateway of this sheep."""
+
+    def __init__(self, volumes: GatewayVolumes, plain: PlainVolumes, changed_blocks: GatewayChangedBlocks) -> None:
+        self._volumes = volumes
+        self._plain = plain
+        self._changed_blocks = changed_blocks
+
+    async def luks(self, vdi: ListedVdi, *, quick: bool = False) -> Header | None:
+        return await self._plain.read_luks(vdi.header, vdi.first, many=quick)
+
+    async def read_start(self, header: InodeHeader, length: int) -> bytes:
+        async with self._opened(header, read_only=True) as volume:
+            return bytes(await completed(lambda done: volume.read(0, length, done)))
+
+    async def write_start(self, header: InodeHeader, data: bytes) -> None:
+        async with self._opened(header, read_only=False) as volume:
+            await completed(lambda done: volume.write(0, data, done))
+            await completed(volume.flush)
+
+    async def changes(self, snapshot: VolumeInfo, base: VolumeInfo, offset: int) -> tuple[Sequence[ChangedRange], int]:
+        new, old = await self._plain.seen(snapshot), await self._plain.seen(base)
+        return await self._changed_blocks.ranges(new, old, offset, user=USER)
+
+    @asynccontextmanager
+    async def _opened(self, header: InodeHeader, *, read_only: bool) -> AsyncIterator[OpenVolume]:
+        volume = await self._volumes.open(decode_name(header.name), read_only=read_only, user=USER)
+        try:
+            if volume.info.vid != header.vdi_id:
+                raise VdiExists("another command has changed the volume meanwhile")
+            yield volume
+        finally:
+            await volume.aclose()

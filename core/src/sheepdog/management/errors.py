@@ -1,0 +1,84 @@
+"""The errors of the management API that ``sheepdog.errors`` does not have."""
+
+from __future__ import annotations
+
+from sheepdog.errors import ConfigError, RequestError, SheepdogError, VdiLocked
+from sheepdog.wire.results import Result, error_for
+
+OLDER = "the sheep is older than this program; update it first"
+
+
+class SheepTooOld(ConfigError):
+    """The sheep runs a release that does not know the operation. Nothing was done."""
+
+    def __init__(self) -> None:
+        super().__init__(OLDER)
+
+
+class MemberTooOld(RequestError):
+    """Another member of the cluster runs a release that does not support the operation. The message names it."""
+
+    result = Result.NO_SUPPORT
+
+
+class NotFound(RequestError):
+    """There is no such label, schedule, token or job."""
+
+    result = Result.NO_OBJ
+    exit_code = 5
+
+
+class NameTaken(RequestError):
+    """A token of that name exists."""
+
+    result = Result.OID_EXIST
+    exit_code = 3
+
+
+class NotPermitted(RequestError):
+    """The caller's certificate or scope does not allow the operation."""
+
+    result = Result.NOT_PERMITTED
+
+
+class QuotaExceeded(RequestError):
+    """The volumes and snapshots of the caller's scope would be larger than its quota."""
+
+    result = Result.QUOTA_EXCEEDED
+
+
+class Changed(RequestError):
+    """Another operation changed the object after the caller had looked at it. Nothing was done."""
+
+    result = Result.AGAIN
+    retryable = True
+
+
+class AttachmentConflict(VdiLocked):
+    """The present attachments of the volume exclude the request. The message names their hosts."""
+
+
+class Unrestricted(RequestError):
+    """Every host may write to the volume, so no host can be detached from it."""
+
+    result = Result.VDI_NOT_LOCKED
+
+
+class FencingIncomplete(RequestError):
+    """The change is recorded, but writes of a revoked host may still be applied. Repeat the call."""
+
+    result = Result.AGAIN
+    retryable = True
+
+
+_BY_RESULT: dict[int, type[RequestError]] = {
+    error.result: error for error in (MemberTooOld, NotPermitted, QuotaExceeded, Changed, Unrestricted)
+}
+
+
+def typed(refusal: SheepdogError) -> SheepdogError:
+    """Returns the error of the class that the result code stands for, with the same message."""
+    kind = _BY_RESULT.get(refusal.result)
+    error = error_for(refusal.result, str(refusal)) if kind is None else kind(str(refusal))
+    error.unwritten = refusal.unwritten
+    return error

@@ -1,0 +1,64 @@
+"""Lists long work, and follows its progress."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import replace
+
+from sheepdog.management.base import PAGE_BYTES, Operations
+from sheepdog.management.errors import NotFound
+from sheepdog.management.records import Job
+
+FREEING = "freeing what was deleted"
+_FREEING_ID = re.compile(r"free-([0-9a-f]{1,6})")
+
+
+def freeing_job(vid: int) -> Job:
+    """The job that frees a deleted volume or snapshot. With the vid 0, there was nothing to free."""
+    return Job(f"free-{vid:x}", FREEING, finished=not vid)
+
+
+class JobOperations(Operations):
+    """The operations on jobs."""
+
+    async def list_jobs(self) -> list[Job]:
+        """Returns the work in progress, as ``dog cluster jobs`` lists it: backups, imports, recovery and so on."""
+        return await self._jobs(0.0)
+
+    async def _jobs(self, wait_s: float) -> list[Job]:
+        answer = await self._order("jobs", room=PAGE_BYTES, wait=round(1000 * wait_s))
+        return [Job(finished=False, **fields) for fields in answer["jobs"]]
+
+    async def get_job(self, job: Job | str) -> Job:
+        """Returns the present state of a job, which is given as a record or by its id.
+
+        :raises NotFound: no job with that id is in progress. A record, or the id of a deletion, never raises this.
+        """
+        return await self._follow(job, 0.0)
+
+    async def wait(self, job: Job | str, progress: Callable[[Job], object] | None = None) -> Job:
+        """Returns a job when it has finished. The job goes on if the caller stops waiting.
+
+        :param progress: is called with the job's state about once a second.
+        """
+        while not (job := await self._follow(job, 1.0)).finished:
+            if progress is not None:
+                progress(job)
+        return job
+
+    async def _follow(self, job: Job | str, wait_s: float) -> Job:
+        if isinstance(job, Job) and job.finished:
+            return job
+        number = job if isinstance(job, str) else job.id
+        if freeing := _FREEING_ID.fullmatch(number):
+            answer = await self._scoped_order("wait", vid=int(freeing[1], 16), wait=round(1000 * wait_s))
+            now = Job(number, FREEING, False, *answer.get("progress", ())) if answer["left"] else None
+            job = Job(number, FREEING, False) if isinstance(job, str) else job
+        else:
+            now = next((one for one in await self._jobs(wait_s) if one.id == number), None)
+        if now is not None:
+            return now
+        if isinstance(job, str):
+            raise NotFound(f"no job {job!r:.60} is in progress")
+        return replace(job, finished=True, done=job.total)

@@ -1,0 +1,230 @@
+"""Creates, lists, resizes, renames and deletes volumes."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+
+from sheepdog.errors import ConfigError, InvalidParameters, VdiExists, VdiLocked, VdiNotFound
+from sheepdog.management.base import PAGE_ITEMS, PAGE_ITEMS_MAX, ROW_BYTES, Operations, Target, all_pages, volume_name
+from sheepdog.management.errors import NotPermitted
+from sheepdog.management.jobs import freeing_job
+from sheepdog.management.records import Fields, Job, Page, Volume, VolumeRef, snapshot_of, volume_of
+from sheepdog.model import labels as label_rules
+from sheepdog.model.limits import BLOCK_SIZE_SHIFT_MAX, BLOCK_SIZE_SHIFT_MIN, HYPERVOLUME_BYTES_MAX
+from sheepdog.model.policy import CopyPolicy
+from sheepdog.model.sizes import format_size
+from sheepdog.toolkit.volume_info import encode_name
+
+
+class VolumeOperations(Operations):
+    """The operations on working volumes."""
+
+    async def create_volume(
+        self,
+        name: str,
+        size_bytes: int,
+        *,
+        redundancy: str = "",
+        labels: Mapping[str, str] | None = None,
+        write_back: bool = False,
+        passphrase: bytes | None = None,
+        object_bytes: int = 0,
+        hyper: bool = False,
+        exclusive: bool = False,
+    ) -> Volume:
+        """Creates an empty volume, and returns it. If a volume of that name is as requested, returns that one.
+
+        :param redundancy: ``3`` for three replicas, ``4:2`` for an erasure code; by default that of the cluster.
+        :param passphrase: encrypts the volume. It stays in this process.
+        :param object_bytes: a power of two from 1 MiB to 2 GiB; by default that of the cluster.
+        :param hyper: allows sizes up to 16 PiB, but no snapshots.
+        :param exclusive: refuses every existing volume, even one that is as requested.
+        :raises VdiExists: another volume has the name.
+        :raises QuotaExceeded: the scope has no room for it.
+        """
+        policy = _policy(redundancy)
+        fields = {
+            "size": checked_size(size_bytes), "copies": policy.copies, "policy": policy.policy,
+            "shift": _shift(object_bytes), "hyper": hyper, "write_back": write_back, "exclusive": exclusive,
+            **self._new_volume(name, labels),
+        }  # fmt: skip
+        if passphrase is None:
+            return volume_of(await self._scoped_order("create", room=ROW_BYTES, **fields))
+        from sheepdog.management import encryption
+
+        object_bytes = object_bytes or (await self._scoped_order("defaults"))["object"]
+        luks = await self._channel.compute(partial(encryption.new_header, passphrase, object_bytes, os.urandom))
+        row = await self._scoped_order("create", room=ROW_BYTES, luks=luks, **fields)
+        if "luks" in row and not await self._channel.compute(partial(encryption.opens, row["luks"], passphrase)):
+            raise VdiExists(f"the volume {name} exists, and has another passphrase")
+        return volume_of(row)
+
+    def _new_volume(self, name: str, labels: Mapping[str, str] | None) -> Fields:
+        """The name and labels of a new volume, as the fields of a command."""
+        wanted = {**self._scope.labels, **checked_labels(labels or {})}
+        self._check_name(name)
+        self._check_labels(wanted)
+        return {"name": volume_name(name), "labels": packed_labels(wanted) or ""}
+
+    def _check_name(self, name: str) -> None:
+        if not self._scope.allows_name(name):
+            raise NotPermitted(f"the caller may use only names that begin with {self._scope.prefix!r}")
+
+    def _check_labels(self, labels: Mapping[str, str]) -> None:
+        if not label_rules.matches(labels, self._scope.labels):
+            raise NotPermitted(f"the caller's volumes must keep the labels {label_rules.shown(self._scope.labels)}")
+
+    async def get_volume(self, volume: VolumeRef) -> Volume:
+        """Returns the present state of a volume.
+
+        :raises VdiNotFound: there is no such volume. Every operation that takes a volume can raise this.
+        """
+        return volume_of(await self._volume_row(volume))
+
+    async def list_volumes(self, *, prefix: str = "", labels: Mapping[str, str] | None = None) -> list[Volume]:
+        """Returns the volumes whose names have the prefix and that have the labels, ordered by name.
+
+        :param labels: an empty value matches any value.
+        """
+        return await all_pages(
+            lambda after: self.page_of_volumes(prefix=prefix, labels=labels, after=after, limit=PAGE_ITEMS_MAX)
+        )
+
+    async def page_of_volumes(
+        self,
+        *,
+        prefix: str = "",
+        labels: Mapping[str, str] | None = None,
+        after: str | None = None,
+        limit: int = PAGE_ITEMS,
+    ) -> Page[Volume]:
+        """Returns a part of ``list_volumes``: at most ``limit`` volumes, 1 to 1000, behind the page ``after``."""
+        which = {"prefix": encode_name(prefix), "labels": packed_labels(checked_labels(labels or {})) or ""}
+        return await self._page(volume_of, after, limit, **which)
+
+    async def resize_volume(self, volume: VolumeRef, size_bytes: int) -> Volume:
+        """Grows a volume to that size, and returns it. Clients that have it open are notified.
+
+        :raises InvalidParameters: it is larger already, or cannot be that large.
+        :raises QuotaExceeded: the scope has no room for it.
+        """
+        size = checked_size(size_bytes)
+
+        async def resize(target: Target) -> Fields:
+            return await self._scoped_order("resize", room=ROW_BYTES, name=target.name, vid=target.vid, size=size)
+
+        return volume_of(await self._with_volume(volume, resize))
+
+    async def rename_volume(self, volume: VolumeRef, name: str) -> None:
+        """Gives a volume and its snapshots a new name. Name the volume by its id if the call may be repeated.
+
+        :raises VdiExists: another volume, or a snapshot of one, has that name.
+        """
+        new = volume_name(name)
+        self._check_name(name)
+
+        async def rename(target: Target) -> None:
+            await self._scoped_order("rename", name=target.name, vid=target.vid, new=new)
+
+        try:
+            await self._with_volume(volume, rename)
+        except VdiNotFound:
+            if not isinstance(volume, str) or self._scope.restricted:
+                raise
+            await self._order("rename", name=volume_name(volume), new=new)  # the name may have only snapshots left
+
+    async def delete_volume(
+        self,
+        volume: VolumeRef,
+        *,
+        force: bool = False,
+        missing_ok: bool = True,
+        vid: int = 0,
+        batch: int = 0,
+        pause_s: float = 0.0,
+    ) -> Job:
+        """Deletes a volume, and returns the job that frees its space. Its snapshots stay, and its name is free at once.
+
+        :param force: deletes it even if a client has it open.
+        :param missing_ok: a volume that does not exist counts as deleted.
+        :param vid: deletes it only if it still has this vid.
+        :param batch: how many entries of its block map the job clears at once; 0 for the usual number.
+        :param pause_s: how long the job rests between two batches.
+        :raises VdiLocked: a client has it open; the message names the client.
+        :raises Changed: it has another vid than the given one.
+        """
+
+        async def delete(target: Target) -> Job:
+            if self._scope.labels and (await self._page(snapshot_of, None, 1, snapshots=True, name=target.name)).items:
+                # Snapshots have no labels of their own, so they would leave the scope and its quota.
+                raise VdiLocked("the volume has snapshots; delete them first")
+            return await self._delete(target._replace(vid=vid or target.vid), force, batch, pause_s)
+
+        with suppress(*[VdiNotFound] * missing_ok):
+            return await self._with_volume(volume, delete)
+        return freeing_job(0)
+
+    async def _delete(self, target: Target, force: bool, batch: int, pause_s: float) -> Job:
+        answer = await self._scoped_order(
+            "delete", name=target.name, id=target.number, tag=target.tag, vid=target.vid, force=force, batch=batch,
+            pause=round(1000 * pause_s),
+        )  # fmt: skip
+        return freeing_job(answer["vid"])
+
+    async def volume_users(self, volume: VolumeRef) -> list[str]:
+        """Describes up to ten clients that have the volume open on any node."""
+        return await self._with_volume(volume, self._users)
+
+    async def _users(self, target: Target) -> list[str]:
+        answer = await self._scoped_order("users", name=target.name, id=target.number, tag=target.tag, vid=target.vid)
+        return list(answer["users"])
+
+
+def checked_size(size_bytes: int) -> int:
+    """:raises InvalidParameters: no volume can have that size."""
+    if not 0 <= size_bytes <= HYPERVOLUME_BYTES_MAX:
+        raise InvalidParameters(f"a volume has at most {format_size(HYPERVOLUME_BYTES_MAX)}, not {size_bytes} bytes")
+    return size_bytes
+
+
+def checked_labels(labels: Mapping[str, str]) -> dict[str, str]:
+    """Returns the labels without blanks around keys and values.
+
+    :raises InvalidParameters: one of them is invalid.
+    """
+    try:
+        if any("=" in key for key in labels):
+            raise ValueError("the key of a label cannot contain '='")
+        return dict(label_rules.parse(f"{key}={value}" if value else key) for key, value in labels.items())
+    except ValueError as error:
+        raise InvalidParameters(str(error)) from None
+
+
+def packed_labels(labels: Mapping[str, str]) -> str | None:
+    """Returns the text of the setting.
+
+    :raises InvalidParameters: there are too many.
+    """
+    try:
+        return label_rules.pack(labels)
+    except ValueError as error:
+        raise InvalidParameters(str(error)) from None
+
+
+def _policy(redundancy: str) -> CopyPolicy:
+    try:
+        return CopyPolicy.parse(redundancy.strip()) if redundancy.strip() else CopyPolicy(0)
+    except ConfigError as error:
+        raise InvalidParameters(
+            f"{error}: give 1 to 31 replicas, such as 3, or data and parity shards, such as 4:2"
+        ) from None
+
+
+def _shift(object_bytes: int) -> int:
+    shift = object_bytes.bit_length() - 1
+    if object_bytes and (object_bytes != 1 << shift or not BLOCK_SIZE_SHIFT_MIN <= shift <= BLOCK_SIZE_SHIFT_MAX):
+        raise InvalidParameters(f"the object size is a power of two from 1 MiB to 2 GiB, not {object_bytes}")
+    return max(shift, 0)
