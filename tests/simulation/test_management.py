@@ -157,6 +157,30 @@ def test_operators_at_once(seed):
     on_cluster(scenario, seed)
 
 
+def test_in_use_right_after_a_snapshot():
+    """An open volume cannot be deleted or rolled back while its gateway still reads the inode of its new vid."""
+
+    async def scenario(simulation, one, two):
+        await one.create_volume("a", MiB)
+        gateway = simulation.nodes[2].sheep
+        await gateway.volumes.open("a", user="a guest")
+        present = gateway.control.present
+
+        async def slowly(vid):
+            await trio.sleep(5)
+            return await present(vid)
+
+        gateway.control.present = slowly
+        snapshot = await one.take_snapshot("a", "s")
+
+        assert list((await two.usage()).hosts) == [(await two.get_volume("a")).vid]
+        for call in (two.delete_volume("a"), two.roll_back(snapshot)):
+            with pytest.raises(VdiLocked, match="a guest"):
+                await call
+
+    on_cluster(scenario)
+
+
 def test_lists_during_snapshots():
     """A volume is in every list and on exactly one page, also while snapshots keep changing its vid."""
 

@@ -134,6 +134,9 @@ class MapLeaseListener:
 class VolumeListener(MapLeaseListener):
     """What open volumes must hear of the cluster as well, at once and in the order in which all members see it."""
 
+    def continued(self, retired: int, vid: int) -> None:
+        """The volume that has become the snapshot ``retired`` goes on as ``vid``."""
+
     def retiring(self, vid: int) -> None:
         """The VDI is becoming a snapshot."""
 

@@ -499,6 +499,7 @@ class Vdis:
             # What is made on top of an older snapshot has other content: open devices do not follow it.
             if messages.integer(fields, "base", retired) == retired:
                 self._move_lock(retired, vid)
+                self.opened.continued(retired, vid)
                 self.map_leases.retired(retired, vid)
             else:
                 self.map_leases.deleted(retired)

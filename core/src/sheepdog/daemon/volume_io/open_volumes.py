@@ -270,6 +270,11 @@ class GatewayVolumes(VolumeListener):
         for opened in self._opens_of(vid):
             opened.device.freeze()
 
+    def continued(self, retired: int, vid: int) -> None:
+        for opened in self._opens_of(retired):
+            if not opened.device.snapshot:
+                opened.device.coming = vid  # its clients count as users of the new vid before it has read the inode
+
     def deleted(self, vid: int) -> None:
         for opened in self._opens_of(vid):
             opened.device.end(VdiNotFound(f"volume {decode_name(opened.name)} was deleted"))
@@ -329,7 +334,7 @@ class GatewayVolumes(VolumeListener):
 
     def hosts(self) -> Sequence[tuple[int, str]]:
         working = (opened for opened in self._opened.values() if not opened.device.snapshot)
-        return [(opened.device.coming or opened.device.vid, user.host) for opened in working for user in opened.users]
+        return [(opened.device.coming, user.host) for opened in working for user in opened.users]
 
     @asynccontextmanager
     async def _serialized(self, key: bytes | int) -> AsyncIterator[None]:
