@@ -31,6 +31,7 @@ from sheepdog.contracts.cluster import (
 from sheepdog.contracts.commands import CommandChannel
 from sheepdog.contracts.frontend import FrontEnd, FrontEndContext
 from sheepdog.contracts.hookspecs import hookimpl
+from sheepdog.contracts.host_paths import HostPath, HostPaths
 from sheepdog.contracts.hypervolumes import HeldMap, Hypervolume, Hypervolumes
 from sheepdog.contracts.incoming import Gathered, Incoming
 from sheepdog.contracts.measurements import (
@@ -140,6 +141,7 @@ from sheepdog.model.ids import (
     vmstate_oid,
 )
 from sheepdog.model.node import NODE_BYTES, Node, NodeId
+from sheepdog.model.nvme import ChapSecret, HostSecrets, subsystem_nqn
 from sheepdog.model.plural import plural
 from sheepdog.model.ring import DiskRing, Ring
 from sheepdog.model.sizes import format_size, volume_bytes
@@ -253,6 +255,7 @@ __all__ = [
     "Buffer",
     "ChangedBlocks",
     "Channel",
+    "ChapSecret",
     "Clock",
     "ClusterDriver",
     "ClusterError",
@@ -285,6 +288,9 @@ __all__ = [
     "Halted",
     "Handshakes",
     "HeldMap",
+    "HostPath",
+    "HostPaths",
+    "HostSecrets",
     "HttpLimits",
     "HttpServer",
     "HttpUser",
@@ -412,6 +418,7 @@ __all__ = [
     "read_secret",
     "scatter_strip",
     "sd_hash",
+    "subsystem_nqn",
     "sync_directory",
     "vid_of",
     "vmstate_oid",

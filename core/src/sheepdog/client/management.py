@@ -31,6 +31,7 @@ from sheepdog.management.errors import (
     SheepTooOld,
     Unrestricted,
 )
+from sheepdog.management.nvme import NvmeTarget, Portal
 from sheepdog.management.records import (
     ById,
     Disk,
@@ -57,7 +58,8 @@ from sheepdog.model.scopes import Scope
 __all__ = [
     "AsyncClient", "AttachmentConflict", "Attachments", "ById", "Changed", "Client", "Disk", "Extent",
     "FencingIncomplete", "Finding", "Health", "Job", "Management", "MemberTooOld", "NameTaken", "Node", "NotFound",
-    "NotPermitted", "Page", "QuotaExceeded", "Rate", "Retention", "Rollback", "Schedule", "Scope", "SheepTooOld",
+    "NotPermitted", "NvmeTarget", "Page", "Portal",
+    "QuotaExceeded", "Rate", "Retention", "Rollback", "Schedule", "Scope", "SheepTooOld",
     "Snapshot", "SnapshotRef", "Token", "Unrestricted", "Usage", "Volume", "VolumeRef",
 ]  # fmt: skip
 
@@ -150,6 +152,10 @@ class Client:
     unrestrict = _blocking(Management.unrestrict)
     list_attachments = _blocking(Management.list_attachments)
     usage = _blocking(Management.usage)
+
+    nvme_target = _blocking(Management.nvme_target)
+    set_host_secrets = _blocking(Management.set_host_secrets)
+    list_hosts_with_secrets = _blocking(Management.list_hosts_with_secrets)
 
     schedule_snapshots = _blocking(Management.schedule_snapshots)
     schedule_command = _blocking(Management.schedule_command)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from sheepdog.contracts.changed_blocks import ChangedBlocks
 from sheepdog.contracts.commands import CommandChannel
+from sheepdog.contracts.host_paths import HostPaths
 from sheepdog.contracts.hypervolumes import Hypervolumes
 from sheepdog.contracts.measurements import Measure, nothing_measured
 from sheepdog.contracts.orders import Orders
@@ -49,6 +50,8 @@ class FrontEndContext:
     """Compares snapshots; always set inside a node (since API 1.2)."""
     commands: CommandChannel = field(default_factory=CommandChannel)
     """Gives the whole management API, as ``Management(context.commands)`` (since API 1.2)."""
+    host_paths: HostPaths | None = None
+    """Gives access to the volumes of hosts that are named by an NQN; always set inside a node (since API 1.2)."""
 
 
 class FrontEnd(ABC):

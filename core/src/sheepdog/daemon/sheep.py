@@ -28,6 +28,7 @@ from sheepdog.daemon.admin.health import HealthSources
 from sheepdog.daemon.admin.measuring import Measuring
 from sheepdog.daemon.admin.schedules import RunDog, Schedules
 from sheepdog.daemon.catalog.classic_map_writes import ClassicMaps
+from sheepdog.daemon.catalog.host_paths import NodePaths
 from sheepdog.daemon.catalog.inode_coherence import Coherence
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
 from sheepdog.daemon.cluster.connectivity import Connectivity
@@ -249,6 +250,8 @@ class Sheep:
         )
         self._changed_blocks = GatewayChangedBlocks(self.volumes, self.plain_volumes, path.changed_ranges.find)
         self._contents: GatewayContents = GatewayContents(self.volumes, self.plain_volumes, self._changed_blocks)
+        self.traced_volumes = TracedVolumes(self.plain_volumes, self.spans)
+        self.host_paths = NodePaths(self.control.vdis, self.control.attachments, self.traced_volumes, self.spawn)
         self.hypervolumes = GatewayHypervolumes(self.volumes, self.gateway, self.control)
         self.control.follow(self.volumes)
         remote = RemoteOpens(self.plain_volumes, self.volumes, self.spawn, self.outbox)
@@ -422,9 +425,9 @@ class Sheep:
                     stack.push_async_callback(front.aclose)
                 services = replace(self.parts.services, transport=front, shares_ports=self.config.shares_ports)
                 context = FrontEndContext(
-                    services, TracedVolumes(self.plain_volumes, self.spans), self.measuring.measure,
+                    services, self.traced_volumes, self.measuring.measure,
                     self.control.overview, self.control.front_end_orders, self.hypervolumes, self._trace, self.outbox,
-                    self._changed_blocks, self.control.channel,
+                    self._changed_blocks, self.control.channel, self.host_paths,
                 )  # fmt: skip
                 addresses = [address for listener in listeners for address in listener.addresses]
                 ports = [(tuple(addresses), permitted(transport.proof))]

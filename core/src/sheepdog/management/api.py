@@ -5,6 +5,7 @@ from __future__ import annotations
 from sheepdog.management.attachments import AttachmentOperations
 from sheepdog.management.cluster import ClusterOperations
 from sheepdog.management.jobs import JobOperations
+from sheepdog.management.nvme import NvmeOperations
 from sheepdog.management.schedules import ScheduleOperations
 from sheepdog.management.snapshots import SnapshotOperations
 from sheepdog.management.tokens import TokenOperations
@@ -15,6 +16,7 @@ class Management(
     SnapshotOperations,
     SettingOperations,
     AttachmentOperations,
+    NvmeOperations,
     ScheduleOperations,
     ClusterOperations,
     JobOperations,

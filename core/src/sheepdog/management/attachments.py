@@ -21,7 +21,7 @@ class AttachmentOperations(Operations):
 
         On return, no write of a host without an attachment can be applied any more.
 
-        :param host: an IP address; by default the caller's own host, as the sheep sees it.
+        :param host: an IP address, or the NQN of an NVMe host; by default the caller's own host, as the sheep sees it.
         :param shared: further hosts can be attached as shared too. The only host of a volume can change its mode.
         :raises AttachmentConflict: another host is attached, and one of the two attachments would be exclusive.
         :raises MemberTooOld: upgrade that member first.

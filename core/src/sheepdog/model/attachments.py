@@ -12,6 +12,8 @@ from dataclasses import dataclass
 
 from sheepdog.errors import ConfigError, InvalidParameters, VdiLocked
 from sheepdog.model.node import format_address, parse_address
+from sheepdog.model.nvme import checked_nqn, is_nqn
+from sheepdog.model.settings import TEXT_BYTES_MAX
 
 EXCLUSIVE, SHARED = "exclusive", "shared"
 HOSTS_MAX = 64  # so many IPv6 addresses fit into one setting
@@ -22,7 +24,7 @@ class Attachments:
     """The attachments of a restricted volume."""
 
     hosts: tuple[str, ...] = ()
-    """The IP addresses of the hosts that may write, in the order of attaching. Without any, no host may write."""
+    """The IP addresses or NQNs of the hosts that may write, in the order of attaching. Without any, none may."""
     shared: bool = False
     """Whether further hosts can be attached."""
 
@@ -56,7 +58,10 @@ class Attachments:
             return Attachments(self.hosts, shared)
         if len(self.hosts) >= HOSTS_MAX:
             raise InvalidParameters(f"a volume can be attached to at most {HOSTS_MAX} hosts; detach one first")
-        return Attachments((*self.hosts, host), shared)
+        grown = Attachments((*self.hosts, host), shared)
+        if len(grown.pack().encode()) > TEXT_BYTES_MAX:
+            raise InvalidParameters(f"the NQNs of a volume's hosts are limited to {TEXT_BYTES_MAX} bytes; detach one")
+        return grown
 
     def without_host(self, host: str) -> Attachments:
         """Returns these attachments without the one for ``host``, if there is one."""
@@ -65,29 +70,34 @@ class Attachments:
 
 
 def canonical_host(address: str) -> str:
-    """Returns the one spelling of an IP address under which attachments are stored and compared.
+    """Returns the one spelling of an IP address or NQN under which attachments are stored and compared.
 
-    :raises InvalidParameters: it is not an IP address.
+    :raises InvalidParameters: it is neither.
     """
+    if is_nqn(address.strip()):
+        return checked_nqn(address)
     try:
         return format_address(parse_address(address))
     except ConfigError:
         raise InvalidParameters(
-            f"{address!r:.60} is not an IP address; give the address of the host without a port, such as 10.0.0.7"
+            f"{address!r:.60} is not an IP address; give the address of the host without a port, such as 10.0.0.7, "
+            "or the NQN of an NVMe host"
         ) from None
 
 
 def is_loopback(host: str) -> bool:
     """Whether a host from ``canonical_host`` is a loopback address."""
-    return ipaddress.ip_address(host).is_loopback
+    return not is_nqn(host) and ipaddress.ip_address(host).is_loopback
 
 
 def client_host(remote: str, local: str) -> str:
     """Returns the host at the remote end of a connection, or an empty string if that is this host.
 
-    :param remote: the address of the client, as ``Channel.remote`` gives it.
+    :param remote: the address of the client, as ``Channel.remote`` gives it, or its NQN.
     :param local: the address of this end.
     """
+    if is_nqn(remote):
+        return remote
     host = remote.rpartition(":")[0]
     if remote.startswith("unix:") or host == local.rpartition(":")[0]:
         return ""

@@ -40,6 +40,7 @@ BACKED_UP = "backed-up"  # its last good backup, as ``model.protection`` packs i
 MIRRORED = "mirrored"  # its last complete mirror state, likewise
 REPOSITORY = "repository"  # a digest of a location for backups -> the id of the repository that was there last
 ATTACHED = "attached"  # the hosts that may write to a volume, as ``model.attachments`` packs them
+HOST_SECRETS = "host-secrets"  # an NVMe host's NQN -> what ``model.nvme.HostSecrets`` packs; no command returns it
 
 SINCE_1_2 = (IDENTITY, BACKED_UP, MIRRORED, CACHE, ATTACHED)
 OF_VOLUMES = (LABELS, LIMIT, SCHEDULE, SCHEDULE + RUN, INCOMPLETE, *SINCE_1_2)

@@ -119,6 +119,7 @@ class AttachmentStep(IntEnum):
     STORE = 1  # the node has applied and stored the settings
     FENCE = 2  # the changes of the volume that were sent to the node have ended, or never arrive
     HOSTS = 3  # answer: a CBOR list of [vid, host] for the clients that have a volume open through the node
+    PORTALS = 4  # answer: a CBOR list of the addresses at which the node serves NVMe
 
 
 class SpaceOrder(IntEnum):

@@ -13,6 +13,7 @@ from typer import Argument, Option, Typer
 from sheepdog.client import attachments
 from sheepdog.client.attachments import Attachments
 from sheepdog.errors import InvalidParameters, SheepdogError, VdiNotFound
+from sheepdog.model.nvme import is_nqn
 from sheepdog_cli.dog.contact import resolve, split_address
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.options import Json, Raw
@@ -105,8 +106,8 @@ def _print(shown: str, its: Attachments | None, *, as_json: bool) -> None:
 
 
 def _host(given: str | None) -> str | None:
-    if given is None:
-        return None
+    if given is None or is_nqn(given.strip()):
+        return given
     host, port = split_address(given)
     if port is not None:
         fail(f"An attachment is for a whole host: give {host} without a port", EXIT_USAGE)

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeVar
 
 import anyio
 import cbor2
@@ -33,7 +33,10 @@ from sheepdog.daemon.requests.client import ASKED_FROM
 from sheepdog.errors import InvalidParameters, RequestError, TransportError, VdiLocked
 from sheepdog.model.attachments import Attachments, canonical_host, is_loopback
 from sheepdog.model.node import NodeId
-from sheepdog.model.settings import ATTACHED, RENAMING, Change
+from sheepdog.model.nvme import HostSecrets, checked_nqn, is_nqn, subsystem_nqn, volume_uuid
+from sheepdog.model.settings import ATTACHED, HOST_SECRETS, IDENTITY, RENAMING, Change
+from sheepdog.model.stable_ids import stable_id
+from sheepdog.model.vdi_lookup import LookupResult
 from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire.extensions import ATTACHMENTS, AttachmentStep
 from sheepdog.wire.header import Request, Response
@@ -41,6 +44,8 @@ from sheepdog.wire.opcodes import SHEEP_PROTO_VER
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 PATIENCE_S = 30.0  # for the two rounds; a client that fails over gives up a silent sheep after 35 s
 HOSTS_BYTES_MAX = 4 << 20  # of one member's list of open volumes
@@ -57,6 +62,10 @@ class VolumeAttachments:
         self._membership = vdis.membership
         self._peers = peers
         self._gateway = gateway
+        self.changed: Callable[[], None] = lambda: None
+        """Called when the attachments of some volume have changed."""
+        self.portals_here: dict[str, None] = {}
+        """The addresses at which this sheep serves NVMe."""
         self._settings.follow(ATTACHED, self._changed)
         self._state.other_name = self._other_name
 
@@ -73,6 +82,7 @@ class VolumeAttachments:
                 writers.pop(name, None)
             else:
                 writers[name] = frozenset(attachments.hosts)
+        self.changed()
 
     def _other_name(self, name: bytes) -> bytes:
         """After a total outage, the volume table can be ahead of an interrupted rename, or behind a missed one."""
@@ -123,16 +133,19 @@ class VolumeAttachments:
         name = messages.octets(fields, "name")
         await self._settings.complete()
         async with self._vdis.sections.exclusive() as section:
-            vid = to_delete(await self._vdis.lookup(section, name))  # also of a volume whose inode is unavailable
+            found = await self._vdis.lookup(section, name)
+            vid = to_delete(found)  # also of a volume whose inode is unavailable
             expect_vid(messages.integer(fields, "vid"), vid)
             before = self.of(name)
             after = change(before)
             text = None if after is None else after.pack()
+            if after is not None and any(map(is_nqn, after.hosts)):
+                await self._give_identity(name, found)
             if after != before:
                 await self._settings.change([Change(ATTACHED, name, text)])
                 logger.info("volume %s is now %s", decode_name(name), text or "unrestricted")
         # Also without a change: this may repeat a command that was interrupted here.
-        await self._fence(vid)
+        await self.fence(vid)
         return {"attached": text}
 
     async def _refuse_old_members(self) -> None:
@@ -142,10 +155,39 @@ class VolumeAttachments:
             if not member.greeting.knows_thin and node != self._state.me.id:
                 _refuse_old(node, (await self._peers.call(node, _request(AttachmentStep.PROBE))).result)
 
+    # ---- NVMe hosts
+
+    async def _give_identity(self, name: bytes, found: LookupResult) -> None:
+        """NVMe hosts know a volume by its stable id, so it needs one. The caller holds the cluster-wide lock."""
+        if name not in self._settings.of(IDENTITY):
+            vid, header = found.found()
+            await self._settings.change([Change(IDENTITY, name, stable_id(vid, header.create_time))])
+
+    async def nvme_target(self, fields: Fields) -> Fields:
+        """The command ``nvme-target``."""
+        uuid = volume_uuid(self._state.ctime, messages.text(fields, "identity"))
+        portals, silent = await self.portals()
+        return {"nqn": subsystem_nqn(uuid), "uuid": str(uuid), "portals": portals, "silent": silent}
+
+    async def portals(self) -> tuple[list[str], list[str]]:
+        """Where the members serve NVMe, with this sheep first, and the members that did not tell."""
+        theirs, silent = await self._gather(AttachmentStep.PORTALS, str)
+        return list(self.portals_here | dict.fromkeys(sorted(theirs))), silent
+
+    async def set_secrets(self, fields: Fields) -> Fields:
+        """The command ``host-secrets``."""
+        host, given = checked_nqn(messages.text(fields, "host")), messages.text(fields, "secrets")
+        text = HostSecrets.parse(given).pack() if given else None
+        await self._refuse_old_members()
+        await self._settings.complete()
+        await self._settings.change([Change(HOST_SECRETS, host.encode(), text)])
+        await self.fence(0)  # every member has the secrets on return
+        return {}
+
     # ---- fencing
 
-    async def _fence(self, vid: int) -> None:
-        """No write to the volume that the present attachments forbid can be applied any more.
+    async def fence(self, vid: int) -> None:
+        """No write to the volume that the present attachments or active paths forbid can be applied any more.
 
         :raises RequestError: AGAIN if that is not certain yet, NO_SUPPORT if a member is too old.
         """
@@ -195,8 +237,8 @@ class VolumeAttachments:
         step = request.offset
         if step == AttachmentStep.PROBE:
             return Response()
-        if step == AttachmentStep.HOSTS:
-            body = cbor2.dumps(self._hosts_here())
+        if step in (AttachmentStep.HOSTS, AttachmentStep.PORTALS):
+            body = cbor2.dumps(self._hosts_here() if step == AttachmentStep.HOSTS else list(self.portals_here))
             return Response(body=body) if len(body) <= request.data_length else Response(Result.BUFFER_SMALL)
         if step not in (AttachmentStep.STORE, AttachmentStep.FENCE):
             return Response(Result.INVALID_PARMS)
@@ -214,27 +256,33 @@ class VolumeAttachments:
 
     async def hosts(self, fields: Fields) -> Fields:
         """The command ``hosts``."""
-        pairs = self._hosts_here()
+        pairs, silent = await self._gather(AttachmentStep.HOSTS, lambda pair: (int(pair[0]), str(pair[1])))
+        pairs += self._hosts_here()
+        for known in self._state.vdis.with_locks():
+            pairs += [(known.vid, node.host) for node in known.lock_owners]
+        return {"silent": silent, **_page(pairs, messages.integer(fields, "after"))}
+
+    async def _gather(self, step: AttachmentStep, parse: Callable[[Any], T]) -> tuple[list[T], list[str]]:
+        """The entries that the other members list for a step, and the members that did not answer in time."""
+        found: list[T] = []
         silent = dict.fromkeys(self._membership.other_members())
 
         async def ask(node: NodeId) -> None:
-            request = _request(AttachmentStep.HOSTS)
+            request = _request(step)
             request.data_length = HOSTS_BYTES_MAX
             try:
                 response = await self._peers.call(node, request)
                 if response.result == Result.SUCCESS:
-                    pairs.extend((int(vid), str(host)) for vid, host in cbor2.loads(response.body))
+                    found.extend(map(parse, cbor2.loads(response.body)))
                     del silent[node]
-            except (TransportError, cbor2.CBORDecodeError, ValueError, TypeError) as error:
-                logger.info("node=%s did not report its open volumes: %s", node.text, error)
+            except (TransportError, cbor2.CBORDecodeError, ValueError, TypeError, LookupError) as error:
+                logger.info("node=%s did not report its %s: %s", node.text, step.name.lower(), error)
 
         with anyio.move_on_after(WAIT_S):
             async with anyio.create_task_group() as tasks:
                 for node in list(silent):
                     tasks.start_soon(ask, node)
-        for known in self._state.vdis.with_locks():
-            pairs += [(known.vid, node.host) for node in known.lock_owners]
-        return {"silent": [node.text for node in silent], **_page(pairs, messages.integer(fields, "after"))}
+        return found, [node.text for node in silent]
 
 
 def _page(pairs: list[tuple[int, str]], after: int) -> Fields:

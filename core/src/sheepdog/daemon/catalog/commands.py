@@ -27,7 +27,7 @@ from sheepdog.daemon.cluster.settings import requested_changes
 from sheepdog.errors import InvalidParameters, ProtocolError, SheepdogError, TagNotFound
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.inode import InodeHeader
-from sheepdog.model.settings import ATTACHED, INCOMPLETE, TOKEN
+from sheepdog.model.settings import ATTACHED, HOST_SECRETS, INCOMPLETE, TOKEN
 from sheepdog.model.vdi_lookup import Outcome
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result
@@ -111,6 +111,8 @@ class Commands:
             "detach": attachments.detach,
             "unrestrict": attachments.unrestrict,
             "hosts": attachments.hosts,
+            "nvme-target": attachments.nvme_target,
+            "host-secrets": attachments.set_secrets,
         }
 
     def add(self, command: str, handler: Handler, *, any_status: bool = False) -> None:
@@ -268,7 +270,7 @@ class Commands:
             room -= len(name) + len((text or "").encode()) + 16
             if room < 0:
                 return {"settings": found, "more": True}
-            found.append([name, version, text])
+            found.append([name, version, "" if subject == HOST_SECRETS else text])
         return {"settings": found, "more": False}
 
     async def _set(self, fields: Fields) -> Fields:

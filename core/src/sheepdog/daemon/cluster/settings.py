@@ -38,6 +38,7 @@ from sheepdog.model.settings import (
     ATTACHED,
     CHANGE_BYTES_MAX,
     FORMER,
+    HOST_SECRETS,
     NAME_BYTES_MAX,
     OF_VOLUMES,
     RENAMED,
@@ -365,11 +366,13 @@ def unpack_changes(value: Any) -> list[Change]:
 def requested_changes(value: Any) -> list[Change]:
     """As ``unpack_changes``, for the changes in a management command.
 
-    :raises InvalidParameters: one would change attachments without fencing.
+    :raises InvalidParameters: one would change attachments without fencing, or secrets without a check.
     """
     changes = unpack_changes(value)
     if any(change.subject == ATTACHED for change in changes):
         raise InvalidParameters("attachments can be changed only with the commands attach, detach and unrestrict")
+    if any(change.subject == HOST_SECRETS for change in changes):
+        raise InvalidParameters("secrets can be changed only with the command host-secrets")
     return changes
 
 

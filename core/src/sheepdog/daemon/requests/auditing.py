@@ -36,7 +36,7 @@ AUDITED = frozenset(
 # Orders that change nothing.
 _QUERIES = (
     "users", "wait", "attributes", "find-attributes", "objects", "job", "settings", "status", "hosts", "describe",
-    "list", "changes", "defaults", "health", "nodes", "jobs",
+    "list", "changes", "defaults", "health", "nodes", "jobs", "nvme-target",
 )  # fmt: skip
 _FIELDS = (
     "then", "name", "names", "new", "tag", "id", "force", "policy", "plugin", "step", "keys", "mode", "group", "host",

@@ -1,0 +1,248 @@
+"""The paths of NVMe hosts to their volumes, and which of them may write (docs/internals/nvme-front-end.md).
+
+All members keep a table of the active path of each host and volume. A claim is a change of that table. The member that
+had the active path abandons its writes when it applies the claim, and the claimant then fences as a detach does. The
+table is not stored: a member that leaves the cluster ends all its paths.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from collections.abc import Callable, Sequence
+from typing import Any, TypeAlias
+from uuid import UUID
+
+import anyio
+
+from sheepdog.contracts.services import Volume, Volumes
+from sheepdog.contracts.transport import Address
+from sheepdog.daemon.catalog.attachments import VolumeAttachments
+from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.interfaces import Spawn
+from sheepdog.errors import ClusterUnavailable, NotAttached, SheepdogError
+from sheepdog.model.clusterinfo import ClusterStatus
+from sheepdog.model.node import NodeId
+from sheepdog.model.nvme import HostSecrets, volume_uuid
+from sheepdog.model.settings import HOST_SECRETS, IDENTITY
+from sheepdog.toolkit.net.streams import join_address, split_address
+from sheepdog.toolkit.volume_info import decode_name
+
+logger = logging.getLogger(__name__)
+
+CLAIM = "path.claim"
+RELEASE = "path.release"
+
+Key: TypeAlias = tuple[bytes, str]  # the volume's UUID, and the host's NQN
+
+
+class NodePaths:
+    """``contracts.host_paths.HostPaths`` of one sheep."""
+
+    def __init__(self, vdis: Vdis, attachments: VolumeAttachments, volumes: Volumes, spawn: Spawn) -> None:
+        self._state = vdis.state
+        self._settings = vdis.settings
+        self._sections = vdis.sections
+        self._attachments = attachments
+        self._volumes = volumes
+        self._spawn = spawn
+        self._active: dict[Key, tuple[NodeId, int]] = {}  # the member, and its number for the path
+        self._paths: dict[int, Path] = {}  # of this sheep, by number
+        self._numbers = itertools.count(1)
+        self._sections.register(CLAIM, self._apply_claim)
+        self._sections.register(RELEASE, self._apply_release)
+        vdis.membership.extra("paths", self._export, self._restore)
+        vdis.membership.on_left(self._member_left)
+        self._state.observe(self._state_changed)
+        attachments.changed = self._attachments_changed
+        self._checking = False
+
+    # ---- the contract
+
+    @property
+    def serving(self) -> bool:
+        return self._state.serving and self._state.settings_complete
+
+    def volumes_of(self, host: str) -> Sequence[UUID]:
+        return sorted(self._names(host))
+
+    def secrets_of(self, host: str) -> HostSecrets | None:
+        text = self._settings.text(HOST_SECRETS, host.encode())
+        return None if text is None else HostSecrets.parse(text)
+
+    def path(
+        self, volume: UUID, host: str, *, user: str, superseded: Callable[[], None], ended: Callable[[str], None]
+    ) -> Path:
+        path = Path(self, next(self._numbers), volume, host, user, superseded, ended)
+        self._paths[path.number] = path
+        return path
+
+    def announce(self, portal: Address) -> None:
+        host, port, _ = split_address(portal)
+        own = self._state.me.id.host
+        self._attachments.portals_here[join_address(own if host in ("", "0.0.0.0", "::") else host, port)] = None
+
+    async def portals(self) -> Sequence[Address]:
+        return (await self._attachments.portals())[0]
+
+    # ---- for a path
+
+    def _names(self, host: str) -> dict[UUID, bytes]:
+        """The present names of the volumes that are attached to the host."""
+        identities = self._settings.of(IDENTITY)
+        return {
+            volume_uuid(self._state.ctime, identities[name].text or ""): name
+            for name, hosts in self._state.writers.items()
+            if host in hosts and name in identities
+        }
+
+    def _locate(self, path: Path) -> tuple[bytes, int]:
+        """The name of the path's volume, and a version that changes when the name passes to another volume."""
+        name = self._names(path.host).get(path.volume)
+        if name is None or path.number not in self._paths:
+            raise NotAttached(f"the volume {path.volume} is not attached to {path.host}")
+        return name, self._settings.of(IDENTITY)[name].version
+
+    async def open(self, path: Path, *, read_only: bool) -> Volume:
+        """Opens the volume of the path, whatever its name is now."""
+        place = self._locate(path)
+        volume = await self._volumes.open(decode_name(place[0]), read_only=read_only, user=path.user)
+        try:
+            if self._locate(path) != place:
+                raise ClusterUnavailable("the volume was renamed while it was being opened")
+        except SheepdogError:
+            await volume.aclose()
+            raise
+        volume.identify_client(path.host, "")
+        return volume
+
+    async def activate(self, path: Path, if_vacant: bool) -> Volume | None:
+        """See ``HostPath.activate``."""
+        self._locate(path)
+        if if_vacant and path.key in self._active:
+            return None
+        path.has_claimed = True
+        await self._sections.submit(CLAIM, volume=path.key[0], host=path.host, path=path.number, vacant=if_vacant)
+        if not self._is_active(path):
+            return None
+        volume = await self.open(path, read_only=False)
+        try:
+            await self._attachments.fence(volume.info.vid)
+            if self._is_active(path):  # no await from here on
+                path.writer = volume
+        finally:
+            if path.writer is not volume:
+                with anyio.CancelScope(shield=True):
+                    await volume.aclose()
+        return path.writer
+
+    def _is_active(self, path: Path) -> bool:
+        return path.number in self._paths and self._active.get(path.key) == (self._state.me.id, path.number)
+
+    def close(self, path: Path) -> None:
+        """See ``HostPath.close``."""
+        path.abandon()
+        if self._paths.pop(path.number, None) is not None and path.has_claimed:
+            self._spawn(self._release, path)
+
+    async def _release(self, path: Path) -> None:
+        try:
+            await self._sections.submit(RELEASE, volume=path.key[0], host=path.host, path=path.number)
+        except SheepdogError as error:  # the entry goes when this sheep leaves, or with the next claim
+            logger.debug("the path of %s is not released: %s", path.user, error)
+
+    # ---- paths that this sheep ends
+
+    def _end(self, path: Path, reason: str) -> None:
+        if path.number in self._paths:
+            self.close(path)
+            path.ended(reason)
+
+    def _state_changed(self) -> None:
+        if self._state.status is not ClusterStatus.OK:
+            for path in list(self._paths.values()):
+                self._end(path, "this node has left the cluster")
+
+    def _attachments_changed(self) -> None:
+        # Not at once: a rename changes the settings of a volume one by one.
+        if self._paths and not self._checking:
+            self._checking = True
+            self._spawn(self._end_detached)
+
+    async def _end_detached(self) -> None:
+        self._checking = False
+        attached = {host: self._names(host) for host in {path.host for path in self._paths.values()}}
+        for path in list(self._paths.values()):
+            if path.volume not in attached[path.host]:
+                self._end(path, "the volume is no longer attached to the host")
+
+    # ---- on every member
+
+    async def _apply_claim(self, fields: Fields, sender: NodeId) -> None:
+        key = messages.octets(fields, "volume"), messages.text(fields, "host")
+        before = self._active.get(key)
+        if before is not None and fields.get("vacant"):
+            return
+        self._active[key] = sender, messages.integer(fields, "path")
+        if before is not None and before[0] == self._state.me.id:
+            path = self._paths.get(before[1])
+            if path is not None and path.abandon():
+                path.superseded()
+
+    async def _apply_release(self, fields: Fields, sender: NodeId) -> None:
+        key = messages.octets(fields, "volume"), messages.text(fields, "host")
+        if self._active.get(key) == (sender, messages.integer(fields, "path")):
+            del self._active[key]
+
+    def _member_left(self, node: NodeId) -> None:
+        self._active = {key: active for key, active in self._active.items() if active[0] != node}
+
+    def _export(self) -> list[Any]:  # Any: what CBOR carries
+        return [[*key, node.pack(), number] for key, (node, number) in self._active.items()]
+
+    def _restore(self, value: Any) -> None:  # Any: what CBOR carries
+        self._active = {(volume, host): (NodeId.unpack(node), number) for volume, host, node, number in value or ()}
+
+
+class Path:
+    """``contracts.host_paths.HostPath``."""
+
+    def __init__(
+        self,
+        paths: NodePaths,
+        number: int,
+        volume: UUID,
+        host: str,
+        user: str,
+        superseded: Callable[[], None],
+        ended: Callable[[str], None],
+    ) -> None:
+        self._paths = paths
+        self.number = number
+        self.volume = volume
+        self.host = host
+        self.key: Key = volume.bytes, host
+        self.user = user
+        self.superseded = superseded
+        self.ended = ended
+        self.has_claimed = False
+        self.writer: Volume | None = None  # while the path is active
+
+    async def open(self) -> Volume:
+        return await self._paths.open(self, read_only=True)
+
+    async def activate(self, *, if_vacant: bool = False) -> Volume | None:
+        assert self.writer is None, f"the path of {self.user} is active already"
+        return await self._paths.activate(self, if_vacant)
+
+    def close(self) -> None:
+        self._paths.close(self)
+
+    def abandon(self) -> bool:
+        """The gateway sends no more writes of this path. Returns whether it was active."""
+        writer, self.writer = self.writer, None
+        if writer is not None:
+            writer.abandon()
+        return writer is not None
