@@ -44,6 +44,7 @@ nav:
       - Volumes:
           - Manage volumes and nodes: dog.md
           - Attach volumes by NBD: nbd.md
+          - Attach volumes by NVMe over TCP: nvme.md
           - Attach volumes to hosts: attachments.md
           - Map volumes as block devices: map.md
           - Use write-back caching: write-back.md
@@ -91,6 +92,7 @@ nav:
       - Architecture: architecture.md
       - The data path: internals/data-path.md
       - NBD front end: internals/nbd-front-end.md
+      - NVMe front end: internals/nvme-front-end.md
       - Object service: internals/object-service.md
       - Write logs and flushing: internals/write-log.md
       - The thin store: internals/thin-store.md

@@ -28,6 +28,7 @@ SAME = {
     "metrics": ("9540", "9540"),
     "myaddr": ('"::1"', "::1"),
     "nbd": ('[10809, "unix:/x,tls"]', "10809", "unix:/x,tls"),
+    "nvme": ('"4420,queues=2"', "4420,queues=2"),
     "pidfile": ('"/run/sheep.pid"', "/run/sheep.pid"),
     "port": ("7001", "7001"),
     "recovery": ("{ max = 50, interval = 100 }", "max=50,interval=100"),
@@ -86,9 +87,8 @@ def test_every_option(option: Option, tmp_path: Path) -> None:
         )
         return
     setting, *arguments = SAME[option.name] if option.argument else ("true", "")
-    front_end = {"http": "http", "metrics": "metrics", "traces": "traces", "nbd": "nbd", "frontend": "nbd"}.get(
-        option.name
-    )
+    front_ends = {name: name for name in ("http", "metrics", "traces", "nbd", "nvme")}
+    front_end = (front_ends | {"frontend": "nbd"}).get(option.name)
     if front_end is not None and front_end not in installed("frontend"):
         assert f"no frontend plugin '{front_end}'" in str(run(f"{option.name} = {setting}", tmp_path))
         return

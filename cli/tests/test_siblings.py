@@ -45,6 +45,22 @@ def test_what_each_gets() -> None:
     assert all(one.shares_ports and one.pid_file is None and one.zone == 3 for one in family)
 
 
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("4420,queues=8", "4421,queues=8"),
+        ("[::1]:4420,advertise=fd00::1", "[::1]:4421,advertise=fd00::1"),
+        ("10.0.0.1:0,advertise=192.0.2.1:14420", "10.0.0.1:0,advertise=192.0.2.1:14421"),
+        (":4420,advertise=192.0.2.1", ":4421,advertise=192.0.2.1"),
+    ],
+)
+def test_each_has_an_nvme_port(first: str, second: str) -> None:
+    """The queues of an NVMe controller must reach one process, so the sheep of a host do not share that port."""
+    family = siblings(parse("--processes", "--nvme", first, *PATHS))
+
+    assert [one.front_ends[0].options for one in family[:2]] == [first, second]
+
+
 def test_one_voter(tmp_path) -> None:
     """Of the sheep of a host one is its Raft voter."""
     (tmp_path / "secret").write_text("known to all")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from sheepdog.testing.processes.boot_image import NoBootImage
 from sheepdog.testing.processes.cluster import SheepCluster
-from sheepdog.testing.processes.linux_guest import ANSWER_S, HOST, LinuxGuest, build_guest_image
+from sheepdog.testing.processes.linux_guest import HOST, LinuxGuest, build_guest_image
 from sheepdog.testing.processes.services import missing_service
 
 DOG = f"{sys.executable} -m sheepdog_cli.dog"
@@ -23,9 +23,6 @@ class Host(LinuxGuest):
         sheep = cluster.sheep[2]
         place = f"-a {HOST} -p {sheep.port} --nbd {HOST}:{sheep.nbd_port}"
         return json.loads(self.run(f"{DOG} vdi map --json {place} {' '.join(words)}"))
-
-    def until(self, condition: str) -> None:
-        self.run(f"n=0; until {condition}; do n=$((n + 1)); [ $n -lt {ANSWER_S:.0f} ]; sleep 1; done")
 
     def status(self, name: str) -> dict:
         """The mapper's report. Reading it is much faster than running dog in the guest."""

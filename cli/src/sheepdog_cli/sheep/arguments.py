@@ -285,6 +285,9 @@ class Arguments:
     def on_nbd(self, text: str) -> None:
         self.on_frontend("nbd:" + text)
 
+    def on_nvme(self, text: str) -> None:
+        self.on_frontend("nvme:" + text)
+
     def on_metrics(self, text: str) -> None:
         self.on_frontend("metrics:" + text)
 

@@ -44,6 +44,7 @@ EXTENSIONS = (
     Option(
         "", "nbd", "[HOST:]PORT", "serve volumes over NBD at [HOST:]PORT or unix:PATH; may be repeated", repeats=True
     ),
+    Option("", "nvme", "[HOST:]PORT", "serve attached volumes by NVMe over TCP; may be repeated", repeats=True),
     Option(
         "", "local-access", "MODE", "socket: local clients need a Unix socket or a certificate; loopback: they do not"
     ),

@@ -17,6 +17,7 @@ PORT_MAX = 0xFFFF
 LOG_NAME = "sheep.{}.log"  # where the logs of all have one directory
 
 _LAST_PORT = re.compile(r"\d+$")
+_NVME_PORT = re.compile(r"((?:advertise=)?(?:[^:=]*|\[.*\]):)?([1-9]\d*)")
 
 
 def siblings(config: SheepConfig) -> list[SheepConfig]:
@@ -60,5 +61,14 @@ def _front_ends(front_ends: tuple[FrontEndConfig, ...], number: int) -> Iterator
     for front_end in front_ends:
         if front_end.name == "metrics":  # of each sheep its own
             yield replace(front_end, options=_LAST_PORT.sub(lambda port: str(int(port[0]) + number), front_end.options))
+        elif front_end.name == "nvme":  # all connections of a controller must reach the same sheep
+            words = front_end.options.split(",")
+            yield replace(front_end, options=",".join(_next_nvme_port(word.strip(), number) for word in words))
         elif not number or not (front_end.name == "web" or front_end.options.startswith("unix:")):
             yield front_end
+
+
+def _next_nvme_port(word: str, number: int) -> str:
+    """A part of the options of ``--nvme``, with the port of the sibling if it has a port."""
+    match = _NVME_PORT.fullmatch(word)
+    return word if match is None else f"{match[1] or ''}{int(match[2]) + number}"

@@ -87,6 +87,7 @@ class SheepCluster:
         ``ec`` means copies where there are fewer than three zones.
     :param copies: how many ``copies`` means, at most one for each zone.
     :param nbd: each sheep serves NBD too; always so with the setup ``init``.
+    :param nvme: each sheep serves NVMe too, with these settings of ``sheep --nvme``; empty for none.
     :param sync: writes are durable; always so with the setup ``init``.
     :param options: further words of each sheep's command line.
     :param thin: ``format`` makes a thin cluster. By default SHEEPDOG_TEST_KIND decides, or else the setup.
@@ -120,6 +121,7 @@ class SheepCluster:
         start_s: float = START_S,
         setup: str | None = None,
         thin: bool | None = None,
+        nvme: str | None = None,
     ) -> None:
         """:raises OSError: somebody else has one of ``ports``."""
         self.setup = setup or os.environ.get("SHEEPDOG_TEST_SETUP", "classic")
@@ -164,7 +166,17 @@ class SheepCluster:
                 host, command = (HOST, ()) if network is None else (network.host(index), network.command(index))
                 gateway = index >= count - gateways
                 self.sheep.append(
-                    Sheep(index, directory, zone=zone, nbd=nbd, gateway=gateway, port=port, host=host, command=command)
+                    Sheep(
+                        index,
+                        directory,
+                        zone=zone,
+                        nbd=nbd,
+                        gateway=gateway,
+                        port=port,
+                        host=host,
+                        command=command,
+                        nvme=nvme,
+                    )
                 )
             if disks is None:
                 names = [f"disk{number}" for number in range(int(os.environ.get("SHEEPDOG_TEST_DISKS", "0")))]

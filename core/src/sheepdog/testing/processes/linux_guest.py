@@ -10,11 +10,13 @@ from __future__ import annotations
 
 import base64
 import gzip
+import lzma
 import os
 import shutil
 import socket
 import subprocess
 import tarfile
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -27,7 +29,9 @@ ANSWER_S = 600.0  # an emulated processor on a loaded machine
 DISK_BYTES = 256 << 20
 
 _MODULES = ("virtio_pci", "virtio_blk", "virtio_net", "9pnet_virtio", "9p", "overlay", "crc32c_generic", "ext4", "nbd")
-_MODULE_DIRECTORIES = ("/drivers/virtio/", "/drivers/block/", "failover", "virtio_net", "/net/9p/", "/kernel/lib/")
+_MODULE_DIRECTORIES = (
+    "/drivers/virtio/", "/drivers/block/", "/drivers/nvme/", "failover", "virtio_net", "/net/9p/", "/kernel/lib/",
+)  # fmt: skip
 _FILE_SYSTEMS = (
     "/fs/9p/",
     "/fs/netfs/",
@@ -35,6 +39,7 @@ _FILE_SYSTEMS = (
     "/fs/overlayfs/",
     "/fs/ext4/",
     "/fs/jbd2/",
+    "/fs/xfs/",
     "mbcache",
     "crc32c",
 )
@@ -103,15 +108,17 @@ class GuestImage:
     initrd: Path
 
 
-def build_guest_image(directory: Path) -> GuestImage:
+def build_guest_image(directory: Path, *, kernel: str = "linux-image-amd64", drivers: Sequence[str] = ()) -> GuestImage:
     """Makes the files in an empty directory, from Debian packages that it downloads.
 
+    :param kernel: the meta-package of the kernel.
+    :param drivers: further modules that the guest loads.
     :raises NoBootImage: a package or a tool is missing.
     """
     root = boot_image.fetch_packages(["busybox-static", "udev"], directory)
-    kernel_root = _unpack_kernel(directory)
+    kernel_root = _unpack_kernel(directory, kernel)
     (tree,) = kernel_root.glob("**/lib/modules/*")
-    modules = boot_image.module_order(tree, _MODULES)
+    modules = boot_image.module_order(tree, (*_MODULES, *drivers))
     busybox = next(path for path in (root / "bin/busybox", root / "usr/bin/busybox") if path.exists())
     files = {
         "init": _INIT.format(modules=" ".join(path.name for path in modules)).encode(),
@@ -143,19 +150,20 @@ def build_guest_image(directory: Path) -> GuestImage:
     return image
 
 
-def _unpack_kernel(directory: Path) -> Path:
+def _unpack_kernel(directory: Path, meta_package: str) -> Path:
     """Unpacks the kernel and a few of its modules. Debian's smaller cloud kernel has no 9p."""
     root = directory / "kernel"
     root.mkdir()
-    boot_image.run_tool(["apt-get", "download", "-q", boot_image.kernel_package("linux-image-amd64")], cwd=root)
+    boot_image.run_tool(["apt-get", "download", "-q", boot_image.kernel_package(meta_package)], cwd=root)
     (package,) = root.glob("*.deb")
     with subprocess.Popen(["dpkg-deb", "--fsys-tarfile", str(package)], stdout=subprocess.PIPE) as unpacker:
         with tarfile.open(fileobj=unpacker.stdout, mode="r|", bufsize=1 << 20) as archive:
             for member in archive:
                 wanted = any(part in member.name for part in ("/vmlinuz-", *_MODULE_DIRECTORIES, *_FILE_SYSTEMS))
                 if wanted and member.isfile() and (data := archive.extractfile(member)) is not None:
-                    (root / member.name).parent.mkdir(parents=True, exist_ok=True)
-                    (root / member.name).write_bytes(data.read())
+                    path = root / member.name.removesuffix(".xz")
+                    path.parent.mkdir(parents=True, exist_ok=True)
+                    path.write_bytes(lzma.decompress(data.read()) if member.name.endswith(".xz") else data.read())
     package.unlink()
     return root
 
@@ -216,6 +224,13 @@ class LinuxGuest:
         if code:
             raise MachineFailure(f"{script}\nexit code {code}: {output}\n{self.console()[-6000:]}")
         return output
+
+    def until(self, condition: str) -> None:
+        """Waits until a command of the shell succeeds.
+
+        :raises MachineFailure: it does not.
+        """
+        self.run(f"n=0; until {condition}; do n=$((n + 1)); [ $n -lt {ANSWER_S:.0f} ]; sleep 1; done")
 
     def power_off(self) -> None:
         """Returns when systemd has shut the guest down."""

@@ -80,10 +80,12 @@ class Sheep:
         port: int = 0,
         host: str = HOST,
         command: Sequence[str] = (),
+        nvme: str | None = None,
     ) -> None:
         """
         :param host: the address that it serves on.
         :param command: what stands in front of its command line.
+        :param nvme: it serves NVMe, with these settings behind the address.
         """
         self.index = index
         self.directory = directory
@@ -99,6 +101,8 @@ class Sheep:
         """Ended without a word, and not started since."""
         self._port_holder = reserve_port(port)
         self._nbd_holder = reserve_port() if nbd else None
+        self._nvme_holder = None if nvme is None else reserve_port()
+        self._nvme_settings = f",{nvme}" if nvme else ""
         self.process: subprocess.Popen[bytes] | None = None
         self._log: IO[bytes] | None = None
 
@@ -119,6 +123,12 @@ class Sheep:
         assert self._nbd_holder is not None, "this cluster was made without nbd=True"
         number: int = self._nbd_holder.getsockname()[1]
         return number
+
+    @property
+    def nvme_address(self) -> str:
+        """``host:port`` of the NVMe front end."""
+        assert self._nvme_holder is not None, "this cluster was made without nvme"
+        return f"{self.host}:{self._nvme_holder.getsockname()[1]}"
 
     def nbd_uri(self, volume: str) -> str:
         """What ``qemu-img`` and others take for a volume of this sheep's NBD front end."""
@@ -144,6 +154,8 @@ class Sheep:
             arguments.append("-g")
         if self._nbd_holder is not None:
             arguments += ["--nbd", f"{self.host}:{self.nbd_port}"]
+        if self._nvme_holder is not None:
+            arguments += ["--nvme", self.nvme_address + self._nvme_settings]
         self._close_log()
         self._log = self.log_path.open("ab")
         self.process = subprocess.Popen(
@@ -201,9 +213,9 @@ class Sheep:
         if self.running:
             self.end(signal.SIGKILL)
         self._close_log()
-        self._port_holder.close()
-        if self._nbd_holder is not None:
-            self._nbd_holder.close()
+        for holder in (self._port_holder, self._nbd_holder, self._nvme_holder):
+            if holder is not None:
+                holder.close()
 
     def _close_log(self) -> None:
         if self._log is not None:
