@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tomllib
 from enum import Enum
 from importlib import import_module
 from pathlib import Path
@@ -12,11 +13,14 @@ import pytest
 from replay import run_dog
 from typer import Argument, Option, Typer
 
+from sheepdog import plugins
 from sheepdog.client.connection import ConnectError
 from sheepdog_cli.dog import classic
 from sheepdog_cli.dog.commands import Subject, all_commands
 from sheepdog_cli.dog.declarations import DeclarationError, members
 from sheepdog_cli.dog.session import Session
+
+CHECKOUT = Path(__file__).parents[2]
 
 
 class Colour(Enum):
@@ -150,3 +154,16 @@ def test_an_error_of_sheepdog_is_no_traceback(app: Typer) -> None:
     outcome = run_dog(["flock", "count"])
 
     assert (outcome.code, outcome.stderr) == (2, "'dog flock count' failed: nobody is there\n")
+
+
+@pytest.mark.parametrize(("name", "package"), plugins.OUR_COMMANDS.items())
+def test_released_command_without_its_package(name: str, package: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error names the package to install, and that package does offer the command."""
+    declared = tomllib.loads((CHECKOUT / "plugins" / package[9:].replace("-", "_") / "pyproject.toml").read_text())
+    monkeypatch.setattr(plugins, "plugin_names", lambda kind: [])
+
+    outcome = run_dog([name, "list"])
+
+    assert outcome.code == 1
+    assert outcome.stderr.endswith(f"is not available: its package is not installed here; try: pip install {package}\n")
+    assert name in declared["project"]["entry-points"]["sheepdog.command"]

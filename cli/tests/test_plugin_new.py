@@ -54,6 +54,14 @@ def test_projects(kind: str, here: Path) -> None:
             assert ast.get_docstring(ast.parse((project / name).read_text()))
 
 
+@pytest.mark.parametrize("name", ["vdi", "help"])
+def test_built_in_commands_are_taken(name: str) -> None:
+    """A command plugin with the name of a built-in command could never run."""
+    outcome = new("command", name)
+
+    assert (outcome.code, outcome.stderr) == (3, f"dog has a command {name} already; choose another name\n")
+
+
 @pytest.mark.parametrize("typed", ["My-Store", "my store", " my.store", "sheepdog-store-my-store", "my__store_"])
 def test_names_are_understood(typed: str, here: Path) -> None:
     """What can be made a name is, and dog says which."""

@@ -272,3 +272,53 @@ def test_a_stranger_changes_no_volume(site: Site, tmp_path: Path, sheep_cluster:
         assert refused.returncode == 64
         cluster.dog("cluster", "format", "-f", "-c", "2:1", "--redundancy", "ec")
         cluster.dog("vdi", "create", "new", "8M")
+
+
+# ---- commands of dog
+
+COMMAND = "from typer import Typer\nSHEEPDOG_API = (1, 2)\napp = Typer()\n"
+GREETING = (
+    COMMAND + "@app.command()\ndef greet(name: str, loud: bool = False):\n    'Say hello.'\n    print(name, loud)\n"
+)
+BROKEN_COMMANDS = {
+    "needy": (NEEDY, "the library 'no_such_library_of_acme' is missing; try: pip install --force-reinstall acme-needy"),
+    "future": (FUTURE, "was written for plugin API 2.0"),
+    "empty": (EMPTY, "has no attribute 'app'"),
+    "misnamed": (GREETING, "is not called 'misnamed' and has no command of that name"),
+    "odd": (COMMAND + "@app.command()\ndef odd(number: complex): ...\n", "needs a 'parser'"),
+}
+
+
+def test_broken_commands_do_no_harm(site: Site) -> None:
+    """Each says what is wrong with it. The help, the other plugins and the built-in commands work all the same."""
+    site.install("acme-greet", ("command", "greet", "acme_greet"), source=GREETING)
+    site.install("acme-vdi", ("command", "vdi", "acme_vdi"), source=BOMB)
+    for name, (source, _) in BROKEN_COMMANDS.items():
+        site.install(f"acme-{name}", ("command", name, f"acme_{name}"), source=source)
+
+    overview = site.run("dog", "--help")
+
+    assert (overview.returncode, overview.stderr) == (0, "")
+    assert "\n  greet                   say hello\n" in overview.stdout
+    assert site.run("dog", "greet", "--lo", "you").stdout == "you True\n"
+    assert site.run("dog", "vdi", "list", "-h").returncode == 0
+    assert "command greet acme-greet 0.9 ok" in site.run("dog", "plugin", "list", "-r").stdout
+    for name, (_, reason) in BROKEN_COMMANDS.items():
+        refused = site.run("dog", name)
+        assert f"cannot be loaded; 'dog {name}' shows the reason" in overview.stdout
+        assert (refused.returncode, refused.stderr.count("\n")) == (1, 1)
+        assert refused.stderr.startswith(f"'dog {name}' is not available: ") and reason in refused.stderr
+
+
+def test_a_new_command_passes_its_test(site: Site, tmp_path: Path) -> None:
+    """What ``dog plugin new command`` writes runs against real sheep as it is."""
+    project = tmp_path / "project"
+    assert site.run("dog", "plugin", "new", "command", "mine", str(project)).returncode == 0
+    source = (project / "src" / "sheepdog_command_mine" / "__init__.py").read_text()
+    site.install("sheepdog-command-mine", ("command", "mine", "sheepdog_command_mine"), source=source)
+
+    tested = subprocess.run(
+        run_python("pytest", "-q"), cwd=project, env=site.environment, capture_output=True, text=True, timeout=240
+    )
+
+    assert "1 passed" in tested.stdout, tested.stdout

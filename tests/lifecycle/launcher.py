@@ -114,6 +114,7 @@ def _serve():
     import importlib
     import pkgutil
 
+    import sheepdog_backup.commands
     import sheepdog_backup.saving
     import sheepdog_backup.visits
     import sheepdog_cli.dog

@@ -80,11 +80,30 @@ def room(name):
 PLUGIN_PACKAGES = [path.name for plugin in PLUGIN_DIRECTORIES for path in (plugin / "src").iterdir() if path.is_dir()]
 
 
+def command_sources(plugin):
+    """The files with a plugin's commands for dog: its module or package ``commands``."""
+    return sorted([*plugin.glob("src/*/commands.py"), *plugin.glob("src/*/commands/**/*.py")])
+
+
+@pytest.mark.parametrize("plugin", list(filter(command_sources, PLUGIN_DIRECTORIES)), ids=lambda path: path.name)
+def test_commands_import_public_modules_only(plugin):
+    """A plugin's commands also see the client library and ``sheepdog_cli.api``. Its other code runs without dog."""
+    own = [path.name for path in (plugin / "src").iterdir()]
+    commands = command_sources(plugin)
+    others = [path for path in (plugin / "src").rglob("*.py") if path not in commands]
+    allowed = ["sheepdog.api", "sheepdog.client", "sheepdog_cli.api", *own]
+
+    assert (
+        offenders(commands, ["sheepdog", "sheepdog_cli", *PLUGIN_PACKAGES], allowed=allowed, type_checking=True) == []
+    )
+    assert offenders(others, ["typer", *(f"{name}.commands" for name in own)], type_checking=True) == []
+
+
 @pytest.mark.parametrize("plugin", PLUGIN_DIRECTORIES, ids=lambda path: path.name)
 def test_plugins_import_the_api_only(plugin):
     """A plugin sees ``sheepdog.api`` and itself: no other part of core, and no other plugin."""
     own = [path.name for path in (plugin / "src").iterdir()]
-    sources = sorted((plugin / "src").rglob("*.py"))
+    sources = [path for path in sorted((plugin / "src").rglob("*.py")) if path not in command_sources(plugin)]
 
     assert sources
     forbidden = ["sheepdog", "sheepdog_cli", *PLUGIN_PACKAGES]
@@ -269,6 +288,15 @@ def test_hooks_are_in_the_guide():
         assert f"`{kind.group}`" in guide, kind
 
 
+def test_the_command_api_is_in_the_guide():
+    """docs/reference/plugins.md names everything that a command plugin may import from the command line."""
+    from sheepdog_cli import api
+
+    guide = (CHECKOUT / "docs" / "reference" / "plugins.md").read_text()
+
+    assert [name for name in api.__all__ if f"`{name}`" not in guide] == []
+
+
 def test_api_exports_the_contracts():
     """Whatever a contract module defines in public is to be had from ``sheepdog.api``, sorted and only once."""
     from sheepdog import api
@@ -334,7 +362,7 @@ def test_distributions_are_alike():
         assert (path / "src" / package / "py.typed").exists(), path
         for group, entries in project.get("entry-points", {}).items():
             if path.name not in {"core", "cli"}:
-                assert group == f"sheepdog.{path.name.partition('_')[0]}"
+                assert group in (f"sheepdog.{path.name.partition('_')[0]}", "sheepdog.command")
                 assert {module.partition(".")[0] for module in entries.values()} == {package}
 
 

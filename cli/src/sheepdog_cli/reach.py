@@ -21,6 +21,15 @@ VARIABLE = "SHEEPDOG_CERTIFICATE"
 Connect: TypeAlias = Callable[[str], socket.socket]
 
 
+def certificate_path(certificate: str | None) -> str | None:
+    """The absolute path of the certificate that the option or else the environment names, for later or other processes.
+
+    It is empty if they ask for none, and ``None`` if they say nothing.
+    """
+    path = os.environ.get(VARIABLE) if certificate is None else certificate
+    return os.path.abspath(path) if path else path
+
+
 def opener(certificate: str | None = None) -> Connect:
     """Opens connections to sheep.
 

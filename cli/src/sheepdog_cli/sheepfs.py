@@ -1,6 +1,7 @@
 """The program ``sheepfs``: mounts a cluster with the options of the original, and for /etc/fstab.
 
 mount(8) runs it as ``sheepfs SOURCE DIRECTORY -o OPTIONS`` for the type ``fuse.sheepfs``; the source is the sheep.
+The plugin behind ``dog mount`` does the work.
 """
 
 from __future__ import annotations
@@ -9,12 +10,13 @@ import os
 import sys
 from collections.abc import Sequence
 
+from sheepdog import plugins
 from sheepdog.client.connection import format_address
+from sheepdog.errors import SheepdogError
 from sheepdog_cli.dog.contact import Address, contacted, parse_address, parse_port
 from sheepdog_cli.dog.declarations import CERTIFICATE
 from sheepdog_cli.dog.session import Quit, complain
 from sheepdog_cli.getopt import POSITIONAL, GetoptError, Option, getopt
-from sheepdog_cli.mounting import CannotMount, mount
 
 TRY = "Try 'sheepfs --help' for help."
 USAGE = "Usage: sheepfs [OPTION]... [HOST:PORT] MOUNTPOINT"
@@ -68,6 +70,7 @@ def run(argv: Sequence[str]) -> int:
         given += [name for name in ("pagecache", "debug") if name in chosen]
         sheep = format_address(*contacted(address, port))
         foreground = "foreground" in chosen or "debug" in chosen
+        mount = plugins.load_command("mount").mount
         mount(places[0], sheep, ",".join(given), foreground=foreground, certificate=chosen.get("certificate"))
     except GetoptError as error:
         complain(str(error))
@@ -75,7 +78,7 @@ def run(argv: Sequence[str]) -> int:
         return 1
     except Quit:
         return 1
-    except CannotMount as error:
+    except SheepdogError as error:
         if str(error):
             complain(f"sheepfs: {error}")
         return 1

@@ -160,7 +160,7 @@ if TYPE_CHECKING:
         check_size,
     )
     from sheepdog.toolkit.httpusers import read_http_users
-    from sheepdog.toolkit.linux import open_process
+    from sheepdog.toolkit.linux import mounts, open_process
     from sheepdog.toolkit.net.handshakes import Handshakes
     from sheepdog.toolkit.net.http_server import HttpLimits, HttpServer
     from sheepdog.toolkit.net.streams import StreamListening, StreamTransport
@@ -197,6 +197,7 @@ _LATE = {
     "TcpTransport": "sheepdog.toolkit.net.tcp",
     "TlsChannel": "sheepdog.toolkit.net.tls",
     "check_size": "sheepdog.toolkit.group.session",
+    "mounts": "sheepdog.toolkit.linux",
     "open_process": "sheepdog.toolkit.linux",
     "read_http_users": "sheepdog.toolkit.httpusers",
     "connect_tls": "sheepdog.toolkit.net.tls",
@@ -409,6 +410,7 @@ __all__ = [
     "is_vmstate",
     "ledger_oid",
     "map_errors",
+    "mounts",
     "new_strips",
     "next_hash",
     "object_bytes",

@@ -54,7 +54,7 @@ class PluginKind:
     """The entry point group."""
 
     hook: str | None
-    """The hook that a plugin of this kind must implement; ``None`` for observers, which implement what they like."""
+    """The hook that a plugin of this kind must implement; ``None`` for observers and commands, which need none."""
 
 
 KINDS: Mapping[str, PluginKind] = {
@@ -66,11 +66,21 @@ KINDS: Mapping[str, PluginKind] = {
         PluginKind("transport", "sheepdog.transport", "sheepdog_transport"),
         PluginKind("frontend", "sheepdog.frontend", "sheepdog_frontend"),
         PluginKind("observer", "sheepdog.observer", None),
+        PluginKind("command", "sheepdog.command", None),
     )
 }
 
+OUR_COMMANDS: Mapping[str, str] = {
+    "backup": "sheepdog-backup",
+    "http": "sheepdog-frontend-http",
+    "mount": "sheepdog-frontend-fuse",
+    "umount": "sheepdog-frontend-fuse",
+}
+"""The released commands of dog that are plugins, and their distributions."""
+
 # Plugin names that are not the last word of their distribution's name.
 _DISTRIBUTIONS = {("cluster", "zookeeper"): "sheepdog-cluster-zk", ("frontend", "traces"): "sheepdog-frontend-metrics"}
+_DISTRIBUTIONS |= {("command", name): distribution for name, distribution in OUR_COMMANDS.items()}
 
 
 @dataclass(frozen=True, slots=True)
@@ -436,6 +446,15 @@ def require(kind: str, name: str) -> None:
 def load(kind: str, name: str) -> types.ModuleType:
     """``PluginHost.load`` of this process."""
     return _host.load(kind, name)
+
+
+def load_command(name: str) -> types.ModuleType:
+    """The module of a command plugin. It has no hooks: dog reads its declarations. Errors as ``load``."""
+    kind = KINDS["command"]
+    entry = _find(kind, name)
+    module = _import(kind, entry)
+    _check_api(module, f"command plugin {name!r} of {_distribution_name(entry)}")
+    return module
 
 
 def load_observers(names: Sequence[str] | None = None) -> Announcer:

@@ -284,7 +284,7 @@ def test_hook_specifications_are_documented():
 
 
 def test_every_kind_has_a_maker():
-    """Kinds and maker hooks fit one to one; only observers have none."""
+    """Kinds and maker hooks fit one to one; only observers and commands have none."""
     hooks = [kind.hook for kind in plugins.KINDS.values() if kind.hook]
 
     assert tuple(hooks) == hookspecs.MAKERS

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from contextlib import closing
 from typing import Any
 
-from sheepdog.errors import SheepdogError
+from sheepdog.errors import PluginError, SheepdogError
 from sheepdog_cli.dog.commands import subject
 from sheepdog_cli.dog.contact import open_session, proposed
 from sheepdog_cli.dog.declarations import Command
@@ -55,7 +55,10 @@ def _choose(words: Sequence[str]) -> tuple[Command, Sequence[str]]:
     if words[0] in ("--version", "-V"):
         sys.stdout.write(version() + "\n")
         raise Quit(EXIT_SUCCESS)
-    found = subject(words[0])
+    try:
+        found = subject(words[0])
+    except PluginError as error:
+        fail(f"'dog {words[0]}' is not available: {error}")
     if found is None:
         complain(f"Invalid command '{words[0]}'\n{TRY}")
         raise Quit(EXIT_USAGE)

@@ -1,33 +1,23 @@
 """Finds the commands of dog, and imports only the module of the one that is asked for.
 
 A *subject* is the first word of a command line. Its module either has a Typer application called ``app``, or is a
-package whose ``MODULES`` names the module with the ``app`` of each of its commands.
+package whose ``MODULES`` names the module with the ``app`` of each of its commands. A subject that is not built in is a
+command plugin.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from importlib import import_module
 from typing import NamedTuple
 
 from typer.models import CommandInfo, TyperInfo
 
+from sheepdog.errors import PluginError, PluginIncompatible, PluginMissing
 from sheepdog_cli.dog.declarations import Command, declared, members, read
 
-BUILT_IN = (
-    "vdi",
-    "node",
-    "cluster",
-    "vm",
-    "backup",
-    "trace",
-    "nfs",
-    "http",
-    "upgrade",
-    "benchmark",
-    "plugin",
-    "mount",
-    "umount",
-)
+BUILT_IN = ("vdi", "node", "cluster", "vm", "trace", "nfs", "upgrade", "benchmark", "plugin")
+RESERVED = (*BUILT_IN, "help")
 
 
 class Subject(NamedTuple):
@@ -51,18 +41,41 @@ class Subject(NamedTuple):
 
 
 def subject_names() -> list[str]:
-    """The first words of all commands."""
-    return list(BUILT_IN)
+    """The first words of all commands: the built-in ones, then those of plugins. No command is imported."""
+    from sheepdog.plugins import plugin_names
+
+    return [*BUILT_IN, *(name for name in plugin_names("command") if name not in RESERVED)]
 
 
 def subject(name: str) -> Subject | None:
-    """The subject of that name, if there is one."""
+    """The subject of that name; ``None`` if no such command is known.
+
+    :raises PluginError: it is a plugin that cannot be loaded, or one of ours that is not installed.
+    """
     if name not in BUILT_IN:
-        return None
+        return _plugin(name)
     module = import_module(f"{__package__}.{name}")
     if hasattr(module, "MODULES"):
         return Subject(name, {command: f"{module.__name__}.{file}" for command, file in module.MODULES.items()})
     return _of(name, declared(module.app, name))
+
+
+def _plugin(name: str) -> Subject | None:
+    from sheepdog import plugins
+
+    if name not in subject_names():
+        if name not in plugins.OUR_COMMANDS:
+            return None
+        package = plugins.package_for("command", name)
+        raise PluginMissing(f"its package is not installed here; try: pip install {package}")
+    module = plugins.load_command(name)
+    try:
+        found = _of(name, declared(module.app, name))
+        for command in found.commands():
+            command.accepted()
+    except Exception as error:  # also whatever evaluating the plugin's annotations raises
+        raise PluginIncompatible(f"{module.__name__} does not declare its commands correctly: {error}") from error
+    return found
 
 
 def _of(name: str, info: CommandInfo | TyperInfo) -> Subject:
@@ -72,9 +85,16 @@ def _of(name: str, info: CommandInfo | TyperInfo) -> Subject:
     return Subject(name, dict(members(info.typer_instance)))
 
 
+def usable_subject(name: str) -> Subject | None:
+    """As ``subject``, but a plugin that cannot be loaded counts as absent."""
+    with suppress(PluginError):
+        return subject(name)
+    return None
+
+
 def subjects() -> list[Subject]:
-    """All subjects, in the order of the overview."""
-    return [found for found in map(subject, subject_names()) if found is not None]
+    """All subjects that can be loaded, in the order of the overview."""
+    return [found for found in map(usable_subject, subject_names()) if found is not None]
 
 
 def all_commands() -> list[Command]:

@@ -14,7 +14,7 @@ from typer import Typer
 from typer.core import TyperGroup
 from typer.main import get_command
 
-from sheepdog_cli.dog.commands import Subject, subjects
+from sheepdog_cli.dog.commands import subject_names, usable_subject
 from sheepdog_cli.dog.declarations import COMMON, Command, Parameter
 from sheepdog_cli.dog.session import EXIT_SUCCESS, EXIT_SYSTEM, EXIT_USAGE
 
@@ -54,32 +54,36 @@ def _refused(message: str, code: int) -> int:
 
 
 def application() -> Typer:
-    """All commands as one Typer application. It parses and completes command lines, but does not run them."""
-    app = Typer(name="dog", help="Sheepdog administrator utility")
-    app.callback()(_taking(one for option, one in COMMON.items() if option.name != "help"))
-    for subject in subjects():
-        if "" in subject.sources:
-            _add(app, subject.command(""))
-        else:
-            app.add_typer(Typer(name=subject.name, help=f"{subject.name} commands", cls=_group_of(subject)))
-    return app
+    """All commands as one Typer application. It completes command lines, but does not run them."""
+    common = _taking(one for option, one in COMMON.items() if option.name != "help")
+    return Typer(name="dog", callback=common, cls=_lazy_group(subject_names(), _add_subject))
 
 
-def _group_of(subject: Subject) -> type[TyperGroup]:
-    """A group that imports a command's module only when the command line reaches the command."""
+def _add_subject(app: Typer, name: str) -> None:
+    subject = usable_subject(name)
+    if subject is None:
+        return
+    if "" in subject.sources:
+        _add(app, subject.command(""))
+        return
+    group = _lazy_group(list(subject.sources), lambda holder, word: _add(holder, subject.command(word)))
+    app.add_typer(Typer(name=name, help=f"{name} commands", cls=group))
+
+
+def _lazy_group(names: list[str], add: Callable[[Typer, str], None]) -> type[TyperGroup]:
+    """A group that calls ``add`` for a member, and so imports it, only when the command line reaches that member."""
 
     class Group(TyperGroup):
         # Any: Typer's contexts and commands are of its private copy of click.
 
         def list_commands(self, ctx: Any) -> list[str]:
-            return list(subject.sources)
+            return names
 
         def get_command(self, ctx: Any, cmd_name: str) -> Any:
-            if cmd_name not in subject.sources:
-                return None
             holder = Typer(add_completion=False, callback=_taking(()))
-            _add(holder, subject.command(cmd_name))
-            return get_command(holder).commands[cmd_name]  # type: ignore[attr-defined]  # with a callback it is a group
+            if cmd_name in names:
+                add(holder, cmd_name)
+            return get_command(holder).commands.get(cmd_name)  # type: ignore[attr-defined]  # the callback makes a group
 
     return Group
 

@@ -48,6 +48,11 @@ def passphrase(source: str | None, name: str, question: str, *, option: str = OP
         fail(str(error), EXIT_USAGE)
 
 
+def new_passphrase(source: str | None, name: str, question: str) -> bytes:
+    """As ``passphrase``, for the value of ``--new-passphrase-file``. A typed one is asked for twice."""
+    return passphrase(source, name, question, option=NEW_OPTION, new=True)
+
+
 def _ask(prompt: str, option: str) -> str:
     from getpass import getpass
 

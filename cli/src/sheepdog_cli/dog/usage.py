@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from sheepdog import __version__
-from sheepdog_cli.dog.commands import Subject, all_commands
+from sheepdog_cli.dog.commands import Subject, subject_names, usable_subject
 from sheepdog_cli.dog.declarations import Command
 from sheepdog_cli.getopt import Option
 
@@ -25,7 +25,12 @@ def overview() -> str:
         "",
         "Available commands:",
     ]
-    lines += [_row(command.title, command.help) for command in all_commands()]
+    for name in subject_names():
+        subject = usable_subject(name)
+        if subject is None:
+            lines.append(_row(name, f"cannot be loaded; 'dog {name}' shows the reason"))
+        else:
+            lines += [_row(command.title, command.help) for command in subject.commands()]
     lines += ["", f"{OPTIONS} Commands that contact a sheep also accept --certificate <file> to use TLS."]
     return "\n".join(lines) + "\n"
 

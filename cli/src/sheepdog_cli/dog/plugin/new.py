@@ -18,6 +18,7 @@ from typing import Annotated
 from typer import Argument, Typer
 
 from sheepdog.plugins import KINDS, list_plugins, plugin_packages
+from sheepdog_cli.dog.commands import RESERVED
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.session import EXIT_EXISTS, complain, fail, misuse
 from sheepdog_cli.dog.suggestions import one_of
@@ -91,6 +92,8 @@ def refuse_taken(kind: str, name: str) -> None:
 
     :raises Quit: one has; said on stderr.
     """
+    if kind == "command" and name in RESERVED:
+        fail(f"dog has a command {name} already; choose another name", EXIT_EXISTS)
     for row in list_plugins([kind]):
         if row.name == name:
             fail(f"{row.distribution} has a {kind} plugin {name} already; choose another name", EXIT_EXISTS)

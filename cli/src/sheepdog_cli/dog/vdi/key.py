@@ -15,12 +15,11 @@ from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.passphrases import (
-    NEW_OPTION,
     NewPassphraseFile,
     PassphraseFile,
     header_of,
+    new_passphrase,
     not_encrypted,
-    passphrase,
     unlocked,
 )
 from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_USAGE, Quit, Session, complain, fail
@@ -107,7 +106,7 @@ def remove(
 
 
 def _new(source: str | None, shown: str) -> bytes:
-    return passphrase(source, shown, f"New passphrase of VDI {shown}", option=NEW_OPTION, new=True)
+    return new_passphrase(source, shown, f"New passphrase of VDI {shown}")
 
 
 def _store(session: Session, shown: str, header: Header, change: Callable[[], list[Change]]) -> None:

@@ -34,7 +34,7 @@ from sheepdog_cli.dog.session import (
 from sheepdog_cli.dog.values import NO_SELECTOR, Selector
 from sheepdog_cli.dog.vdi.local_endpoint import local_endpoint
 from sheepdog_cli.dog.vdi.options import Snapshot, VolumeName
-from sheepdog_cli.reach import VARIABLE
+from sheepdog_cli.reach import certificate_path
 from sheepdog_cli.sizes import format_size, parse_decimal
 
 TIMEOUT_S_MAX = 365 * 24 * 3600
@@ -141,8 +141,7 @@ def _endpoint(session: Session, nbd: str | None) -> Endpoint:
     addresses = (f"unix:{os.path.abspath(place)}" if isinstance(place, str) else nbd,)
     if local is not None:
         return Endpoint(local.sheep, addresses, service=local.service)
-    certificate = os.environ.get(VARIABLE) if session.certificate is None else session.certificate
-    return Endpoint(session.address, addresses, os.path.abspath(certificate) if certificate else "")
+    return Endpoint(session.address, addresses, certificate_path(session.certificate) or "")
 
 
 @app.command("unmap", context_settings=classic("shT"))

@@ -2,22 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
-from sheepdog.client import orders
+from sheepdog.api import RequestError
+from sheepdog.client.backups import identity_of
 from sheepdog.client.states import VolumeState, VolumeStates
-from sheepdog.errors import RequestError
-from sheepdog.model.settings import IDENTITY
-from sheepdog.toolkit.volume_info import encode_name
-from sheepdog_cli.dog.output import Progress
-from sheepdog_cli.dog.session import Session
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from sheepdog_backup import Backup, Cost, Vault
+from sheepdog_backup import Backup, Cost, Damaged, Vault, compare, find, newest, snapshot_of
+from sheepdog_cli.api import Progress, Session
 
 
 @dataclass
@@ -39,8 +32,6 @@ def against_cluster(session: Session, vault: Vault) -> Comparison:
 
     :raises SheepdogError: the cluster or the repository does not answer.
     """
-    from sheepdog_backup import newest
-
     with closing(VolumeStates(session.address, connect=session.connect)) as states:
         states.reach()
         backups = [backup for backup, _ in newest(vault, [], cluster=states.identity())]  # the check tells the damaged
@@ -69,8 +60,6 @@ class _Work:
         self._listed: Sequence[VolumeState] = states.listed()[0]
 
     def compare(self, backup: Backup) -> None:
-        from sheepdog_backup import Cost, Damaged, compare, find, snapshot_of
-
         name = backup.name
         try:
             while True:
@@ -98,8 +87,7 @@ class _Work:
 
     def _give_up(self, backup: Backup, why: str) -> None:
         if backup.volume:
-            _, identity = orders.settings(self._states.call, IDENTITY).get(encode_name(backup.name), (0, ""))
-            there = identity == backup.volume
+            there = identity_of(self._states, backup.name) == backup.volume
         else:
             there = any(state.name == backup.name and not state.snapshot for state in self._listed)
         if there:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
 
 from typer import Typer
 
-from sheepdog_cli.dog.backup.place import (
+from sheepdog.api import format_size
+from sheepdog_backup import Backup, Damaged, newest, of_volume
+from sheepdog_backup.commands.place import (
     Endpoint,
     Location,
     OfCluster,
@@ -18,16 +19,20 @@ from sheepdog_cli.dog.backup.place import (
     open_backups,
     shown_time,
 )
-from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.options import Json, Raw
-from sheepdog_cli.dog.output import print_json
-from sheepdog_cli.dog.passphrases import PassphraseFile
-from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_MISSING, Quit, complain, fail, pad
-from sheepdog_cli.dog.vdi.options import OptionalName
-from sheepdog_cli.sizes import format_size
-
-if TYPE_CHECKING:
-    from sheepdog_backup import Backup, Damaged
+from sheepdog_cli.api import (
+    EXIT_FAILURE,
+    EXIT_MISSING,
+    Json,
+    OptionalName,
+    PassphraseFile,
+    Quit,
+    Raw,
+    classic,
+    complain,
+    fail,
+    pad,
+    print_json,
+)
 
 app = Typer()
 
@@ -45,8 +50,6 @@ def list_backups(
     """List the volumes that have backups, or all backups of one volume."""
     cluster = cluster_option(cluster)
     vault = open_backups(Repository(location, endpoint, passphrase_file))
-    from sheepdog_backup import newest, of_volume
-
     unread: list[Damaged] = []
     with failing():
         if name:

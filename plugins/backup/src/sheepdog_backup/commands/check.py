@@ -4,22 +4,15 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from typer import Option, Typer
 
-from sheepdog.model.plural import plural
-from sheepdog_cli.dog.backup.compare import Comparison, against_cluster
-from sheepdog_cli.dog.backup.place import Endpoint, Location, Repository, failing, open_backups
-from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.options import Json
-from sheepdog_cli.dog.output import Progress, print_json
-from sheepdog_cli.dog.passphrases import PassphraseFile
-from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain
-from sheepdog_cli.sizes import format_size
-
-if TYPE_CHECKING:
-    from sheepdog_backup import Cost, Findings, Vault
+from sheepdog.api import format_size, plural
+from sheepdog_backup import Busy, Cost, Findings, Vault, check, remove_damaged
+from sheepdog_backup.commands.compare import Comparison, against_cluster
+from sheepdog_backup.commands.place import Endpoint, Location, Repository, failing, open_backups
+from sheepdog_cli.api import EXIT_FAILURE, Json, PassphraseFile, Progress, Quit, Session, classic, complain, print_json
 
 app = Typer()
 
@@ -39,8 +32,6 @@ def check_backups(
 ) -> None:
     """Verify backups, and report the data that any damage affects."""
     vault = open_backups(Repository(location, endpoint, passphrase_file))
-    from sheepdog_backup import check
-
     progress = Progress(0)
 
     def tell(done: int, total: int) -> None:
@@ -66,8 +57,6 @@ def check_backups(
 
 def _remove(vault: Vault, found: Findings) -> bool:
     """Whether damaged files were removed."""
-    from sheepdog_backup import Busy, remove_damaged
-
     if not (found.damaged or found.unreadable):
         return False
     try:

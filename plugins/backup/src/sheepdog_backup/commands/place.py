@@ -7,18 +7,13 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Annotated, NamedTuple
+from typing import Annotated, NamedTuple
 
 from typer import Argument, Option
 
-from sheepdog.errors import ConfigError, SheepdogError
-from sheepdog_cli.dog.passphrases import passphrase
-from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_USAGE, fail, misuse
-
-if TYPE_CHECKING:
-    from sheepdog_backup import Place, Vault
-
-WANTED = "Backups need a package that is not installed here; try: pip install sheepdog-backup"
+from sheepdog.api import ConfigError, SheepdogError
+from sheepdog_backup import Locked, NoRepository, Place, Vault, not_later, open_place, open_vault, time_of
+from sheepdog_cli.api import EXIT_FAILURE, EXIT_USAGE, fail, misuse, passphrase
 
 Location = Annotated[str, Argument(metavar="<repository>")]
 Endpoint = Annotated[
@@ -64,19 +59,12 @@ def place_of(repository: Repository, *, create: bool = False, absent: str = "") 
 
     :raises Quit: it cannot be a place for backups; said on stderr.
     """
-    try:
-        from sheepdog_backup import open_place
-    except ImportError as error:
-        missing = getattr(error, "name", None) or ""
-        fail(WANTED if missing.startswith("sheepdog") else f"{WANTED} ({error})")
     with failing(), _said_if_absent(absent):
         return open_place(repository.location, endpoint=repository.endpoint, create=create)
 
 
 @contextmanager
 def _said_if_absent(absent: str) -> Iterator[None]:
-    from sheepdog_backup import NoRepository
-
     try:
         yield
     except NoRepository:
@@ -93,8 +81,6 @@ def open_backups(repository: Repository, *, create: bool = False, absent: str = 
     :raises Quit: it cannot be used; said on stderr.
     """
     place = place_of(repository, create=create, absent=absent)
-    from sheepdog_backup import Locked, open_vault
-
     given = repository.passphrase_file is not None
     with failing(), _said_if_absent(absent):
         try:
@@ -128,8 +114,6 @@ def at_option(text: str) -> Callable[[str], bool]:
 
     :raises Usage: it is neither; said on stderr.
     """
-    from sheepdog_backup import not_later, time_of
-
     text = text.strip()
     if not text:
         return lambda run: True

@@ -11,12 +11,11 @@ import subprocess
 import sys
 from collections.abc import Sequence
 
-from sheepdog import plugins
-from sheepdog.api import FrontEnd, OutsideContext
+from sheepdog.api import FrontEnd, OutsideContext, SheepdogError
 from sheepdog.client.remote_volumes import ClusterVolumes, whoever
-from sheepdog.errors import SheepdogError
-from sheepdog_cli.mounts import KIND, mounted_at, real_place, state, unmount
-from sheepdog_cli.reach import VARIABLE, opener
+from sheepdog_cli.api import certificate_path, opener
+from sheepdog_frontend_fuse import sheepdog_frontend
+from sheepdog_frontend_fuse.commands.mounts import KIND, mounted_at, real_place, state, unmount
 
 PROGRAM = "sheepfs"  # in the system log
 MOUNTED = b"mounted"
@@ -24,7 +23,7 @@ MOUNTED = b"mounted"
 logger = logging.getLogger(__name__)
 
 
-class CannotMount(Exception):
+class CannotMount(SheepdogError):
     """The message says why, and what to do."""
 
 
@@ -33,16 +32,14 @@ def mount(directory: str, address: str, options: str, *, foreground: bool, certi
 
     :param address: of the sheep that is asked first.
     :param options: as ``-o`` takes them.
-    :param certificate: as ``reach.opener`` takes it.
+    :param certificate: as ``opener`` takes it.
     :raises CannotMount: nothing has changed.
     """
     place = real_place(directory)
-    certificate = os.environ.get(VARIABLE) if certificate is None else certificate
-    if certificate:
-        certificate = os.path.abspath(certificate)  # it is read again later, from elsewhere
+    certificate = certificate_path(certificate)  # it is read again later, from another directory
     _make_way(place, directory)
     try:
-        front_end = plugins.make_front_end("fuse", options)
+        front_end = sheepdog_frontend(options)
         volumes = ClusterVolumes(address, user=whoever(place), connect=opener(certificate))
         volumes.check()
     except SheepdogError as error:

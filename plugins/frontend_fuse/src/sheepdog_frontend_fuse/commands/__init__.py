@@ -1,4 +1,4 @@
-"""``dog mount``: the volumes of the cluster as files in a directory."""
+"""``dog mount`` and ``dog umount``: the volumes of the cluster as files in a directory."""
 
 from __future__ import annotations
 
@@ -6,9 +6,13 @@ from typing import Annotated
 
 from typer import Option, Typer
 
-from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain
-from sheepdog_cli.mounting import CannotMount, mount
+from sheepdog_cli.api import EXIT_FAILURE, Quit, Session, classic, complain, fail
+from sheepdog_frontend_fuse.commands.mounting import CannotMount, mount
+from sheepdog_frontend_fuse.commands.mounts import KIND, mounted_at, real_place, unmount
+
+__all__ = ["SHEEPDOG_API", "app", "mount"]  # the program sheepfs calls mount
+
+SHEEPDOG_API = (1, 2)
 
 app = Typer()
 
@@ -41,3 +45,27 @@ def mount_volumes(
         if str(error):
             complain(f"Failed to mount: {error}")
         raise Quit(EXIT_FAILURE) from None
+
+
+@app.command("umount", context_settings=classic("lh"))
+def unmount_volumes(
+    directory: str,
+    lazy: Annotated[
+        bool, Option("-l", "--lazy", help="detach now, and finish unmounting when no file is in use")
+    ] = False,
+) -> None:
+    """Unmount the volumes."""
+    place = real_place(directory)
+    found = mounted_at(place)
+    if found is None:
+        fail(f"Nothing is mounted on {directory}")
+    if found.kind != KIND:
+        fail(f"{directory} is not a Sheepdog mount but {found.kind}; use umount(8)")
+    reason = unmount(place, lazy=lazy)
+    if reason:
+        busy = (
+            "; 'fuser -vm' lists the processes that use it, and 'dog umount --lazy' does not wait for them"
+            if "busy" in reason
+            else ""
+        )
+        fail(f"Failed to unmount: {reason}{busy}")

@@ -2,38 +2,32 @@
 
 from __future__ import annotations
 
+import secrets
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Annotated, NoReturn
+from typing import Annotated
 
 from typer import Argument, Option, Typer
 
-from sheepdog.client import volume
-from sheepdog.errors import ConfigError, ProtocolError, RequestError, TransportError
-from sheepdog.model.attribute import Attribute
-from sheepdog.model.http_users import (
-    ACCOUNT_DEFAULT,
-    COPY_BYTES,
-    HEAD_BYTES,
-    VOLUME_BYTES,
-    VOLUME_NAME,
-    HttpUser,
-    pack_users,
-    packed_bytes,
-    unpack_users,
+from sheepdog.api import ConfigError, HttpUser, ProtocolError, RequestError, TransportError, read_secret
+from sheepdog.client.http_users import ACCOUNT_DEFAULT, TooManyUsers, editing_users, read_users
+from sheepdog_cli.api import (
+    EXIT_EXISTS,
+    EXIT_MISSING,
+    EXIT_SYSTEM,
+    Json,
+    Raw,
+    Session,
+    classic,
+    fail,
+    misuse,
+    pad,
+    print_json,
 )
-from sheepdog.wire.opcodes import Flag, Op
-from sheepdog.wire.results import Result
-from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.options import Json, Raw
-from sheepdog_cli.dog.output import print_json
-from sheepdog_cli.dog.session import EXIT_EXISTS, EXIT_MISSING, EXIT_SYSTEM, Session, describe, fail, misuse, pad
 
-VOLUME = VOLUME_NAME.encode()
-EDITING = b"editing"  # the attribute that exists while somebody changes the list
-EDITING_S_MAX = 15.0  # nobody needs so long: whoever made it has died
+SHEEPDOG_API = (1, 2)
+
 KEY_CHARACTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567"
 SECRET_CHARACTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"
 SECRET_MIN = 8
@@ -51,8 +45,10 @@ UserName = Annotated[str, Argument(metavar="<name>")]
 def _failing() -> Iterator[None]:
     try:
         yield
+    except TooManyUsers as error:
+        fail(f"Failed to store the list of users: {error}")
     except TransportError:
-        fail(f"Failed to access the list of users: {describe(Result.EIO)}", EXIT_SYSTEM)
+        fail("Failed to access the list of users: I/O error", EXIT_SYSTEM)
     except (RequestError, ProtocolError) as error:
         fail(f"Failed to access the list of users: {error}", EXIT_SYSTEM)
 
@@ -80,7 +76,7 @@ def add(
     key = access_key or _drawn(KEY_CHARACTERS, 20)
     if not key.isascii() or not key.isprintable() or any(mark in key for mark in " ,/="):
         misuse("An access key must be printable ASCII, without spaces, commas, slashes or '='")
-    with _editing(session) as users:
+    with editing_users(session.call) as users:
         if any(user.name == name for user in users):
             fail(f"User {name} exists: remove it first to give it another key", EXIT_EXISTS)
         if any(user.access_key == key for user in users):
@@ -102,7 +98,7 @@ def add(
 def remove(session: Session, name: UserName) -> None:
     """Remove a user."""
     _check_name(name)
-    with _editing(session) as users:
+    with editing_users(session.call) as users:
         left = [user for user in users if user.name != name]
         if len(left) == len(users):
             fail(f"There is no user {name}", EXIT_MISSING)
@@ -113,7 +109,7 @@ def remove(session: Session, name: UserName) -> None:
 @_failing()
 def list_users(session: Session, raw: Raw = False, as_json: Json = False) -> None:
     """List the users."""
-    users = sorted(_read(session), key=lambda user: user.name)
+    users = sorted(read_users(session.call), key=lambda user: user.name)
     if as_json:
         print_json(
             [
@@ -139,8 +135,6 @@ def _check_name(name: str) -> None:
 
 
 def _given_secret(path: str) -> str:
-    from sheepdog.toolkit.textfiles import read_secret
-
     if path == "-":
         secret = sys.stdin.readline().strip()
     else:
@@ -154,64 +148,4 @@ def _given_secret(path: str) -> str:
 
 
 def _drawn(characters: str, length: int) -> str:
-    import secrets
-
     return "".join(secrets.choice(characters) for _ in range(length))
-
-
-# ---- the list
-
-
-def _read(session: Session) -> list[HttpUser]:
-    """:raises ProtocolError: both copies are damaged."""
-    try:
-        opened = volume.Volume.open(session.call, VOLUME)
-    except RequestError as error:
-        if error.result == Result.NO_VDI:
-            return []
-        raise
-    damaged: ProtocolError | None = None
-    for at in (0, COPY_BYTES):
-        try:
-            length = packed_bytes(opened.read(at, HEAD_BYTES))
-            return unpack_users(opened.read(at, length or HEAD_BYTES))
-        except ProtocolError as error:
-            damaged = error
-    assert damaged is not None
-    raise damaged
-
-
-@contextmanager
-def _editing(session: Session) -> Iterator[list[HttpUser]]:
-    """What is in the list at the end of the block is stored. Nobody else changes it meanwhile."""
-    try:
-        volume.create_vdi(session.call, VOLUME, size=VOLUME_BYTES)
-    except RequestError as error:
-        if error.result != Result.VDI_EXIST:
-            raise
-    deadline = time.monotonic() + EDITING_S_MAX
-    while _attribute(session, Flag.CREAT | Flag.EXCL) == Result.VDI_EXIST:
-        if time.monotonic() > deadline:
-            _attribute(session, Flag.DEL)
-        time.sleep(0.1)
-    try:
-        users = _read(session)
-        yield users
-        try:
-            packed = pack_users(users)
-        except ValueError as error:
-            _full(str(error))
-        opened = volume.Volume.open(session.call, VOLUME)
-        for at in (COPY_BYTES, 0):  # readers take the first that is whole
-            opened.write(at, packed)
-    finally:
-        _attribute(session, Flag.DEL)
-
-
-def _full(text: str) -> NoReturn:
-    fail(f"Failed to store the list of users: {text}")
-
-
-def _attribute(session: Session, flags: int) -> int:
-    attribute = Attribute(name=VOLUME, key=EDITING, value=b"dog http user")
-    return session.call(Op.GET_VDI_ATTR, flags=flags, variant=bytes(32), body=attribute.pack()).result

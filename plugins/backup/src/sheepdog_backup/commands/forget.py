@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Annotated, NamedTuple
+from typing import Annotated, NamedTuple
 
 from typer import Option, Typer
 
-from sheepdog.model.plural import plural
-from sheepdog_cli.dog.backup.place import (
+from sheepdog.api import format_size, plural
+from sheepdog_backup import Damaged, Vault, forget, free
+from sheepdog_backup.commands.place import (
     Endpoint,
     Location,
     OfCluster,
@@ -18,15 +19,26 @@ from sheepdog_cli.dog.backup.place import (
     failing,
     open_backups,
 )
-from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.passphrases import PassphraseFile
-from sheepdog_cli.dog.retention import Daily, Hourly, Last, Monthly, Weekly, Yearly, retention
-from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_MISSING, Quit, complain, fail, misuse
-from sheepdog_cli.dog.vdi.options import OptionalNames
-from sheepdog_cli.sizes import format_size
-
-if TYPE_CHECKING:
-    from sheepdog_backup import Vault
+from sheepdog_backup.forgetting import forget_unfinished
+from sheepdog_backup.history import ambiguous, by_cluster, histories, of_cluster
+from sheepdog_cli.api import (
+    EXIT_FAILURE,
+    EXIT_MISSING,
+    Daily,
+    Hourly,
+    Last,
+    Monthly,
+    OptionalNames,
+    PassphraseFile,
+    Quit,
+    Weekly,
+    Yearly,
+    classic,
+    complain,
+    fail,
+    misuse,
+    retention,
+)
 
 app = Typer()
 
@@ -71,10 +83,6 @@ def forget_backups(
         misuse("With --all, specify the volumes whose backups to forget")
     cluster = cluster_option(cluster)
     vault = open_backups(Repository(location, endpoint, passphrase_file))
-    from sheepdog_backup import forget
-    from sheepdog_backup.forgetting import forget_unfinished
-    from sheepdog_backup.history import ambiguous, by_cluster, histories, of_cluster
-
     with failing():
         for name, entries in histories(vault, names).items():
             series = by_cluster(of_cluster(vault, entries, cluster))
@@ -94,8 +102,6 @@ def forget_backups(
 
 def free_space(vault: Vault, count: int) -> Freed:
     """Frees what no backup needs, after so many were forgotten."""
-    from sheepdog_backup import Damaged, free
-
     line = f"{plural(count, 'backup')} forgotten"
     try:
         size, who = free(vault)

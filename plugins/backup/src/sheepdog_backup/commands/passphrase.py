@@ -6,9 +6,9 @@ from functools import cache
 
 from typer import Typer
 
-from sheepdog_cli.dog.backup.place import Endpoint, Location, Repository, failing, place_of
-from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.passphrases import NEW_OPTION, NewPassphraseFile, PassphraseFile, passphrase
+from sheepdog_backup import change_passphrase
+from sheepdog_backup.commands.place import Endpoint, Location, Repository, failing, place_of
+from sheepdog_cli.api import NewPassphraseFile, PassphraseFile, classic, new_passphrase
 
 app = Typer()
 
@@ -23,11 +23,9 @@ def change(
     """Change the passphrase of an encrypted repository."""
     repository = Repository(location, endpoint, passphrase_file)
     place = place_of(repository)
-    from sheepdog_backup import change_passphrase
-
     with failing():
         change_passphrase(
             place,
             cache(repository.passphrase),
-            lambda: passphrase(new_file, location, "The new passphrase", option=NEW_OPTION, new=True),
+            lambda: new_passphrase(new_file, location, "The new passphrase"),
         )

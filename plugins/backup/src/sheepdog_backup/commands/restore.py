@@ -7,15 +7,16 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from typer import Option, Typer
 
+from sheepdog.api import SheepdogError, VdiExists
+from sheepdog.client.backups import without_schedule
 from sheepdog.client.orders import Superseded
 from sheepdog.client.states import VolumeStates
-from sheepdog.errors import SheepdogError, VdiExists
-from sheepdog.model.settings import SCHEDULE
-from sheepdog_cli.dog.backup.place import (
+from sheepdog_backup import Ambiguous, Backup, Damaged, Lost, Range, Restoration, Vault, find, find_all, known
+from sheepdog_backup.commands.place import (
     Endpoint,
     Location,
     OfCluster,
@@ -26,14 +27,21 @@ from sheepdog_cli.dog.backup.place import (
     open_backups,
     shown_time,
 )
-from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.output import Progress
-from sheepdog_cli.dog.passphrases import PassphraseFile
-from sheepdog_cli.dog.session import EXIT_EXISTS, EXIT_FAILURE, EXIT_MISSING, Quit, Session, complain, fail, misuse
-from sheepdog_cli.dog.vdi.options import OptionalNames
-
-if TYPE_CHECKING:
-    from sheepdog_backup import Backup, Range, Vault
+from sheepdog_backup.manifests import is_run
+from sheepdog_cli.api import (
+    EXIT_EXISTS,
+    EXIT_FAILURE,
+    EXIT_MISSING,
+    OptionalNames,
+    PassphraseFile,
+    Progress,
+    Quit,
+    Session,
+    classic,
+    complain,
+    fail,
+    misuse,
+)
 
 VOLUMES = 4  # of many, at once
 TRANSFERS = 8  # of all of them
@@ -108,9 +116,6 @@ def _choose(
 
     :param own: id of the cluster, whose backups come before those of others with the same name.
     """
-    from sheepdog_backup import Ambiguous, Backup, Damaged, find, find_all, known
-    from sheepdog_backup.manifests import is_run
-
     fits, cluster = at_option(at), cluster_option(cluster)
     prefer = "" if cluster or is_run(at.strip()) else own
     if not names:
@@ -164,11 +169,8 @@ class _Work:
 
     def restore(self, backup: Backup, name: str) -> int:
         """The exit code for this volume. What is wrong with it does not keep the others."""
-        from sheepdog_backup import Lost, Restoration
-
         if name != backup.name:  # a second one, to look at: what is done to the first need not be done to it
-            settings = {subject: text for subject, text in backup.settings.items() if subject != SCHEDULE}
-            backup = replace(backup, settings=settings)
+            backup = replace(backup, settings=without_schedule(backup.settings))
 
         def tell(done: int, _: int) -> None:
             with self._lock:

@@ -9,7 +9,7 @@ import subprocess
 import threading
 from typing import NamedTuple
 
-from sheepdog.toolkit import linux
+from sheepdog.api import mounts
 
 KIND = "fuse.sheepfs"
 ANSWER_S = 5.0  # of a mounted directory that works
@@ -31,7 +31,7 @@ def real_place(directory: str) -> str:
 
 def mounted_at(place: str) -> Mounted | None:
     """What one finds at that place: of several mounts the last."""
-    kind = dict(linux.mounts()).get(place)
+    kind = dict(mounts()).get(place)
     return None if kind is None else Mounted(place, kind)
 
 

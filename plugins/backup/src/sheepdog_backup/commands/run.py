@@ -2,38 +2,45 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import sys
 from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from typer import Option, Typer
 
-from sheepdog.client import orders
+from sheepdog.api import RequestError, format_size, plural
+from sheepdog.client.backups import labels_text, record_backup, record_repository, repository_at, with_labels
 from sheepdog.client.states import VolumeState, VolumeStates
 from sheepdog.client.volume_state import is_temporary
-from sheepdog.errors import RequestError
-from sheepdog.model import labels
-from sheepdog.model.plural import plural
-from sheepdog.model.protection import LastGood
-from sheepdog.model.settings import BACKED_UP, LABELS, REPOSITORY, Change
-from sheepdog_cli.dog.backup.forget import free_space
-from sheepdog_cli.dog.backup.place import Endpoint, Location, Replaced, Repository, failing, open_backups
-from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.options import Json
-from sheepdog_cli.dog.output import Progress, print_json
-from sheepdog_cli.dog.passphrases import PassphraseFile
-from sheepdog_cli.dog.retention import Daily, Hourly, Last, Monthly, Weekly, Yearly, retention
-from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_MISSING, Quit, Session, complain, fail
-from sheepdog_cli.dog.vdi.options import Labels, OptionalNames
-from sheepdog_cli.dog.vdi.selection import wanted
-from sheepdog_cli.sizes import format_size
-
-if TYPE_CHECKING:
-    from sheepdog_backup import Details, Saved, Vault
+from sheepdog_backup import Details, Saved, Saving, Vault, forget
+from sheepdog_backup.commands.forget import free_space
+from sheepdog_backup.commands.place import Endpoint, Location, Replaced, Repository, failing, open_backups
+from sheepdog_cli.api import (
+    EXIT_FAILURE,
+    EXIT_MISSING,
+    Daily,
+    Hourly,
+    Json,
+    Labels,
+    Last,
+    Monthly,
+    OptionalNames,
+    PassphraseFile,
+    Progress,
+    Quit,
+    Session,
+    Weekly,
+    Yearly,
+    classic,
+    complain,
+    fail,
+    print_json,
+    retention,
+    wanted_labels,
+)
 
 app = Typer()
 
@@ -79,8 +86,6 @@ def run(
         _complain(saved)
         if not as_json:
             _print(saved)
-        from sheepdog_backup import forget
-
         forgotten, own = 0, states.identity()
         if keep:
             forgotten = forget(vault, saved.volumes, keep.kept, cluster=own, replaced=replaced, spare=saved.run)
@@ -99,15 +104,14 @@ def _open(repository: Repository, states: VolumeStates, listed: Iterable[VolumeS
     """The repository. The cluster remembers where it has had one, so that an empty mount point does not become one."""
     text = repository.location
     location = f"{repository.endpoint or ''} {text.rstrip('/')}" if "://" in text else os.path.abspath(text)
-    key = hashlib.sha256(os.fsencode(location)).hexdigest().encode()
-    _, before = orders.settings(states.call, REPOSITORY).get(key, (0, ""))
+    before = repository_at(states, location)
     absent = (
         f"{text} had backups of this cluster, and has none now. If its file system is not mounted, mount it. "
         f"To begin a new repository there, add --new-repository"
     )
     vault = open_backups(repository, create=anew or not before, absent=absent)
     if vault.identity != before:
-        orders.change_settings(states.call, [Change(REPOSITORY, key, vault.identity)])
+        record_repository(states, location, vault.identity)
         for state in listed if anew and before else ():
             if state.tag.startswith(f"backup.{before}."):
                 with suppress(RequestError):  # a client reads it; it goes when its volume is deleted
@@ -124,8 +128,6 @@ def _save(
     read_all: bool,
     with_snapshots: bool,
 ) -> Saved:
-    from sheepdog_backup import Saving
-
     progress = Progress(0)
     with states.job(f"backup of {_some(names)} to {vault.place.shown}") as job:
         details, failed = _details(states, names, listed, with_snapshots=with_snapshots)
@@ -135,8 +137,7 @@ def _save(
         finally:
             progress.end()
     saved.failed.update(failed)
-    last = LastGood(saved.time, f"to {vault.place.shown}")
-    states.record(BACKED_UP, {details[name].identity: last for name in saved.volumes})
+    record_backup(states, [details[name].identity for name in saved.volumes], saved.time, vault.place.shown)
     return saved
 
 
@@ -144,8 +145,6 @@ def _details(
     states: VolumeStates, names: Sequence[str], listed: Sequence[VolumeState], *, with_snapshots: bool
 ) -> tuple[dict[str, Details], dict[str, str]]:
     """What is saved with each volume; and the volumes for which that cannot be had, with the reason."""
-    from sheepdog_backup import Details
-
     snapshots: dict[str, list[VolumeState]] = {name: [] for name in names}
     for state in sorted(listed, key=lambda state: state.snap_id) if with_snapshots else ():
         if state.name in snapshots and state.snapshot and not is_temporary(state.tag):
@@ -168,7 +167,7 @@ def _chosen(
     working = {state.name: state for state in listed if not state.snapshot}
     filling = states.incomplete()
     words = [word for word in given if word]
-    asked = wanted(label) if label else None
+    asked = wanted_labels(label) if label else None
     found: dict[str, bool] = {}  # whether it was named
     if not words and asked is None:
         found = dict.fromkeys([*working, *unread], False)
@@ -179,10 +178,9 @@ def _chosen(
             code = EXIT_MISSING
         found.update(dict.fromkeys(names, names == [word]))
     if asked is not None:
-        settings = states.settings()
-        names = [name for name in working if labels.matches(labels.unpack(settings.get(name, {}).get(LABELS)), asked)]
+        names = with_labels(states, working, asked)
         if not names:
-            complain(f"No vdi has the label {labels.shown(asked)}")
+            complain(f"No vdi has the label {labels_text(asked)}")
             code = EXIT_MISSING
         found.update(dict.fromkeys(names, False))
     hyper = [name for name in found if name in working and working[name].hyper]

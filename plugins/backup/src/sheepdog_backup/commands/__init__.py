@@ -1,0 +1,11 @@
+"""``dog backup``: the commands of this package. The engine beside them does not depend on them."""
+
+from typer import Typer
+
+from sheepdog_backup.commands import check, forget, listing, passphrase, restore, run
+
+SHEEPDOG_API = (1, 2)
+
+app = Typer(name="backup")
+for module in (run, listing, restore, check, forget, passphrase):
+    app.add_typer(module.app)
