@@ -13,6 +13,7 @@ from sheepdog.daemon.admin.conversion import Conversion
 from sheepdog.daemon.admin.disks import DiskOperations
 from sheepdog.daemon.admin.headers import VolumeHeaders
 from sheepdog.daemon.admin.health import Health, HealthSources
+from sheepdog.daemon.admin.hosts.commands import HostCommands
 from sheepdog.daemon.admin.info import Info
 from sheepdog.daemon.admin.jobs import Jobs
 from sheepdog.daemon.admin.overview import ClusterOverview
@@ -142,10 +143,18 @@ class Control:
         self.conversion = Conversion(state, self.membership, self.sections, self.barrier, backend, peers)
         self.info = Info(state, self.membership, backend, clock, repairs)
         self.headers = VolumeHeaders(state, backend, peers)
-        sources = replace(health or HealthSources(), freed=self.vdis.deletions.freed, jobs=self.jobs.told)
+        self.hosts = HostCommands(
+            state, self.membership, self.settings, self.barrier, backend, lambda nodes: self.overview.ask_all(nodes),
+            clock, spawn,
+        )  # fmt: skip
+        for name, handler in self.hosts.handlers.items():
+            self.commands.add(name, handler)
+        sources = replace(
+            health or HealthSources(), freed=self.vdis.deletions.freed, jobs=self.jobs.told, hosts=self.hosts.facts
+        )
         self.health = Health(state, self.membership, backend, clock, version, services.transport, sources)
         self.space = Space(state, backend, objects, peers, clock, spawn)
-        self.overview = ClusterOverview(
+        self.overview: ClusterOverview = ClusterOverview(
             state, self.membership, backend, peers, clock, self.health, self.headers, self.vdis, self.absence,
             self.space,
         )  # fmt: skip

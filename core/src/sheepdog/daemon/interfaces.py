@@ -13,7 +13,7 @@ from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ObjectStore
 from sheepdog.model.clusterinfo import DiskConfig
 from sheepdog.model.epochs import EpochRecord
-from sheepdog.model.node import NodeId
+from sheepdog.model.node import Node, NodeId
 from sheepdog.model.ring import Ring
 from sheepdog.wire.header import Request, Response
 
@@ -69,10 +69,19 @@ class Gateway(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
+class Awaited:
+    """A node whose data is not rebuilt while it is absent, until that time of the monotonic clock."""
+
+    node: Node
+    until_s: float
+
+
+@dataclass(frozen=True, slots=True)
 class RecoveryStatus:
     """What STAT_RECOVERY shows. ``phase``: 0 preparing the list, 1 recovering, 2 notifying.
 
     ``unfinished``: something is still missing here, even if recovery is switched off or can do no more at present.
+    ``awaited``: all that is left to do waits for these absent nodes.
     """
 
     in_recovery: bool = False
@@ -80,6 +89,7 @@ class RecoveryStatus:
     finished: int = 0
     total: int = 0
     unfinished: bool = False
+    awaited: tuple[Awaited, ...] = ()
 
 
 class Recovery(Protocol):
@@ -88,6 +98,10 @@ class Recovery(Protocol):
     @property
     def lacking(self) -> bool:
         """More may be missing here than what came with the last change of members."""
+
+    @property
+    def clean_epoch(self) -> int:
+        """The newest epoch in which all members finished recovery, as far as this sheep knows."""
 
     def status(self) -> RecoveryStatus:
         """Where the current recovery stands."""
@@ -119,6 +133,13 @@ class Recovery(Protocol):
 
     def enabled_changed(self) -> None:
         """``state.recovery_disabled`` has changed."""
+
+    def maintenance_changed(self, nodes: Sequence[Awaited], ended: str) -> None:
+        """These nodes are in maintenance now.
+
+        :param ended: the name of a node whose maintenance was just switched off. If it is absent, that also ends its
+            grace period.
+        """
 
     def completed(self, epoch: int, node: NodeId) -> None:
         """``node`` announced that its recovery to ``epoch`` is complete."""

@@ -7,10 +7,12 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from os import fsdecode
+from statistics import median_high
 from typing import Any, NamedTuple
 
 from sheepdog.model.electorate import Electorate
 from sheepdog.model.host_health import refused_hosts, waiting_advice
+from sheepdog.model.hosts import host_of
 from sheepdog.model.plural import plural
 from sheepdog.model.sizes import format_size
 
@@ -91,8 +93,8 @@ class Facts:
 def judge(facts: Facts) -> list[Problem]:
     """The worst first."""
     looks = (
-        _status, _members, _data_path, _volumes, _recovery, _replicas, _disks, _refused, _voters, _certificates,
-        _schedules, _hosts, _local_access,
+        _status, _members, _data_path, _volumes, _recovery, _awaited, _replicas, _disks, _refused, _voters,
+        _certificates, _schedules, _hosts, _local_access,
     )  # fmt: skip
     found = [problem for look in looks for problem in look(facts)]
     assert all(problem.about in WRONG for problem in found if problem.severity), "an unknown kind of problem"
@@ -202,7 +204,7 @@ def _data_path(facts: Facts) -> Iterator[Problem]:
             advice = "check the network and the firewalls; the cluster removes unreachable hosts automatically"
             yield Problem(DEGRADED, "network", text, advice)
         elif health.get("stuck_s", 0) > STUCK_S:
-            text = f"{name}: requests have been waiting for {_duration(health['stuck_s'])}"
+            text = f"{name}: requests have been waiting for {duration_text(health['stuck_s'])}"
             yield Problem(DEGRADED, "stuck", text, "look for a slow disk or network; the log of that sheep has details")
 
 
@@ -231,7 +233,8 @@ def _members(facts: Facts) -> Iterator[Problem]:
 
 
 def _gone(facts: Facts) -> Iterator[Problem]:
-    for name, when in facts.gone[:NAMED_MAX]:
+    expected = _maintenance(facts).keys() | _waits(facts).keys()
+    for name, when in [one for one in facts.gone if one[0] not in expected][:NAMED_MAX]:
         since = time.strftime("%Y-%m-%d %H:%M", time.localtime(when))
         advice = "restart it; if it is permanently lost, start another sheep in its place"
         yield Problem(HEALTHY, "gone", f"{name} has been down since {since}", advice)
@@ -257,7 +260,7 @@ def _volumes(facts: Facts) -> Iterator[Problem]:
 
 def _recovery(facts: Facts) -> Iterator[Problem]:
     states = [health["recovery"] for _, health in _answers(facts)]
-    active = [state for state in states if state["active"]]
+    active = [state for state in states if state["active"] and not state.get("awaited")]
     left = sum(state["total"] - state["finished"] for state in active)
     if active:
         size = max(state["object_bytes"] for state in active)
@@ -267,9 +270,9 @@ def _recovery(facts: Facts) -> Iterator[Problem]:
         )
         text = f"recovery: {text} copied, at most {format_size(left * size)} left"
         if facts.speed and left:
-            text += f", about {_duration(left / facts.speed)}"
+            text += f", about {duration_text(left / facts.speed)}"
         yield Problem(DEGRADED, "recovery", text, "no action is needed")
-    elif any(state["unfinished"] for state in states):
+    elif any(state["unfinished"] and not state.get("awaited") for state in states):
         if any(state["disabled"] for state in states):
             text, advice = "recovery is disabled, and replicas are missing", "dog cluster recover enable"
         else:
@@ -278,7 +281,36 @@ def _recovery(facts: Facts) -> Iterator[Problem]:
         yield Problem(DEGRADED, "missing", text, advice)
 
 
-def _duration(seconds: float) -> str:
+def _maintenance(facts: Facts) -> dict[str, float]:
+    """Node -> seconds until its maintenance expires. The oldest member decides that, but most members agree with it."""
+    times: dict[str, list[float]] = {}
+    for member in serving(facts.members):
+        for name, left_s in (member.health or {}).get("maintenance", {}).items():
+            times.setdefault(name, []).append(left_s)
+    return {name: median_high(its) for name, its in times.items()}
+
+
+def _waits(facts: Facts) -> dict[str, float]:
+    """Absent node -> seconds until the cluster rebuilds its data."""
+    return {name: s for _, health in _answers(facts) for name, s in health["recovery"].get("awaited", {}).items()}
+
+
+def _awaited(facts: Facts) -> Iterator[Problem]:
+    maintenance, waits = _maintenance(facts), _waits(facts)
+    present = {member.name for member in facts.members}
+    for name, left_s in sorted((waits | maintenance).items()):
+        off, left = f"'dog node maintenance {name} off'", duration_text(max(left_s, 0))
+        if name in waits:
+            why = "is down for maintenance" if name in maintenance else "is down"
+            text = f"{name} {why}, and the cluster waits {left} more before it rebuilds its data"
+            yield Problem(DEGRADED, "recovery", text, f"start it; if it will not return, {off} starts the rebuild now")
+        else:
+            text = f"{name} is {'' if name in present else 'down and '}in maintenance for {left} more"
+            yield Problem(HEALTHY, "maintenance", text, f"{off} ends that")
+
+
+def duration_text(seconds: float) -> str:
+    """In seconds, minutes or hours, whichever reads best."""
     if seconds < 90:
         return f"{seconds:.0f} s"
     return f"{seconds / 60:.0f} min" if seconds < 5400 else f"{seconds / 3600:.1f} h"
@@ -311,7 +343,9 @@ def _voters(facts: Facts) -> Iterator[Problem]:
     change = electorate.next_change()
     if lost and len(said) == len(facts.members):
         advice = "restart it"
-        if change is not None:
+        if host_of(lost[0]) in map(host_of, _maintenance(facts)):
+            advice = "its host is in maintenance; start it before you take another host down"
+        elif change is not None:
             advice += f"; if it is permanently lost: dog cluster replace-voter {change[0]} {change[1]}"
         yield Problem(DEGRADED, "voter", f"the raft voter {lost[0]} is down", advice)
     elif change is not None and not electorate.losses:

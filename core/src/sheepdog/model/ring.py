@@ -27,7 +27,7 @@ from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from sheepdog.model.hashing import fnv1a, hash_chain, hash_oid, sd_hash
-from sheepdog.model.node import VNODES_DEFAULT, VNODES_MAX, Node, NodeDisk, NodeId
+from sheepdog.model.node import VNODES_DEFAULT, VNODES_MAX, Node, NodeDisk, NodeId, VnodeMode
 
 ZONES_MAX = 31  # zones beyond are not counted, because no object has more holders
 CACHE_OIDS_MAX = 1 << 17  # holders remembered per ring and number of copies, about 20 MiB when full
@@ -232,6 +232,16 @@ def auto_vnodes(nodes: Iterable[Node]) -> tuple[Node, ...]:
 def disk_vnodes(nodes: Iterable[Node]) -> tuple[Node, ...]:
     """The same nodes with the numbers of vnodes that their disks have together. Order is kept."""
     return tuple(replace(node, vnodes=min(sum(disk.vnodes for disk in node.disks), VNODES_MAX)) for node in nodes)
+
+
+def weighted_ring(nodes: Iterable[Node], mode: VnodeMode, *, auto: bool) -> Ring:
+    """The ring that these members form.
+
+    :param auto: vnodes follow from the space of each node, and are not those that it announces.
+    """
+    if mode is VnodeMode.DISK:
+        return Ring(disk_vnodes(nodes))
+    return Ring(auto_vnodes(nodes) if auto else nodes)
 
 
 class DiskRing:

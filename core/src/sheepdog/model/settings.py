@@ -35,6 +35,7 @@ LOCAL_ACCESS = "local-access"  # one setting with an empty name: the mode, and t
 TOKEN = "token"  # the name of a token of the REST API -> its digest and what it allows, as JSON
 HOST_CERTIFICATES = "host-certificates"  # a sheep's address -> the revocation keys of its last certificates, as lines
 
+MAINTENANCE = "maintenance"  # a sheep's address -> as ``model.hosts.Maintenance`` packs it
 IDENTITY = "identity"  # the id of a volume, as ``model.stable_ids`` describes it
 BACKED_UP = "backed-up"  # its last good backup, as ``model.protection`` packs it
 MIRRORED = "mirrored"  # its last complete mirror state, likewise

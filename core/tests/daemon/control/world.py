@@ -258,6 +258,7 @@ class Recorder:
     """Recovery that only remembers what it was told."""
 
     lacking = False
+    clean_epoch = 0
 
     def __init__(self):
         self.changes = []  # (epochs lifted?, nodes of the old ring)
@@ -283,6 +284,9 @@ class Recorder:
         self.retired.append(epoch)
 
     def enabled_changed(self):
+        pass
+
+    def maintenance_changed(self, nodes, ended):
         pass
 
     def completed(self, epoch, node):

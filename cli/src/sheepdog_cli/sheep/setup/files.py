@@ -13,6 +13,7 @@ from sheepdog.toolkit.access_file import SOCKET
 
 SECRET_NAME = "secret"
 RESUME_AFTER_S = 30  # after an outage, hosts that boot together are back within this time of each other
+RECOVERY_DELAY_S = 600  # a server that reboots is back within this time
 _UNFINISHED = "# Not finished; what goes on from here is: sheep "
 _HEAD = "# Options of this host's sheep: a key is the long name of an option, 'sheep --help' lists them."
 
@@ -75,6 +76,7 @@ class Settings:
             "transport": self.transport,
             "local-access": SOCKET if self.sockets_only else None,
             "resume-after": RESUME_AFTER_S,
+            "recovery-delay": RECOVERY_DELAY_S,
             "processes": self.processes or None,
             "directory": [self.directory, *self.disks] if self.processes else self.directory,
             "disks": None if self.processes else list(self.disks) or None,

@@ -56,6 +56,7 @@ class HealthSources:
     directories: Callable[[], Awaitable[dict[str, Any]]] | None = None  # see ``Directories.facts``
     local_access: Callable[[], str] = str
     data_path: Callable[[], dict[str, Any]] = dict
+    hosts: Callable[[], dict[str, Any]] = dict  # see ``HostCommands.facts``
 
 
 class Health:
@@ -120,6 +121,8 @@ class Health:
         is broken; ``unreachable``: the sheep that it cannot reach; ``stuck_s``: how long its oldest request has waited;
         ``divergent``: objects whose replicas may differ; ``damaged``: shards that the scrub cannot repair.
         ``local_access``: ``socket`` or ``loopback``; empty for a sheep that does not ask for certificates.
+        ``recovery`` also has ``clean_epoch`` and ``lacking`` as in ``interfaces.Recovery``, and ``awaited``: the absent
+        nodes for which all its remaining work waits -> for how many more seconds.
 
         :param more: also ``loads``: kind -> counts, seconds, bytes, failed, as ``Measurements.loads``.
         """
@@ -140,6 +143,7 @@ class Health:
             "excluded": state.excluded,
             "local_access": self._sources.local_access(),
             **self._sources.data_path(),
+            **self._sources.hosts(),
             "awaited": [node.text for node in self._membership.awaited()],
             "recovery": {
                 "active": recovery.in_recovery,
@@ -148,6 +152,9 @@ class Health:
                 "finished": recovery.finished,
                 "total": recovery.total,
                 "object_bytes": state.object_bytes_max(),
+                "clean_epoch": backend.recovery.clean_epoch,
+                "lacking": backend.recovery.lacking,
+                "awaited": {one.node.id.text: one.until_s - self._clock.monotonic() for one in recovery.awaited},
             },
             "disks": {
                 disk.path: (disk.usage.used_bytes + disk.usage.free_bytes, disk.usage.free_bytes) for disk in disks

@@ -143,9 +143,9 @@ class ClusterOverview(Overview):
             (member.node for member in self._membership.members()), key=lambda node: (node.id.address, node.id.port)
         )
         nodes = nodes or [state.me]
-        members = await self._ask_all(nodes)
+        members = await self.ask_all(nodes)
         more = worth_asking(members)
-        others = await self._ask_all([node for node in self._membership.epoch_nodes if node.id.text in more])
+        others = await self.ask_all([node for node in self._membership.epoch_nodes if node.id.text in more])
         facts = Facts(members=[*members, *serving(others)])
         if state.serving:
             facts.zones = len({node.zone for node in nodes if node.vnodes})
@@ -171,7 +171,8 @@ class ClusterOverview(Overview):
             absent=tuple(AbsentNode(*one) for one in facts.gone) or tuple(map(AbsentNode, awaited)),
         )
 
-    async def _ask_all(self, nodes: Sequence[Node]) -> list[Member]:
+    async def ask_all(self, nodes: Sequence[Node]) -> list[Member]:
+        """What each of the nodes says about its health, in their order."""
         found = {}
 
         async def ask(node: Node) -> None:

@@ -39,8 +39,8 @@ from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.errors import ClusterUnavailable, JoinRefused, ProtocolError, SessionLost
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus, mode_flag
 from sheepdog.model.epochs import epoch_after
-from sheepdog.model.node import Node, NodeId, VnodeMode
-from sheepdog.model.ring import Ring, auto_vnodes, disk_vnodes
+from sheepdog.model.node import Node, NodeId
+from sheepdog.model.ring import Ring, weighted_ring
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER
 
@@ -578,11 +578,8 @@ class Membership(SessionKeeper):
     # ---- epochs
 
     def _ring(self) -> Ring:
-        nodes = [member.node for member in self.members()]
-        if self.state.mode is VnodeMode.DISK:
-            return Ring(disk_vnodes(nodes))
-        auto = self.state.flags & ClusterFlag.AUTO_VNODES if self.state.ctime else self.auto_vnodes
-        return Ring(auto_vnodes(nodes) if auto else nodes)
+        auto = ClusterFlag.AUTO_VNODES in self.state.flags if self.state.ctime else self.auto_vnodes
+        return weighted_ring([member.node for member in self.members()], self.state.mode, auto=auto)
 
     async def _refresh(self, *, changed: bool) -> None:
         """Status, epoch and ring follow the members.

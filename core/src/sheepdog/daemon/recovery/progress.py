@@ -30,7 +30,9 @@ class ProgressReport:
     def tick(self) -> None:
         """Called from a timer; costs nothing worth mentioning while nothing is recovered."""
         now = self._status()
-        if now.in_recovery and now.total and now.phase != RecoveryPhase.PREPARING:
+        if now.awaited:
+            self._told = None
+        elif now.in_recovery and now.total and now.phase != RecoveryPhase.PREPARING:
             self._tell(now.finished, now.total)
         elif not now.in_recovery and self._told is not None:
             _, total = self._told

@@ -10,7 +10,8 @@ After each change of membership, disks or number of copies:
    there are many, and everybody had everything until a single change of members, only those are asked which held what
    belongs here now, and whoever has come.
 3. *Recover.* Each shard is found (``fetch``) and stored (``missing``), inodes first; strips are mended by their primary
-   (``settle``). A request that needs a shard that is still missing has it fetched at once, out of turn.
+   (``settle``). A request that needs a shard that is still missing has it fetched at once, out of turn. The
+   shards of a node that is expected back wait until then (``deferral``).
 4. *Finish.* Every member announces when nothing it should have is missing. When all have, what was set aside goes
    (``purge``).
 """
@@ -18,17 +19,18 @@ After each change of membership, disks or number of copies:
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 import anyio
 
 from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, ObjectStore, ShardKey
-from sheepdog.daemon.interfaces import RecoveryStatus
+from sheepdog.daemon.interfaces import Awaited, RecoveryStatus
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.aside import Aside
+from sheepdog.daemon.recovery.deferral import Deferral
 from sheepdog.daemon.recovery.fetch import Finder, RingOf
 from sheepdog.daemon.recovery.keep import Keeper
 from sheepdog.daemon.recovery.lister import LIST_RETRY_S, Lister
@@ -94,7 +96,7 @@ class Recovery:
         :param announce: tells all members that this sheep has recovered the epoch.
         :param requests: counts those of clients and other sheep so far.
         :param wildcard: the first recovery takes the newest version that any member has, in doubt too.
-        :param delay_s: wait so long before moving data after a member left; it may be back soon.
+        :param delay_s: the grace period of a member that leaves.
         """
         self._state = state
         self._shards = shards
@@ -103,7 +105,7 @@ class Recovery:
         self._clock = clock
         self._spawn = spawn
         self._parallel = PARALLEL_PER_DISK * max(1, disks)
-        self._delay_s = delay_s
+        self._deferral = Deferral(state, placer, clock, delay_s)
         self.standing = standing = Standing(state, notes if notes is not None else Notes(), wildcard=wildcard)
         self._keep = Keeper(shards, outbox)
         self._index = StaleIndex(self._store)
@@ -150,7 +152,8 @@ class Recovery:
         self._pending: tuple[Ring, bool] | None = None  # (old ring, lifted) of the cause that is not taken up yet
         self._active = False
         self._held = False  # there is no room for what would have to be recovered
-        self._not_before = 0.0
+        self._waiting_for: tuple[Awaited, ...] = ()  # set while only deferred shards are left
+        self._maintenance_changes = 0
         self._phase = PREPARING
         self._total = 0
         self._complete: dict[int, set[NodeId]] = {}
@@ -167,7 +170,8 @@ class Recovery:
             return RecoveryStatus(unfinished=bool(self.missing.in_vain))
         if self._phase == RECOVERING and (self._state.recovery_disabled or self._held):
             return RecoveryStatus(unfinished=True)
-        return RecoveryStatus(True, self._phase, self._total - len(self.missing.todo), self._total, unfinished=True)
+        finished = self._total - len(self.missing.todo)
+        return RecoveryStatus(True, self._phase, finished, self._total, unfinished=True, awaited=self._waiting_for)
 
     def copies_changed(self, vid: int, before: int, after: int) -> None:
         """The volume has another number of copies now."""
@@ -194,8 +198,8 @@ class Recovery:
         self._fresh = False
         self.standing.generation += 1
         self._pending = (old_ring, lifted or (self._pending is not None and self._pending[1]))
-        left = {node.id for node in old_ring.storage} - {node.id for node in state.ring.storage}
-        self._not_before = self._clock.monotonic() + (self._delay_s if lifted and left else 0.0)
+        self._deferral.members_changed(old_ring)
+        self._waiting_for = ()
         self._active = True
         self._held = False
         self._phase = PREPARING
@@ -256,6 +260,12 @@ class Recovery:
         self._save_soon()
         self._wake.set()
 
+    def maintenance_changed(self, nodes: Sequence[Awaited], ended: str) -> None:
+        """See ``interfaces.Recovery``."""
+        self._deferral.maintenance_changed(nodes, ended)
+        self._maintenance_changes += 1
+        self._wake.set()
+
     def completed(self, epoch: int, node: NodeId) -> None:
         """``node`` has everything it should have at ``epoch``; when all have, older copies are not needed any more."""
         done = self._complete.setdefault(epoch, set())
@@ -268,6 +278,7 @@ class Recovery:
         if not done.issuperset(member.id for member in state.ring.nodes):
             return
         self._complete = {}
+        self._deferral.clear()
         self.standing.notes.forget_removals()
         logger.info("all nodes are recovered, epoch %d", epoch)
         again = self.standing.progress.gathered == epoch
@@ -283,6 +294,11 @@ class Recovery:
         """More may be missing here than what came with the last change of members."""
         return self._doubts > self._doubts_over
 
+    @property
+    def clean_epoch(self) -> int:
+        """The newest epoch in which all members finished recovery, as far as this sheep knows."""
+        return self.standing.progress.gathered
+
     def whole(self) -> bool:
         """Everybody has everything in the present epoch, as far as we know."""
         return not self._active and not self.missing.in_vain and self.standing.progress.gathered == self._state.epoch
@@ -291,6 +307,7 @@ class Recovery:
         """The cluster was formatted."""
         self._started = self._fresh = True
         self._lister.begin_anew()
+        self._deferral.clear()
         self._complete = {}
         self.standing.notes.forget_removals()
         self.missing.in_vain = {}
@@ -460,8 +477,11 @@ class Recovery:
             wanted, here, lambda oid: self.standing.removed_here(oid) or self._wanted.heirless(oid)
         )
         overfull = await self._lister.overfull(wanted)
+        clean = await self.finder.ring(self.clean_epoch) if todo and self.clean_epoch else None
         if self._state.epoch != epoch or self._replaced():
             return True
+        if clean is not None:
+            self._deferral.missed(clean)
         self.missing.todo = todo
         self.missing.todo.update(dict.fromkeys(sorted(misplaced)))
         self.missing.misplaced = misplaced
@@ -489,12 +509,17 @@ class Recovery:
 
     async def _recover(self) -> None:
         """Fetches everything listed, a few at a time, until done, switched off or replaced."""
-        while (wait_s := self._not_before - self._clock.monotonic()) > 0 and self.missing.todo and not self._replaced():
-            with anyio.move_on_after(wait_s):
-                await self._wake.wait()
-            self._wake = anyio.Event()
         while self.missing.todo and not self._halted():
-            await self._recover_once()
+            if not self._state.settings_complete:  # after a total outage, they may say that a host is in maintenance
+                await anyio.sleep(LIST_RETRY_S)
+                continue
+            changes, awaited = self._maintenance_changes, self._awaited()
+            deferred = await self._deferral.deferred(list(self.missing.todo), awaited) if awaited else set()
+            deferred -= self.missing.misplaced
+            await self._recover_once(deferred, changes)
+            if deferred and self.missing.todo.keys() <= deferred:
+                await self._wait_for(awaited, changes)
+                continue
             if self.missing.no_room and self._purger is not None and await self._purger.make_room():
                 continue
             if self.missing.no_room:
@@ -507,13 +532,32 @@ class Recovery:
     def _halted(self) -> bool:
         return self._replaced() or self._state.recovery_disabled or self._held
 
-    async def _recover_once(self) -> None:
-        keys = iter(list(self.missing.todo))
+    def _awaited(self) -> list[Awaited]:
+        """Nobody is, after the loss of a disk: some objects may then lack two shards."""
+        lossy = self.standing.progress.lossy
+        return [] if self.lacking and lossy and lossy >= self.clean_epoch else self._deferral.awaited()
+
+    async def _wait_for(self, awaited: Sequence[Awaited], changes: int) -> None:
+        """Returns when the first of the nodes has run out of time, or anything else has changed."""
+        wait_s = min(one.until_s for one in awaited) - self._clock.monotonic()
+        with anyio.move_on_after(wait_s):
+            while self.missing.todo and not self._halted() and changes == self._maintenance_changes:
+                if not self._waiting_for:
+                    names = ", ".join(one.node.id.text for one in awaited)
+                    objects = plural(len(self.missing.todo), "object")
+                    logger.info("waiting up to %.0f s for %s before recovering %s", wait_s, names, objects)
+                self._waiting_for = tuple(awaited)
+                await self._wake.wait()
+                self._wake = anyio.Event()
+        self._waiting_for = ()
+
+    async def _recover_once(self, deferred: set[ShardKey], changes: int) -> None:
+        keys = iter([key for key in self.missing.todo if key not in deferred])
 
         async def work() -> None:
             for key in keys:
                 await self.pace.turn(self._halted)
-                if self._halted():
+                if self._halted() or changes != self._maintenance_changes:
                     return
                 if key in self.missing.todo:
                     await self.missing.bring(key)

@@ -67,6 +67,7 @@ DISK = "/simulated/obj"
 NODE_SPACE = 64 * 1024 * MiB
 SETTLE_S = 300.0  # virtual; then the cluster is taken for stuck
 IDLE_S = 60.0  # virtual; longer than a sheep waits for another one's answer
+RECOVERY_DELAY_S = 1.5  # of the setup init: short, so that runs see both the grace period and the rebuild after it
 GARBAGE_BYTES_MAX = 256 * MiB  # of simulations that have ended
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 DRIVER_TIMES = {"classic": {}, "init": {"session_s": 5.0, "detection_s": 8.5, "join_s_max": 3.0}}  # init: as Raft
@@ -132,11 +133,14 @@ def _first_line(error: BaseException) -> str:
 class SimulatedClock:
     """``services.Clock`` in virtual time."""
 
+    skew_s = 0.0
+    """How far the wall clock is ahead."""
+
     def monotonic(self) -> float:
         return trio.current_time()
 
     def time(self) -> float:
-        return START_TIME + trio.current_time()
+        return START_TIME + self.skew_s + trio.current_time()
 
 
 class SimulatedExecutor:
@@ -291,6 +295,8 @@ class SimulatedSheep:
         self.notes = SimulatedNotes()
         self.identity = Identity()
         self.resume_after_s = 0
+        self.recovery_delay_s = simulation.recovery_delay_s
+        self.clock = SimulatedClock()
         self.sheep: Sheep | None = None
         self._scope: trio.CancelScope | None = None
         self._executor: SimulatedExecutor | None = None
@@ -319,7 +325,7 @@ class SimulatedSheep:
         if simulation.second_network:
             transport = _TwoNetworks(transport, simulation.network.transport(self.io_host), self.io_host)
             listen = (self.address, f"{self.io_host}:{PORT}")
-        services = Services(SimulatedClock(), rng, executor, transport)
+        services = Services(self.clock, rng, executor, transport)
         store = None if self.gateway else self.open_store()
         node = self.node
         if store is not None and simulation.mode is VnodeMode.DISK:
@@ -339,7 +345,7 @@ class SimulatedSheep:
         )
         config = SheepConfig(
             base="/simulated", disks=tuple(self.paths), nosync=simulation.nosync, vnode_mode=simulation.mode,
-            gateway=self.gateway, resume_after_s=self.resume_after_s,
+            gateway=self.gateway, resume_after_s=self.resume_after_s, recovery_delay_s=self.recovery_delay_s,
         )  # fmt: skip
         self.sheep = Sheep(node, config, parts)
         self._executor = executor
@@ -409,6 +415,7 @@ class Simulation:
     :param setup: ``classic``, or ``init`` for what ``sheep init`` makes: durable writes, a driver as slow as Raft, and
         a first sheep that is formatted before the others join. SHEEPDOG_TEST_SETUP, else ``classic``, by default.
     :param thin: ``format`` makes a thin cluster; by default it does with the setup ``init``.
+    :param recovery_delay_s: the grace period of a sheep that leaves; by default a short one with the setup ``init``.
     """
 
     def __init__(
@@ -425,9 +432,13 @@ class Simulation:
         redundancies: Sequence[RedundancyFactory] = (),
         setup: str | None = None,
         thin: bool | None = None,
+        recovery_delay_s: float | None = None,
     ) -> None:
         self.setup = setup or os.environ.get("SHEEPDOG_TEST_SETUP", "classic")
         self.thin = self.setup == "init" if thin is None else thin
+        self.recovery_delay_s = RECOVERY_DELAY_S if self.setup == "init" else 0.0
+        if recovery_delay_s is not None:
+            self.recovery_delay_s = recovery_delay_s
         self._formatted = False
         self.seed = seed
         self.redundancies = {"copies": sheepdog_redundancy()}

@@ -1,0 +1,1 @@
+"""Management commands about whole hosts. ``commands.HostCommands`` puts them together."""

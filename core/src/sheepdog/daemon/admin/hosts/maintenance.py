@@ -1,0 +1,147 @@
+"""Maintenance of hosts: a cluster setting that makes recovery wait for them (``recovery.deferral``), and its expiry.
+
+A member that sees the setting being made counts the duration on its monotonic clock, so wall clocks do not matter. One
+that learns of it later has only the wall clock to go by. It stops waiting when that says so, but it ends the
+maintenance for the whole cluster only if it is the oldest member, which means that no better informed one is left.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection
+from dataclasses import dataclass
+from math import ceil
+
+import anyio
+
+from sheepdog.contracts.services import Clock
+from sheepdog.daemon.admin.hosts.survey import Surveyor, names, quorum_obstacle, unsafe
+from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.cluster.settings import Settings
+from sheepdog.daemon.interfaces import Awaited, Recovery, Spawn
+from sheepdog.daemon.state import SheepState
+from sheepdog.errors import InvalidParameters, SheepdogError
+from sheepdog.model.hosts import MAINTENANCE_MAX_S, Maintenance
+from sheepdog.model.node import Node, NodeId
+from sheepdog.model.settings import MAINTENANCE, Change
+
+logger = logging.getLogger(__name__)
+
+LOOK_S = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class _Entry:
+    """:param witnessed: this sheep saw the setting being made."""
+
+    awaited: Awaited
+    version: int
+    witnessed: bool
+
+
+class HostMaintenance:
+    """The nodes that are in maintenance, as one sheep knows them."""
+
+    def __init__(
+        self,
+        state: SheepState,
+        membership: Membership,
+        settings: Settings,
+        surveyor: Surveyor,
+        recovery: Recovery,
+        clock: Clock,
+        spawn: Spawn,
+    ) -> None:
+        self._state = state
+        self._membership = membership
+        self._settings = settings
+        self._surveyor = surveyor
+        self._recovery = recovery
+        self._clock = clock
+        self._spawn = spawn
+        self._entries: dict[bytes, _Entry] = {}
+        self._watching = False
+        settings.follow(MAINTENANCE, self._changed)
+
+    def nodes(self) -> dict[NodeId, Node]:
+        """Their records from when the maintenance began."""
+        return {entry.awaited.node.id: entry.awaited.node for entry in self._entries.values()}
+
+    def left_s(self) -> dict[str, int]:
+        """The seconds until each one's maintenance expires, at least 1 for as long as the setting exists."""
+        now_s = self._clock.monotonic()
+        awaited = (entry.awaited for entry in self._entries.values())
+        return {one.node.id.text: max(ceil(one.until_s - now_s), 1) for one in awaited}
+
+    async def begin(self, nodes: Collection[Node], duration_s: int) -> None:
+        """The nodes are in maintenance for that long from now. The caller holds the cluster-wide lock.
+
+        :raises RequestError: HALT, the cluster cannot do without them and the others that are in maintenance.
+        :raises InvalidParameters: the duration is too long.
+        """
+        if duration_s > MAINTENANCE_MAX_S:
+            raise InvalidParameters(
+                f"maintenance lasts at most {MAINTENANCE_MAX_S // 3600} h; repeat the command in time to extend it"
+            )
+        await self._check(nodes)
+        began = int(self._clock.time())
+        await self._settings.change([_change(node.id, Maintenance(node, began, duration_s).pack()) for node in nodes])
+        logger.info("maintenance of %s begins, for %d s", names(nodes), duration_s)
+
+    async def end(self, nodes: Collection[Node]) -> None:
+        """The nodes are not in maintenance. Recovery no longer waits for those that are absent."""
+        await self._settings.change([_change(node.id, None) for node in nodes])
+
+    async def _check(self, nodes: Collection[Node]) -> None:
+        planned = self.nodes()
+        present = {node.id for node in self._state.ring.nodes}
+        if all(node.id in planned or node.id not in present for node in nodes):
+            return  # an extension, or a host that is down already: the command takes nothing away
+        survey = await self._surveyor.survey()
+        gone = {*planned, *(node.id for node in nodes)}
+        obstacle = await self._surveyor.data_obstacle(survey, gone) or quorum_obstacle(survey, gone)
+        self._surveyor.check_unchanged(survey)
+        if obstacle is not None:
+            others = [node for node in planned.values() if all(node.id != own.id for own in nodes)]
+            advice = f"End the maintenance of {names(others)} first" if others else "See 'dog cluster health'"
+            raise unsafe(f"the cluster cannot do without {names(nodes)} now: {obstacle}. {advice}")
+
+    # ---- following the setting
+
+    def _changed(self, name: bytes | None) -> None:
+        # After a total outage, settings also change when the members bring in those that they have stored.
+        witnessed = name is not None and self._state.settings_complete
+        before, self._entries = self._entries, {}
+        for key, setting in self._settings.of(MAINTENANCE).items():
+            if key in before and before[key].version == setting.version:
+                self._entries[key] = before[key]
+            elif (found := Maintenance.unpack(setting.text or "")) is not None:
+                left_s = found.duration_s if witnessed else found.left_s(self._clock.time())
+                awaited = Awaited(found.node, self._clock.monotonic() + left_s)
+                self._entries[key] = _Entry(awaited, setting.version, witnessed)
+        ended = name.decode("ascii", "replace") if name is not None and witnessed and name not in self._entries else ""
+        self._recovery.maintenance_changed([entry.awaited for entry in self._entries.values()], ended)
+        if self._entries and not self._watching:
+            self._watching = True
+            self._spawn(self._watch)
+
+    async def _watch(self) -> None:
+        while self._entries:
+            await anyio.sleep(LOOK_S)
+            now_s = self._clock.monotonic()
+            expired = [
+                Change(MAINTENANCE, name, None, entry.version)  # not if an operator has just extended it
+                for name, entry in self._entries.items()
+                if entry.awaited.until_s <= now_s and (entry.witnessed or self._membership.oldest)
+            ]
+            if expired and self._state.serving:
+                try:
+                    await self._settings.change(expired)
+                    logger.warning("the maintenance of %s has expired", ", ".join(one.name.decode() for one in expired))
+                except SheepdogError as error:
+                    logger.debug("the maintenance was not ended by this sheep: %s", error)
+        self._watching = False
+
+
+def _change(node: NodeId, text: str | None) -> Change:
+    return Change(MAINTENANCE, node.text.encode(), text)

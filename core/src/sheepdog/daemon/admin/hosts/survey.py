@@ -1,0 +1,119 @@
+"""Finds out which nodes the cluster has, and whether it can do without some of them."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from sheepdog.daemon.cluster.coverage import EPOCHS_MAX, find_gap, redundancies
+from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.state import SheepState
+from sheepdog.errors import RequestError
+from sheepdog.model.clusterinfo import ClusterFlag
+from sheepdog.model.health import Member
+from sheepdog.model.node import Node, NodeId
+from sheepdog.model.plural import plural
+from sheepdog.model.ring import Ring
+from sheepdog.wire.results import Result
+
+AskAll = Callable[[Sequence[Node]], Awaitable[list[Member]]]
+
+
+def unsafe(why: str) -> RequestError:
+    """The error of a command that would endanger data or the quorum."""
+    return RequestError(why, result=Result.HALT)
+
+
+def names(nodes: Collection[Node]) -> str:
+    return ", ".join(node.id.text for node in nodes)
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """What the members said about themselves in one epoch.
+
+    :param health: as HEALTH says, of the members that answered and serve.
+    """
+
+    epoch: int
+    ring: Ring
+    health: Mapping[NodeId, dict[str, Any]]  # Any: what CBOR carries
+
+    @property
+    def clean_epoch(self) -> int:
+        """The newest clean epoch that any member knows."""
+        return max((int(one["recovery"].get("clean_epoch", 0)) for one in self.health.values()), default=0)
+
+    @property
+    def voters(self) -> tuple[str, ...]:
+        """The Raft addresses of the voters; none with another cluster driver."""
+        lists = (one["driver"].get("voters") for one in self.health.values())
+        return tuple(next((voters.split(",") for voters in lists if voters), ()))
+
+    def raft_addresses(self, without: Collection[NodeId] = ()) -> list[str]:
+        """Of the members that vote or could vote."""
+        found = (one["driver"].get("answers_at") for node, one in self.health.items() if node not in without)
+        return sorted(filter(None, found))
+
+    def has_data(self, node: NodeId) -> bool:
+        """Whether the node can be counted on for what it has stored. One that rebuilds a disk cannot."""
+        recovery = self.health[node]["recovery"] if node in self.health else None
+        return recovery is not None and not (recovery["unfinished"] and recovery.get("lacking", True))
+
+
+class Surveyor:
+    """Asks on behalf of one sheep."""
+
+    def __init__(self, state: SheepState, membership: Membership, ask_all: AskAll) -> None:
+        self._state = state
+        self._membership = membership
+        self._ask_all = ask_all
+
+    async def known_nodes(self) -> dict[NodeId, Node]:
+        """The newest record of each node that is a member, or was one in a recent epoch."""
+        epoch = self._state.epoch
+        found = {node.id: node for node in self._state.ring.nodes}
+        for older in range(epoch - 1, max(0, epoch - EPOCHS_MAX), -1):
+            ring = await self._membership.epoch_ring(older)
+            for node in ring.nodes if ring is not None else ():
+                found.setdefault(node.id, node)
+        return found
+
+    async def survey(self) -> Survey:
+        """Asks all members. It waits a few seconds for one that is silent."""
+        epoch, ring = self._state.epoch, self._state.ring
+        answers = zip(ring.nodes, await self._ask_all(ring.nodes), strict=True)
+        health = {node.id: one.health for node, one in answers if one.health and one.health["serving"]}
+        return Survey(epoch, ring, health)
+
+    def check_unchanged(self, survey: Survey) -> None:
+        """:raises RequestError: AGAIN, the members have changed since the survey."""
+        if survey.epoch != self._state.epoch:
+            raise RequestError("the members changed while the cluster was checked; try again", result=Result.AGAIN)
+
+    async def data_obstacle(self, survey: Survey, gone: Collection[NodeId]) -> str | None:
+        """Why some data might not be read or written without these members; ``None`` if all of it can."""
+        kinds = redundancies(self._state)
+        gap = await find_gap(
+            range(max(survey.clean_epoch, 1), survey.epoch + 1),
+            self._membership.epoch_ring,
+            kinds,
+            lambda node, _: node not in gone and survey.has_data(node),
+        )
+        if gap is not None:
+            return gap
+        zones = len({node.zone for node in survey.ring.storage if node.id not in gone})
+        widest = max((stored for stored, _ in kinds), default=0)
+        if ClusterFlag.STRICT in self._state.flags and zones < min(widest, survey.ring.zones):
+            return f"the cluster was formatted with --strict, and refuses writes with {plural(zones, 'zone')}"
+        return None
+
+
+def quorum_obstacle(survey: Survey, gone: Collection[NodeId]) -> str | None:
+    """Why the cluster would stop without these members. Only the Raft driver tells who votes."""
+    voters = survey.voters
+    left = len(set(voters).intersection(survey.raft_addresses(gone)))
+    if voters and 2 * left <= len(voters):
+        return f"only {left} of {plural(len(voters), 'raft voter')} would be left, and the cluster needs a majority"
+    return None

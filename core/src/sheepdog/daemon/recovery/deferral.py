@@ -1,0 +1,97 @@
+"""Decides which missing shards can wait, because the node that has them is expected back.
+
+A node that leaves always starts a new epoch, in which other nodes take its place. Deferring changes only *when* they
+fetch its shards in the background. A shard that a request needs is still fetched at once, so every acknowledged write
+is on all nodes of its epoch, and no guarantee of recovery depends on this module or on a clock. Each node decides
+alone; one that decides differently only moves data sooner or later than the others.
+
+An absent node is *awaited* while it is in maintenance, or during the grace period if its zone is the only absent one.
+As soon as any absent node is not awaited, nothing is deferred.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from anyio.lowlevel import checkpoint
+
+from sheepdog.contracts.services import Clock
+from sheepdog.contracts.store import REPLICA, ShardKey
+from sheepdog.daemon.interfaces import Awaited
+from sheepdog.daemon.objects.placement import Placer
+from sheepdog.daemon.state import SheepState
+from sheepdog.model.clusterinfo import ClusterFlag
+from sheepdog.model.node import NodeId
+from sheepdog.model.ring import Ring, weighted_ring
+
+AT_ONCE = 64  # objects that are placed without a break
+
+
+class Deferral:
+    """The absent nodes, as one sheep knows them."""
+
+    def __init__(self, state: SheepState, placer: Placer, clock: Clock, grace_s: float) -> None:
+        self._state = state
+        self._placer = placer
+        self._clock = clock
+        self._grace_s = grace_s
+        self._maintenance: dict[NodeId, Awaited] = {}
+        # The nodes that have left since the last clean epoch, and the end of their grace period. One that returns stays
+        # in here, so that a host which keeps crashing cannot put off the rebuild for ever.
+        self._left: dict[NodeId, Awaited] = {}
+
+    def members_changed(self, before: Ring) -> None:
+        """The grace period starts for the storage nodes of ``before`` that are no longer members."""
+        until_s = self._clock.monotonic() + self._grace_s
+        present = self._present()
+        for node in before.storage:
+            if node.id not in present:
+                known = self._left.get(node.id)
+                self._left[node.id] = Awaited(node, until_s if known is None else known.until_s)
+
+    def missed(self, clean: Ring) -> None:
+        """Takes note of the nodes of the last clean epoch that left while this sheep was away. They get no grace."""
+        present = self._present()
+        for node in clean.storage:
+            if node.id not in present:
+                self._left.setdefault(node.id, Awaited(node, 0.0))
+
+    def maintenance_changed(self, nodes: Iterable[Awaited], ended: str) -> None:
+        """See ``interfaces.Recovery``."""
+        self._maintenance = {one.node.id: one for one in nodes}
+        for node in self._left.keys() - self._present():
+            if node.text == ended:
+                self._left[node] = replace(self._left[node], until_s=0.0)
+
+    def clear(self) -> None:
+        """The epoch is clean, so no data depends on an absent node."""
+        self._left = {}
+
+    def awaited(self) -> list[Awaited]:
+        """The absent nodes whose shards can wait at this moment."""
+        present, now_s = self._present(), self._clock.monotonic()
+        planned = {node: one for node, one in self._maintenance.items() if one.node.vnodes and one.until_s > now_s}
+        absent = [one for node, one in (self._left | planned).items() if node not in present]
+        unplanned = [one for one in absent if one.node.id not in planned]
+        if unplanned and (len({one.node.zone for one in absent}) > 1 or any(one.until_s <= now_s for one in unplanned)):
+            return []
+        return absent
+
+    async def deferred(self, keys: Iterable[ShardKey], awaited: Iterable[Awaited]) -> set[ShardKey]:
+        """Those of the shards that would not belong here if the awaited nodes were members."""
+        state, me = self._state, self._state.me.id
+        nodes = [*state.ring.nodes, *(one.node for one in awaited)]
+        ring = weighted_ring(nodes, state.mode, auto=ClusterFlag.AUTO_VNODES in state.flags)
+        found = set()
+        for number, key in enumerate(keys):
+            if number % AT_ONCE == AT_ONCE - 1:
+                await checkpoint()
+            placement = self._placer.placement(key.oid)
+            holders = [node.id for node in ring.holders(placement.placed_as, placement.copies)]
+            if me not in (holders if key.index == REPLICA else holders[key.index : key.index + 1]):
+                found.add(key)
+        return found
+
+    def _present(self) -> set[NodeId]:
+        return {node.id for node in self._state.ring.nodes}

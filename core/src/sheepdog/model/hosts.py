@@ -1,0 +1,98 @@
+"""Hosts as operators name them, and what the cluster records about their maintenance (docs/maintenance.md)."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, fields
+from typing import Any
+
+from sheepdog.errors import ConfigError, InvalidParameters, ProtocolError
+from sheepdog.model.node import Node, parse_address
+
+MAINTENANCE_DEFAULT_S = 3600
+MAINTENANCE_MAX_S = 24 * 3600  # stale replicas and notes of removals pile up for as long as a host is awaited
+
+
+@dataclass(frozen=True, slots=True)
+class NodeState:
+    """A present or former member of the cluster.
+
+    :param name: ``address:port``.
+    :param present: it is a member now.
+    :param gateway: it has no disks.
+    :param maintenance_s: the time until its maintenance expires; 0 if it is not in maintenance.
+    """
+
+    name: str
+    zone: int
+    present: bool
+    gateway: bool
+    maintenance_s: int = 0
+
+    @classmethod
+    def unpack(cls, packed: Mapping[str, Any]) -> NodeState:  # Any: what CBOR carries
+        """Reads what ``dataclasses.asdict`` made, and skips the fields of later releases."""
+        return cls(**{field.name: packed[field.name] for field in fields(cls) if field.name in packed})
+
+
+@dataclass(frozen=True, slots=True)
+class Maintenance:
+    """The setting of a node that is in maintenance.
+
+    :param node: its record, from which the others compute what belongs to it while it is absent.
+    :param began: seconds since 1970, by the clock of the member that took the command.
+    """
+
+    node: Node
+    began: int
+    duration_s: int
+
+    def pack(self) -> str:
+        return json.dumps({"node": self.node.pack().hex(), "began": self.began, "duration": self.duration_s})
+
+    @classmethod
+    def unpack(cls, text: str) -> Maintenance | None:
+        """Returns ``None`` if the text is malformed."""
+        try:
+            found = json.loads(text)
+            duration_s = min(int(found["duration"]), MAINTENANCE_MAX_S)
+            return cls(Node.unpack(bytes.fromhex(found["node"])), int(found["began"]), duration_s)
+        except (ValueError, TypeError, KeyError, OverflowError, ProtocolError):
+            return None
+
+    def left_s(self, now: float) -> float:
+        """The time until it expires. A wrong clock cannot make that more than the whole duration."""
+        return min(max(self.began + self.duration_s - now, 0), self.duration_s)
+
+
+def host_of(address: str) -> str:
+    """The part of ``address:port`` before the port, without the brackets of IPv6."""
+    return address.rpartition(":")[0].strip("[]")
+
+
+def split_host(text: str) -> tuple[str, int | None]:
+    """Splits ``HOST`` or ``HOST:PORT``. An IPv6 address needs brackets only before a port."""
+    text = text.strip()
+    host, _, port = text.rpartition(":")
+    if port.isascii() and port.isdigit() and len(port) <= 5 and host and (":" not in host or host.endswith("]")):
+        return host.strip("[]"), int(port)
+    return text.strip("[]"), None
+
+
+def nodes_of(host: str, nodes: Iterable[Node]) -> list[Node]:
+    """The nodes that an operator means: all that have the address, or the one at ``address:port``.
+
+    :raises InvalidParameters: it is no IP address, or no node has it.
+    """
+    known = sorted(nodes, key=lambda node: node.id)
+    name, port = split_host(host)
+    try:
+        address = parse_address(name)
+    except ConfigError:
+        address = b""
+    found = [node for node in known if node.id.address == address and port in (None, node.id.port)]
+    if not found:
+        example = f", such as {known[0].id.host} or {known[0].id.text}" if known else ""
+        raise InvalidParameters(f"the cluster has no host {host!r:.80}; give an address from 'dog node list'{example}")
+    return found
