@@ -139,7 +139,7 @@ class Site:
     async def command(self, do: str, number: int, via: int | None = None, **fields) -> NodeState:
         """The state of the host after a command about it."""
         (state,) = (await self.ask(do, via, host=self.nodes[number].host, **fields))["nodes"]
-        return NodeState.unpack(state)
+        return NodeState(**state)
 
     async def health(self) -> dict[str, int]:
         """The text and the severity of each finding."""

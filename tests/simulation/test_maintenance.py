@@ -60,10 +60,10 @@ def test_expiry(skews):
         await site.down(4, 5)
         await site.up(5)
         await trio.sleep_until(began + 55)
-        assert site.replicas() < ALL and (await site.command("nodes", 4, via=0)).maintenance_s
+        assert site.replicas() < ALL and (await site.command("node-states", 4, via=0)).maintenance_s
 
         await trio.sleep(15)
-        assert site.replicas() == ALL and not (await site.command("nodes", 4)).maintenance_s
+        assert site.replicas() == ALL and not (await site.command("node-states", 4)).maintenance_s
 
     run(scenario)
 
@@ -153,7 +153,7 @@ def test_refusal_for_data(hosts, copies, policy, flags, allowed, why):
             await site.command("maintenance", allowed, seconds=HOUR_S)
         assert refusal.value.result == Result.HALT
         assert ("End the maintenance of 10.0.0.1:7000" in str(refusal.value)) == bool(allowed)
-        assert not (await site.command("nodes", allowed)).maintenance_s
+        assert not (await site.command("node-states", allowed)).maintenance_s
 
     run(scenario)
 
@@ -220,10 +220,12 @@ def test_total_outage():
         began = trio.current_time()
         await site.command("maintenance", 4, seconds=100)
         await site.down(4)
-        await Scene(simulation).crash()
+        async with trio.open_nursery() as nursery:
+            for node in simulation.running():
+                nursery.start_soon(node.kill)
         await Scene(simulation).start(0, 1, 2, 3)
         await trio.sleep(5)
-        assert (await site.command("nodes", 4)).maintenance_s < began + 102 - trio.current_time()
+        assert (await site.command("node-states", 4)).maintenance_s < began + 102 - trio.current_time()
         assert site.replicas() < ALL
         await site.check()
 
@@ -252,7 +254,7 @@ def test_member_of_an_older_release(monkeypatch, kind):
         assert not site.nodes[0].sheep.recovery.status().unfinished and site.replicas() < ALL
 
         await simulation.settled()
-        assert not (await site.command("nodes", 4, via=1)).maintenance_s
+        assert not (await site.command("node-states", 4, via=1)).maintenance_s
         await site.check()
 
     run(scenario, recovery_delay_s=0)

@@ -300,6 +300,22 @@ class ObjectStore(ABC):
         """
         raise StoreError(f"this store has no disk {path}")
 
+    @property
+    def drains_disks(self) -> bool:
+        """Whether the store has ``drain_disk`` and ``uses_disk`` (since API 1.2)."""
+        return False
+
+    def drain_disk(self, path: str | None) -> None:
+        """Places no shard on this disk any more, so that those on it are misplaced. ``None`` ends that.
+
+        It replaces an earlier call, need not survive a restart, and has no effect while the store has no other disk.
+        """
+        raise StoreError("this store cannot drain a disk")
+
+    def uses_disk(self, path: str) -> bool:
+        """Whether any live shard or stale version is on the disk. If not, what has left it is durable elsewhere."""
+        return True
+
     def reweigh(self) -> Usage:
         """Measures and records the weights again, and returns the new usage."""
         return self.usage()

@@ -144,8 +144,8 @@ class Control:
         self.info = Info(state, self.membership, backend, clock, repairs)
         self.headers = VolumeHeaders(state, backend, peers)
         self.hosts = HostCommands(
-            state, self.membership, self.settings, self.barrier, backend, lambda nodes: self.overview.ask_all(nodes),
-            clock, spawn,
+            state, self.membership, self.settings, self.barrier, backend, peers, lifecycle,
+            lambda nodes: self.overview.ask_all(nodes), self.list_vdis, clock, spawn,
         )  # fmt: skip
         for name, handler in self.hosts.handlers.items():
             self.commands.add(name, handler)

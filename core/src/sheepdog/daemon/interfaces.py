@@ -265,6 +265,12 @@ class Backend(Protocol):
         :raises StoreError: nothing changed.
         """
 
+    async def drain_disk(self, path: str | None) -> None:
+        """Recovery moves the shards of that disk to the others, and no new one is put there. ``None`` ends that.
+
+        :raises StoreError: the store cannot do that.
+        """
+
     async def unplug(self, path: str) -> None:
         """The directory is not used any more; recovery was told. The sheep leaves when it was the last.
 

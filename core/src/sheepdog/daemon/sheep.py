@@ -332,6 +332,7 @@ class Sheep:
             "stuck_s": max(waits),
             "divergent": len(self.unsettled.oids) + scrub["repairing"],
             "damaged": len(scrub["unrepairable"]),
+            "open_volumes": len({vid for vid, _ in self.volumes.hosts()}),
         }
 
     def _state_changed(self) -> None:

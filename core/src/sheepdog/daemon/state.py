@@ -7,6 +7,7 @@ Everything here is the same on every member once the same events were processed,
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Final
 
 from sheepdog.daemon.schemes import Coding
@@ -64,6 +65,8 @@ class SheepState:
         """The name under which the settings of a volume are, if a rename has made it differ from the volume table."""
         self.settings_complete = True
         """False after a total outage, until the members have merged their stored settings. Clients' changes wait."""
+        self.has_drained = False
+        """The cluster has drained a node, so its members may announce records that older releases misread."""
         self._observers: list[Callable[[], None]] = []
 
     @property
@@ -140,7 +143,8 @@ class SheepState:
             self.ring = ring
             for node in ring.nodes:
                 if node.id == self.me.id:
-                    self.me = node
+                    # A drained node goes on announcing its own vnodes, which count again when the drain ends.
+                    self.me = replace(node, vnodes=self.me.vnodes) if node.drain_zones else node
         if epoch is not None:
             self.epoch = epoch
         if status is not None:

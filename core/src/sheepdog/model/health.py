@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from os import fsdecode
 from statistics import median_high
@@ -93,7 +93,7 @@ class Facts:
 def judge(facts: Facts) -> list[Problem]:
     """The worst first."""
     looks = (
-        _status, _members, _data_path, _volumes, _recovery, _awaited, _replicas, _disks, _refused, _voters,
+        _status, _members, _data_path, _volumes, _recovery, _awaited, _drains, _replicas, _disks, _refused, _voters,
         _certificates, _schedules, _hosts, _local_access,
     )  # fmt: skip
     found = [problem for look in looks for problem in look(facts)]
@@ -121,12 +121,13 @@ def jobs_of(members: Sequence[Member]) -> list[Job]:
 
 def all_jobs(members: Sequence[Member]) -> dict[str, Job]:
     """By id, the jobs of programs, and then those of the sheep themselves."""
-    found = _reported_jobs(members)
+    found = _reported_jobs(members) | dict(_drain_jobs(members))
     for member in members:
         health, name = member.health or {}, member.name
         recovery = health.get("recovery", {})
         if recovery.get("active"):
-            found[f"recovery-{name}"] = Job("recovery", name, 0, "objects", recovery["finished"], recovery["total"])
+            what = ", which waits for ".join(filter(None, ("recovery", " and ".join(recovery.get("awaited", ())))))
+            found[f"recovery-{name}"] = Job(what, name, 0, "objects", recovery["finished"], recovery["total"])
         done, total = health.get("freed", (0, 0))
         if total:
             found[f"freeing-{name}"] = Job("freeing what was deleted", name, 0, "objects", done, total)
@@ -141,6 +142,22 @@ def _reported_jobs(members: Sequence[Member]) -> dict[str, Job]:
             if told["id"] not in found or found[told["id"]].done < job.done:
                 found[told["id"]] = job
     return dict(sorted(found.items(), key=lambda item: item[1].began))
+
+
+def _drain_jobs(members: Sequence[Member]) -> Iterator[tuple[str, Job]]:
+    """A drain is as far as the recovery that it has caused."""
+    answers = {member.name: member.health for member in members if member.health}
+
+    def job(what: str, name: str, recovering: Iterable[str]) -> Job:
+        states = [state for node in recovering if (state := answers[node]["recovery"])["active"]]
+        done, total = sum(state["finished"] for state in states), sum(state["total"] for state in states)
+        return Job(what, name, 0, "objects", done, total)
+
+    for name, health in answers.items():
+        if health.get("drain") == "running":
+            yield f"drain-{name}", job(f"drain of {name}", name, answers)
+        if path := health.get("draining_disk"):
+            yield f"disk-drain-{name}", job(f"drain of disk {path}", name, [name])
 
 
 def _answers(facts: Facts) -> Iterator[tuple[str, dict[str, Any]]]:  # Any: as in Member
@@ -232,11 +249,17 @@ def _members(facts: Facts) -> Iterator[Problem]:
             yield Problem(HEALTHY, "unknown", f"{member.name} runs a release that does not report its health")
 
 
+def missed(facts: Facts) -> list[tuple[str, int]]:
+    """Those of ``facts.gone`` that no operator has removed."""
+    removed = {name for member in serving(facts.members) for name in (member.health or {}).get("removed", ())}
+    return [one for one in facts.gone if one[0] not in removed]
+
+
 def _gone(facts: Facts) -> Iterator[Problem]:
     expected = _maintenance(facts).keys() | _waits(facts).keys()
-    for name, when in [one for one in facts.gone if one[0] not in expected][:NAMED_MAX]:
+    for name, when in [one for one in missed(facts) if one[0] not in expected][:NAMED_MAX]:
         since = time.strftime("%Y-%m-%d %H:%M", time.localtime(when))
-        advice = "restart it; if it is permanently lost, start another sheep in its place"
+        advice = f"restart it; if it is permanently lost: dog node remove --lost {name}"
         yield Problem(HEALTHY, "gone", f"{name} has been down since {since}", advice)
 
 
@@ -307,6 +330,20 @@ def _awaited(facts: Facts) -> Iterator[Problem]:
         else:
             text = f"{name} is {'' if name in present else 'down and '}in maintenance for {left} more"
             yield Problem(HEALTHY, "maintenance", text, f"{off} ends that")
+
+
+def _drains(facts: Facts) -> Iterator[Problem]:
+    for name, health in _answers(facts):
+        cancel = f"'dog node drain --cancel {name}'"
+        text, advice = {
+            "running": ("is being drained", "'dog cluster jobs' shows the progress"),
+            "done": ("is drained, and stores nothing", f"'dog node remove {name}' removes it; {cancel} fills it again"),
+            "suspended": ("is to be drained, but too few other zones are left", "start the nodes that are down"),
+        }.get(health.get("drain", ""), ("", ""))
+        if text:
+            yield Problem(HEALTHY, "drain", f"{name} {text}", advice)
+        if path := health.get("draining_disk"):
+            yield Problem(HEALTHY, "drain", f"{name}: disk {path} is being drained", "the node unplugs it afterwards")
 
 
 def duration_text(seconds: float) -> str:

@@ -1,14 +1,17 @@
-"""Hosts as operators name them, and what the cluster records about their maintenance (docs/maintenance.md)."""
+"""Hosts as operators name them, and what the cluster records about them (docs/maintenance.md)."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, fields
-from typing import Any
+from dataclasses import dataclass
+from inspect import signature
+from typing import Any, TypeVar
 
 from sheepdog.errors import ConfigError, InvalidParameters, ProtocolError
 from sheepdog.model.node import Node, parse_address
+
+T = TypeVar("T")
 
 MAINTENANCE_DEFAULT_S = 3600
 MAINTENANCE_MAX_S = 24 * 3600  # stale replicas and notes of removals pile up for as long as a host is awaited
@@ -22,6 +25,11 @@ class NodeState:
     :param present: it is a member now.
     :param gateway: it has no disks.
     :param maintenance_s: the time until its maintenance expires; 0 if it is not in maintenance.
+    :param draining: it has been told to give up its data, and that has not been cancelled.
+    :param drained: it is draining, and the cluster needs none of its data any more.
+    :param draining_disk: the path of the disk that it is emptying; empty for none.
+    :param removed: it has been removed from the cluster.
+    :param revoked: the cluster refuses all certificates that it has on record for the node, and there is one.
     """
 
     name: str
@@ -29,11 +37,11 @@ class NodeState:
     present: bool
     gateway: bool
     maintenance_s: int = 0
-
-    @classmethod
-    def unpack(cls, packed: Mapping[str, Any]) -> NodeState:  # Any: what CBOR carries
-        """Reads what ``dataclasses.asdict`` made, and skips the fields of later releases."""
-        return cls(**{field.name: packed[field.name] for field in fields(cls) if field.name in packed})
+    draining: bool = False
+    drained: bool = False
+    draining_disk: str = ""
+    removed: bool = False
+    revoked: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +72,12 @@ class Maintenance:
     def left_s(self, now: float) -> float:
         """The time until it expires. A wrong clock cannot make that more than the whole duration."""
         return min(max(self.began + self.duration_s - now, 0), self.duration_s)
+
+
+def from_fields(kind: type[T], packed: Mapping[str, Any]) -> T:  # Any: what CBOR carries
+    """Makes a dataclass of what ``dataclasses.asdict`` made, and skips the fields of later releases."""
+    known = signature(kind).parameters
+    return kind(**{name: value for name, value in packed.items() if name in known})
 
 
 def host_of(address: str) -> str:

@@ -29,11 +29,12 @@ VNODES_MAX = 0xFFFF
 DISK_VNODE_BYTES = 4 << 30  # of disk space for one vnode, where vnodes belong to disks
 
 _NODE_ID = Struct("<16sH16sH4x")
-_NODE = Struct("<24x16sH16sH4xHxxIQ")
+_NODE = Struct("<24x16sH16sH4xHHIQ")
 _DISK = Struct("<QQ")
 assert _NODE_ID.size == NODE_ID_BYTES
 assert _NODE.size == NODE_BYTES
 assert _DISK.size == NODE_DISK_BYTES
+_DRAINED = 0xD700  # with ``drain_zones``, in what is padding to the original and to releases up to 1.1
 _ZERO_ADDRESS = bytes(16)
 NO_SHARES: frozenset[tuple[int, int]] = frozenset()
 
@@ -170,6 +171,7 @@ class Node:
     :param zone: u32; an object has at most one replica or shard in each zone.
     :param space: bytes of storage.
     :param disks: the disks that own the vnodes, at most 32; empty if vnodes belong to nodes.
+    :param drain_zones: if not 0, the node is drained: it gets no vnodes while the other nodes have so many zones.
     """
 
     id: NodeId
@@ -177,6 +179,7 @@ class Node:
     zone: int = 0
     space: int = 0
     disks: tuple[NodeDisk, ...] = ()
+    drain_zones: int = 0
 
     def __post_init__(self) -> None:
         if not 0 <= self.vnodes <= VNODES_MAX:
@@ -185,6 +188,8 @@ class Node:
             raise ConfigError(f"a zone is 0 to 4294967295, not {self.zone}")
         if not 0 <= self.space < 1 << 64:
             raise ConfigError(f"space is 0 to 2^64-1 bytes, not {self.space}")
+        if not 0 <= self.drain_zones <= 0xFF:
+            raise ConfigError(f"a drain waits for 0 to 255 zones, not {self.drain_zones}")
         if len(self.disks) > NODE_DISKS_MAX:
             raise ConfigError(f"a node announces at most {NODE_DISKS_MAX} disks, not {len(self.disks)}")
 
@@ -200,10 +205,9 @@ class Node:
 
     def pack(self) -> bytes:
         """Encodes the record as 80 bytes, the first 24 of them zero, and 16 more for each disk."""
-        node_id = self.id
-        record = _NODE.pack(
-            node_id.address, node_id.port, node_id.io_address, node_id.io_port, self.vnodes, self.zone, self.space
-        )
+        node_id, drain = self.id, self.drain_zones and _DRAINED | self.drain_zones
+        addresses = node_id.address, node_id.port, node_id.io_address, node_id.io_port
+        record = _NODE.pack(*addresses, self.vnodes, drain, self.zone, self.space)
         return record + b"".join(_DISK.pack(*disk) for disk in self.disks) if self.disks else record
 
     @classmethod
@@ -214,14 +218,15 @@ class Node:
         """
         if offset < 0 or len(buffer) - offset < NODE_BYTES:
             raise ProtocolError(f"a node record has 80 bytes, {len(buffer) - offset} are left")
-        address, port, io_address, io_port, vnodes, zone, space = _NODE.unpack_from(buffer, offset)
+        address, port, io_address, io_port, vnodes, drain, zone, space = _NODE.unpack_from(buffer, offset)
         disks: tuple[NodeDisk, ...] = ()
         if len(buffer) - offset > NODE_BYTES:
             rest = memoryview(buffer)[offset + NODE_BYTES :]
             if len(rest) % NODE_DISK_BYTES or len(rest) > NODE_DISKS_MAX * NODE_DISK_BYTES:
                 raise ProtocolError(f"{len(rest)} bytes of disks in a node record")
             disks = tuple(NodeDisk(disk, size) for disk, size in _DISK.iter_unpack(rest) if disk)
-        return cls(NodeId(address, port, io_address, io_port), vnodes, zone, space, disks)
+        drain_zones = drain & 0xFF if drain & 0xFF00 == _DRAINED else 0
+        return cls(NodeId(address, port, io_address, io_port), vnodes, zone, space, disks, drain_zones)
 
 
 def pack_nodes(nodes: Iterable[Node], mode: VnodeMode = VnodeMode.NODE) -> bytes:

@@ -125,7 +125,7 @@ class Ring:
     storage: tuple[Node, ...]
     """The members that store objects."""
     with_disks: tuple[Node, ...]
-    """The members that have disks. This includes those whose disks are so small that they round to no vnodes."""
+    """The members that have disks. This includes drained ones, and those whose disks round to no vnodes."""
     zones: int
     """The number of zones among ``storage``, at most 31. No object has more replicas or shards."""
 
@@ -237,11 +237,20 @@ def disk_vnodes(nodes: Iterable[Node]) -> tuple[Node, ...]:
 def weighted_ring(nodes: Iterable[Node], mode: VnodeMode, *, auto: bool) -> Ring:
     """The ring that these members form.
 
+    Drained nodes get no vnodes, and the others get those that they will have when the drained ones have left. But while
+    failures leave the others too few zones, the drained nodes store again: they may have the last copies.
+
     :param auto: vnodes follow from the space of each node, and are not those that it announces.
     """
-    if mode is VnodeMode.DISK:
-        return Ring(disk_vnodes(nodes))
-    return Ring(auto_vnodes(nodes) if auto else nodes)
+
+    def weigh(some: Sequence[Node]) -> Sequence[Node]:
+        return disk_vnodes(some) if mode is VnodeMode.DISK else auto_vnodes(some) if auto else some
+
+    members = tuple(nodes)
+    others = weigh([node for node in members if not node.drain_zones])
+    if len({node.zone for node in others if node.vnodes}) < max((node.drain_zones for node in members), default=0):
+        return Ring(weigh(members))
+    return Ring([*others, *(replace(node, vnodes=0) for node in members if node.drain_zones)])
 
 
 class DiskRing:

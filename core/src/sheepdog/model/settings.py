@@ -36,6 +36,9 @@ TOKEN = "token"  # the name of a token of the REST API -> its digest and what it
 HOST_CERTIFICATES = "host-certificates"  # a sheep's address -> the revocation keys of its last certificates, as lines
 
 MAINTENANCE = "maintenance"  # a sheep's address -> as ``model.hosts.Maintenance`` packs it
+DRAINING = "draining"  # a sheep's address -> the ``drain_zones`` that it is to announce
+DRAINING_DISK = "draining-disk"  # a sheep's address -> the path of the disk that it is to empty and unplug
+REMOVED = "removed"  # named by the address of a sheep that nobody expects back
 IDENTITY = "identity"  # the id of a volume, as ``model.stable_ids`` describes it
 BACKED_UP = "backed-up"  # its last good backup, as ``model.protection`` packs it
 MIRRORED = "mirrored"  # its last complete mirror state, likewise

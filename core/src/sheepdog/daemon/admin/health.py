@@ -56,7 +56,7 @@ class HealthSources:
     directories: Callable[[], Awaitable[dict[str, Any]]] | None = None  # see ``Directories.facts``
     local_access: Callable[[], str] = str
     data_path: Callable[[], dict[str, Any]] = dict
-    hosts: Callable[[], dict[str, Any]] = dict  # see ``HostCommands.facts``
+    hosts: Callable[[], Awaitable[dict[str, Any]]] | None = None  # see ``HostCommands.facts``
 
 
 class Health:
@@ -120,6 +120,7 @@ class Health:
         ``admitted``: it is a member, whether or not the cluster runs; ``excluded``: it has left because its data path
         is broken; ``unreachable``: the sheep that it cannot reach; ``stuck_s``: how long its oldest request has waited;
         ``divergent``: objects whose replicas may differ; ``damaged``: shards that the scrub cannot repair.
+        ``open_volumes``: how many are open through it.
         ``local_access``: ``socket`` or ``loopback``; empty for a sheep that does not ask for certificates.
         ``recovery`` also has ``clean_epoch`` and ``lacking`` as in ``interfaces.Recovery``, and ``awaited``: the absent
         nodes for which all its remaining work waits -> for how many more seconds.
@@ -143,7 +144,6 @@ class Health:
             "excluded": state.excluded,
             "local_access": self._sources.local_access(),
             **self._sources.data_path(),
-            **self._sources.hosts(),
             "awaited": [node.text for node in self._membership.awaited()],
             "recovery": {
                 "active": recovery.in_recovery,
@@ -167,8 +167,9 @@ class Health:
             "failing": dict(islice(self._sources.failing().items(), FAILING_MAX)),
             "limited": {name: astuple(waits) for name, waits in self._sources.waits().items() if waits.delayed},
         } | certificate
-        if self._sources.directories is not None:
-            facts |= await self._sources.directories()
+        for source in (self._sources.directories, self._sources.hosts):
+            if source is not None:
+                facts |= await source()
         if more:
             facts["loads"] = {kind: _packed(load) for kind, load in self._sources.loads().items()}
         return facts

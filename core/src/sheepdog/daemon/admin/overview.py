@@ -39,7 +39,19 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
 from sheepdog.model.attachments import Attachments
 from sheepdog.model.epochs import EpochRecord
-from sheepdog.model.health import WORDS, AbsentVdi, Facts, Job, Member, all_jobs, jobs_of, judge, serving, worth_asking
+from sheepdog.model.health import (
+    WORDS,
+    AbsentVdi,
+    Facts,
+    Job,
+    Member,
+    all_jobs,
+    jobs_of,
+    judge,
+    missed,
+    serving,
+    worth_asking,
+)
 from sheepdog.model.node import Node
 from sheepdog.model.policy import redundancy_text
 from sheepdog.model.settings import ATTACHED
@@ -148,7 +160,7 @@ class ClusterOverview(Overview):
         others = await self.ask_all([node for node in self._membership.epoch_nodes if node.id.text in more])
         facts = Facts(members=[*members, *serving(others)])
         if state.serving:
-            facts.zones = len({node.zone for node in nodes if node.vnodes})
+            facts.zones = len({node.zone for node in state.ring.storage})
             facts.needs = await zones_needed(state.vdis)
             facts.gone = await self._gone(nodes)
             facts.unread = await self._unread() if facts.gone else ()
@@ -168,7 +180,7 @@ class ClusterOverview(Overview):
             freeing=len(state.vdis.going),
             freed=(sum(done for done, _ in freed), sum(total for _, total in freed)),
             jobs=tuple(JobState(*job) for job in jobs_of(members)),
-            absent=tuple(AbsentNode(*one) for one in facts.gone) or tuple(map(AbsentNode, awaited)),
+            absent=tuple(AbsentNode(*one) for one in missed(facts)) or tuple(map(AbsentNode, awaited)),
         )
 
     async def ask_all(self, nodes: Sequence[Node]) -> list[Member]:

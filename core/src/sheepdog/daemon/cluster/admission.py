@@ -18,7 +18,7 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields, Greeting
 from sheepdog.daemon.schemes import missing
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.vdi_table import VdiPicture
+from sheepdog.daemon.vdi_table import VdiPicture, VdiTable
 from sheepdog.errors import ProtocolError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.limits import VIDS
@@ -101,6 +101,8 @@ def refusal(state: SheepState, members: Mapping[Any, Member], joiner: Member) ->
         return "the cluster is thin, which this release cannot take part in; upgrade the sheep"
     if state.writers and not greeting.knows_thin:  # the same release brought both
         return "volumes of this cluster have attachments, which this release does not enforce; upgrade the sheep"
+    if not greeting.knows_thin and (state.has_drained or any(one.node.drain_zones for one in members.values())):
+        return "the cluster has drained a node, which this release does not understand; upgrade the sheep"
     if greeting.vnode_mode is not state.mode:
         how = "with" if state.mode is VnodeMode.DISK else "without"
         return (
@@ -169,7 +171,19 @@ class Transfer:
         """Why a joiner with that state must not adopt this one."""
         if not self.knows_thin and (ClusterFlag.THIN in self.flags or (state.thin and state.ctime == self.ctime)):
             return "the cluster is thin, but its oldest member runs a release that does not know that; upgrade it first"
+        if not self.knows_thin and state.me.drain_zones:
+            return (
+                "this sheep is drained, but the oldest member runs a release that does not know that; upgrade it first"
+            )
         return None
+
+    def copy_to(self, state: SheepState) -> None:
+        """The state has the cluster's configuration and volumes."""
+        state.ctime, state.flags = self.ctime, self.flags
+        state.copies, state.copy_policy = self.copies, self.copy_policy
+        state.block_size_shift, state.store_name = self.block_size_shift, self.store
+        state.recovery_disabled = self.recovery_disabled
+        state.vdis = VdiTable.restored(self.vdis)
 
     def pack(self) -> bytes:
         """CBOR, of any length."""

@@ -35,7 +35,6 @@ from sheepdog.daemon.cluster.transfer import FrozenStates, fetch
 from sheepdog.daemon.interfaces import Backend, Lifecycle, PeerCaller
 from sheepdog.daemon.schemes import Coding, unpack_record
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.errors import ClusterUnavailable, JoinRefused, ProtocolError, SessionLost
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus, mode_flag
 from sheepdog.model.epochs import epoch_after
@@ -216,6 +215,8 @@ class Membership(SessionKeeper):
         state.copies, state.copy_policy = config.copies, config.copy_policy
         state.block_size_shift, state.store_name = config.block_size_shift, config.default_store
         epoch, self.epoch_nodes = await self.log.load_newest()
+        drain_zones = next((node.drain_zones for node in self.epoch_nodes if node.id == state.me.id), 0)
+        state.me = replace(state.me, drain_zones=drain_zones)
         data = await self._backend.executor.run(self._backend.storedir.read_codings)
         state.codings.update(unpack_record(data, state.ctime))
         if self._backend.store is not None:
@@ -508,11 +509,7 @@ class Membership(SessionKeeper):
         if reason := transfer.refusal(state):
             self._refusal = reason
             raise JoinRefused(reason)
-        state.ctime, state.flags = transfer.ctime, transfer.flags
-        state.copies, state.copy_policy = transfer.copies, transfer.copy_policy
-        state.block_size_shift, state.store_name = transfer.block_size_shift, transfer.store
-        state.recovery_disabled = transfer.recovery_disabled
-        state.vdis = VdiTable.restored(transfer.vdis)
+        transfer.copy_to(state)
         self.epoch_nodes = transfer.epoch_nodes
         self.log.learn_time(transfer.epoch, transfer.epoch_time)
         younger = self._members
@@ -592,9 +589,9 @@ class Membership(SessionKeeper):
             self._install_ring()
             self._fetch_epochs()
             return
-        # Where vnodes belong to disks a member with other disks than in the newest epoch is not quite the same member.
-        present = {member.node.id: member.node.shares for member in self.members()}
-        last = {node.id: node.shares for node in self.epoch_nodes}
+        # A member with other disks (where vnodes belong to disks) or another drain changes the newest epoch's ring.
+        present = {member.node.id: (member.node.shares, member.node.drain_zones) for member in self.members()}
+        last = {node.id: (node.shares, node.drain_zones) for node in self.epoch_nodes}
         if running:
             if changed or present != last:
                 await self.lift()

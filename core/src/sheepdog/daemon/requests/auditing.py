@@ -36,11 +36,11 @@ AUDITED = frozenset(
 # Orders that change nothing.
 _QUERIES = (
     "users", "wait", "attributes", "find-attributes", "objects", "job", "settings", "status", "hosts", "describe",
-    "list", "changes", "defaults", "health", "nodes", "jobs", "nvme-target",
+    "list", "changes", "defaults", "health", "nodes", "jobs", "nvme-target", "node-states", "capacity",
 )  # fmt: skip
 _FIELDS = (
     "then", "name", "names", "new", "tag", "id", "force", "policy", "plugin", "step", "keys", "mode", "group", "host",
-    "shared", "all", "volumes", "snapshot", "size",
+    "shared", "all", "volumes", "snapshot", "size", "seconds", "disk", "cancel", "lost", "dry_run",
 )  # fmt: skip
 
 

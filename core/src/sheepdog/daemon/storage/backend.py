@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TypeVar
 
+import anyio
+
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ObjectStore
 from sheepdog.daemon.identity import Identity
@@ -200,6 +202,17 @@ class LocalBackend:
             self.recovery.lost_disk()
             self.disks_changed()
         await self.executor.run(partial(self.identity.disk_removed, path, None))
+
+    async def drain_disk(self, path: str | None) -> None:
+        """See ``interfaces.Backend``."""
+        store, shards = self._own_store(), self.shards
+        assert shards is not None, "whoever has a store has shards"
+        await self.executor.run(partial(store.drain_disk, path))
+        # A change that is under way may still put a shard on that disk, and has to end before recovery looks.
+        ended = anyio.Event()
+        shards.run_each(shards.changing(), _nothing, lambda *_: ended.set())
+        await ended.wait()
+        self.recovery.disks_changed()
 
     def _own_store(self) -> ObjectStore:
         if self.store is None:

@@ -121,6 +121,16 @@ class StoreWrapper(ObjectStore):
     def remove_disk(self, path: str) -> None:
         self.inner.remove_disk(path)
 
+    @property
+    def drains_disks(self) -> bool:
+        return self.inner.drains_disks
+
+    def drain_disk(self, path: str | None) -> None:
+        self.inner.drain_disk(path)
+
+    def uses_disk(self, path: str) -> bool:
+        return self.inner.uses_disk(path)
+
     def reweigh(self) -> Usage:
         return self.inner.reweigh()
 

@@ -126,6 +126,7 @@ class MemoryStore(ObjectStore):
             raise ConfigError("There isn't any available disk!")
         self.cached = True
         self._medium = medium
+        self._drained: str | None = None
         self._paths = sorted(dict.fromkeys(options.disks))
         for path in self._paths:
             disk = medium.disk(path)
@@ -146,7 +147,8 @@ class MemoryStore(ObjectStore):
     def _home(self, key: ShardKey) -> _Disk:
         if not self._paths:
             raise StoreDeviceError("there is no disk left")
-        return self._touch(self._paths[hash_oid(key.oid) % len(self._paths)])
+        homes = [path for path in self._paths if path != self._drained] or self._paths
+        return self._touch(homes[hash_oid(key.oid) % len(homes)])
 
     def _holder(self, key: ShardKey, epoch: int = _LIVE) -> _Disk:
         """The disk with that version, the home of the shard first.
@@ -329,6 +331,34 @@ class MemoryStore(ObjectStore):
             if path not in self._paths:
                 raise StoreError(f"{path} is not a disk of this store")
             self._paths = [other for other in self._paths if other != path]
+
+    @property
+    def drains_disks(self) -> bool:
+        return True
+
+    def drain_disk(self, path: str | None) -> None:
+        self._drained = path and (path.rstrip("/") or "/")
+
+    def uses_disk(self, path: str) -> bool:
+        with self._medium.lock:
+            return bool(self._medium.disk(path.rstrip("/") or "/").now)
+
+    def misplaced(self) -> Iterable[ShardKey]:
+        """Only those on a drained disk: the others may lie anywhere."""
+        with self._medium.lock:
+            if self._drained not in self._paths or len(self._paths) == 1:
+                return ()
+            return sorted(key for key, epoch in self._touch(self._drained).now if epoch == _LIVE)
+
+    def relocate(self, key: ShardKey) -> None:
+        with self._medium.lock:
+            if not self.exists(key) or self._drained is None:
+                return
+            source, home, name = self._holder(key), self._home(key), (key, _LIVE)
+            if source is self._medium.disk(self._drained) and source is not home:
+                home.now[name] = source.now.pop(name)
+                home.flush(name)
+                source.flush(name)
 
     def reweigh(self) -> Usage:
         with self._medium.lock:

@@ -46,6 +46,32 @@ class DiskChecks:
         assert all(get(store, key, 8) == key.oid.to_bytes(8, "big") for key in keys)
         store.close()
 
+    def test_a_drained_disk_becomes_empty(self, store_factory: StoreFactory, three_disks: tuple[str, str, str]) -> None:
+        """Its shards are misplaced and stay readable. It is in use until they and its stale versions are gone."""
+        store, drained = store_factory(StoreOptions(three_disks)), three_disks[1]
+        if not store.drains_disks:
+            store.close()
+            pytest.skip("this store cannot drain a disk")
+        keys = [ShardKey(data_oid(1, index)) for index in range(160)]
+        for key in keys[:120]:
+            put(store, key, str(key).encode())
+        for key in keys[:60]:
+            store.retire(key, 1)
+
+        store.drain_disk(drained)
+        for key in keys[120:]:
+            put(store, key, str(key).encode())
+        misplaced = set(store.misplaced())
+        assert misplaced and misplaced <= set(keys[60:120])
+        for key in sorted(misplaced):
+            store.relocate(key)
+        assert not list(store.misplaced()) and store.uses_disk(drained)
+        store.purge_stale()
+        assert not store.uses_disk(drained)
+        store.remove_disk(drained)
+        assert all(get(store, key, len(str(key))) == str(key).encode() for key in keys[60:])
+        store.close()
+
     def test_disks_come_and_go(self, store_factory: StoreFactory, three_disks: tuple[str, str, str]) -> None:
         """An added disk is emptied and takes its share; what a removed one held is missing, everything else is not."""
         one, two, three = three_disks

@@ -350,8 +350,11 @@ def _is_object(name: str) -> bool:
 class Paths(dict[ShardKey, str]):
     """Where each shard belongs under one set of disks; swapped as a whole when that changes. Remembers strings only."""
 
-    def __init__(self, disks: tuple[Disk, ...], layout: Layout, node: NodeId | None) -> None:
-        """:param node: whose vnodes the disks have, ``None`` where vnodes do not belong to disks."""
+    def __init__(self, disks: tuple[Disk, ...], layout: Layout, node: NodeId | None, drained: str = "") -> None:
+        """
+        :param node: whose vnodes the disks have, ``None`` where vnodes do not belong to disks.
+        :param drained: the path of a disk on which nothing belongs, unless it is the only one.
+        """
         super().__init__()
         self.disks = disks
         self._layout = layout
@@ -360,8 +363,9 @@ class Paths(dict[ShardKey, str]):
         if len(disks) > 1:
             # A disk that was full when it was first used has weight 0 and still must be found. Among vnodes of disks it
             # has none, unless there is no other.
-            least = 1 if node is None or not any(disk.weight_bytes for disk in disks) else 0
-            self._ring = DiskRing(((disk.path, max(disk.weight_bytes, least)) for disk in disks), node)
+            homes = [disk for disk in disks if disk.path != drained]
+            least = 1 if node is None or not any(disk.weight_bytes for disk in homes) else 0
+            self._ring = DiskRing(((disk.path, max(disk.weight_bytes, least)) for disk in homes), node)
 
     def __missing__(self, key: ShardKey) -> str:
         path = self.on(self.disk_of(key), key)

@@ -75,6 +75,7 @@ class FileStore(ObjectStore):
         self._layout = layout
         self._direct = options.direct_io
         self._node = options.node
+        self._drained = ""
         self._reserved_bytes = options.reserved_bytes
         self._nowait = True  # until a file system says that it cannot
         self._punch = True
@@ -125,7 +126,7 @@ class FileStore(ObjectStore):
         for disk in ordered:
             positions = -(-disk.weight_bytes // (_RING_POSITION_BYTES if self._node is None else _VNODE_BYTES))
             logger.info("%s, vdisk nr %d, total disk %d", disk.path, positions, len(ordered))
-        return Paths(ordered, self._layout, self._node)
+        return Paths(ordered, self._layout, self._node, self._drained)
 
     # ---- create and write
 
@@ -592,11 +593,24 @@ class FileStore(ObjectStore):
             self._spares.leave(path)
             self._written.leave(f"{path}/")
 
+    @property
+    def drains_disks(self) -> bool:
+        return True
+
+    def drain_disk(self, path: str | None) -> None:
+        with self._names:
+            self._drained = without_slashes(path) if path else ""
+            self._place_anew(self._use(self._paths.disks))
+
+    def uses_disk(self, path: str) -> bool:
+        disks = [disk for disk in self._paths.disks if disk.path == without_slashes(path)]
+        return any(any(disk.live()) or any(disk.stale()) for disk in disks)
+
     def reweigh(self) -> Usage:
         with self._names:
             for disk in self._paths.disks:
                 disk.reweigh()
-            self._place_anew(Paths(self._paths.disks, self._layout, self._node))
+            self._place_anew(Paths(self._paths.disks, self._layout, self._node, self._drained))
         return self.usage()
 
     # ---- where a shard is

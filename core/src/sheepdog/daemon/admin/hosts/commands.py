@@ -1,13 +1,20 @@
 """The management commands about hosts. They are sent as VOLUME_ORDER (``catalog.commands``), and can be repeated.
 
-``host`` is an IP address, which means all nodes on it, or the ``address:port`` of one node. Each answer has ``nodes``,
-a list of ``model.hosts.NodeState`` as maps. A command that would endanger data or the quorum is refused with HALT.
+``host`` is an IP address, which means all nodes on it, or the ``address:port`` of one node. The answer about it has
+``nodes``, a list of ``model.hosts.NodeState`` as maps. A command that would endanger data or the quorum is
+refused with HALT.
 
 =========== ============== ====================================================================================
 do          more fields    what is true with the answer
 =========== ============== ====================================================================================
-nodes       host           nothing has changed; without ``host`` the answer lists all nodes
+node-states host           nothing has changed; without ``host`` the answer lists all nodes
 maintenance host, seconds  the host is in maintenance for so long, or with 0 it is not
+drain       host, disk,    the host is draining, or with ``disk`` its node that has that disk is draining the
+            cancel         disk; with ``cancel`` it is not
+remove      host, lost,    the host has no votes and no valid certificate of its own, and is not expected back
+            force
+capacity                   nothing has changed; the answer is a ``model.capacity.Capacity`` as a map
+balance     dry_run        the nodes have the weights that fill them most evenly; the answer is a ``Balance``
 =========== ============== ====================================================================================
 """
 
@@ -17,14 +24,18 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import asdict
 
 from sheepdog.contracts.services import Clock
+from sheepdog.daemon.admin.hosts.capacity import ClusterCapacity, ListVolumes
+from sheepdog.daemon.admin.hosts.disk_draining import DiskDrains
+from sheepdog.daemon.admin.hosts.draining import HostDrains
 from sheepdog.daemon.admin.hosts.maintenance import HostMaintenance
+from sheepdog.daemon.admin.hosts.removal import HostRemoval
 from sheepdog.daemon.admin.hosts.survey import AskAll, Surveyor
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.settings import Settings
-from sheepdog.daemon.interfaces import Backend, Spawn
+from sheepdog.daemon.interfaces import Backend, Lifecycle, PeerCaller, Spawn
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.hosts import NodeState, nodes_of
 from sheepdog.model.node import Node
@@ -40,7 +51,10 @@ class HostCommands:
         settings: Settings,
         barrier: Barrier,
         backend: Backend,
+        peers: PeerCaller,
+        lifecycle: Lifecycle,
         ask_all: AskAll,
+        list_volumes: ListVolumes,
         clock: Clock,
         spawn: Spawn,
     ) -> None:
@@ -48,19 +62,45 @@ class HostCommands:
         self._sections = membership.sections
         self._settings = settings
         self._barrier = barrier
-        self._surveyor = Surveyor(state, membership, ask_all)
+        self._backend = backend
+        self._surveyor = Surveyor(state, membership, ask_all, backend.executor)
         self._maintenance = HostMaintenance(state, membership, settings, self._surveyor, backend.recovery, clock, spawn)
+        self._drains = HostDrains(state, membership, settings, self._surveyor, peers, spawn)
+        self._disk_drains = DiskDrains(state, settings, self._surveyor, backend, spawn)
+        self._removal = HostRemoval(state, membership, settings, self._surveyor, lifecycle, spawn)
+        self._capacity = ClusterCapacity(state, membership, self._surveyor, list_volumes, backend.executor, spawn)
         self.handlers: dict[str, Callable[[Fields], Awaitable[Fields]]] = {
-            "nodes": self._list,
+            "node-states": self._list,
             "maintenance": self._set_maintenance,
+            "drain": self._drain,
+            "remove": self._remove,
+            "capacity": self._measure,
+            "balance": self._balance,
         }
 
-    def facts(self) -> Fields:
-        """For health: ``maintenance`` (node -> seconds until it expires)."""
-        return {"maintenance": self._maintenance.left_s()}
+    async def facts(self) -> Fields:
+        """For health.
+
+        ``maintenance``: node -> seconds until it expires; ``removed``: a list of nodes; ``drains_disks``: this sheep
+        can; ``draining_disk``: the path of the one that it drains; ``drain``: of this sheep, empty or ``suspended``
+        for lack of zones, ``running`` or ``done``.
+        """
+        state, store = self._state, self._backend.store
+        drain = ""
+        if state.me.drain_zones:
+            needed = await self._surveyor.needed(self._backend.recovery.clean_epoch)
+            stores = any(node.id == state.me.id for node in state.ring.storage)
+            drain = "suspended" if stores else "running" if state.me.id in needed else "done"
+        return {
+            "maintenance": self._maintenance.left_s(),
+            "removed": self._removal.names(),
+            "drain": drain,
+            "drains_disks": store is not None and store.drains_disks,
+            "draining_disk": self._disk_drains.path(state.me.id),
+        }
 
     async def _list(self, fields: Fields) -> Fields:
-        return self._answer(await self._named(fields) if "host" in fields else await self._known())
+        return await self._answer(await self._named(fields) if "host" in fields else await self._known())
 
     async def _set_maintenance(self, fields: Fields) -> Fields:
         duration_s = messages.integer(fields, "seconds")
@@ -69,19 +109,62 @@ class HostCommands:
             nodes = await self._named(fields)
             await (self._maintenance.begin(nodes, duration_s) if duration_s else self._maintenance.end(nodes))
         await self._barrier.wait()
-        return self._answer(nodes)
+        return await self._answer(nodes)
+
+    async def _drain(self, fields: Fields) -> Fields:
+        disk, cancel = messages.text(fields, "disk"), messages.integer(fields, "cancel")
+        await self._settings.complete()
+        async with self._sections.exclusive():
+            nodes = await self._named(fields)
+            if cancel:
+                await (self._disk_drains.cancel(nodes, disk) if disk else self._drains.cancel(nodes))
+            elif disk:
+                nodes = [await self._disk_drains.begin(nodes, disk)]
+            else:
+                await self._drains.begin(nodes, self._maintenance.nodes())
+        await self._barrier.wait()
+        return await self._answer(nodes)
+
+    async def _remove(self, fields: Fields) -> Fields:
+        lost, force = bool(messages.integer(fields, "lost")), bool(messages.integer(fields, "force"))
+        await self._settings.complete()
+        async with self._sections.exclusive():
+            nodes = await self._named(fields)
+            await self._removal.remove(nodes, self._maintenance.nodes(), lost=lost, force=force)
+        await self._barrier.wait()
+        return await self._answer(nodes)
+
+    async def _measure(self, fields: Fields) -> Fields:
+        return asdict(await self._capacity.measure())
+
+    async def _balance(self, fields: Fields) -> Fields:
+        return asdict(await self._capacity.balance(apply=not messages.integer(fields, "dry_run")))
 
     async def _known(self) -> list[Node]:
         return list((self._maintenance.nodes() | await self._surveyor.known_nodes()).values())
 
     async def _named(self, fields: Fields) -> list[Node]:
-        return nodes_of(messages.text(fields, "host"), await self._known())
+        """Nodes that were removed from a host earlier count only if it has no others."""
+        nodes, removed = nodes_of(messages.text(fields, "host"), await self._known()), self._removal.names()
+        return [node for node in nodes if node.id.text not in removed] or nodes
 
-    def _answer(self, nodes: Iterable[Node]) -> Fields:
+    async def _answer(self, nodes: Iterable[Node]) -> Fields:
+        needed = await self._surveyor.needed(self._backend.recovery.clean_epoch)
         members = {node.id: node for node in self._state.ring.nodes}
-        left_s = self._maintenance.left_s()
+        left_s, removed = self._maintenance.left_s(), self._removal.names()
         states = [
-            NodeState(node.id.text, node.zone, node.id in members, not node.space, left_s.get(node.id.text, 0))
+            NodeState(
+                name=node.id.text,
+                zone=node.zone,
+                present=node.id in members,
+                gateway=not node.space,
+                maintenance_s=left_s.get(node.id.text, 0),
+                draining=(draining := bool(self._drains.zones(node.id))),
+                drained=draining and bool(node.drain_zones) and node.id not in needed,
+                draining_disk=self._disk_drains.path(node.id),
+                removed=node.id.text in removed,
+                revoked=self._removal.is_revoked(node.id),
+            )
             for node in sorted((members.get(node.id, node) for node in nodes), key=lambda node: node.id)
         ]
         return {"nodes": [asdict(state) for state in states]}

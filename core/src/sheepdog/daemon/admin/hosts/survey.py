@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
+from sheepdog.contracts.services import Executor
 from sheepdog.daemon.cluster.coverage import EPOCHS_MAX, find_gap, redundancies
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import RequestError
+from sheepdog.model.capacity import NodeSpace, projected_fill
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.health import Member
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.plural import plural
-from sheepdog.model.ring import Ring
+from sheepdog.model.ring import Ring, weighted_ring
 from sheepdog.wire.results import Result
 
 AskAll = Callable[[Sequence[Node]], Awaitable[list[Member]]]
@@ -56,6 +58,15 @@ class Survey:
         found = (one["driver"].get("answers_at") for node, one in self.health.items() if node not in without)
         return sorted(filter(None, found))
 
+    @property
+    def space(self) -> dict[NodeId, NodeSpace]:
+        """Of the members that have disks."""
+        disks = {node: one["disks"].values() for node, one in self.health.items() if one["disks"]}
+        return {
+            node: NodeSpace(sum(size - free for size, free in its), sum(size for size, _ in its))
+            for node, its in disks.items()
+        }
+
     def has_data(self, node: NodeId) -> bool:
         """Whether the node can be counted on for what it has stored. One that rebuilds a disk cannot."""
         recovery = self.health[node]["recovery"] if node in self.health else None
@@ -65,7 +76,8 @@ class Survey:
 class Surveyor:
     """Asks on behalf of one sheep."""
 
-    def __init__(self, state: SheepState, membership: Membership, ask_all: AskAll) -> None:
+    def __init__(self, state: SheepState, membership: Membership, ask_all: AskAll, executor: Executor) -> None:
+        self._executor = executor
         self._state = state
         self._membership = membership
         self._ask_all = ask_all
@@ -91,6 +103,44 @@ class Surveyor:
         """:raises RequestError: AGAIN, the members have changed since the survey."""
         if survey.epoch != self._state.epoch:
             raise RequestError("the members changed while the cluster was checked; try again", result=Result.AGAIN)
+
+    async def needed(self, clean_epoch: int) -> set[NodeId]:
+        """The nodes that may have data which no other node has: those that have stored since the last clean epoch."""
+        found = {node.id for node in self._state.ring.storage}
+        for epoch in range(max(clean_epoch, 1), self._state.epoch):
+            ring = await self._membership.epoch_ring(epoch)
+            found.update(node.id for node in (self._state.ring.with_disks if ring is None else ring.storage))
+        return found
+
+    def ring_without(self, survey: Survey, gone: Collection[NodeId]) -> Ring:
+        """The ring of the other members."""
+        state = self._state
+        nodes = [replace(node, drain_zones=0) for node in survey.ring.storage if node.id not in gone]
+        return weighted_ring(nodes, state.mode, auto=ClusterFlag.AUTO_VNODES in state.flags)
+
+    async def fullest(self, survey: Survey, later: Ring) -> tuple[NodeId, float]:
+        """The node of ``later`` that would be the fullest, and how full, with the least favourable redundancy."""
+        widths, space = {stored for stored, _ in redundancies(self._state)}, survey.space
+        now = survey.ring
+        if survey.clean_epoch != survey.epoch:  # most of the data may still be where it belonged then
+            now = await self._membership.epoch_ring(survey.clean_epoch) or now
+        _ = now.places, later.places  # computed here, so that the worker thread only reads the rings
+
+        def work() -> list[tuple[NodeId, float]]:
+            return [one for width in sorted(widths) for one in projected_fill(now, later, width, space).items()]
+
+        return max(await self._executor.run(work), key=lambda one: one[1], default=(self._state.me.id, 0.0))
+
+    async def loss(self, survey: Survey, lost: Collection[NodeId]) -> str | None:
+        """Why some data may exist only on these absent nodes and on others that are absent."""
+        kinds, ring_of = redundancies(self._state), self._membership.epoch_ring
+        # Recovery also ends without objects that no member has heard of, so a clean epoch alone proves nothing.
+        for epoch in range(survey.epoch, max(0, survey.epoch - EPOCHS_MAX), -1):
+            ring = await ring_of(epoch)
+            if ring is not None and any(node.id in lost for node in ring.storage):
+                epochs = range(max(min(survey.clean_epoch, epoch), 1), epoch + 1)
+                return await find_gap(epochs, ring_of, kinds, lambda node, _: node in survey.health)
+        return None
 
     async def data_obstacle(self, survey: Survey, gone: Collection[NodeId]) -> str | None:
         """Why some data might not be read or written without these members; ``None`` if all of it can."""

@@ -555,6 +555,12 @@ class PackedStore(StoreWrapper):
         self.inner.remove_disk(path)
         self._disks.close(without_slashes(path))
 
+    def uses_disk(self, path: str) -> bool:
+        for disk in self._disks.open:
+            if disk.disk.path == without_slashes(path) and any(any(disk.names(live=live)) for live in (True, False)):
+                return True
+        return self.inner.uses_disk(path)
+
     def wipe(self) -> None:
         self._disks.close()
         self.inner.wipe()

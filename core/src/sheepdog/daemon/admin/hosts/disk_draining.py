@@ -1,0 +1,144 @@
+"""Drains one disk of a node: its shards move to the node's other disks, and then the disk is unplugged.
+
+The operator's wish is a cluster setting, so the node takes the work up again after a restart. The shards move as they
+do after a disk was added: the store reports them as misplaced, and recovery relocates each one durably.
+"""
+
+from __future__ import annotations
+
+import logging
+
+import anyio
+
+from sheepdog.daemon.admin.hosts.survey import Surveyor, unsafe
+from sheepdog.daemon.cluster.settings import Settings
+from sheepdog.daemon.interfaces import Backend, Spawn
+from sheepdog.daemon.state import SheepState
+from sheepdog.errors import InvalidParameters, RequestError, SheepdogError
+from sheepdog.model.capacity import FULL
+from sheepdog.model.node import Node, NodeId
+from sheepdog.model.settings import DRAINING_DISK, Change
+from sheepdog.wire.results import Result
+
+logger = logging.getLogger(__name__)
+
+LOOK_S = 1.0
+AGAIN_LOOKS = 30  # between two recoveries, while some shards cannot be moved
+
+
+class DiskDrains:
+    """The disks that are drained, at most one of each node."""
+
+    def __init__(
+        self, state: SheepState, settings: Settings, surveyor: Surveyor, backend: Backend, spawn: Spawn
+    ) -> None:
+        self._state = state
+        self._settings = settings
+        self._surveyor = surveyor
+        self._backend = backend
+        self._spawn = spawn
+        self._running = False
+        self._applied = False  # the store has been told
+        settings.follow(DRAINING_DISK, lambda _: self._changed())
+
+    def path(self, node: NodeId) -> str:
+        """Of the node's disk that is being drained; empty for none."""
+        return self._settings.text(DRAINING_DISK, node.text.encode()) or ""
+
+    async def begin(self, nodes: list[Node], path: str) -> Node:
+        """Returns the one of the nodes that has the disk and will drain it. The caller holds the cluster-wide lock.
+
+        :raises InvalidParameters: none of them has such a disk.
+        :raises RequestError: HALT, the node's other disks cannot take the data; NO_SUPPORT, it cannot drain disks.
+        """
+        path = path.rstrip("/") or "/"
+        survey = await self._surveyor.survey()
+        disks = {node: survey.health[node.id]["disks"] for node in nodes if node.id in survey.health}
+        owners = [node for node in nodes if path in disks.get(node, ()) or self.path(node.id) == path]
+        if len(owners) != 1:
+            known = ", ".join(f"{one} of {node.id.text}" for node, its in disks.items() for one in its)
+            what = "several sheep there have" if owners else "no running sheep there has"
+            raise InvalidParameters(f"{what} the disk {path}" + (f"; the disks in use are {known}" if known else ""))
+        node = owners[0]
+        if self.path(node.id) == path:
+            return node
+        if self.path(node.id):
+            raise unsafe(f"{node.id.text} is draining {self.path(node.id)}, and drains one disk at a time")
+        if not survey.health[node.id].get("drains_disks"):
+            why = f"the release or the store of {node.id.text} cannot drain disks; use 'dog node md unplug'"
+            raise RequestError(why, result=Result.NO_SUPPORT)
+        _check_room(node, path, disks[node])
+        await self._settings.change([Change(DRAINING_DISK, node.id.text.encode(), path)])
+        return node
+
+    async def cancel(self, nodes: list[Node], path: str) -> None:
+        """The disk will store its share again, unless it has been unplugged already."""
+        path = path.rstrip("/") or "/"
+        if owners := [node for node in nodes if self.path(node.id) == path]:
+            await self._settings.change([Change(DRAINING_DISK, node.id.text.encode(), None) for node in owners])
+
+    # ---- on the node itself
+
+    def _changed(self) -> None:
+        if not self._running and self.path(self._state.me.id):
+            self._running = True
+            self._spawn(self._run)
+
+    async def _run(self) -> None:
+        while (path := self.path(self._state.me.id)) or self._applied:
+            try:
+                if path and self._state.serving and self._state.settings_complete:
+                    await self._drain(path)
+                if self._applied:
+                    await self._backend.drain_disk(None)
+                    self._applied = False
+            except SheepdogError as error:
+                logger.warning("draining the disk %s will be tried again: %s", path, error)
+            await anyio.sleep(LOOK_S)
+        self._running = False
+
+    async def _drain(self, path: str) -> None:
+        """Returns when the disk is out of use, or the setting names it no more."""
+        backend, name = self._backend, self._state.me.id.text.encode()
+        version = self._settings.of(DRAINING_DISK)[name].version
+        if self._can_leave(path):
+            logger.info("draining the disk %s", path)
+            self._applied = True
+            await backend.drain_disk(path)
+            if await self._emptied(path):
+                await backend.unplug(path)
+                logger.info("the disk %s is empty, and was unplugged", path)
+        if self.path(self._state.me.id) == path:
+            await self._settings.change([Change(DRAINING_DISK, name, None, version)])
+
+    def _can_leave(self, path: str) -> bool:
+        """It may have failed meanwhile, or all other disks may have."""
+        disks = self._backend.store.weights() if self._backend.store is not None else {}
+        return path in disks and len(disks) > 1
+
+    async def _emptied(self, path: str) -> bool:
+        recovery, idle_looks = self._backend.recovery, 0
+        while self.path(self._state.me.id) == path and self._can_leave(path):
+            status = recovery.status()
+            if self._state.serving and (not status.in_recovery or status.awaited):
+                if not await self._backend.use(lambda store: store.uses_disk(path)):
+                    return self._can_leave(path)
+                idle_looks += 1
+                if idle_looks % AGAIN_LOOKS == 0:
+                    recovery.disks_changed()
+            await anyio.sleep(LOOK_S)
+        return False
+
+
+def _check_room(node: Node, path: str, disks: dict[str, tuple[int, int]]) -> None:
+    """:param disks: path -> (size, free)."""
+    advice = f"add a disk with 'dog node md plug', or drain the whole node with 'dog node drain {node.id.text}'"
+    room = sum(size for other, (size, _) in disks.items() if other != path)
+    if not room:
+        raise unsafe(f"{path} is the only disk of {node.id.text}; {advice}")
+    fill = sum(size - free for size, free in disks.values()) / room
+    if fill > FULL:
+        raise unsafe(
+            f"the other disks of {node.id.text} would be {fill * 100:.0f} % full, and the limit is "
+            f"{FULL * 100:.0f} %; {advice}"
+        )

@@ -1,0 +1,143 @@
+"""Drains nodes: they give up their vnodes, and hand over their objects as after any other change of weights.
+
+The operator's wish is a cluster setting. The node that it names announces a record with ``drain_zones``, which starts
+an epoch in which it stores nothing. It stays a member and keeps its shards as stale ones until that epoch is clean, so
+no object has fewer copies at any time. Its epoch files remember the record across a restart.
+
+A release that does not know ``drain_zones`` would compute another ring. So no node announces it while such a member is
+present, and a cluster that has drained a node admits none any more.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection
+from dataclasses import replace
+
+import anyio
+
+from sheepdog.daemon.admin.conversion import old_members
+from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, names, unsafe
+from sheepdog.daemon.cluster.coverage import redundancies
+from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.cluster.settings import Settings
+from sheepdog.daemon.interfaces import PeerCaller, Spawn
+from sheepdog.daemon.state import SheepState
+from sheepdog.errors import RequestError, SheepdogError
+from sheepdog.model.capacity import FULL
+from sheepdog.model.node import Node, NodeId
+from sheepdog.model.plural import plural
+from sheepdog.model.ring import ZONES_MAX
+from sheepdog.model.settings import DRAINING, REMOVED, Change
+from sheepdog.wire.results import Result
+
+logger = logging.getLogger(__name__)
+
+RETRY_S = 1.0
+ANNOUNCE_S = 30.0
+EVER = b""  # the name of the setting which says that some node has been drained
+
+
+class HostDrains:
+    """The nodes that are drained, as one sheep knows them."""
+
+    def __init__(
+        self,
+        state: SheepState,
+        membership: Membership,
+        settings: Settings,
+        surveyor: Surveyor,
+        peers: PeerCaller,
+        spawn: Spawn,
+    ) -> None:
+        self._state = state
+        self._membership = membership
+        self._settings = settings
+        self._surveyor = surveyor
+        self._peers = peers
+        self._spawn = spawn
+        self._announcing = False
+        settings.follow(DRAINING, lambda _: self._changed())
+        state.observe(self._changed)
+
+    def zones(self, node: NodeId) -> int:
+        """The ``drain_zones`` that the node should announce; 0 if it is not to be drained."""
+        text = self._settings.text(DRAINING, node.text.encode()) or ""
+        return min(int(text), ZONES_MAX) if text.isascii() and text.isdigit() else 0
+
+    async def begin(self, nodes: Collection[Node], away: Collection[NodeId]) -> None:
+        """The nodes will give up their vnodes. The caller holds the cluster-wide lock.
+
+        :param away: nodes that are in maintenance.
+        :raises RequestError: HALT, the others cannot take the data; NO_SUPPORT, a member runs an older release.
+        """
+        nodes = [node for node in nodes if node.space and not self.zones(node.id)]
+        if not nodes:
+            return
+        survey = await self._surveyor.survey()
+        if absent := [node for node in nodes if node.id not in survey.health]:
+            raise unsafe(f"{names(absent)} is down; start it, or use 'dog node remove --lost' if it will not return")
+        if planned := [node for node in nodes if node.id in away]:
+            raise unsafe(f"{names(planned)} is in maintenance; end that first")
+        if silent := [node for node in survey.ring.nodes if node.id not in survey.health]:
+            raise unsafe(f"{names(silent)} does not report its free space; see 'dog cluster health'")
+        await self._check_releases()
+        gone = {node.id for node in survey.ring.nodes if node in nodes or self.zones(node.id)}
+        zones = max(stored for stored, _ in redundancies(self._state))
+        await self._check_room(survey, gone, zones, names(nodes))
+        self._surveyor.check_unchanged(survey)
+        wanted = [Change(DRAINING, node.id.text.encode(), str(zones)) for node in nodes]
+        await self._settings.change([*wanted, Change(DRAINING, EVER, "")])
+
+    async def cancel(self, nodes: Collection[Node]) -> None:
+        """The nodes will store their share again."""
+        await self._settings.change([Change(DRAINING, node.id.text.encode(), None) for node in nodes])
+
+    async def _check_releases(self) -> None:
+        if old := await old_members(self._membership, self._peers):
+            why = f"{', '.join(node.text for node in old)} runs a release that cannot drain nodes; upgrade it first"
+            raise RequestError(why, result=Result.NO_SUPPORT)
+
+    async def _check_room(self, survey: Survey, gone: Collection[NodeId], zones: int, what: str) -> None:
+        later = self._surveyor.ring_without(survey, gone)
+        if later.zones < zones:
+            raise unsafe(
+                f"volumes need {plural(zones, 'zone')}, and without {what} the cluster has {later.zones}; "
+                "add a host first"
+            )
+        node, fill = await self._surveyor.fullest(survey, later)
+        if fill > FULL:
+            raise unsafe(
+                f"without {what}, the disks of {node.text} would be {fill * 100:.0f} % full, and the limit is "
+                f"{FULL * 100:.0f} %; add disks or hosts first"
+            )
+
+    # ---- on the node itself
+
+    def _changed(self) -> None:
+        self._state.has_drained = bool(self._settings.of(DRAINING))
+        if not self._announcing and self._is_outdated():
+            self._announcing = True
+            self._spawn(self._announce)
+
+    def _is_outdated(self) -> bool:
+        state = self._state
+        return state.serving and (not state.settings_complete or state.me.drain_zones != self.zones(state.me.id))
+
+    async def _announce(self) -> None:
+        """Tries until the record of this sheep says what the setting says."""
+        state = self._state
+        while self._is_outdated():
+            try:
+                await self._settings.complete()
+                zones = self.zones(state.me.id)
+                if zones:
+                    await self._check_releases()
+                if zones != state.me.drain_zones and not self._settings.text(REMOVED, state.me.id.text.encode()):
+                    logger.info("this sheep %s", "is drained" if zones else "stores objects again")
+                    with anyio.move_on_after(ANNOUNCE_S):
+                        await self._membership.update(replace(state.me, drain_zones=zones))
+            except SheepdogError as error:
+                logger.info("the record of this sheep cannot be announced yet: %s", error)
+            await anyio.sleep(RETRY_S)
+        self._announcing = False

@@ -1,0 +1,169 @@
+"""Removes nodes for good: takes away their votes and certificates, and records that nobody expects them back.
+
+The votes go first, and everything else is one change of settings, so an interrupted removal can be repeated. A removed
+node that is running stops. If it is started again and can still authenticate, it joins like any other node, because it
+may hold data that the cluster has lost meanwhile.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection
+
+from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, names, unsafe
+from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.cluster.settings import Settings
+from sheepdog.daemon.interfaces import Lifecycle, Spawn
+from sheepdog.daemon.state import SheepState
+from sheepdog.errors import InvalidParameters, SheepdogError
+from sheepdog.model.hosts import host_of
+from sheepdog.model.node import Node, NodeId
+from sheepdog.model.plural import plural
+from sheepdog.model.settings import DRAINING, DRAINING_DISK, HOST_CERTIFICATES, MAINTENANCE, REMOVED, REVOKED, Change
+
+logger = logging.getLogger(__name__)
+
+
+class HostRemoval:
+    """The removed nodes, as one sheep knows them."""
+
+    def __init__(
+        self,
+        state: SheepState,
+        membership: Membership,
+        settings: Settings,
+        surveyor: Surveyor,
+        lifecycle: Lifecycle,
+        spawn: Spawn,
+    ) -> None:
+        self._state = state
+        self._membership = membership
+        self._settings = settings
+        self._surveyor = surveyor
+        self._lifecycle = lifecycle
+        self._spawn = spawn
+        self._stopping = self._clearing = False
+        settings.follow(REMOVED, self._changed)
+        state.observe(self._look)
+
+    def names(self) -> list[str]:
+        """Of the removed nodes."""
+        return sorted(name.decode("ascii", "replace") for name in self._settings.of(REMOVED))
+
+    def is_revoked(self, node: NodeId) -> bool:
+        """See ``NodeState.revoked``."""
+        keys = (self._settings.text(HOST_CERTIFICATES, node.text.encode()) or "").splitlines()
+        return bool(keys) and all(key.encode() in self._settings.of(REVOKED) for key in keys)
+
+    async def remove(self, nodes: Collection[Node], away: Collection[NodeId], *, lost: bool, force: bool) -> None:
+        """The nodes are removed. The caller holds the cluster-wide lock.
+
+        :param away: nodes that are in maintenance.
+        :param lost: the nodes are down, and have not been drained.
+        :param force: even if clients use them, or if a lost one has data that no other node has.
+        :raises RequestError: HALT, the cluster still needs them.
+        :raises InvalidParameters: this sheep is one of them.
+        """
+        removed = self.names()
+        survey = await self._surveyor.survey()
+        present = [node for node in survey.ring.nodes if any(node.id == one.id for one in nodes)]
+        if not present and all(node.id.text in removed for node in nodes):
+            return
+        if any(node.id == self._state.me.id for node in nodes):
+            raise InvalidParameters(f"{self._state.me.id.text} cannot remove itself; send the command to another host")
+        if lost:
+            await self._check_lost(survey, nodes, present, force=force)
+        else:
+            await self._check_drained(survey, nodes, present, force=force)
+        self._surveyor.check_unchanged(survey)
+        await self._take_votes(survey, nodes, away)
+        await self._settings.change(self._changes(nodes))
+        logger.info("%s was removed from the cluster", names(nodes))
+
+    async def _check_drained(
+        self, survey: Survey, nodes: Collection[Node], present: list[Node], *, force: bool
+    ) -> None:
+        needed = await self._surveyor.needed(survey.clean_epoch)
+        for node in nodes:
+            if node not in present and (node.vnodes or node.id in needed):
+                raise unsafe(f"{node.id.text} is down and was not drained; start it and drain it, or use --lost")
+            if node.id in needed or (node.space and not node.drain_zones):
+                raise unsafe(f"{node.id.text} still has data; run 'dog node drain {node.id.text}' until it ends")
+            if not force and (count := survey.health.get(node.id, {}).get("open_volumes")):
+                raise unsafe(
+                    f"clients have {plural(count, 'volume')} open through {node.id.text}; move them to other hosts, "
+                    "or use --force"
+                )
+
+    async def _check_lost(self, survey: Survey, nodes: Collection[Node], present: list[Node], *, force: bool) -> None:
+        if present:
+            raise unsafe(f"{names(present)} is a running member; drain it, and remove it without --lost")
+        if not force and (gap := await self._surveyor.loss(survey, {node.id for node in nodes})):
+            raise unsafe(f"{gap}. Start the nodes that are down; if that is impossible, --force gives the data up")
+
+    async def _take_votes(self, survey: Survey, nodes: Collection[Node], away: Collection[NodeId]) -> None:
+        """Each vote goes to a member that has none, or is dropped if there is no such member."""
+        leaving = self._votes_of(survey, nodes)
+        gone = {node.id for node in nodes}
+        voters = [voter for voter in survey.voters if voter not in leaving]
+        drained = {node.id for node in survey.ring.nodes if node.drain_zones}
+        staying = survey.raft_addresses({*gone, *away})
+        heirs = [address for address in survey.raft_addresses({*gone, *away, *drained}) if address not in voters]
+        heirs = sorted(heirs, key=lambda address: host_of(address) in map(host_of, voters))[: len(leaving)]
+        working = [address for address in (*heirs, *voters) if address in staying]
+        if leaving and 2 * len(working) <= len(voters) + len(heirs):
+            raise unsafe(
+                f"only {len(working)} of {plural(len(voters) + len(heirs), 'raft voter')} would be available without "
+                f"{names(nodes)}; start the hosts that are down or in maintenance first"
+            )
+        for number, voter in enumerate(leaving):
+            await self._membership.replace_server(voter, heirs[number] if number < len(heirs) else working[0])
+
+    def _votes_of(self, survey: Survey, nodes: Collection[Node]) -> list[str]:
+        """A member tells its Raft address. Of one that is down, only the host is known."""
+        told = {survey.health[node.id]["driver"].get("answers_at") for node in nodes if node.id in survey.health}
+        hosts = [node.id.host for node in nodes if node.id not in survey.health]
+        living = survey.raft_addresses()
+        silent = [voter for voter in survey.voters if voter not in living and host_of(voter) in hosts]
+        if len(silent) > len(hosts):
+            raise unsafe(
+                f"the raft voters {', '.join(silent)} are all down, and the cluster cannot tell which belongs to "
+                f"{names(nodes)}; start the others, or remove the whole host"
+            )
+        return [voter for voter in survey.voters if voter in told or voter in silent]
+
+    def _changes(self, nodes: Collection[Node]) -> list[Change]:
+        """A certificate stays valid if another node has it too, as the sheep of one host do."""
+        gone = [node.id.text.encode() for node in nodes]
+        keys = {name: (one.text or "").splitlines() for name, one in self._settings.of(HOST_CERTIFICATES).items()}
+        shared = {key for name, its in keys.items() if name not in gone for key in its}
+        revoked = sorted({key for name in gone for key in keys.get(name, ())} - shared)
+        return [
+            *(Change(REMOVED, name, "removed") for name in gone),
+            *(Change(REVOKED, key.encode(), "") for key in revoked),
+            *(Change(one, name, None) for one in (MAINTENANCE, DRAINING, DRAINING_DISK) for name in gone),
+            *(Change(HOST_CERTIFICATES, name, None) for name in gone if not shared.isdisjoint(keys.get(name, ()))),
+        ]
+
+    # ---- on the node itself
+
+    def _changed(self, name: bytes | None) -> None:
+        me = self._state.me.id.text
+        if name == me.encode() and me in self.names() and self._state.settings_complete:
+            self._stopping = True
+            self._lifecycle.stop(0, "stopping: this sheep was removed from the cluster")
+        self._look()
+
+    def _look(self) -> None:
+        listed = self._state.me.id.text.encode() in self._settings.of(REMOVED)
+        if listed and self._state.serving and not self._stopping and not self._clearing:
+            self._clearing = True
+            self._spawn(self._clear)
+
+    async def _clear(self) -> None:
+        """This sheep has joined after a node with its address was removed."""
+        try:
+            await self._settings.change([Change(REMOVED, self._state.me.id.text.encode(), None)])
+        except SheepdogError as error:
+            logger.info("this sheep is still listed as removed: %s", error)  # the next change of state tries again
+        self._clearing = False

@@ -1,0 +1,179 @@
+"""Computes how objects spread over the nodes of a ring, and how full the disks become when the ring changes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+from sheepdog.model.hosts import from_fields
+from sheepdog.model.node import Node, NodeId
+from sheepdog.model.ring import Ring, auto_vnodes
+
+FULL = 0.9  # of a node's disks; above this, health reports a lack of space
+ARCS_MAX = 1 << 14  # a ring with more positions is sampled
+ROUNDS = 60  # of the search for weights
+SKEW_MAX = 16  # between the weights per byte of two nodes; small nodes keep enough vnodes
+_CIRCLE = 1 << 64
+
+
+class NodeSpace(NamedTuple):
+    """The bytes that objects take on all disks of a node, and those that they could take."""
+
+    used: int
+    size: int
+
+
+@dataclass(frozen=True, slots=True)
+class NodeCapacity:
+    """A node that has disks.
+
+    :param share: the part of all stored bytes that the ring gives it, from 0 to 1.
+    :param disks: path -> (used bytes, size in bytes). The size is the used space and the free space together.
+    """
+
+    name: str
+    zone: int
+    share: float
+    disks: Mapping[str, tuple[int, int]]
+
+    @property
+    def used_bytes(self) -> int:
+        """On all its disks."""
+        return sum(used for used, _ in self.disks.values())
+
+    @property
+    def size_bytes(self) -> int:
+        """Of all its disks."""
+        return sum(size for _, size in self.disks.values())
+
+
+@dataclass(frozen=True, slots=True)
+class Capacity:
+    """The space of a cluster. Usable and available bytes are those of guests, with the default redundancy.
+
+    :param usable_bytes: that the empty cluster could store before its first node is full.
+    :param available_bytes: that can still be written before the first node is full.
+    :param provisioned_bytes: the sizes of all volumes, without snapshots and hypervolumes.
+    :param imbalance: how much fuller than the mean the ring makes the fullest node; 0.1 means a tenth.
+    :param largest_zone: the nodes of the zone that has the most space, which is a host unless zones were named.
+    :param rebuild_obstacle: why the other nodes could not rebuild its data if it were lost; empty if they could.
+    :param rebuild_fill: how full the fullest of them would be then, from 0; 0 if there are too few zones.
+    :param silent: the nodes that did not answer, and are missing from all figures.
+    """
+
+    redundancy: str
+    usable_bytes: int
+    available_bytes: int
+    provisioned_bytes: int
+    imbalance: float
+    largest_zone: tuple[str, ...]
+    rebuild_obstacle: str
+    rebuild_fill: float
+    nodes: tuple[NodeCapacity, ...]
+    silent: tuple[str, ...]
+
+    @property
+    def raw_bytes(self) -> int:
+        """The size of all disks."""
+        return sum(node.size_bytes for node in self.nodes)
+
+    @property
+    def used_bytes(self) -> int:
+        """What all replicas and shards take on the disks."""
+        return sum(node.used_bytes for node in self.nodes)
+
+    @property
+    def fullest_disk(self) -> tuple[str, str, float]:
+        """Its node, its path, and how full it is, from 0 to 1."""
+        disks = ((node.name, *disk) for node in self.nodes for disk in node.disks.items())
+        fills = ((name, path, used / max(size, 1)) for name, path, (used, size) in disks)
+        return max(fills, key=lambda disk: disk[2], default=("", "", 0.0))
+
+    @classmethod
+    def unpack(cls, packed: Mapping[str, Any]) -> Capacity:  # Any: what CBOR carries
+        """Reads what ``dataclasses.asdict`` made."""
+        found = from_fields(cls, packed)
+        nodes = (from_fields(NodeCapacity, node) for node in packed["nodes"])
+        return replace(
+            found,
+            largest_zone=tuple(found.largest_zone),
+            silent=tuple(found.silent),
+            nodes=tuple(replace(node, disks={path: (a, b) for path, (a, b) in node.disks.items()}) for node in nodes),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Balance:
+    """The result of a search for better weights.
+
+    :param before: the ``Capacity.imbalance`` of the weights that the cluster had.
+    :param after: that of the new weights; the same if none are worth moving data.
+    :param changed: the cluster has the new weights, and is moving data.
+    """
+
+    before: float
+    after: float
+    changed: bool
+
+
+def shares(ring: Ring, width: int) -> dict[NodeId, float]:
+    """The part of all stored bytes that each storage node gets, if every object has ``width`` replicas or shards."""
+    positions = ring.positions
+    if len(positions) > ARCS_MAX:
+        positions = tuple(range(0, _CIRCLE, _CIRCLE // ARCS_MAX))
+    found = dict.fromkeys((node.id for node in ring.storage), 0)
+    for number, position in enumerate(positions):
+        arc = (position - positions[number - 1]) % _CIRCLE or _CIRCLE
+        for node, _ in ring.walk(position, width):
+            found[node.id] += arc
+    total = sum(found.values())
+    return {node: part / total for node, part in found.items()}
+
+
+def projected_fill(now: Ring, later: Ring, width: int, space: Mapping[NodeId, NodeSpace]) -> dict[NodeId, float]:
+    """How full each storage node of ``later`` is after the data has moved there, from 0 to 1 and beyond.
+
+    A node is never expected to free space, because it keeps what it hands over until recovery has finished.
+    """
+    stored = sum(one.used for one in space.values())
+    before = shares(now, width)
+    return {
+        node: (space[node].used + stored * max(share - before.get(node, 0.0), 0.0)) / max(space[node].size, 1)
+        for node, share in shares(later, width).items()
+        if node in space
+    }
+
+
+def imbalance(spread: Mapping[NodeId, float], sizes: Mapping[NodeId, int]) -> float:
+    """How much fuller than the mean the fullest node is with these ``shares``: 0.1 means a tenth."""
+    total = sum(sizes[node] for node in spread)
+    return max(share * total / max(sizes[node], 1) for node, share in spread.items()) - 1
+
+
+def balanced_weights(nodes: Sequence[Node], sizes: Mapping[NodeId, int], width: int) -> dict[NodeId, int]:
+    """The ``space`` that each node should announce so that the fullest one is as empty as possible.
+
+    Vnodes in proportion to the sizes do not achieve that, for two reasons. Their positions are random. And a large node
+    gets less than its part, because it can have only one shard of each object. So the search corrects each weight by
+    the share that the real ring gives the node. It starts from the present weights, so that little data has to move.
+    """
+    total = sum(sizes[node.id] for node in nodes)
+    weights = {node.id: float(node.space) for node in nodes}
+    best, best_weights = float("inf"), {node.id: node.space for node in nodes}
+    for number in range(ROUNDS):
+        whole = {node: max(round(weight), 1) for node, weight in weights.items()}
+        ring = Ring(auto_vnodes(replace(node, space=whole[node.id]) for node in nodes))
+        spread = shares(ring, width)
+        if len(spread) == len(nodes) and (found := imbalance(spread, sizes)) < best:
+            best, best_weights = found, whole
+        step = 1 - number / ROUNDS  # smaller and smaller, because one vnode more or less is a jump
+        per_byte = {
+            node: weight / sizes[node] * (sizes[node] / total / spread[node] if node in spread else 2) ** step
+            for node, weight in weights.items()
+        }
+        limit = min(per_byte.values()) * SKEW_MAX
+        weights = {node: min(value, limit) * sizes[node] for node, value in per_byte.items()}
+        scale = total / sum(weights.values())
+        weights = {node: weight * scale for node, weight in weights.items()}
+    return best_weights
