@@ -15,7 +15,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from . import ceph, recovery, space
+from . import absence, ceph, recovery, space
 from .classic import classic_cluster
 from .fio import Volume
 from .product import Sheepdog
@@ -84,6 +84,10 @@ class Bench:
         cluster = self.sheepdog(Checkout(), host_count=recovery.HOSTS)
         return recovery.measure_recovery(cluster, self.size_bytes, self.plan.seconds)
 
+    def absence(self) -> str:
+        """the traffic for a short absence of a host, with and without the grace period"""
+        return absence.measure_absence(self.sheepdog(Checkout(), host_count=absence.HOSTS), self.size_bytes)
+
     def snapshots(self) -> str:
         """reads of a volume with 100 snapshots, relative to one without any"""
         cluster = self.sheepdog(Checkout())
@@ -133,13 +137,14 @@ SUBCOMMANDS = {
     "product": Subcommand(Bench.product, FIO_ROWS, 1024, takes_checkouts=True),
     "options": Subcommand(Bench.options, FIO_ROWS, 512, 1, default_rows="w1,w16,r16,w1m,r1m"),
     "recovery": Subcommand(Bench.recovery, (), 1024),
+    "absence": Subcommand(Bench.absence, (), 1024),
     "snapshots": Subcommand(Bench.snapshots, FIO_ROWS, 512, default_rows="r1,r16,r1m"),
     "space": Subcommand(Bench.space, (), 1024),
     "memory": Subcommand(Bench.memory, (), 400 * 1024),
     "classic": Subcommand(Bench.classic, CLASSIC_ROWS, 256, 1, takes_checkouts=True),
     "s3": Subcommand(Bench.s3, S3_ROWS, 0, 1, takes_checkouts=True),
 }
-PUBLISHED = ("ceph", "options", "recovery", "snapshots", "space", "memory", "classic", "s3")
+PUBLISHED = ("ceph", "options", "recovery", "absence", "snapshots", "space", "memory", "classic", "s3")
 
 
 def positive(kind: Callable[[str], float]) -> Callable[[str], float]:

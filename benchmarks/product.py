@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 import tomllib
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from sheepdog.testing.processes.network import Network
 
 from .fio import Cluster
-from .programs import Checkout, run
+from .programs import BenchmarkError, Checkout, run, wait_for
 
 
 class Sheepdog(Cluster):
@@ -46,6 +46,17 @@ class Sheepdog(Cluster):
     def dog(self, *words: object) -> str:
         environment = self.checkout.environment | {"SHEEPDOG_CONFIG": str(self._config(0))}
         return run(*self.network.command(0), self.checkout.dog, *words, environment=environment)
+
+    def wait_members(self, count: int) -> None:
+        wait_for(lambda: len(self.dog("node", "list", "-r").splitlines()) == count, "the members did not change")
+
+    def wait_healthy(self) -> None:
+        def healthy() -> bool:
+            with suppress(BenchmarkError):
+                return bool(self.dog("cluster", "health"))
+            return False
+
+        wait_for(healthy, "the cluster did not become healthy")
 
     def fio_options(self, volume: str) -> list[str]:
         if self._nbd.startswith("unix:"):

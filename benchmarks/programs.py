@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import json
 import os
 import shlex
 import signal
@@ -90,6 +91,13 @@ def kill_host(network: Network, index: int) -> None:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         time.sleep(0.05)
+
+
+def received_bytes(network: Network) -> int:
+    """What all hosts have received so far."""
+    show = ("-s", "-j", "link", "show", "wire")
+    links = (json.loads(run("ip", "-n", network.namespace(host), *show)) for host in range(network.count))
+    return sum(link[0]["stats64"]["rx"]["bytes"] for link in links)
 
 
 def cpu_s(pids: Iterable[int]) -> float:

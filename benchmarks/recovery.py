@@ -50,7 +50,8 @@ def _fail(cluster: Sheepdog, host: int) -> None:
     """The last live host is dead, and the others have noticed."""
     cluster.dog("cluster", "recover", "disable")
     kill_host(cluster.network, host)
-    wait_for(lambda: len(cluster.dog("node", "list", "-r").splitlines()) == host, "the failure was not noticed")
+    cluster.wait_members(host)
+    cluster.dog("node", "maintenance", cluster.network.host(host), "off")  # ends the grace period
 
 
 def _stored(cluster: Sheepdog, hosts: Iterable[int]) -> int:

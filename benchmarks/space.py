@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import re
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from pathlib import Path
 
 from .fio import Volume, parse_report
 from .product import Sheepdog
-from .programs import BenchmarkError, Checkout, kill_host, run, wait_for
+from .programs import Checkout, kill_host, received_bytes, run, wait_for
 from .rows import FIO_ROWS, OBJECT_BYTES, GiB, KiB, MiB, markdown, significant
 from .s3 import s3_bucket
 
@@ -70,18 +68,12 @@ def _allocated(directory: Path) -> int:
 
 def _stored(cluster: Sheepdog) -> float:
     """The size of a host's whole directory. The cluster is shut down for it, so that no metadata waits in memory."""
-
-    def healthy() -> bool:
-        with suppress(BenchmarkError):
-            return bool(cluster.dog("cluster", "health"))
-        return False
-
     cluster.dog("cluster", "shutdown")
     wait_for(lambda: not cluster.pids(), "the sheep did not end")
     stored = sum(_allocated(cluster.data_directory(host)) for host in range(COPIES)) / COPIES
     with ThreadPoolExecutor(COPIES) as pool:
         list(pool.map(cluster.restart, range(COPIES)))
-    wait_for(healthy, "the cluster did not become healthy")
+    cluster.wait_healthy()
     return stored
 
 
@@ -89,22 +81,17 @@ def _resync(cluster: Sheepdog, volume: Volume, count: int) -> tuple[int, int]:
     """The bytes that were written while the last host was down, and those that all hosts received on its return."""
     network = cluster.network
 
-    def received() -> int:
-        show = ("-s", "-j", "link", "show", "wire")
-        links = (json.loads(run("ip", "-n", network.namespace(host), *show)) for host in range(network.count))
-        return sum(link[0]["stats64"]["rx"]["bytes"] for link in links)
-
     def settle(members: int) -> None:
-        wait_for(lambda: len(cluster.dog("node", "list", "-r").splitlines()) == members, "the members did not change")
+        cluster.wait_members(members)
         time.sleep(1)
         wait_for(lambda: not cluster.dog("node", "recovery", "info", "-r").strip(), "recovery did not end")
 
     kill_host(network, network.count - 1)
     settle(network.count - 1)
-    written, before = scatter(cluster, volume.name, volume.size_bytes, count), received()
+    written, before = scatter(cluster, volume.name, volume.size_bytes, count), received_bytes(network)
     cluster.restart(network.count - 1)
     settle(network.count)
-    return written, received() - before
+    return written, received_bytes(network) - before
 
 
 def measure_memory(cluster: Sheepdog, size_bytes: int) -> str:

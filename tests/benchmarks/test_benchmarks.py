@@ -59,6 +59,7 @@ def test_classic_checkouts(tmp_path):
         ("product --rows mix16,thin,snap", 3),
         ("options --rows w16", 3),
         ("recovery", 3),
+        pytest.param("absence", 4, marks=pytest.mark.soak),
         ("space", 4),
         ("memory --size 400", 4),
         pytest.param("snapshots", 1, marks=pytest.mark.soak),
