@@ -36,6 +36,7 @@ nav:
           - Run a node: sheep.md
           - Choose a cluster driver: cluster-drivers.md
           - Manage disks: disks.md
+          - Maintain and remove hosts: maintenance.md
           - Use a thin cluster: thin.md
           - Monitor a cluster: monitoring.md
           - Use the web page: web.md

@@ -79,7 +79,7 @@ def dog_reference() -> str:
 def sheep_reference() -> str:
     """The two setup commands, and all options of the daemon."""
     blocks = []
-    for verb, argument in (("init", ""), ("join", "TOKEN")):
+    for verb, argument in (("init", ""), ("join", "TOKEN"), ("leave", "")):
         blocks += [f"## sheep {verb}", code(f"sheep {verb} [OPTION]... {argument}"), *option_table(SETUP_OPTIONS[verb])]
     blocks += ["## sheep", code("sheep [OPTION]... [PATH]"), *option_table(ALL_OPTIONS)]
     for name, explanation in ARGUMENT_HELP.items():

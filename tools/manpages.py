@@ -32,6 +32,9 @@ sheep \\- storage daemon of Sheepdog
 .B sheep join
 .RI [ OPTION ]...
 .I TOKEN
+.br
+.B sheep leave
+.RI [ OPTION ]...
 .SH DESCRIPTION
 Sheepdog is a distributed block store for virtual machines. Each host runs
 .BR sheep ;
@@ -40,7 +43,9 @@ together they store volumes redundantly and serve them to QEMU and other clients
 .B sheep init
 creates a new cluster on a host, and
 .B sheep join
-adds a host to an existing cluster. Both write the configuration and start the sheep; with
+adds a host to an existing cluster. Both write the configuration and start the sheep.
+.B sheep leave
+undoes that on a host that was removed from its cluster. With
 .B \\-\\-help
 they list their options. To use a directory with such a name, write
 .IR ./init .

@@ -52,6 +52,21 @@ def test_systemd(programs, tmp_path, user) -> None:
     ]
 
 
+def test_removal_of_the_service(programs, tmp_path) -> None:
+    """A unit of the same name that runs another configuration stays."""
+    programs(systemctl=0)
+    systemd = Systemd("sheepdog", False, str(tmp_path))
+    systemd.start("/srv/sheep.toml")
+    systemd.remove("/other/sheep.toml")
+    assert os.path.exists(systemd.unit_path)
+
+    systemd.remove("/srv/sheep.toml")
+    systemd.remove("/srv/sheep.toml")
+
+    assert not os.path.exists(systemd.unit_path)
+    assert programs()[3:] == ["systemctl disable --now sheepdog", "systemctl daemon-reload"]
+
+
 def test_systemd_refuses(programs, tmp_path) -> None:
     """Its refusal ends the setup, with the place to look at."""
     programs(systemctl=1)

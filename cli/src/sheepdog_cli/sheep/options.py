@@ -61,7 +61,7 @@ EXTENSIONS = (
         repeats=True,
     ),
     Option("", "processes", "", "run one sheep process per PATH, on consecutive ports from PORT"),
-    Option("", "recovery-delay", "SECONDS", "seconds to wait for a node that left before recovery starts (default 0)"),
+    Option("", "recovery-delay", "SECONDS", "grace period before the data of a node that left is rebuilt (default 0)"),
     Option(
         "",
         "resume-after",
@@ -78,6 +78,7 @@ ALL_OPTIONS = OPTIONS + EXTENSIONS
 SETUP = {
     "init": "creates a new cluster on this host; see 'sheep init --help'",
     "join": "adds this host to an existing cluster; see 'sheep join --help'",
+    "leave": "undoes 'sheep join' on a host that was removed; see 'sheep leave --help'",
 }
 """Commands, where they are the first word; a directory of that name is ``./init``."""
 

@@ -1,4 +1,4 @@
-"""The command lines ``sheep init`` and ``sheep join``."""
+"""The command lines ``sheep init``, ``sheep join`` and ``sheep leave``."""
 
 from __future__ import annotations
 
@@ -36,7 +36,11 @@ _CLUSTER = (
 _NEW_KEYS = Option("", "new-keys", "", "only update the secrets of a host that was down during a rotation")
 _GATEWAY = Option("", "gateway", "", "store no objects and never become a Raft voter; for a compute-only host")
 _HELP = Option("h", "help", "", "show this help")
-OPTIONS = {"init": (*_HOST, *_CLUSTER, _HELP), "join": (*_HOST, _GATEWAY, _NEW_KEYS, _HELP)}
+_LEAVE = (
+    Option("", "config", "FILE", "path of the configuration file"),
+    Option("", "yes", "", "do not ask for confirmation"),
+)
+OPTIONS = {"init": (*_HOST, *_CLUSTER, _HELP), "join": (*_HOST, _GATEWAY, _NEW_KEYS, _HELP), "leave": (*_LEAVE, _HELP)}
 
 _WHAT = {
     "init": """\
@@ -48,6 +52,11 @@ Usage: sheep join [OPTION]... TOKEN
 Adds this host to the cluster that TOKEN identifies. 'sheep init' prints the token, and 'sheep init --show-token' on any
 member prints it again. The token grants read and write access to every volume. If TOKEN is -, it is read from stdin,
 which keeps it out of the process list.
+""",
+    "leave": """\
+Usage: sheep leave [OPTION]...
+Undoes 'sheep init' or 'sheep join' after 'dog node remove' has taken this host out of its cluster. It removes the
+service, the configuration and the cluster's secrets, and keeps the data directories.
 """,
 }
 
@@ -117,6 +126,10 @@ def _run(verb: str) -> Callable[[Given, Sequence[str]], None]:
         from sheepdog_cli.sheep.setup.first import init
 
         return init
+    if verb == "leave":
+        from sheepdog_cli.sheep.setup.leave import leave
+
+        return leave
     from sheepdog_cli.sheep.setup.other import join
 
     return join

@@ -51,6 +51,28 @@ class Systemd:
         """What an operator types before ``status`` or ``stop``."""
         return "systemctl --user" if self.user else "systemctl"
 
+    @property
+    def unit_path(self) -> str:
+        """The file that ``start`` writes."""
+        home = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
+        place = self.directory or (f"{home}/systemd/user" if self.user else "/etc/systemd/system")
+        return f"{place}/{self.name}.service"
+
+    def remove(self, config: str) -> None:
+        """The service that ``start`` made for the configuration is stopped and gone. Harmless if there is none.
+
+        :raises ConfigError: systemd refuses, or the unit cannot be removed.
+        """
+        if not os.path.exists(self.unit_path) or config not in textfiles.read_text(self.unit_path):
+            return
+        if _run([*self.words.split(), "disable", "--now", self.name]):
+            raise ConfigError(f"systemd did not stop the sheep; see '{self.words} status {self.name}' for the reason")
+        try:
+            os.unlink(self.unit_path)
+        except OSError as error:
+            raise ConfigError(f"cannot remove {self.unit_path}: {error.strerror}") from None
+        _run([*self.words.split(), "daemon-reload"])
+
     def start(self, config: str, account: str | None = None) -> None:
         """The sheep starts now, and will after each boot.
 
@@ -59,11 +81,7 @@ class Systemd:
         """
         from sheepdog_cli.service import unit_text
 
-        home = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
-        place = self.directory or (f"{home}/systemd/user" if self.user else "/etc/systemd/system")
-        textfiles.write_text(
-            f"{place}/{self.name}.service", unit_text(program(), config, user=self.user, account=account)
-        )
+        textfiles.write_text(self.unit_path, unit_text(program(), config, user=self.user, account=account))
         if self.user and _run(["loginctl", "enable-linger"]):
             sys.stderr.write(
                 "The sheep stops when you log out. To prevent that, run as root: loginctl enable-linger USER\n"
