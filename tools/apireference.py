@@ -102,6 +102,7 @@ OPERATIONS = {
     "NVMe over TCP": "nvme",
     "Schedules": "schedules",
     "Nodes and health": "cluster",
+    "Hosts and capacity": "hosts",
     "Jobs": "jobs",
     "Tokens": "tokens",
 }

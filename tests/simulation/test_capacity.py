@@ -40,6 +40,7 @@ async def capacity(site):
 
 @pytest.mark.parametrize(("policy", "usable"), [(0, 2), (POLICY_2_1, 4)])
 def test_the_smallest_of_three_hosts_sets_the_limit(sizes, policy, usable):
+    """With as many zones as shards, every host stores a part of every object. A snapshot provisions nothing."""
     sizes += [4, 2, 8]
 
     async def scenario(simulation):
@@ -120,6 +121,8 @@ def test_balance(sizes, kind):
 
 @pytest.mark.parametrize(("setup", "why"), [("classic", "classic cluster keeps"), ("init", "waits for a node")])
 def test_refusals(setup, why):
+    """A classic cluster keeps its placement, and weights are not computed without a host that is awaited."""
+
     async def scenario(simulation):
         site = await Site(simulation).build(4, objects=4)
         await site.down(3)

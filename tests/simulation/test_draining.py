@@ -158,6 +158,8 @@ def test_drain_under_load(kind, seed):
 
 
 def test_two_operators_cannot_take_too_many_zones():
+    """Of two drains at the same moment, the second counts the first."""
+
     async def scenario(simulation):
         site, refusals = await Site(simulation).build(4, objects=1), []
 
@@ -327,6 +329,8 @@ def test_drain_a_disk(copies, seed):
 
 
 def test_a_disk_drain_is_refused_without_room_and_can_be_cancelled():
+    """After a cancellation the disk stays in use."""
+
     async def scenario(simulation):
         site = await Site(simulation).build(3)
         node = site.nodes[1]

@@ -200,6 +200,8 @@ def test_two_operators_cannot_take_the_quorum(monkeypatch, seed):
 
 
 def test_bad_input():
+    """An unknown host and too long a time are refused with the way out."""
+
     async def scenario(simulation):
         site = await Site(simulation).build(3, objects=0)
         for host in ("10.0.0.9", "10.0.0.1:7001", "1", "", "host"):

@@ -30,6 +30,7 @@ from sheepdog.management.errors import (
     QuotaExceeded,
     SheepTooOld,
     Unrestricted,
+    Unsafe,
 )
 from sheepdog.management.nvme import NvmeTarget, Portal
 from sheepdog.management.records import (
@@ -51,16 +52,18 @@ from sheepdog.management.records import (
 )
 from sheepdog.management.tokens import Token
 from sheepdog.model.attachments import Attachments
+from sheepdog.model.capacity import Balance, Capacity, NodeCapacity
+from sheepdog.model.hosts import NodeState
 from sheepdog.model.rates import Rate
 from sheepdog.model.retention import Retention
 from sheepdog.model.scopes import Scope
 
 __all__ = [
-    "AsyncClient", "AttachmentConflict", "Attachments", "ById", "Changed", "Client", "Disk", "Extent",
-    "FencingIncomplete", "Finding", "Health", "Job", "Management", "MemberTooOld", "NameTaken", "Node", "NotFound",
-    "NotPermitted", "NvmeTarget", "Page", "Portal",
-    "QuotaExceeded", "Rate", "Retention", "Rollback", "Schedule", "Scope", "SheepTooOld",
-    "Snapshot", "SnapshotRef", "Token", "Unrestricted", "Usage", "Volume", "VolumeRef",
+    "AsyncClient", "AttachmentConflict", "Attachments", "Balance", "ById", "Capacity", "Changed", "Client", "Disk",
+    "Extent", "FencingIncomplete", "Finding", "Health", "Job", "Management", "MemberTooOld", "NameTaken", "Node",
+    "NodeCapacity", "NodeState", "NotFound", "NotPermitted", "NvmeTarget", "Page", "Portal", "QuotaExceeded", "Rate",
+    "Retention", "Rollback", "Schedule", "Scope", "SheepTooOld", "Snapshot", "SnapshotRef", "Token", "Unrestricted",
+    "Unsafe", "Usage", "Volume", "VolumeRef",
 ]  # fmt: skip
 
 P = ParamSpec("P")
@@ -164,6 +167,16 @@ class Client:
 
     health = _blocking(Management.health)
     list_nodes = _blocking(Management.list_nodes)
+
+    node_states = _blocking(Management.node_states)
+    start_maintenance = _blocking(Management.start_maintenance)
+    end_maintenance = _blocking(Management.end_maintenance)
+    drain_host = _blocking(Management.drain_host)
+    drain_disk = _blocking(Management.drain_disk)
+    cancel_drain = _blocking(Management.cancel_drain)
+    remove_host = _blocking(Management.remove_host)
+    capacity = _blocking(Management.capacity)
+    balance = _blocking(Management.balance)
 
     list_jobs = _blocking(Management.list_jobs)
     get_job = _blocking(Management.get_job)

@@ -7,7 +7,7 @@ a sheep, through ``FrontEndContext.commands``.
 * ``api``: the class ``Management``, which combines the modules below;
 * ``base``: sends commands, and finds the volume or snapshot that a caller means;
 * ``volumes``, ``snapshots``, ``volume_settings``, ``attachments``, ``nvme``, ``schedules``, ``tokens``, ``cluster``,
-  ``jobs``: the operations;
+  ``hosts``, ``jobs``: the operations;
 * ``records``: what they return; ``errors``: what they raise besides ``sheepdog.errors``.
 
 This file imports nothing, so that a command pays only for the modules that it uses.

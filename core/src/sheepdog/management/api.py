@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from sheepdog.management.attachments import AttachmentOperations
 from sheepdog.management.cluster import ClusterOperations
+from sheepdog.management.hosts import HostOperations
 from sheepdog.management.jobs import JobOperations
 from sheepdog.management.nvme import NvmeOperations
 from sheepdog.management.schedules import ScheduleOperations
@@ -19,6 +20,7 @@ class Management(
     NvmeOperations,
     ScheduleOperations,
     ClusterOperations,
+    HostOperations,
     JobOperations,
     TokenOperations,
 ):

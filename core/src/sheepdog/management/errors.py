@@ -54,6 +54,12 @@ class Changed(RequestError):
     retryable = True
 
 
+class Unsafe(RequestError):
+    """The operation on a host would endanger data or the quorum. The message says why. Nothing was done."""
+
+    result = Result.HALT
+
+
 class AttachmentConflict(VdiLocked):
     """The present attachments of the volume exclude the request. The message names their hosts."""
 

@@ -23,6 +23,8 @@ SKEW_S_MAX = 2.0  # between two clocks
 STUCK_S = 5.0  # that a request has waited
 NAMED_MAX = 5  # volumes in one line
 
+NO_ACTION = "no action is needed"
+
 LOOPBACK_NOTICE = (
     "every local user, and every guest with user-mode networking, may use all volumes and administer the cluster",
     "'dog cluster local-access socket' prevents that; read docs/security.md first, because guests need another address",
@@ -294,7 +296,7 @@ def _recovery(facts: Facts) -> Iterator[Problem]:
         text = f"recovery: {text} copied, at most {format_size(left * size)} left"
         if facts.speed and left:
             text += f", about {duration_text(left / facts.speed)}"
-        yield Problem(DEGRADED, "recovery", text, "no action is needed")
+        yield Problem(DEGRADED, "recovery", text, NO_ACTION)
     elif any(state["unfinished"] and not state.get("awaited") for state in states):
         if any(state["disabled"] for state in states):
             text, advice = "recovery is disabled, and replicas are missing", "dog cluster recover enable"

@@ -11,6 +11,8 @@ MODULES = {
     "check": "check",
     "alter-copy": "alter_copy",
     "health": "health",
+    "df": "capacity",
+    "balance": "capacity",
     "schedule": "schedule",
     "jobs": "jobs",
     "driver": "driver",

@@ -1,0 +1,100 @@
+"""``dog cluster df`` and ``balance`` (docs/maintenance.md#check-the-capacity)."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import asdict
+from typing import Annotated
+
+from typer import Option, Typer
+
+from sheepdog.client.management import Capacity, Client
+from sheepdog.model.sizes import format_size
+from sheepdog_cli.dog.node.hosts import failing
+from sheepdog_cli.dog.options import Json, Raw
+from sheepdog_cli.dog.output import print_json
+from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, fail
+
+UNEVEN = 0.1  # from this imbalance on, the report points to 'dog cluster balance'
+
+app = Typer()
+
+
+@app.command("df")
+def show_capacity(session: Session, raw: Raw = False, as_json: Json = False) -> None:
+    """Show the raw, used and usable space, and whether a lost host could be rebuilt."""
+    with failing("measure the capacity"):
+        found = Client(session.call).capacity()
+    totals = {
+        "raw": found.raw_bytes,
+        "used": found.used_bytes,
+        "usable": found.usable_bytes,
+        "available": found.available_bytes,
+        "provisioned": found.provisioned_bytes,
+    }
+    if as_json:
+        fullest = dict(zip(("node", "path", "fill"), found.fullest_disk, strict=True))
+        print_json(asdict(found) | {f"{key}_bytes": size for key, size in totals.items()} | {"fullest_disk": fullest})
+    elif raw:
+        sys.stdout.writelines(f"{key} {size}\n" for key, size in totals.items())
+        sys.stdout.write(f"rebuild {'no' if found.rebuild_obstacle else 'yes'}\n")
+        sys.stdout.writelines(f"node {node.name} {node.size_bytes} {node.used_bytes}\n" for node in found.nodes)
+    else:
+        _print_nodes(found)
+        _print_totals(found)
+    if found.silent:
+        fail(f"These figures leave out {', '.join(found.silent)}, which does not answer", EXIT_SYSTEM)
+
+
+def _percent(part: float) -> str:
+    return f"{part * 100:.0f} %"
+
+
+def _print_nodes(found: Capacity) -> None:
+    rows = [("Node", "Zone", "Size", "Used", "Use", "Share")]
+    for node in found.nodes:
+        sizes = format_size(node.size_bytes), format_size(node.used_bytes)
+        use = _percent(node.used_bytes / max(node.size_bytes, 1))
+        rows.append((node.name, str(node.zone), *sizes, use, _percent(node.share)))
+    width = max(len(row[0]) for row in rows)
+    sys.stdout.writelines("{:{width}}  {:>10}  {:>8}  {:>8}  {:>5}  {:>5}\n".format(*row, width=width) for row in rows)
+
+
+def _print_totals(found: Capacity) -> None:
+    name, path, fill = found.fullest_disk
+    uneven = "; 'dog cluster balance' may lower that" if found.imbalance > UNEVEN else ""
+    rebuild = f"possible after the loss of {{}}; the fullest node would be {_percent(found.rebuild_fill)} full"
+    if found.rebuild_obstacle:
+        rebuild = f"not possible after the loss of {{}}: {found.rebuild_obstacle}"
+    lines = {
+        "Raw": format_size(found.raw_bytes),
+        "Used": f"{format_size(found.used_bytes)} ({_percent(found.used_bytes / max(found.raw_bytes, 1))})",
+        "Usable": f"{format_size(found.usable_bytes)} with the redundancy {found.redundancy}",
+        "Available": format_size(found.available_bytes),
+        "Provisioned": format_size(found.provisioned_bytes),
+        "Fullest disk": f"{path} of {name}, {_percent(fill)} full",
+        "Imbalance": f"{_percent(found.imbalance)}{uneven}",
+        "Rebuild": rebuild.format(", ".join(found.largest_zone)),
+    }
+    sys.stdout.write("\n")
+    sys.stdout.writelines(f"{title:14}{text}\n" for title, text in lines.items())
+
+
+@app.command("balance")
+def balance(
+    session: Session,
+    dry_run: Annotated[bool, Option("--dry-run", help="only show the gain")] = False,
+    as_json: Json = False,
+) -> None:
+    """Correct the weights of the nodes, so that unequal hosts fill evenly."""
+    with failing("balance the cluster"):
+        found = Client(session.call).balance(dry_run=dry_run)
+    before, after = _percent(found.before), _percent(found.after)
+    if as_json:
+        print_json(asdict(found))
+    elif found.changed:
+        sys.stdout.write(f"The imbalance goes from {before} to {after}. 'dog cluster jobs' shows the data moving.\n")
+    elif found.after < found.before:
+        sys.stdout.write(f"The imbalance would go from {before} to {after}.\n")
+    else:
+        sys.stdout.write(f"The imbalance is {before}, and other weights would not lower it enough to move data.\n")

@@ -1,0 +1,112 @@
+"""Maintains, drains and removes hosts, and plans the capacity (docs/maintenance.md).
+
+``host`` is an IP address, which means all nodes on that host, or the ``address:port`` of one node.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from math import ceil
+from typing import Any
+
+from sheepdog.errors import Halted, InvalidParameters
+from sheepdog.management.base import PAGE_BYTES, Operations
+from sheepdog.management.errors import Changed, Unsafe
+from sheepdog.management.records import Fields
+from sheepdog.model.capacity import Balance, Capacity
+from sheepdog.model.hosts import MAINTENANCE_DEFAULT_S, MAINTENANCE_MAX_S, NodeState, from_fields
+
+ATTEMPTS = 5  # of a command during whose checks the members change
+
+
+class HostOperations(Operations):
+    """The operations on hosts and their disks."""
+
+    async def node_states(self, host: str | None = None) -> list[NodeState]:
+        """Returns whether nodes are present, in maintenance, drained or removed, ordered by address.
+
+        :param host: an IP address for all nodes on that host, or the ``address:port`` of one node, as in the following
+            operations. By default all nodes that are members, or were in one of the last 256 epochs.
+        :raises InvalidParameters: the cluster has no such host.
+        """
+        return await self._about("node-states", **({} if host is None else {"host": host}))
+
+    async def start_maintenance(self, host: str, duration_s: float = MAINTENANCE_DEFAULT_S) -> list[NodeState]:
+        """Keeps the cluster from rebuilding the host's data while it is down, and returns the states of its nodes.
+
+        :param duration_s: from now on, at most 24 hours. A further call extends the maintenance.
+        :raises Unsafe: without the host, some data would be unavailable or the quorum lost.
+        """
+        if not 0 < duration_s <= MAINTENANCE_MAX_S:
+            raise InvalidParameters(
+                f"maintenance lasts from 1 s to {MAINTENANCE_MAX_S // 3600} h; repeat it in time to extend it"
+            )
+        return await self._about("maintenance", host=host, seconds=ceil(duration_s))
+
+    async def end_maintenance(self, host: str) -> list[NodeState]:
+        """Ends the maintenance of a host. If it is down, this also ends its grace period, and the rebuild starts."""
+        return await self._about("maintenance", host=host, seconds=0)
+
+    async def drain_host(self, host: str) -> list[NodeState]:
+        """Starts to move all data off a host, and returns at once. ``node_states`` says when its nodes are ``drained``.
+
+        :raises Unsafe: the other hosts have too few zones or too little room, or the host is down or in maintenance.
+        :raises MemberTooOld: upgrade that member first.
+        """
+        return await self._about("drain", host=host)
+
+    async def drain_disk(self, host: str, path: str) -> NodeState:
+        """Starts to move the objects of a disk to its node's other disks, and returns that node at once.
+
+        The node unplugs the disk when it is empty. Its ``draining_disk`` is empty then.
+
+        :raises InvalidParameters: no running node of the host uses the disk, or not any more.
+        :raises Unsafe: the node's other disks have too little room, or it is draining another one.
+        :raises MemberTooOld: the release or the store of the node cannot drain disks.
+        """
+        return (await self._about("drain", host=host, disk=_disk(path)))[0]
+
+    async def cancel_drain(self, host: str, disk: str | None = None) -> list[NodeState]:
+        """Lets a host that is draining or drained store data again, or one of its disks that is still plugged."""
+        return await self._about("drain", host=host, cancel=True, disk="" if disk is None else _disk(disk))
+
+    async def remove_host(self, host: str, *, lost: bool = False, force: bool = False) -> list[NodeState]:
+        """Takes away the Raft vote and the certificate of a drained host or a gateway. Its nodes stop.
+
+        :param lost: the host is down and has not been drained. The rebuild of its data starts at once.
+        :param force: even if clients have volumes open through the host, or a lost one may have the only copy of data.
+        :raises Unsafe: the cluster still needs the host.
+        :raises InvalidParameters: the contacted sheep is on that host.
+        """
+        return await self._about("remove", host=host, lost=lost, force=force)
+
+    async def capacity(self) -> Capacity:
+        """Returns the raw, used, usable and provisioned space, and whether the largest zone could be rebuilt."""
+        return Capacity.unpack(await self._checked("capacity"))
+
+    async def balance(self, *, dry_run: bool = False) -> Balance:
+        """Corrects the weights of the nodes so that they fill evenly. Recovery moves the data afterwards.
+
+        :param dry_run: only computes the gain.
+        :raises Unsafe: data is being moved, or a node is down or silent.
+        :raises InvalidParameters: the cluster is classic, or does not have automatic weights.
+        """
+        return from_fields(Balance, await self._checked("balance", dry_run=dry_run))
+
+    async def _about(self, command: str, **fields: Any) -> list[NodeState]:  # Any: what CBOR carries
+        return [from_fields(NodeState, row) for row in (await self._checked(command, **fields))["nodes"]]
+
+    async def _checked(self, command: str, **fields: Any) -> Fields:  # Any: as above
+        try:
+            for _ in range(ATTEMPTS - 1):
+                with suppress(Changed):
+                    return await self._order(command, room=PAGE_BYTES, **fields)
+            return await self._order(command, room=PAGE_BYTES, **fields)
+        except Halted as error:
+            raise Unsafe(str(error)) from None
+
+
+def _disk(path: str) -> str:
+    if not path.startswith("/") or not path.isprintable():
+        raise InvalidParameters(f"{path!r:.80} is not the absolute path of a disk; 'dog node md info' lists them")
+    return path
