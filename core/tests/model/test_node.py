@@ -134,3 +134,13 @@ def test_bounds(vnodes, zone, space):
     """A record that the wire cannot carry cannot be made."""
     with pytest.raises(ConfigError):
         Node(NodeId.of("10.0.0.1", 1), vnodes, zone, space)
+
+
+def test_the_mark_of_a_drained_node():
+    """It lies in bytes that are zero otherwise, and other values there do not count as one."""
+    node = Node(NodeId.of("10.0.0.1", 7000), 128, 1, 1 << 40)
+    record = Node(node.id, 128, 1, 1 << 40, drain_zones=3).pack()
+
+    assert Node.unpack(record).drain_zones == 3
+    assert node.pack() == record[:66] + bytes(2) + record[68:]
+    assert Node.unpack(record[:66] + b"\x03\x55" + record[68:]) == node
