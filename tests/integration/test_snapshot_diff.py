@@ -5,19 +5,19 @@ import json
 import shutil
 import subprocess
 from contextlib import contextmanager
+from dataclasses import astuple
 
 import pytest
 from scenes import KiB, MiB, out, pattern, refused
 
+from sheepdog.client.management import Client
 from sheepdog.client.nbd import NbdClient
-from sheepdog.client.snapshot_diff import ChangedRange, changed_blocks
-from sheepdog.client.volume import OpenError
-from sheepdog.errors import InvalidParameters, TagNotFound
+from sheepdog.errors import InvalidParameters, TagNotFound, VdiNotFound
 from sheepdog.model.identity import Identity, Role
+from sheepdog.model.snapshot_diff import ChangedRange
 from sheepdog.testing.processes.cluster import wait_until
 from sheepdog.testing.processes.services import missing_service
 from sheepdog.toolkit.pki.authority import Authority
-from sheepdog.wire.extensions import CHANGED_RANGES
 
 pytestmark = [pytest.mark.processes]
 
@@ -82,7 +82,7 @@ def joined(ranges):
 
 def by_python(cluster, name, base, snapshot):
     with cluster.connect(timeout_s=60) as connection:
-        return changed_blocks(connection.request, name, base=base, snapshot=snapshot)
+        return [astuple(one) for one in Client(connection.request).changed_blocks((name, snapshot), (name, base))]
 
 
 def by_nbdinfo(cluster, name, base, snapshot):
@@ -105,9 +105,8 @@ def check_pairs(cluster, name, tags):
     for base, snapshot in itertools.permutations(tags, 2):
         old, new = contents[base], contents[snapshot]
         changes = by_python(cluster, name, base, snapshot)
-        assert (changes.base_size_bytes, changes.size_bytes) == (len(old), len(new))
-        assert all(not any(new[at : at + length]) for at, length, zero in changes.ranges if zero)
-        listed = [one[:2] for one in changes.ranges]
+        assert all(not any(new[at : at + length]) for at, length, zero in changes if zero)
+        listed = [one[:2] for one in changes]
         for ranges in (listed, by_nbdinfo(cluster, name, base, snapshot), by_qemu(cluster, name, base, snapshot)):
             rebuilt = bytearray(old[: len(new)].ljust(len(new), b"\xee"))
             for offset, length in ranges:
@@ -136,7 +135,7 @@ def alice(single):
 
 def test_all_tools_agree(single, alice):
     """A thin cluster names exactly the changed blocks, and lists the bitmaps of a snapshot."""
-    assert list(by_python(single, "alice", "monday", 2).ranges) == alice
+    assert by_python(single, "alice", "monday", 2) == alice
     assert by_nbdinfo(single, "alice", "monday", "tuesday") == [one[:2] for one in alice]
     assert by_qemu(single, "alice", 1, "tuesday") == [one[:2] for one in alice]
     assert json.loads(out(single, "vdi", "diff", "-F", "monday", "-s", "2", "alice", "--json")) == {
@@ -163,7 +162,7 @@ def test_dog_prints_ranges_and_errors(single, alice):
     assert "-s for the newer one" in refused(single, 64, *words)
     assert "snapshot tag: friday" in refused(single, 1, *words, "-s", "friday")
     assert "snapshot id: 3" in refused(single, 1, *words, "-s", "3")  # the working volume
-    with pytest.raises(OpenError):
+    with pytest.raises(VdiNotFound):
         by_python(single, "nobody", 1, 2)
     with pytest.raises(InvalidParameters):
         by_python(single, "alice", "monday", "")
@@ -216,7 +215,7 @@ def test_no_change_is_missed(request, kind, redundancy, encrypted):
     check_pairs(cluster, name, "abcd")
     unit = {"2": PAGE, "2:1": 2 * PAGE}[redundancy] if kind == "thin" else MiB
     wanted = [(7 * PAGE // unit * unit, unit)]
-    assert [one[:2] for one in by_python(cluster, name, "a", "d").ranges] == wanted
+    assert [one[:2] for one in by_python(cluster, name, "a", "d")] == wanted
     assert by_nbdinfo(cluster, name, "a", "d") == wanted
 
 
@@ -247,12 +246,12 @@ def test_a_deletion_during_the_comparison(single):
     with single.connect(timeout_s=60) as connection:
 
         def call(opcode, **fields):
-            if opcode == CHANGED_RANGES:
+            if b"changes" in fields["body"]:
                 single.dog("vdi", "delete", "-s", "a", "going")
             return connection.request(opcode, **fields)
 
-        with pytest.raises(TagNotFound, match="snapshot a of going was deleted"):
-            changed_blocks(call, "going", base="a", snapshot="b")
+        with pytest.raises(TagNotFound, match="there is no snapshot"):
+            Client(call).changed_blocks(("going", "b"), ("going", "a"))
 
 
 @pytest.mark.slow

@@ -7,11 +7,9 @@ from typing import Annotated
 
 from typer import Option
 
-from sheepdog.model.retention import Retention
+from sheepdog.model.retention import COUNT_MAX, Retention
 from sheepdog_cli.dog.session import misuse
 from sheepdog_cli.sizes import parse_decimal
-
-NUMBER_MAX = 100_000
 
 
 def _keep(period: str, text: str) -> object:
@@ -36,7 +34,7 @@ def retention(**given: str | None) -> Retention:
         text = given[field.name]
         if text is None:
             continue
-        count = parse_decimal(text.strip(), 0, NUMBER_MAX)
+        count = parse_decimal(text.strip(), 0, COUNT_MAX)
         if count is None:
             misuse(f"Invalid number '{text}' for --{field.name}: expected the number to keep, such as 30")
         counts[field.name] = count

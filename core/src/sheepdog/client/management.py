@@ -23,6 +23,7 @@ from sheepdog.management.errors import (
     AttachmentConflict,
     Changed,
     FencingIncomplete,
+    Incomplete,
     MemberTooOld,
     NameTaken,
     NotFound,
@@ -60,10 +61,10 @@ from sheepdog.model.scopes import Scope
 
 __all__ = [
     "AsyncClient", "AttachmentConflict", "Attachments", "Balance", "ById", "Capacity", "Changed", "Client", "Disk",
-    "Extent", "FencingIncomplete", "Finding", "Health", "Job", "Management", "MemberTooOld", "NameTaken", "Node",
-    "NodeCapacity", "NodeState", "NotFound", "NotPermitted", "NvmeTarget", "Page", "Portal", "QuotaExceeded", "Rate",
-    "Retention", "Rollback", "Schedule", "Scope", "SheepTooOld", "Snapshot", "SnapshotRef", "Token", "Unrestricted",
-    "Unsafe", "Usage", "Volume", "VolumeRef",
+    "Extent", "FencingIncomplete", "Finding", "Health", "Incomplete", "Job", "Management", "MemberTooOld", "NameTaken",
+    "Node", "NodeCapacity", "NodeState", "NotFound", "NotPermitted", "NvmeTarget", "Page", "Portal", "QuotaExceeded",
+    "Rate", "Retention", "Rollback", "Schedule", "Scope", "SheepTooOld", "Snapshot", "SnapshotRef", "Token",
+    "Unrestricted", "Unsafe", "Usage", "Volume", "VolumeRef",
 ]  # fmt: skip
 
 P = ParamSpec("P")

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from typing import NamedTuple
 
 from sheepdog.client.headers import VolumeHeader
 from sheepdog.model.policy import redundancy_text
 from sheepdog.model.stable_ids import stable_id
+from sheepdog.model.temporary_snapshots import is_temporary as is_temporary
 from sheepdog.toolkit.volume_info import decode_name
-
-_TEMPORARY = re.compile(r"(backup|mirror)\.[0-9a-f]{16}\.(.*\.)?[0-9]{8}T[0-9]{6}-\w{6}|dog-vdi-export-[0-9a-f]{16}")
 
 
 class VolumeState(NamedTuple):
@@ -67,8 +65,3 @@ def state_of(told: VolumeHeader) -> VolumeState:
         header.is_hypervolume,
         header.create_time,
     )
-
-
-def is_temporary(tag: str) -> bool:
-    """Whether a backup, a mirror or an export has made the snapshot with that tag for its own use."""
-    return _TEMPORARY.fullmatch(tag) is not None

@@ -60,6 +60,10 @@ class Unsafe(RequestError):
     result = Result.HALT
 
 
+class Incomplete(VdiLocked):
+    """A restore, import or mirror is filling the volume."""
+
+
 class AttachmentConflict(VdiLocked):
     """The present attachments of the volume exclude the request. The message names their hosts."""
 

@@ -11,12 +11,12 @@ from sheepdog.management.errors import NotFound
 from sheepdog.management.records import Job
 
 FREEING = "freeing what was deleted"
-_FREEING_ID = re.compile(r"free-([0-9a-f]{1,6})")
+_FREEING_ID = re.compile(r"free((?:-[0-9a-f]{1,6}){0,1000})")
 
 
-def freeing_job(vid: int) -> Job:
-    """The job that frees a deleted volume or snapshot. With the vid 0, there was nothing to free."""
-    return Job(f"free-{vid:x}", FREEING, finished=not vid)
+def freeing_job(*vids: int) -> Job:
+    """The job that frees deleted volumes and snapshots. A vid of 0 stands for nothing."""
+    return Job("free" + "".join(f"-{vid:x}" for vid in vids[:1000] if vid), FREEING, finished=not any(vids))
 
 
 class JobOperations(Operations):
@@ -52,8 +52,12 @@ class JobOperations(Operations):
             return job
         number = job if isinstance(job, str) else job.id
         if freeing := _FREEING_ID.fullmatch(number):
-            answer = await self._scoped_order("wait", vid=int(freeing[1], 16), wait=round(1000 * wait_s))
-            now = Job(number, FREEING, False, *answer.get("progress", ())) if answer["left"] else None
+            now = None
+            for vid in freeing[1].split("-")[1:]:
+                answer = await self._scoped_order("wait", vid=int(vid, 16), wait=round(1000 * wait_s))
+                if answer["left"]:
+                    now = Job(number, FREEING, False, *answer.get("progress", ()))
+                    break
             job = Job(number, FREEING, False) if isinstance(job, str) else job
         else:
             now = next((one for one in await self._jobs(wait_s) if one.id == number), None)

@@ -6,7 +6,7 @@ times are seconds since 1970.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
 from sheepdog.model import labels
@@ -89,6 +89,8 @@ class Snapshot:
     taken: float
     allocated_bytes: int | None
     shared_bytes: int | None
+    next_vid: int = field(default=0, compare=False)
+    """The vid with which the volume went on. Only the call that has taken the snapshot knows it; otherwise it is 0."""
 
 
 VolumeRef: TypeAlias = str | ById | Volume
@@ -270,5 +272,6 @@ def snapshot_of(row: Fields) -> Snapshot:
         number=row["number"],
         state="unavailable" if row["unavailable"] else "available",
         taken=row["since"],
+        next_vid=row.get("successor", 0),
         **_stored(row),
     )

@@ -29,8 +29,8 @@ class ScheduleOperations(Operations):
         *,
         labels: Mapping[str, str] | None = None,
         keep: Retention | None = None,
-        every: str = "",
-        at: str = "",
+        every: str | None = None,
+        at: str | None = None,
         together: bool = False,
         skip_missed: bool = False,
     ) -> list[Schedule]:
@@ -50,7 +50,7 @@ class ScheduleOperations(Operations):
             raise InvalidParameters("give either a list of volumes or labels")
         if not all(0 <= count <= COUNT_MAX for count in astuple(keep)):
             raise InvalidParameters(f"a retention keeps 0 to {COUNT_MAX} snapshots of each period")
-        period = stored.parse_every(every) if every else keep.shortest_period
+        period = stored.parse_every(every) if every is not None else keep.shortest_period
         if period is None:
             raise InvalidParameters("give a retention with a period, or say how often snapshots are taken")
         schedule = stored.Schedule(
@@ -63,7 +63,7 @@ class ScheduleOperations(Operations):
         return await self._schedule("snapshots", volumes or [f"--label {label_rules.shown(wanted)}"], schedule)
 
     async def schedule_command(
-        self, name: str, command: str, *, every: str, at: str = "", skip_missed: bool = False
+        self, name: str, command: str, *, every: str, at: str | None = None, skip_missed: bool = False
     ) -> Schedule:
         """Schedules a command of ``dog``, such as ``backup run /srv/backups``, and returns the schedule.
 

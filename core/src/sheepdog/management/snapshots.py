@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from sheepdog.errors import InvalidParameters, TagNotFound, VdiLocked, VdiNotFound
+from sheepdog.errors import InvalidParameters, TagNotFound, VdiNotFound
 from sheepdog.management.base import (
     ATTEMPTS_MAX,
     PAGE_BYTES,
@@ -16,7 +16,7 @@ from sheepdog.management.base import (
     all_pages,
     volume_name,
 )
-from sheepdog.management.errors import Changed
+from sheepdog.management.errors import Changed, Incomplete
 from sheepdog.management.jobs import freeing_job
 from sheepdog.management.records import (
     ById,
@@ -62,9 +62,6 @@ class SnapshotOperations(VolumeOperations):
 
         :raises VdiExists: only some of them have one, or ``exclusive`` is set and one has.
         """
-        return [snapshot_of(row) for row in await self._take(volumes, tag, exclusive)]
-
-    async def _take(self, volumes: Sequence[VolumeRef], tag: str, exclusive: bool) -> list[Fields]:
         if tag.isascii() and tag.isdigit():
             raise InvalidParameters("Please specify a non-integer value for a snapshot tag name")
         if not 0 < len(volumes) <= GROUP_MAX:
@@ -74,7 +71,7 @@ class SnapshotOperations(VolumeOperations):
             # The sheep compares ids here, not vids, so that snapshots by other operators cause no retries.
             which = [await self._name_and_id(volume) for volume in volumes]
             with suppress(Changed):
-                return list((await self._scoped_order("take", volumes=which, **fields))["rows"])
+                return list(map(snapshot_of, (await self._scoped_order("take", volumes=which, **fields))["rows"]))
         raise Changed("other operations keep renaming the volumes; try again")
 
     async def _name_and_id(self, volume: VolumeRef) -> list[bytes | str]:
@@ -138,7 +135,8 @@ class SnapshotOperations(VolumeOperations):
         All snapshots stay. A volume that was deleted exists again, with a new id. The other parameters are those of
         ``delete_volume``. Pass ``vid`` if the call may be repeated after a guest has started.
 
-        :raises VdiLocked: a client has the volume open, or it is incomplete.
+        :raises VdiLocked: a client has the volume open.
+        :raises Incomplete: the volume is being filled.
         :raises Changed: the volume has another vid than the given one.
         """
         how = {"force": force, "batch": batch, "pause": round(1000 * pause_s)}
@@ -166,7 +164,7 @@ class SnapshotOperations(VolumeOperations):
         """Returns the note that ``dog vdi restore`` has left on a volume, which a rollback removes; or nothing."""
         _, note = (await self._settings(INCOMPLETE, name)).get(name, (0, ""))
         if note and not note.startswith(STREAM_RESTORE):
-            raise VdiLocked(f"it {note.partition(DETAILS)[0]}")
+            raise Incomplete(f"it {note.partition(DETAILS)[0]}")
         return note
 
     async def delete_snapshot(
@@ -183,8 +181,10 @@ class SnapshotOperations(VolumeOperations):
         The parameters and errors are those of ``delete_volume``.
         """
         with suppress(*[VdiNotFound, TagNotFound] * missing_ok):
-            return await self._with_snapshot(snapshot, lambda target: self._delete(target, force, batch, pause_s))
-        return freeing_job(0)
+            return freeing_job(
+                await self._with_snapshot(snapshot, lambda one: self._delete(one, force, batch, pause_s))
+            )
+        return freeing_job()
 
     async def snapshot_users(self, snapshot: SnapshotRef) -> list[str]:
         """Describes up to ten clients that have the snapshot open on any node."""

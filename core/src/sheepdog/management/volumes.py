@@ -7,15 +7,16 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 
-from sheepdog.errors import ConfigError, InvalidParameters, VdiExists, VdiLocked, VdiNotFound
+from sheepdog.errors import ConfigError, InvalidParameters, TagNotFound, VdiExists, VdiLocked, VdiNotFound
 from sheepdog.management.base import PAGE_ITEMS, PAGE_ITEMS_MAX, ROW_BYTES, Operations, Target, all_pages, volume_name
-from sheepdog.management.errors import NotPermitted
+from sheepdog.management.errors import Changed, NotPermitted, SheepTooOld
 from sheepdog.management.jobs import freeing_job
-from sheepdog.management.records import Fields, Job, Page, Volume, VolumeRef, snapshot_of, volume_of
+from sheepdog.management.records import Fields, Job, Page, Snapshot, Volume, VolumeRef, snapshot_of, volume_of
 from sheepdog.model import labels as label_rules
 from sheepdog.model.limits import BLOCK_SIZE_SHIFT_MAX, BLOCK_SIZE_SHIFT_MIN, HYPERVOLUME_BYTES_MAX
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.sizes import format_size
+from sheepdog.model.temporary_snapshots import is_temporary
 from sheepdog.toolkit.volume_info import encode_name
 
 
@@ -143,14 +144,19 @@ class VolumeOperations(Operations):
         force: bool = False,
         missing_ok: bool = True,
         vid: int = 0,
+        keep_temporary: bool = False,
         batch: int = 0,
         pause_s: float = 0.0,
     ) -> Job:
-        """Deletes a volume, and returns the job that frees its space. Its snapshots stay, and its name is free at once.
+        """Deletes a volume, and returns the job that frees its space. Its name is free at once.
+
+        Its snapshots stay, except those that backups, mirrors and exports have taken for their own use and that no
+        client has open.
 
         :param force: deletes it even if a client has it open.
         :param missing_ok: a volume that does not exist counts as deleted.
         :param vid: deletes it only if it still has this vid.
+        :param keep_temporary: keeps those snapshots too.
         :param batch: how many entries of its block map the job clears at once; 0 for the usual number.
         :param pause_s: how long the job rests between two batches.
         :raises VdiLocked: a client has it open; the message names the client.
@@ -158,21 +164,31 @@ class VolumeOperations(Operations):
         """
 
         async def delete(target: Target) -> Job:
-            if self._scope.labels and (await self._page(snapshot_of, None, 1, snapshots=True, name=target.name)).items:
-                # Snapshots have no labels of their own, so they would leave the scope and its quota.
+            snapshots: list[Snapshot] = []
+            with suppress(SheepTooOld):
+                snapshots = await all_pages(
+                    lambda after: self._page(snapshot_of, after, PAGE_ITEMS_MAX, snapshots=True, name=target.name)
+                )
+            if snapshots and self._scope.labels:  # they have no labels of their own, and would leave scope and quota
                 raise VdiLocked("the volume has snapshots; delete them first")
-            return await self._delete(target._replace(vid=vid or target.vid), force, batch, pause_s)
+            freed = [await self._delete(target._replace(vid=vid or target.vid), force, batch, pause_s)]
+            for one in snapshots:
+                if is_temporary(one.tag) and not keep_temporary:
+                    with suppress(VdiLocked, VdiNotFound, TagNotFound, Changed):
+                        freed.append(await self._delete(Target(target.name, one.vid, one.id, one.number), False, 0, 0))
+            return freeing_job(*freed)
 
         with suppress(*[VdiNotFound] * missing_ok):
             return await self._with_volume(volume, delete)
-        return freeing_job(0)
+        return freeing_job()
 
-    async def _delete(self, target: Target, force: bool, batch: int, pause_s: float) -> Job:
+    async def _delete(self, target: Target, force: bool, batch: int, pause_s: float) -> int:
+        """Returns the vid that is deleted."""
         answer = await self._scoped_order(
             "delete", name=target.name, id=target.number, tag=target.tag, vid=target.vid, force=force, batch=batch,
             pause=round(1000 * pause_s),
         )  # fmt: skip
-        return freeing_job(answer["vid"])
+        return int(answer["vid"])
 
     async def volume_users(self, volume: VolumeRef) -> list[str]:
         """Describes up to ten clients that have the volume open on any node."""

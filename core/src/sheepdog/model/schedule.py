@@ -84,12 +84,12 @@ def parse_every(text: str) -> str:
     return str(round(seconds))
 
 
-def time_in(text: str, every: str) -> At:
-    """As ``parse_at``; an empty text is the start of the period.
+def time_in(text: str | None, every: str) -> At:
+    """As ``parse_at``; ``None`` is the start of the period.
 
     :raises InvalidParameters: the period has no such time.
     """
-    at = parse_at(text, every) if text else At()
+    at = parse_at(text, every) if text is not None else At()
     if at is not None:
         return at
     if every not in PERIODS:

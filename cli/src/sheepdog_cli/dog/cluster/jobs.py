@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from typer import Typer
 
-from sheepdog.model.health import Job, Member, jobs_of
+from sheepdog.model.health import Job, all_jobs
 from sheepdog.model.sizes import format_size
 from sheepdog_cli.dog.cluster.ask_members import ask_members
 from sheepdog_cli.dog.cluster.options import Watch
@@ -30,7 +30,7 @@ def list_jobs(session: Session, watch: Watch = False, raw: Raw = False, as_json:
         members = ask_members(session)
         if not any(member.health for member in members):
             fail("No sheep reported its jobs", EXIT_SYSTEM)
-        _print(rows(members), raw=raw, as_json=as_json)
+        _print(list(all_jobs(members).values()), raw=raw, as_json=as_json)
         for member in members:
             if member.health is None:
                 complain(f"{member.name} does not answer")
@@ -39,20 +39,6 @@ def list_jobs(session: Session, watch: Watch = False, raw: Raw = False, as_json:
         sys.stdout.flush()
         time.sleep(WATCH_S)
         session.load_nodes()
-
-
-def rows(members: Sequence[Member]) -> list[Job]:
-    """Of programs first, then what the sheep do by themselves."""
-    own: list[Job] = []
-    for member in members:
-        health = member.health or {}
-        recovery = health.get("recovery", {})
-        if recovery.get("active"):
-            own.append(Job("recovery", member.name, 0, "objects", recovery["finished"], recovery["total"]))
-        done, total = health.get("freed", (0, 0))
-        if total:
-            own.append(Job("freeing what was deleted", member.name, 0, "objects", done, total))
-    return jobs_of(members) + own
 
 
 def _print(jobs: Sequence[Job], *, raw: bool, as_json: bool) -> None:

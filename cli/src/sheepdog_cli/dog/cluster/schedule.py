@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import shlex
-import time
 from typing import Annotated
 
 from typer import Argument, Typer
 
-from sheepdog.model.schedule import Schedule, refusal
-from sheepdog.model.settings import TASK
+from sheepdog.model.schedule import EVERY_HINT
 from sheepdog_cli.dog import schedules
 from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.management import api_name, cluster
 from sheepdog_cli.dog.options import Json, Raw, Verbose
-from sheepdog_cli.dog.schedules import EVERY_HINT, AtTime, Every, SkipMissed
+from sheepdog_cli.dog.schedules import AtTime, Every, SkipMissed
 from sheepdog_cli.dog.session import Session, Usage, misuse
 from sheepdog_cli.dog.suggestions import one_of
 
@@ -37,26 +36,14 @@ def schedule(
         schedules.show(session, raw=raw, as_json=as_json)
         return
     if words[0] == "remove":
-        schedules.remove(session, TASK, words[1:], "dog cluster schedule")
+        schedules.remove(session, "command", words[1:], "dog cluster schedule")
         return
     if len(words) != 2:
         raise Usage
     name, command = words
     if every is None:
         misuse("Please specify --every: " + EVERY_HINT)
-    _check_command(command)
-    period = schedules.period(every)
-    planned = Schedule(period, schedules.moment(at, period), since=time.time(), command=command, skip=skip)
-    schedules.store(session, TASK, [name], planned, verbose=verbose)
-
-
-def _check_command(command: str) -> None:
-    """The cluster will run it.
-
-    :raises Usage: it will not; said on stderr.
-    """
     if command.startswith("dog "):
         misuse(f"Please omit 'dog': {shlex.quote(command.removeprefix('dog ').strip())}")
-    reason = refusal(command)
-    if reason is not None:
-        misuse(f"'{command}' cannot be scheduled: {reason}")
+    made = cluster(session).schedule_command(api_name(name), command, every=every, at=at, skip_missed=skip)
+    schedules.announce(made, verbose=verbose)

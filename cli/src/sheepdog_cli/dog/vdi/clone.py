@@ -12,15 +12,22 @@ from typer import Argument, Option, Typer
 from sheepdog.client import orders, volume
 from sheepdog.client.claims import Claim, new_note
 from sheepdog.client.encryption_record import record_of, set_record
-from sheepdog.client.orders import SheepTooOld, Superseded
-from sheepdog.errors import RequestError, TransportError
+from sheepdog.client.management import ById, SheepTooOld
+from sheepdog.client.orders import Superseded
+from sheepdog.errors import (
+    RequestError,
+    SheepdogError,
+    TransportError,
+)
 from sheepdog.model.ids import data_oid
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.policy import redundancy_text
 from sheepdog.model.settings import DETAILS
+from sheepdog.model.stable_ids import stable_id
 from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.management import api_name, classic_words, cluster
 from sheepdog_cli.dog.options import Raw, Verbose
 from sheepdog_cli.dog.output import Progress
 from sheepdog_cli.dog.session import Quit, Session, complain, describe, fail, misuse, name_bytes, name_text
@@ -56,7 +63,7 @@ def clone(
         if alone:
             vid = _copy(session, inode, target, prealloc=prealloc)
         else:
-            vid = _create(session, inode.header, target, inode.vid)
+            vid = _share(session, inode.header, target)
             if prealloc:
                 with failing_with(None):
                     _fill(session, inode, vid, holes=True)
@@ -71,10 +78,19 @@ def _creating(target: str) -> Iterator[None]:
         yield
     except Superseded:
         fail(f"Failed to create VDI {target}: {describe(Result.VDI_EXIST)}")
-    except RequestError as error:
-        fail(f"Failed to create VDI {target}: {describe(error.result)}")
-    except TransportError:
-        fail(f"Failed to create VDI {target}: {describe(Result.EIO)}")
+    except SheepTooOld:
+        raise
+    except SheepdogError as error:
+        fail(f"Failed to create VDI {target}: {classic_words(error)}")
+
+
+def _share(session: Session, snapshot: InodeHeader, target: str) -> int:
+    try:
+        with _creating(target):
+            source = ById(stable_id(snapshot.vdi_id, snapshot.create_time))
+            return cluster(session).clone_snapshot(source, api_name(target), exclusive=True).vid
+    except SheepTooOld:
+        return _create(session, snapshot, target, snapshot.vdi_id)
 
 
 def _create(session: Session, like: InodeHeader, target: str, base_vid: int) -> int:

@@ -7,8 +7,6 @@ from sheepdog.client.admin import Call
 from sheepdog.client.claims import new_note
 from sheepdog.model.settings import INCOMPLETE, Change
 
-STREAM_RESTORE = "is being restored from a stream"  # a rollback ends that
-
 
 class ClosedName:
     """From ``close`` until ``open``, also if the command is killed. A sheep of an older release keeps it open."""

@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from sheepdog.client import volume
-from sheepdog.errors import RequestError, TransportError
+from sheepdog.errors import RequestError, SheepdogError, TransportError
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.session import (
     EXIT_FAILURE,
@@ -128,7 +128,7 @@ def check_there(session: Session, names: Iterable[str]) -> None:
             raise Quit(EXIT_MISSING if error.result == Result.NO_VDI else EXIT_FAILURE) from None
 
 
-def as_tag(session: Session, name: str, selector: Selector, error: RequestError) -> Selector | None:
+def as_tag(session: Session, name: str, selector: Selector, error: SheepdogError) -> Selector | None:
     """The snapshot whose tag is the number that was typed, if ``error`` says that none has it as its id.
 
     dog makes no such tags, but ``qemu-img snapshot -c 20261218`` does.

@@ -2,30 +2,35 @@
 
 from __future__ import annotations
 
-import os
 import sys
-from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 from typer import Argument, Option, Typer
 
 from sheepdog.client import admin, volume
+from sheepdog.client.management import SheepTooOld
 from sheepdog.encryption.mark import header_bytes, stored_bytes
-from sheepdog.errors import ConfigError, ProtocolError, RequestError, TransportError
-from sheepdog.model.inode import ENCRYPTED, object_count
+from sheepdog.errors import (
+    ConfigError,
+    ProtocolError,
+    RequestError,
+    SheepdogError,
+    TransportError,
+)
+from sheepdog.model.inode import object_count
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, HYPERVOLUME_SHIFT, flat_bytes_max
 from sheepdog.model.policy import CopyPolicy
-from sheepdog.model.settings import WRITE_BACK
+from sheepdog.model.settings import REPLICATED_ONLY
 from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.management import api_name, classic_words, cluster
 from sheepdog_cli.dog.options import Raw, Verbose
 from sheepdog_cli.dog.output import Progress
 from sheepdog_cli.dog.passphrases import PassphraseFile, passphrase, warn_of_loss
 from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain, describe, fail, misuse, name_bytes
-from sheepdog_cli.dog.vdi.cache import REPLICATED_ONLY, set_mode
-from sheepdog_cli.dog.vdi.common import check_meant, choose_redundancy, complain_object, strips_of, volume_size
-from sheepdog_cli.dog.vdi.label import set_labels
+from sheepdog_cli.dog.vdi import old_sheep
+from sheepdog_cli.dog.vdi.common import check_meant, choose_redundancy, strips_of, volume_size
 from sheepdog_cli.dog.vdi.options import Copies, Encrypted, NewLabels, Prealloc, RedundancyPlugin, Shift, VolumeName
 from sheepdog_cli.dog.vdi.selection import wanted
 from sheepdog_cli.sizes import disk_bytes, format_size
@@ -33,7 +38,6 @@ from sheepdog_cli.sizes import disk_bytes, format_size
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from sheepdog.encryption.luks import Change
     from sheepdog.model.clusterinfo import ClusterInfo
 
 SHIFT_MAX = 31
@@ -59,6 +63,7 @@ class NewVolume(NamedTuple):
     passphrase_file: str | None
     label: list[str] | None
     hyper: bool = False
+    write_back: bool = False
 
 
 @app.command("create", context_settings=classic("PycaphrvzT", sizes=True))
@@ -88,10 +93,8 @@ def create(
     size = disk_bytes(text, volume_size(text))
     if write_back and (copies.policy if copies else _cluster_info(session, shown).copy_policy):
         fail(REPLICATED_ONLY)
-    new = NewVolume(shown, copies, shift, plugin, encrypted, passphrase_file, label, hyper)
+    new = NewVolume(shown, copies, shift, plugin, encrypted, passphrase_file, label, hyper, write_back)
     made = make(session, new, size, lambda: check_meant(text, size))
-    if write_back:
-        set_mode(session, shown, WRITE_BACK, f"Volume {shown} was created, but not as write-back")
     if prealloc:
         _preallocate(session, made.vid)
     if verbose:
@@ -109,7 +112,7 @@ def make(
     :raises Quit: there is none; said on stderr.
     """
     shown, hyper, encrypted, redundancy = new.name, new.hyper, new.encrypted, new.copies
-    name = name_bytes(shown)
+    name_bytes(shown)  # refuses a long name before anything is asked
     given_shift = new.shift or 0
     if hyper and given_shift:
         fail("Don't specify both -y and -z options, please")
@@ -128,61 +131,35 @@ def make(
     _check_size(size, hyper, shift)
     check()
     labels = wanted(new.label)
-    # All that can go wrong with passphrases goes wrong before there is a vdi.
-    secret, changes = _encryption(session, shown, new.passphrase_file, 1 << shift) if encrypted else (b"", [])
+    secret = b""
+    if encrypted:
+        warn_of_loss(session, shown)
+        secret = passphrase(new.passphrase_file, shown, f"Passphrase of VDI {shown}", new=True)
+    failure = f"Failed to create VDI {shown}"
     if new.plugin is not None:
-        choose_redundancy(session, strips_of(redundancy), new.plugin, f"Failed to create VDI {shown}")
+        choose_redundancy(session, strips_of(redundancy), new.plugin, failure)
+    chosen_shift = shift if hyper else given_shift  # the cluster knows its own default
     try:
-        created = volume.create_vdi(
-            session.call,
-            name,
-            size=size,
-            copies=redundancy.copies if redundancy else 0,
-            policy=redundancy.policy if redundancy else 0,
-            store_policy=1 if hyper else 0,
-            # The cluster knows its own default; a shift is sent only where it was chosen.
-            shift=shift if hyper else given_shift,
-        )
-    except TransportError:
-        fail(f"Failed to create VDI {shown}: {describe(Result.EIO)}")
-    except RequestError as error:
-        if error.result == Result.INVALID_PARMS and redundancy and redundancy.policy:
-            # Perhaps this can say more.
-            choose_redundancy(session, redundancy.policy, new.plugin, f"Failed to create VDI {shown}")
-        fail(f"Failed to create VDI {shown}: {error}")
-    if changes:
-        _encrypt(session, shown, created.vid, changes)
-    if labels:
-        set_labels(session, shown, labels)
-    return Made(created.vid, secret)
-
-
-def _encryption(session: Session, shown: str, source: str | None, object_bytes: int) -> tuple[bytes, list[Change]]:
-    """The passphrase, and what there is to write of the header of the new vdi."""
-    from sheepdog.encryption.luks import Header
-
-    warn_of_loss(session, shown)
-    secret = passphrase(source, shown, f"Passphrase of VDI {shown}", new=True)
-    try:
-        return secret, Header.make(secret, header_bytes(object_bytes), os.urandom)[1]
+        try:
+            vid = cluster(session).create_volume(
+                api_name(shown), disk_size, redundancy=str(redundancy or ""), labels=labels, write_back=new.write_back,
+                passphrase=secret or None, object_bytes=chosen_shift and 1 << chosen_shift, hyper=hyper, exclusive=True,
+            ).vid  # fmt: skip
+        except SheepTooOld:
+            if new.write_back:
+                raise
+            vid = old_sheep.create(session, shown, size, redundancy, chosen_shift, hyper=hyper)
+            if encrypted:
+                old_sheep.encrypt(session, shown, vid, secret, 1 << shift)
+            if labels:
+                old_sheep.label(session, shown, labels)
     except ConfigError as error:
-        fail(f"Failed to create VDI {shown}: {error}")
-
-
-def _encrypt(session: Session, shown: str, vid: int, changes: list[Change]) -> None:
-    """The vdi is encrypted, or there is none."""
-    from sheepdog.client.encryption_record import set_record
-    from sheepdog.client.plain import write_changes
-
-    try:
-        inode = volume.Inode.read(session.call, vid)
-        set_record(inode, ENCRYPTED)  # first: a guest that comes too early is refused, and does not get a plain disk
-        write_changes(inode, changes)
-    except (RequestError, TransportError, KeyboardInterrupt) as error:
-        with suppress(RequestError, TransportError):
-            volume.delete_vdi(session.call, name_bytes(shown))
-        complain_object(error)
-        fail(f"Failed to create VDI {shown}: its keys cannot be written")
+        fail(f"{failure}: {error}")
+    except SheepdogError as error:
+        if error.result == Result.INVALID_PARMS and redundancy and redundancy.policy:
+            choose_redundancy(session, redundancy.policy, new.plugin, failure)  # perhaps this can say more
+        fail(f"{failure}: {classic_words(error)}")
+    return Made(vid, secret)
 
 
 def _cluster_info(session: Session, shown: str) -> ClusterInfo:

@@ -6,17 +6,27 @@ A sheep that takes no orders (the original, release 0.1.0) needs the map cleared
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Annotated, NamedTuple
 
 from typer import Option, Typer
 
 from sheepdog.client import orders, volume
-from sheepdog.errors import ProtocolError, RequestError, TransportError
+from sheepdog.client.management import Job, SheepTooOld
+from sheepdog.errors import (
+    ProtocolError,
+    RequestError,
+    SheepdogError,
+    TransportError,
+    VdiLocked,
+    VdiNotFound,
+)
+from sheepdog.model.temporary_snapshots import is_temporary
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.output import QUESTION, confirm
+from sheepdog_cli.dog.management import api_name, cluster, snapshot_ref
+from sheepdog_cli.dog.output import QUESTION, Progress, confirm
 from sheepdog_cli.dog.session import (
     EXIT_FAILURE,
     EXIT_MISSING,
@@ -28,14 +38,16 @@ from sheepdog_cli.dog.session import (
     describe,
     fail,
     name_bytes,
-    name_text,
 )
 from sheepdog_cli.dog.values import NO_SELECTOR, Selector, parse_count
 from sheepdog_cli.dog.vdi.common import as_tag, complain_object, open_failure
 from sheepdog_cli.dog.vdi.options import Batch, ForceOpen, Interval, Labels, Snapshot, VolumeNames
 from sheepdog_cli.dog.vdi.selection import chosen
 
-NOT_FOUND = (Result.NO_VDI, Result.NO_TAG)
+NOT_OPENED = (
+    Result.NO_VDI, Result.NO_TAG, Result.INVALID_PARMS, Result.WAIT_FOR_FORMAT, Result.WAIT_FOR_JOIN, Result.SHUTDOWN,
+    Result.KILLED, Result.NOT_PERMITTED, Result.VER_MISMATCH,
+)  # fmt: skip
 
 app = Typer()
 
@@ -148,77 +160,72 @@ def delete(
     :raises NotOpened: there is none, or it cannot be opened; said on stderr.
     :raises Quit: refused; said on stderr.
     """
+    api, batch = cluster(session), pace.batch or 0
     try:
-        vid = orders.delete(
-            session.call,
-            name_bytes(shown),
-            snap_id=selector.snap_id,
-            tag=selector.tag,
-            force=force,
-            batch=pace.batch or 0,
-            pause_s=pace.pause_s,
-        )
-    except RequestError as error:
-        tagged = as_tag(session, shown, selector, error)
-        if tagged is not None:
-            return delete(session, shown, tagged, force=force, missing_ok=missing_ok, pace=pace)
-        if isinstance(error, orders.OrderRefused):
-            if error.result == Result.VDI_LOCKED:
-                fail(f"Failed to delete {shown}: {error}. Use -f to delete it anyway.")
-            if error.result not in NOT_FOUND:
-                complain_object(error)
-                fail(f"Failed to delete {shown}: {describe(error.result)}")
-        _not_opened(shown, selector, error, missing_ok)
+        if selector:
+            job = api.delete_snapshot(
+                snapshot_ref(shown, selector), force=force, missing_ok=False, batch=batch, pause_s=pace.pause_s
+            )
+        else:
+            job = api.delete_volume(
+                api_name(shown), force=force, missing_ok=False, keep_temporary=not temporary, batch=batch,
+                pause_s=pace.pause_s,
+            )  # fmt: skip
+    except SheepTooOld:
+        inode = inode or _open(session, shown, selector, missing_ok)
+        if inode is not None:
+            _delete_in_steps(session, shown, _of_inode(selector, inode), inode, pace=pace)
         return True
     except (TransportError, ProtocolError):
         complain(open_failure(shown, selector, describe(Result.EIO)))
         raise NotOpened(Result.EIO) from None
-    if vid is not None:
-        return wait_freed(session, shown, vid) and (not temporary or _delete_temporary(session, shown))
-    inode = inode or _open(session, shown, selector, missing_ok)
-    if inode is not None:
-        _delete_in_steps(session, shown, _of_inode(selector, inode), inode, pace=pace)
-    return True
+    except VdiLocked as error:
+        fail(f"Failed to delete {shown}: {error}. Use -f to delete it anyway.")
+    except SheepdogError as error:
+        tagged = as_tag(session, shown, selector, error)
+        if tagged is not None:
+            return delete(session, shown, tagged, force=force, missing_ok=missing_ok, pace=pace)
+        if error.result not in NOT_OPENED:
+            complain_object(error)
+            fail(f"Failed to delete {shown}: {describe(error.result)}")
+        _not_opened(shown, selector, error if shown else VdiNotFound(), missing_ok)
+        return True
+    if temporary:
+        _name_temporary(session, shown)
+    return wait_freed(session, shown, job)
 
 
-def _delete_temporary(session: Session, shown: str) -> bool:
-    """As ``wait_freed``. A snapshot that a client has open stays, which is said on stderr."""
-    from sheepdog.client.volume_state import is_temporary
-    from sheepdog_cli.dog.vdi.walk import walk
-
-    name = name_bytes(shown)
-    headers = [found.header for found in walk(session, name=name, unread={}) if found.header.name == name]
-    if not all(header.is_snapshot for header in headers):
-        return True  # there is a new volume already, whose runs look after the snapshots of this name
-    for header in headers:
-        if not is_temporary(name_text(header.tag)):
-            continue
-        try:
-            orders.delete(session.call, name, tag=header.tag, vid=header.vdi_id)
-        except RequestError as error:
-            if error.result not in NOT_FOUND:
+def _name_temporary(session: Session, shown: str) -> None:
+    """Says on stderr which snapshots of backups, mirrors and exports have outlived their volume, and why."""
+    api = cluster(session)
+    with suppress(SheepdogError):
+        for one in api.list_snapshots(api_name(shown)):
+            if is_temporary(one.tag) and (users := api.snapshot_users(one)):
                 complain(
-                    f"The snapshot {name_text(header.tag)} of {shown} was not deleted and still uses space: {error}"
+                    f"The snapshot {one.tag} of {shown} was not deleted and still uses space: it is in use by "
+                    + ", ".join(users)
                 )
-        except (TransportError, ProtocolError):
-            return False
-        else:
-            if not wait_freed(session, shown, header.vdi_id):
-                return False
-    return True
 
 
-def wait_freed(session: Session, shown: str, vid: int) -> bool:
+def wait_freed(session: Session, shown: str, job: Job) -> bool:
     """What the deleted vdi held is free; False if dog cannot wait for it, which is said on stderr."""
+    progress = Progress(0, count=True)
+
+    def show(state: Job) -> None:
+        progress.total = state.total
+        progress.set(state.done)
+
     try:
-        orders.wait_freed(session.call, vid)
-    except (RequestError, TransportError, ProtocolError):
+        show(cluster(session).wait(job, show))
+    except SheepdogError:
         complain(f"{shown} is deleted, but the sheep stopped responding before it confirmed that the space is free.")
         return False
+    finally:
+        progress.end()
     return True
 
 
-def _not_opened(shown: str, selector: Selector, error: RequestError, missing_ok: bool) -> None:
+def _not_opened(shown: str, selector: Selector, error: SheepdogError, missing_ok: bool) -> None:
     if missing_ok and error.result == Result.NO_VDI:
         return
     complain_object(error)

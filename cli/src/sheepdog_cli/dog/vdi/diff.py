@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import sys
+from dataclasses import asdict, astuple
 
 from typer import Typer
 
-from sheepdog.client.snapshot_diff import changed_blocks
 from sheepdog.errors import SheepdogError
+from sheepdog.toolkit.volume_info import decode_name
 from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.management import api_name, cluster
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import Session, fail, misuse
@@ -34,23 +35,25 @@ def diff(
     if not older or not newer:
         misuse("Specify the two snapshots to compare: -F for the older one, and -s for the newer one")
     base, snapshot = _resolve(session, name, older), _resolve(session, name, newer)
+    api = cluster(session)
     try:
-        changes = changed_blocks(session.call, name, base=base, snapshot=snapshot)
+        new, old = (api.get_snapshot((api_name(name), one)) for one in (snapshot, base))
+        extents = api.changed_blocks(new, old)
     except SheepdogError as error:
         fail(f"Failed to compare the snapshots of {name}: {error}")
+    changed = sum(one.length for one in extents)
     if as_json:
-        sizes = {"size": changes.size_bytes, "from_size": changes.base_size_bytes, "changed": changes.changed_bytes}
-        ranges = [one._asdict() for one in changes.ranges]
-        print_json({"name": name, "from": base, "snapshot": snapshot, **sizes, "ranges": ranges})
+        sizes = {"size": new.size_bytes, "from_size": old.size_bytes, "changed": changed}
+        print_json({"name": name, "from": base, "snapshot": snapshot, **sizes, "ranges": list(map(asdict, extents))})
         return
     out = sys.stdout.write
     row = "{} {} {}\n" if raw else "{:>16} {:>16}  {}\n"
     if not raw:
         out(row.format("Offset", "Length", "Content"))
-    for offset, length, zero in changes.ranges:
+    for offset, length, zero in map(astuple, extents):
         out(row.format(offset, length, "zero" if zero else "data"))
     if not raw:
-        out(f"{format_size(changes.changed_bytes)} of {format_size(changes.size_bytes)} changed\n")
+        out(f"{format_size(changed)} of {format_size(new.size_bytes)} changed\n")
 
 
 def _resolve(session: Session, name: str, selector: Selector) -> str | int:
@@ -59,4 +62,4 @@ def _resolve(session: Session, name: str, selector: Selector) -> str | int:
     :raises Quit: there is no such snapshot; said on stderr.
     """
     header = open_inode(session, name, selector, header_only=True).header
-    return selector.snap_id if selector.snap_id and selector.snap_id == header.snap_id else os.fsdecode(header.tag)
+    return selector.snap_id if selector.snap_id and selector.snap_id == header.snap_id else decode_name(header.tag)

@@ -8,12 +8,14 @@ from typing import Annotated
 
 from typer import Argument, Typer
 
-from sheepdog.client.orders import OrderRefused, change_volume_settings, settings
-from sheepdog.errors import ProtocolError, RequestError, TransportError
+from sheepdog.errors import (
+    InvalidParameters,
+    SheepdogError,
+    TransportError,
+)
 from sheepdog.model import labels
-from sheepdog.model.settings import LABELS, Change
-from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.management import api_name, cluster
 from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import (
@@ -27,6 +29,7 @@ from sheepdog_cli.dog.session import (
 )
 from sheepdog_cli.dog.vdi.common import check_there
 from sheepdog_cli.dog.vdi.options import DeleteKey, VolumeName
+from sheepdog_cli.dog.vdi.selection import known, wanted
 
 app = Typer()
 
@@ -40,54 +43,37 @@ def label(
     as_json: Json = False,
 ) -> None:
     """Set or show the labels of a volume, such as team=web."""
-    name = name_bytes(shown)
     try:
         check_there(session, [shown])
-        while True:
-            version, text = settings(session.call, LABELS).get(name, (0, None))
-            now = labels.unpack(text)
-            if not words:
-                _print(now, as_json=as_json)
-                return
-            try:
-                change_volume_settings(
-                    session.call, [Change(LABELS, name, labels.pack(_changed(now, words, delete=delete)), version)]
-                )
-                return
-            except OrderRefused as error:
-                if error.result != Result.AGAIN:
-                    raise
+        now = known(session).get(name_bytes(shown), {})
+        if not words:
+            _print(now, as_json=as_json)
+            return
+        asked = wanted(words)
+        if not delete:
+            cluster(session).set_labels(api_name(shown), asked)
+            return
+        for key, value in asked.items():
+            if not labels.matches(now, {key: value}):
+                fail(f"There is no such label: {labels.shown({key: value})}", EXIT_MISSING)
+        cluster(session).set_labels(api_name(shown), remove=asked)
     except TransportError:
         raise Quit(EXIT_SYSTEM) from None
-    except (RequestError, ProtocolError) as error:
+    except InvalidParameters as error:
+        misuse(str(error))
+    except SheepdogError as error:
         fail(f"Failed to change the labels of {shown}: {error}")
 
 
-def set_labels(session: Session, shown: str, wanted: Mapping[str, str]) -> None:
+def set_labels(session: Session, shown: str, asked: Mapping[str, str]) -> None:
     """A new vdi has these labels.
 
     :raises Quit: it has none; said on stderr.
     """
     try:
-        change_volume_settings(session.call, [Change(LABELS, name_bytes(shown), labels.pack(wanted))])
-    except (RequestError, ProtocolError, TransportError, ValueError) as error:
+        cluster(session).set_labels(api_name(shown), asked)
+    except SheepdogError as error:
         fail(f"VDI {shown} was created without its labels: {error}")
-
-
-def _changed(now: Mapping[str, str], words: list[str], *, delete: bool) -> dict[str, str]:
-    """:raises Usage: a word is no label; said on stderr."""
-    try:
-        asked = dict(labels.parse(word) for word in words)
-        if not delete:
-            after = {**now, **asked}
-            labels.pack(after)
-            return after
-    except ValueError as error:
-        misuse(str(error))
-    for key, value in asked.items():
-        if not labels.matches(now, {key: value}):
-            fail(f"There is no such label: {labels.shown({key: value})}", EXIT_MISSING)
-    return {key: value for key, value in now.items() if key not in asked}
 
 
 def _print(now: Mapping[str, str], *, as_json: bool) -> None:

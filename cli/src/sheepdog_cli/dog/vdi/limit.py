@@ -6,18 +6,21 @@ import os
 import sys
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from typing import Annotated, NamedTuple
 
 from typer import Option, Typer
 
-from sheepdog.client.orders import OrderRefused, change_volume_settings, settings
-from sheepdog.errors import ProtocolError, RequestError, TransportError
-from sheepdog.model.rates import BURST_S_MAX, Rate, parse_bandwidth, parse_iops, parse_seconds, unpack_rate
-from sheepdog.model.settings import LIMIT, Change
-from sheepdog.wire.results import Result
+from sheepdog.client.orders import settings
+from sheepdog.errors import (
+    InvalidParameters,
+    SheepdogError,
+    TransportError,
+)
+from sheepdog.model.rates import BURST_S_MAX, BURST_S_MIN, Rate, parse_bandwidth, parse_iops, parse_seconds, unpack_rate
+from sheepdog.model.settings import LIMIT
 from sheepdog_cli.dog.cluster.ask_members import ask_members
 from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.management import api_name, cluster
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import (
@@ -78,57 +81,41 @@ def limit(
         check_there(session, named)
         names = [name_bytes(shown) for shown in named]
         if given:
-            _change(session, names, asked)
+            _change(session, named, asked)
             return
         known = {name: unpack_rate(text) for name, (_, text) in settings(session.call, LIMIT).items()}
     except TransportError:
         raise Quit(EXIT_SYSTEM) from None
-    except (RequestError, ProtocolError) as error:
+    except SheepdogError as error:
         fail(f"Failed to change the limits of vdis: {error}")
     _print({name: known.get(name, Rate()) for name in names or sorted(known)}, _felt(session), raw=raw, as_json=as_json)
 
 
-def _change(session: Session, names: Sequence[bytes], asked: Asked) -> None:
-    """What another operator sets at the same time stays, where the options do not name it."""
-    while True:
-        known = settings(session.call, LIMIT)
-        changes = []
-        for name in names:
-            version, text = known.get(name, (0, None))
-            changes.append(Change(LIMIT, name, _wanted(asked, unpack_rate(text) if text else Rate()).pack(), version))
+def _change(session: Session, names: Sequence[str], asked: Asked) -> None:
+    iops, bandwidth, burst_s = _parsed(asked)
+    for shown in names:
         try:
-            change_volume_settings(session.call, changes)
-            return
-        except OrderRefused as error:
-            if error.result != Result.AGAIN:
-                raise
+            cluster(session).set_limits(api_name(shown), iops=iops, bandwidth=bandwidth, burst_s=burst_s)
+        except InvalidParameters as error:
+            misuse(str(error) if burst_s is None else "--burst requires a limit: add --iops or --bandwidth")
 
 
-def _wanted(asked: Asked, rate: Rate) -> Rate:
-    """The rate as the options change it.
-
-    :raises Usage: one makes no sense; said on stderr.
-    """
-    if asked.iops is not None:
-        iops = parse_iops(asked.iops)
-        if iops is None:
-            misuse(f"Invalid number of requests '{asked.iops}': use a number such as 500 or 20k, or none")
-        rate = replace(rate, iops=iops)
+def _parsed(asked: Asked) -> tuple[int | None, int | None, float | None]:
+    """:raises Usage: a limit makes no sense; said on stderr."""
+    iops = bandwidth = seconds = None
+    if asked.iops is not None and (iops := parse_iops(asked.iops)) is None:
+        misuse(f"Invalid number of requests '{asked.iops}': use a number such as 500 or 20k, or none")
     if asked.bandwidth is not None:
         bandwidth = parse_bandwidth(asked.bandwidth)
         if bandwidth is None:
             misuse(f"Invalid bandwidth '{asked.bandwidth}': use a rate such as 50M or 1.5 GB/s, or none")
         if 0 < bandwidth < 1024:
             misuse(f"{asked.bandwidth} means {bandwidth} bytes per second: type M for megabytes")
-        rate = replace(rate, bandwidth=bandwidth)
     if asked.burst is not None:
         seconds = parse_seconds(asked.burst)
-        if seconds is None or not 0.01 <= seconds <= BURST_S_MAX:
+        if seconds is None or not BURST_S_MIN <= seconds <= BURST_S_MAX:
             misuse(f"Invalid time '{asked.burst}': use a duration such as 10s, 500ms or 2m, up to one day")
-        rate = replace(rate, burst_s=seconds)
-        if not rate:
-            misuse("--burst requires a limit: add --iops or --bandwidth")
-    return rate
+    return iops, bandwidth, seconds
 
 
 def _felt(session: Session) -> Mapping[bytes, Felt]:

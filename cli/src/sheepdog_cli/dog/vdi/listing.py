@@ -24,11 +24,10 @@ from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain, name_bytes, name_text, pad
 from sheepdog_cli.dog.values import format_redundancy
-from sheepdog_cli.dog.vdi.cache import write_back_volumes
 from sheepdog_cli.dog.vdi.common import flag_of
 from sheepdog_cli.dog.vdi.encrypted import with_payloads
 from sheepdog_cli.dog.vdi.options import Labels, Oid, OptionalName
-from sheepdog_cli.dog.vdi.selection import known, wanted
+from sheepdog_cli.dog.vdi.selection import known, wanted, write_back_volumes
 from sheepdog_cli.dog.vdi.space import add_space
 from sheepdog_cli.dog.vdi.walk import WalkedVdi, absent, walk
 from sheepdog_cli.sizes import format_size

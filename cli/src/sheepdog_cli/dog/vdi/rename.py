@@ -6,10 +6,14 @@ from typing import Annotated
 
 from typer import Argument, Typer
 
-from sheepdog.client.orders import order
-from sheepdog.errors import RequestError, TransportError
+from sheepdog.client.management import SheepTooOld
+from sheepdog.errors import (
+    SheepdogError,
+    TransportError,
+)
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.management import api_name, cluster
 from sheepdog_cli.dog.session import (
     EXIT_EXISTS,
     EXIT_FAILURE,
@@ -19,11 +23,10 @@ from sheepdog_cli.dog.session import (
     describe,
     fail,
     misuse,
-    name_bytes,
 )
 from sheepdog_cli.dog.vdi.options import VolumeName
 
-CODES = {Result.VDI_EXIST: EXIT_EXISTS, Result.NO_VDI: EXIT_MISSING}
+CODES: dict[int, int] = {Result.VDI_EXIST: EXIT_EXISTS, Result.NO_VDI: EXIT_MISSING}
 
 app = Typer()
 
@@ -34,10 +37,10 @@ def rename(session: Session, shown: VolumeName, target: Annotated[str, Argument(
     if not target:
         misuse("Please specify the new name")
     try:
-        answer = order(session.call, "rename", name=name_bytes(shown), new=name_bytes(target))
-    except RequestError as error:
-        fail(f"Failed to rename {shown}: {error}", CODES.get(Result(error.result), EXIT_FAILURE))
+        cluster(session).rename_volume(api_name(shown), api_name(target))
+    except SheepTooOld:
+        fail("This sheep runs a release that does not support renaming")
     except TransportError:
         fail(f"Failed to rename {shown}: {describe(Result.EIO)}", EXIT_SYSTEM)
-    if answer is None:
-        fail("This sheep runs a release that does not support renaming")
+    except SheepdogError as error:
+        fail(f"Failed to rename {shown}: {error}", CODES.get(error.result, EXIT_FAILURE))

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Annotated
 
 from typer import Argument, Typer
 
+from sheepdog.client.management import SheepTooOld
 from sheepdog.encryption.mark import stored_bytes
+from sheepdog.errors import SheepdogError
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, flat_bytes_max
 from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.management import api_name, cluster
 from sheepdog_cli.dog.passphrases import header_of
-from sheepdog_cli.dog.session import Session, misuse
-from sheepdog_cli.dog.vdi.common import check_meant, failing_with, open_inode, volume_size
+from sheepdog_cli.dog.session import Session, advise, fail, misuse
+from sheepdog_cli.dog.vdi import old_sheep
+from sheepdog_cli.dog.vdi.common import check_meant, complain_object, open_inode, volume_size
 from sheepdog_cli.dog.vdi.options import VolumeName
 from sheepdog_cli.sizes import disk_bytes, doubt
 
@@ -47,5 +50,12 @@ def resize(
         misuse("Shrinking VDIs is not implemented", advice=doubt(text, typed))  # "resize v 30", where 30G is meant
     if size > header.vdi_size and not more:
         check_meant(text, typed)
-    with failing_with("Failed to update an inode header"):
-        inode.write_header(replace(header, vdi_size=size))
+    try:
+        try:
+            cluster(session).resize_volume(api_name(shown), typed)
+        except SheepTooOld:
+            old_sheep.resize(inode, size)
+    except SheepdogError as error:
+        complain_object(error)
+        advise(str(error))
+        fail("Failed to update an inode header")

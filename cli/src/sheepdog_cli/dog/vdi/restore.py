@@ -25,7 +25,7 @@ from sheepdog.encryption.mark import HEAD_BYTES, SUBSYSTEM
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.backup import BackupRecord, read_backup
 from sheepdog.model.inode import PLAIN, InodeHeader
-from sheepdog.model.settings import ATTACHED, INCOMPLETE, OF_VOLUMES, Change
+from sheepdog.model.settings import ATTACHED, INCOMPLETE, OF_VOLUMES, STREAM_RESTORE, Change
 from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
@@ -46,7 +46,7 @@ from sheepdog_cli.dog.session import (
 )
 from sheepdog_cli.dog.termination import cleaning_up_on_signals
 from sheepdog_cli.dog.values import NO_SELECTOR
-from sheepdog_cli.dog.vdi.closed_names import STREAM_RESTORE, ClosedName
+from sheepdog_cli.dog.vdi.closed_names import ClosedName
 from sheepdog_cli.dog.vdi.common import complain_object, create_like, open_inode
 from sheepdog_cli.dog.vdi.delete import NotOpened, Pace, delete, refuse_used
 from sheepdog_cli.dog.vdi.options import Batch, Interval, Snapshot, VolumeName

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import time
 from typing import Annotated
 
 from typer import Argument, Option, Typer
 
-from sheepdog.model import labels
-from sheepdog.model.retention import Retention
-from sheepdog.model.schedule import PERIODS, Schedule, is_pattern
-from sheepdog.model.settings import SCHEDULE
+from sheepdog.model.schedule import is_pattern
 from sheepdog_cli.dog import schedules
 from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.management import api_name, cluster
 from sheepdog_cli.dog.options import Json, Raw, Verbose
 from sheepdog_cli.dog.retention import Daily, Hourly, Last, Monthly, Weekly, Yearly, retention
 from sheepdog_cli.dog.schedules import AtTime, Every, SkipMissed
@@ -55,7 +52,7 @@ def schedule(
         schedules.show(session, raw=raw, as_json=as_json)
         return
     if names[:1] == ["remove"]:
-        schedules.remove(session, SCHEDULE, names[1:], "dog vdi schedule")
+        schedules.remove(session, "snapshots", names[1:], "dog vdi schedule")
         return
     asked = wanted(label)
     if asked and names:
@@ -63,15 +60,13 @@ def schedule(
     if not asked and not names:
         raise Usage
     kept = retention(hourly=hourly, daily=daily, weekly=weekly, monthly=monthly, yearly=yearly, last=last)
-    period = _shortest(kept) if every is None else schedules.period(every)
-    planned = Schedule(
-        period, schedules.moment(at, period), kept, time.time(), labels=asked, together=together, skip=skip
+    if every is None and kept.shortest_period is None:
+        misuse("Please specify a retention, such as --hourly 24 --daily 30, or --every")
+    _check_there(session, names)
+    made = cluster(session).schedule_snapshots(
+        list(map(api_name, names)), labels=asked, keep=kept, every=every, at=at, together=together, skip_missed=skip
     )
-    if asked:
-        names = [f"--label {labels.shown(asked)}"]
-    else:
-        _check_there(session, names)
-    schedules.store(session, SCHEDULE, names, planned, verbose=verbose)
+    schedules.announce(made[0], verbose=verbose)
 
 
 def _check_there(session: Session, names: list[str]) -> None:
@@ -80,11 +75,3 @@ def _check_there(session: Session, names: list[str]) -> None:
     except Quit:
         complain("Nothing was scheduled. A pattern such as 'db-*' also matches volumes that are created later")
         raise
-
-
-def _shortest(kept: Retention) -> str:
-    """How often there must be a snapshot for what is to be kept."""
-    for period in PERIODS:
-        if getattr(kept, period):
-            return period
-    misuse("Please specify a retention, such as --hourly 24 --daily 30, or --every")

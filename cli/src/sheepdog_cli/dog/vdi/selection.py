@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from sheepdog.client.orders import settings
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model import labels
-from sheepdog.model.settings import LABELS
+from sheepdog.model.settings import CACHE, LABELS, WRITE_BACK
 from sheepdog_cli.dog.session import EXIT_MISSING, EXIT_SYSTEM, Session, Usage, fail, misuse, name_text
 
 
@@ -51,3 +51,14 @@ def chosen(session: Session, names: Sequence[str] | None, label: Sequence[str] |
     elif not found:
         raise Usage
     return list(dict.fromkeys(found))
+
+
+def write_back_volumes(session: Session) -> set[bytes]:
+    """The names of all write-back volumes.
+
+    :raises Quit: the sheep cannot tell; the reason is on stderr.
+    """
+    try:
+        return {name for name, (_, text) in settings(session.call, CACHE).items() if text == WRITE_BACK}
+    except (RequestError, ProtocolError, TransportError) as error:
+        fail(f"Failed to get the cache modes of volumes: {error}", EXIT_SYSTEM)

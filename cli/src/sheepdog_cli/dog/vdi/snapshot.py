@@ -1,4 +1,4 @@
-"""``dog vdi snapshot``: of one vdi as the original does it, of several by an order, which freezes all at one moment."""
+"""``dog vdi snapshot``: of one volume, or of several at one moment."""
 
 from __future__ import annotations
 
@@ -10,14 +10,21 @@ from typing import Annotated
 from typer import Option, Typer
 
 from sheepdog.client import volume
-from sheepdog.client.orders import order
-from sheepdog.errors import RequestError, TransportError
+from sheepdog.client.management import SheepTooOld
+from sheepdog.errors import (
+    RequestError,
+    SheepdogError,
+    TransportError,
+)
+from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.management import api_name, classic_words, cluster
 from sheepdog_cli.dog.options import Raw, Verbose
 from sheepdog_cli.dog.session import Session, Usage, complain, describe, fail, misuse, name_bytes
 from sheepdog_cli.dog.values import NO_SELECTOR, Selector
-from sheepdog_cli.dog.vdi.common import create_like, failing_with, open_inode
+from sheepdog_cli.dog.vdi import old_sheep
+from sheepdog_cli.dog.vdi.common import complain_object, failing_with, open_inode
 from sheepdog_cli.dog.vdi.options import Labels, Snapshot, VolumeNames
 from sheepdog_cli.dog.vdi.selection import chosen
 
@@ -63,21 +70,23 @@ def _of_several(
         return
     shown = ", ".join(names)
     try:
-        answer = order(session.call, "snapshot", names=[name_bytes(name) for name in names], tag=tag, room=16 * 1024)
-    except RequestError as error:
-        fail(f"No snapshot was made of {shown}: {error}")
+        try:
+            vids = _take(session, names, tag)
+        except SheepTooOld:
+            vids = old_sheep.snapshot_together(session, names, tag)
     except TransportError:
         fail(f"Failed to create snapshots of {shown}: {describe(Result.EIO)}")
-    if answer is None:
-        fail("This sheep runs a release that can snapshot only one volume at a time")
+    except SheepdogError as error:
+        fail(f"No snapshot was made of {shown}: {error}")
     if verbose:
-        for name, (vid, frozen) in zip(names, answer["vids"], strict=True):
-            if raw:
-                sys.stdout.write(f"{vid:x} {frozen:x}\n")
-            else:
-                sys.stdout.write(
-                    f"{name}: new VID of original VDI: {vid:x}, VDI ID of newly created snapshot: {frozen:x}\n"
-                )
+        for name, (vid, frozen) in zip(names, vids, strict=True):
+            sys.stdout.write(("" if raw else f"{name}: ") + _made(vid, frozen, raw=raw))
+
+
+def _take(session: Session, names: Sequence[str], tag: bytes) -> list[tuple[int, int]]:
+    """The new vid of each volume, and the vid of its snapshot."""
+    taken = cluster(session).take_group_snapshot(list(map(api_name, names)), decode_name(tag), exclusive=True)
+    return [(one.next_vid, one.vid) for one in taken]
 
 
 def _of_one(session: Session, shown: str, selector: Selector, *, if_changed: bool, raw: bool, verbose: bool) -> None:
@@ -88,28 +97,23 @@ def _of_one(session: Session, shown: str, selector: Selector, *, if_changed: boo
         return
     _check_tag_is_free(session, shown, name, selector.tag)
     inode = open_inode(session, shown, header_only=True)
-    header = inode.header
-    if header.is_hypervolume:
+    if inode.header.is_hypervolume:
         fail("creating a snapshot of hypervolume is not supported")
-    with failing_with(None):
-        # The daemon copies the tag with the inode that it sets aside, so the tag must stand there before.
-        volume.set_tag(inode, selector.tag)
     try:
-        made = create_like(session, name, header, base_vid=header.vdi_id, snapshot=True)
-    except RequestError as error:
-        fail(f"Failed to create snapshot for {shown}: {error}")
-    except TransportError:
-        fail(f"Failed to create snapshot for {shown}: {describe(Result.EIO)}")
+        try:
+            ((vid, frozen),) = _take(session, [shown], selector.tag)
+        except SheepTooOld:
+            vid, frozen = old_sheep.snapshot(session, inode, selector.tag)
+    except SheepdogError as error:
+        complain_object(error)
+        fail(f"Failed to create snapshot for {shown}: {classic_words(error)}")
     if verbose:
-        # If somebody else was quicker, the snapshot is of what was the working vdi by then, and the sheep says its id.
-        frozen = made.attr_id or header.vdi_id
-        if raw:
-            sys.stdout.write(f"{made.vid:x} {frozen:x}\n")
-        else:
-            sys.stdout.write(_made(made.vid, frozen))
+        sys.stdout.write(_made(vid, frozen, raw=raw))
 
 
-def _made(vid: int, frozen: int) -> str:
+def _made(vid: int, frozen: int, *, raw: bool) -> str:
+    if raw:
+        return f"{vid:x} {frozen:x}\n"
     return f"new VID of original VDI: {vid:x}, VDI ID of newly created snapshot: {frozen:x}\n"
 
 

@@ -118,6 +118,15 @@ class Settings:
         :raises RequestError: AGAIN if one has another version by now than was expected.
         :raises InvalidParameters: something is too long, or there are too many.
         """
+        await self._submit(changes)
+        await self._save()
+
+    async def change_even_if_full(self, changes: Sequence[Change]) -> None:
+        """As ``change``, but only logs it if this sheep cannot store its file. The other members store theirs."""
+        await self._submit(changes)
+        await self.store()
+
+    async def _submit(self, changes: Sequence[Change]) -> None:
         for change in changes:
             if len(change.name) > NAME_BYTES_MAX or len((change.text or "").encode()) > TEXT_BYTES_MAX:
                 raise InvalidParameters(f"a setting has at most {TEXT_BYTES_MAX} bytes, its name {NAME_BYTES_MAX}")
@@ -125,7 +134,6 @@ class Settings:
             await self._sections.submit(SET, ctime=self._state.ctime, changes=[list(change) for change in changes])
         except PayloadTooLarge:
             raise InvalidParameters(f"one change of settings is limited to {CHANGE_BYTES_MAX} bytes") from None
-        await self._save()
 
     async def complete(self) -> None:
         """Waits until the settings are complete.

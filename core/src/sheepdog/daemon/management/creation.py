@@ -157,7 +157,7 @@ class Creation:
             IDENTITY: identity,
             LABELS: labels.pack(labels.unpack(messages.text(fields, "labels") or None)),
             CACHE: WRITE_BACK if fields.get("write_back") else None,
-        } | ({INCOMPLETE: note} if note else {})
+        }
 
         async def prepare(section: Section) -> None:
             found = await self._vdis.lookup(section, name)
@@ -168,6 +168,8 @@ class Creation:
             if check is not None:
                 await check()
             await self._listing.check_quota(scope, size)
+            if note and name not in self._settings.of(INCOMPLETE):  # an import has closed the name with its own note
+                texts[INCOMPLETE] = note
             await self._store(name, texts)
 
         await self._settings.complete()
@@ -181,7 +183,7 @@ class Creation:
 
     async def _store(self, name: bytes, texts: dict[str, str | None]) -> None:
         changed = [subject for subject, text in texts.items() if text != self._settings.text(subject, name)]
-        await self._settings.change([Change(subject, name, texts[subject]) for subject in changed])
+        await self._settings.change_even_if_full([Change(subject, name, texts[subject]) for subject in changed])
 
     async def _forget(self, name: bytes, identity: str, nothing: dict[str, str | None]) -> None:
         """Removes the settings of a volume that was not made, so that no later volume inherits them."""
@@ -208,7 +210,8 @@ class Creation:
             async with self._vdis.sections.exclusive():
                 if self._settings.text(IDENTITY, header.name) != identity:
                     raise VdiExists("another command has renamed, deleted or replaced the new volume")
-                await self._store(header.name, {INCOMPLETE: None})
+                if self._settings.text(INCOMPLETE, header.name) == BEING_ENCRYPTED:
+                    await self._store(header.name, {INCOMPLETE: None})
         except SheepdogError:
             with suppress(SheepdogError):
                 await self._commands.delete(Which(header.name), How(force=True, vid=header.vdi_id))

@@ -257,7 +257,7 @@ class Listing:
         if missing():
             async with self._vdis.sections.exclusive():
                 for batch in batches(missing()):
-                    await self._settings.change(batch)
+                    await self._settings.change_even_if_full(batch)
             await self._vdis.barrier.wait()
 
     def _row(self, vdi: ListedVdi, luks: Header | None) -> Fields:

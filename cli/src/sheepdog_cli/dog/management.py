@@ -1,0 +1,33 @@
+"""Gives commands the management API, over the connection of their session."""
+
+from __future__ import annotations
+
+from sheepdog.client.management import Client
+from sheepdog.errors import ProtocolError, SheepdogError, TransportError
+from sheepdog.toolkit.volume_info import decode_name
+from sheepdog.wire.results import Result
+from sheepdog_cli.dog.session import Session, describe, name_bytes
+from sheepdog_cli.dog.values import Selector
+
+
+def cluster(session: Session) -> Client:
+    """The API of the contacted sheep. It does not fail over, because scripts expect an error from a dead sheep."""
+    return Client(session.call)
+
+
+def api_name(shown: str) -> str:
+    """A name or tag from the command line as the API spells it, which differs in a locale that is not UTF-8.
+
+    :raises Quit: it is too long; said on stderr.
+    """
+    return decode_name(name_bytes(shown))
+
+
+def snapshot_ref(shown: str, selector: Selector) -> tuple[str, str | int]:
+    """The snapshot that ``-s`` selects."""
+    return api_name(shown), selector.snap_id or decode_name(selector.tag)
+
+
+def classic_words(error: SheepdogError) -> str:
+    """What the original dog prints for an error."""
+    return describe(Result.EIO if isinstance(error, TransportError | ProtocolError) else error.result)

@@ -1,0 +1,92 @@
+"""The everyday commands for a sheep that does not know the management API: the original, or a release up to 1.1.0.
+
+dog does the work itself then, with the requests that the original dog sends. The errors are those of ``client.volume``.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from sheepdog.client import volume
+from sheepdog.client.orders import change_settings, order
+from sheepdog.encryption.mark import header_bytes
+from sheepdog.errors import RequestError, SheepdogError, TransportError
+from sheepdog.model import labels
+from sheepdog.model.inode import ENCRYPTED
+from sheepdog.model.policy import CopyPolicy
+from sheepdog.model.settings import LABELS, Change
+from sheepdog_cli.dog.session import Session, fail, name_bytes
+from sheepdog_cli.dog.vdi.common import complain_object, create_like, failing_with
+
+
+def create(session: Session, shown: str, size: int, redundancy: CopyPolicy | None, shift: int, *, hyper: bool) -> int:
+    """Creates a volume, and returns its vid.
+
+    :param shift: 0 for the default of the cluster.
+    """
+    copies, policy = (redundancy.copies, redundancy.policy) if redundancy else (0, 0)
+    name = name_bytes(shown)
+    return volume.create_vdi(
+        session.call, name, size=size, copies=copies, policy=policy, store_policy=int(hyper), shift=shift
+    ).vid
+
+
+def encrypt(session: Session, shown: str, vid: int, secret: bytes, object_bytes: int) -> None:
+    """Writes the LUKS2 header of a new volume, or deletes the volume.
+
+    :raises Quit: it was deleted; said on stderr.
+    """
+    from sheepdog.client.encryption_record import set_record
+    from sheepdog.client.plain import write_changes
+    from sheepdog.encryption.luks import Header
+
+    try:
+        inode = volume.Inode.read(session.call, vid)
+        set_record(inode, ENCRYPTED)  # first: a guest that comes too early is refused, and does not get a plain disk
+        write_changes(inode, Header.make(secret, header_bytes(object_bytes), os.urandom)[1])
+    except (SheepdogError, KeyboardInterrupt) as error:
+        with suppress(RequestError, TransportError):
+            volume.delete_vdi(session.call, name_bytes(shown))
+        complain_object(error)
+        fail(f"Failed to create VDI {shown}: its keys cannot be written")
+
+
+def label(session: Session, shown: str, wanted: Mapping[str, str]) -> None:
+    """Gives a new volume its labels.
+
+    :raises Quit: it has none; said on stderr.
+    """
+    try:
+        change_settings(session.call, [Change(LABELS, name_bytes(shown), labels.pack(wanted))])
+    except (RequestError, TransportError, ValueError) as error:
+        fail(f"VDI {shown} was created without its labels: {error}")
+
+
+def snapshot(session: Session, inode: volume.Inode, tag: bytes) -> tuple[int, int]:
+    """Takes a snapshot. Returns the new vid of the volume, and the vid of the snapshot."""
+    header = inode.header
+    with failing_with(None):
+        # The daemon copies the tag with the inode that becomes the snapshot, so the tag must stand there before.
+        volume.set_tag(inode, tag)
+    made = create_like(session, header.name, header, base_vid=header.vdi_id, snapshot=True)
+    # If another client was quicker, the snapshot is of what was the working volume by then, and the sheep says its vid.
+    return made.vid, made.attr_id or header.vdi_id
+
+
+def snapshot_together(session: Session, names: Sequence[str], tag: bytes) -> list[tuple[int, int]]:
+    """As ``snapshot``, for several volumes at one moment.
+
+    :raises Quit: the sheep cannot do that; said on stderr.
+    """
+    answer = order(session.call, "snapshot", names=[name_bytes(name) for name in names], tag=tag, room=16 * 1024)
+    if answer is None:
+        fail("This sheep runs a release that can snapshot only one volume at a time")
+    return [(vid, frozen) for vid, frozen in answer["vids"]]
+
+
+def resize(inode: volume.Inode, stored_bytes: int) -> None:
+    """Writes a larger size into the inode."""
+    inode.write_header(replace(inode.header, vdi_size=stored_bytes))
