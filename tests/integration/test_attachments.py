@@ -7,8 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from sheepdog.client import attachments
-from sheepdog.client.attachments import AttachmentConflict, Attachments, Unrestricted
+from sheepdog.client.management import AttachmentConflict, Attachments, Client, Unrestricted
 from sheepdog.client.nbd import NbdClient, NbdError
 from sheepdog.client.orders import OrderRefused, change_settings
 from sheepdog.client.remote_volumes import ClusterVolumes
@@ -72,7 +71,7 @@ def test_front_ends(cluster, call):
         assert done.returncode and b"not attached to this host" in done.stderr
         assert guest.read(0, len(OLD)) == OLD
 
-        attachments.unrestrict(call, b"disk")
+        Client(call).unrestrict("disk")
         mounted.write(0, NEW)
         assert guest.read(0, len(NEW)) == NEW
         mounted.close()
@@ -82,31 +81,31 @@ def test_front_ends(cluster, call):
 def test_library(cluster, call):
     """Calls can be repeated, a migration goes through shared attachments, and refusals have their own classes."""
     cluster.dog("vdi", "create", "moved", "8M")
-    assert attachments.attachments_of(call, b"moved") is None
+    assert Client(call).get_volume("moved").attachments is None
     with pytest.raises(Unrestricted):
-        attachments.detach(call, b"moved", OTHER)
+        Client(call).detach("moved", OTHER)
     for _ in range(2):
-        assert attachments.attach(call, b"moved", OTHER) == Attachments((OTHER,))
+        assert Client(call).attach("moved", OTHER) == Attachments((OTHER,))
     with pytest.raises(AttachmentConflict, match=OTHER):
-        attachments.attach(call, b"moved", THIRD, shared=True)
-    attachments.attach(call, b"moved", OTHER, shared=True)
-    assert attachments.attach(call, b"moved", "[2001:DB8:0::7]", shared=True) == Attachments((OTHER, THIRD), True)
+        Client(call).attach("moved", THIRD, shared=True)
+    Client(call).attach("moved", OTHER, shared=True)
+    assert Client(call).attach("moved", "[2001:DB8:0::7]", shared=True) == Attachments((OTHER, THIRD), True)
     with pytest.raises(AttachmentConflict):
-        attachments.attach(call, b"moved", THIRD)
+        Client(call).attach("moved", THIRD)
     with pytest.raises(AttachmentConflict):
-        attachments.unrestrict(call, b"moved")
+        Client(call).unrestrict("moved")
     for _ in range(2):
-        assert attachments.detach(call, b"moved", OTHER).hosts == (THIRD,)
-    assert attachments.attach(call, b"moved", THIRD) == attachments.list_attachments(call)[b"moved"]
+        assert Client(call).detach("moved", OTHER).hosts == (THIRD,)
+    assert Client(call).attach("moved", THIRD) == Client(call).list_attachments()["moved"]
 
     with pytest.raises(VdiNotFound):
-        attachments.attach(call, b"absent", OTHER)
+        Client(call).attach("absent", OTHER)
     for host in ("host.example", f"{OTHER}:7000", "", "127.0.0.9"):
         with pytest.raises(InvalidParameters):
-            attachments.attach(call, b"moved", host)
+            Client(call).attach("moved", host)
     with pytest.raises(OrderRefused, match="only with the commands"):
         change_settings(call, [Change(ATTACHED, b"moved", None)])
-    assert attachments.attachments_of(call, b"moved") == Attachments((THIRD,))
+    assert Client(call).get_volume("moved").attachments == Attachments((THIRD,))
     audit = (cluster.sheep[0].directory / "audit.log").read_text()
     assert f"attach name=moved host={OTHER} shared=True" in audit and f"detach name=moved host={OTHER}" in audit
 

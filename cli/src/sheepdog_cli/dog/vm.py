@@ -8,17 +8,17 @@ from typing import NamedTuple
 
 from typer import Typer
 
-from sheepdog.client import attachments
-from sheepdog.client.attachments import Attachments
+from sheepdog.client.management import Volume
 from sheepdog.errors import SheepdogError
+from sheepdog.model.attachments import Attachments
+from sheepdog.toolkit.volume_info import encode_name
 from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.management import cluster
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import Session, complain, fail, name_text, pad
 from sheepdog_cli.dog.vdi.attach import document
-from sheepdog_cli.dog.vdi.encrypted import with_payloads
 from sheepdog_cli.dog.vdi.listing import escaped
-from sheepdog_cli.dog.vdi.walk import walk
 from sheepdog_cli.sizes import format_size
 
 app = Typer(name="vm")
@@ -30,7 +30,7 @@ class _Row(NamedTuple):
     size_bytes: int
     allocated_bytes: int
     shared_bytes: int
-    hosts: tuple[str, ...]
+    hosts: list[str]
     attached: Attachments | None
 
 
@@ -38,18 +38,10 @@ class _Row(NamedTuple):
 def list_volumes(session: Session, raw: Raw = False, as_json: Json = False) -> None:
     """List the volumes, their space, and the hosts on which they are in use."""
     try:
-        usage, attached = attachments.usage(session.call), attachments.list_attachments(session.call)
+        usage, volumes = cluster(session).usage(), cluster(session).list_volumes()
     except SheepdogError as error:
         fail(f"Failed to find out where volumes are in use: {error}", error.exit_code)
-    rows = []
-    working = (walked for walked in walk(session, maps=True) if not walked.header.is_snapshot)
-    for walked, payload in with_payloads(session, working):
-        header = walked.header
-        own, shared = (count << header.block_size_shift for count in walked.counts())
-        size = header.vdi_size if payload is None else payload
-        hosts = usage.hosts.get(header.vdi_id, ())
-        rows.append(_Row(header.name, header.vdi_id, size, own, shared, hosts, attached.get(header.name)))
-    rows.sort(key=lambda row: row.name)
+    rows = [_row(one, usage.hosts.get(one.vid, [])) for one in volumes if one.state != "unavailable"]
     if as_json:
         print_json([_document(row) for row in rows])
     elif raw:
@@ -61,6 +53,11 @@ def list_volumes(session: Session, raw: Raw = False, as_json: Json = False) -> N
             f"The clients of {', '.join(usage.silent)} are not listed: the node is down or runs an older release; "
             "see 'dog cluster health'"
         )
+
+
+def _row(volume: Volume, hosts: list[str]) -> _Row:
+    own, shared = volume.allocated_bytes or 0, volume.shared_bytes or 0
+    return _Row(encode_name(volume.name), volume.vid, volume.size_bytes, own, shared, hosts, volume.attachments)
 
 
 def _document(row: _Row) -> dict[str, object]:

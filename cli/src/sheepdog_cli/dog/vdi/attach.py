@@ -10,12 +10,13 @@ from typing import Annotated
 
 from typer import Argument, Option, Typer
 
-from sheepdog.client import attachments
-from sheepdog.client.attachments import Attachments
 from sheepdog.errors import InvalidParameters, SheepdogError, VdiNotFound
+from sheepdog.model.attachments import Attachments
 from sheepdog.model.nvme import is_nqn
+from sheepdog.toolkit.volume_info import encode_name
 from sheepdog_cli.dog.contact import resolve, split_address
 from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.management import api_name, cluster
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import EXIT_MISSING, EXIT_USAGE, Session, fail, misuse, name_bytes, name_text, pad
@@ -39,7 +40,7 @@ def attach(
 ) -> None:
     """Let a host (default: this one) write to a volume, and refuse unattached hosts."""
     with _failing(f"attach {shown}"):
-        its = attachments.attach(session.call, name_bytes(shown), _host(host), shared=shared)
+        its = cluster(session).attach(api_name(shown), _host(host), shared=shared)
     _print(shown, its, as_json=as_json)
 
 
@@ -52,15 +53,11 @@ def detach(
     as_json: Json = False,
 ) -> None:
     """Revoke the write access of a host, even if it is frozen or unreachable."""
-    name, address = name_bytes(shown), _host(host)
+    name, address = api_name(shown), _host(host)
     if (address is None) != every:
         misuse("Please specify either the host to detach or --all")
-    its: Attachments | None = Attachments()
     with _failing(f"detach {shown}"):
-        if address is None:
-            attachments.detach_all(session.call, name)
-        else:
-            its = attachments.detach(session.call, name, address)
+        its = cluster(session).detach(name, address)
     _print(shown, its, as_json=as_json)
 
 
@@ -68,7 +65,7 @@ def detach(
 def unrestrict(session: Session, shown: VolumeName, as_json: Json = False) -> None:
     """Let every host write to a detached volume again."""
     with _failing(f"unrestrict {shown}"):
-        attachments.unrestrict(session.call, name_bytes(shown))
+        cluster(session).unrestrict(api_name(shown))
     _print(shown, None, as_json=as_json)
 
 
@@ -78,10 +75,10 @@ def list_attachments(session: Session, shown: OptionalName = None, raw: Raw = Fa
     found: dict[bytes, Attachments | None]
     if shown is None:
         with _failing("list the attachments"):
-            found = dict(attachments.list_attachments(session.call))
+            found = {encode_name(name): its for name, its in cluster(session).list_attachments().items()}
     else:
         with _failing(f"list the attachments of {shown}"):
-            found = {name_bytes(shown): attachments.attachments_of(session.call, name_bytes(shown))}
+            found = {name_bytes(shown): cluster(session).get_volume(api_name(shown)).attachments}
     if as_json:
         print_json([{"name": os.fsdecode(name), **document(its)} for name, its in found.items()])
     else:
