@@ -41,6 +41,7 @@ nav:
           - Monitor a cluster: monitoring.md
           - Use the web page: web.md
           - Manage a cluster from Python: management-api.md
+          - Manage a cluster over REST: rest.md
           - Troubleshoot: troubleshooting.md
       - Volumes:
           - Manage volumes and nodes: dog.md

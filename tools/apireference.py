@@ -88,7 +88,7 @@ HEAD = """\
 
 # Plugin API
 
-`sheepdog.api` exports everything on this page, and a plugin imports nothing else from Sheepdog. The
+`sheepdog.api` exports everything on this page. A plugin imports only this and the management API. The
 [plugin guide](plugins.md) shows how the parts fit together, and which compatibility they promise. A *mutator* is a
 method of a store that changes a shard; core never runs two of them at once for one key.
 """

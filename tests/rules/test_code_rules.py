@@ -101,13 +101,13 @@ def test_commands_import_public_modules_only(plugin):
 
 @pytest.mark.parametrize("plugin", PLUGIN_DIRECTORIES, ids=lambda path: path.name)
 def test_plugins_import_the_api_only(plugin):
-    """A plugin sees ``sheepdog.api`` and itself: no other part of core, and no other plugin."""
+    """A plugin sees ``sheepdog.api``, the management API and itself: no other part of core, and no other plugin."""
     own = [path.name for path in (plugin / "src").iterdir()]
     sources = [path for path in sorted((plugin / "src").rglob("*.py")) if path not in command_sources(plugin)]
 
     assert sources
     forbidden = ["sheepdog", "sheepdog_cli", *PLUGIN_PACKAGES]
-    bare = ["sheepdog.api", *own]
+    bare = ["sheepdog.api", "sheepdog.client.management", *own]
     found = offenders(sources, forbidden, allowed=bare, type_checking=True)
     assert [line for line in found if not line.endswith(" sheepdog")] == []
 

@@ -1,8 +1,8 @@
 """Everything a plugin may import.
 
-A plugin imports this module and nothing else of Sheepdog (its tests also import ``sheepdog.testing``). What is not
-here is core's own business and may change in any release; what is here changes only with ``API_VERSION``: a new minor
-number adds something, a new major number breaks something.
+A plugin imports this module and nothing else of Sheepdog, except ``sheepdog.client.management`` and, in its tests,
+``sheepdog.testing``. What is not here is core's own business and may change in any release; what is here changes only
+with ``API_VERSION``: a new minor number adds something, a new major number breaks something.
 
 Importing this module is cheap: no event loop, no pluggy, no third-party library. A plugin that needs those imports
 them itself, late if a command line could do without.

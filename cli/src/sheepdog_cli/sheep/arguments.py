@@ -297,6 +297,9 @@ class Arguments:
     def on_web(self, text: str) -> None:
         self.on_frontend("web:" + text)
 
+    def on_rest(self, text: str) -> None:
+        self.on_frontend("rest:" + text)
+
     def on_http(self, text: str) -> None:
         self.on_frontend("http:" + text)
 

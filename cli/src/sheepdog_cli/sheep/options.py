@@ -52,6 +52,7 @@ EXTENSIONS = (
     Option(
         "", "traces", "URL[,every=N]", "send a trace of one in N requests to an OpenTelemetry collector (default 1000)"
     ),
+    Option("", "rest", "[HOST:]PORT", "serve the management API as REST; on loopback only unless HOST is given"),
     Option("", "web", "[HOST:]PORT", "serve the cluster's web page; on loopback only unless HOST is given"),
     Option(
         "",

@@ -64,7 +64,7 @@ def _front_ends(front_ends: tuple[FrontEndConfig, ...], number: int) -> Iterator
         elif front_end.name == "nvme":  # all connections of a controller must reach the same sheep
             words = front_end.options.split(",")
             yield replace(front_end, options=",".join(_next_nvme_port(word.strip(), number) for word in words))
-        elif not number or not (front_end.name == "web" or front_end.options.startswith("unix:")):
+        elif not number or not (front_end.name in ("web", "rest") or front_end.options.startswith("unix:")):
             yield front_end
 
 

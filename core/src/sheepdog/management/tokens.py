@@ -1,4 +1,4 @@
-"""Issues, checks and revokes the bearer tokens of the REST API.
+"""Issues, checks and revokes the bearer tokens of the REST API (docs/rest.md).
 
 A token is ``sdt_NAME_SECRET``. The cluster stores the SHA-256 of it in the setting ``token`` under that name. A revoked
 token keeps its setting, without the digest, so that a host that was away for long cannot bring it back.

@@ -31,6 +31,7 @@ from uvicorn.server import ServerState
 from sheepdog.contracts.services import Services
 from sheepdog.contracts.transport import Address, Channel, Listener, Receiver
 from sheepdog.errors import ProtocolError
+from sheepdog.model.identity import Identity
 from sheepdog.toolkit.net import fastcgi
 from sheepdog.toolkit.net.tls import TlsChannel
 from sheepdog.toolkit.pki.server_certificate import ServerCertificate
@@ -78,7 +79,10 @@ class HttpLimits:
 
 
 class HttpServer:
-    """Serves an ASGI application (since API 1.2). Call ``listen``, then ``run``."""
+    """Serves an ASGI application (since API 1.2). Call ``listen``, then ``run``.
+
+    ``scope["state"]["identity"]`` is the ``Identity`` in the client's certificate, or ``None``.
+    """
 
     def __init__(
         self,
@@ -147,7 +151,8 @@ class HttpServer:
         self._open[connection] = None
 
         def begin(channel: Channel) -> Receiver:
-            connection.begin(channel, _Protocol(self._config, self._state, connection))
+            identity = None if self._certificate is None else channel.identity
+            connection.begin(channel, _Protocol(self._config, self._state, connection, identity))
             return connection
 
         if self._certificate is None:
@@ -179,8 +184,10 @@ class HttpServer:
 class _Protocol(HttpToolsProtocol):
     """Counts the bytes of a request that are not its body, and tells the connection what it waits for."""
 
-    def __init__(self, config: uvicorn.Config, state: ServerState, connection: _Connection) -> None:
-        super().__init__(config, state, {})
+    def __init__(
+        self, config: uvicorn.Config, state: ServerState, connection: _Connection, identity: Identity | None
+    ) -> None:
+        super().__init__(config, state, {"identity": identity})
         self.logger = _silent
         self.receiving = False  # from the first to the last byte of a request
         self._connection = connection

@@ -19,16 +19,20 @@ logger = logging.getLogger(__name__)
 class ServerCertificate:
     """The files of one listener (since API 1.2)."""
 
-    def __init__(self, certificate: str, key: str | None = None, authority: str | None = None) -> None:
+    def __init__(
+        self, certificate: str, key: str | None = None, authority: str | None = None, *, optional: bool = False
+    ) -> None:
         """
         :param certificate: path of a file in PEM format.
         :param key: path of its private key; by default in the same file.
         :param authority: path of the authorities whose certificates clients must show; ``None``: they show none.
+        :param optional: a client may also connect without a certificate.
         :raises ConfigError: a file cannot be used, or the key does not fit the certificate.
         """
         self.certificate = os.path.abspath(certificate)
         self._key = os.path.abspath(key or certificate)
         self._authority = None if authority is None else os.path.abspath(authority)
+        self._optional = optional
         self.files = (self.certificate, self._key, self._authority or self.certificate)
         """The paths of certificate, key and authorities."""
         self._stamps = file_stamps(self.files)
@@ -37,7 +41,7 @@ class ServerCertificate:
     @property
     def verifies_clients(self) -> bool:
         """Whether a client must show a certificate."""
-        return self._authority is not None
+        return self._authority is not None and not self._optional
 
     def context(self) -> ssl.SSLContext:
         """The context for a new connection. If changed files cannot be used, the former certificate stays in use."""
@@ -59,7 +63,7 @@ class ServerCertificate:
             context.load_cert_chain(self.certificate, self._key)
             if self._authority is not None:
                 context.load_verify_locations(self._authority)
-                context.verify_mode = ssl.CERT_REQUIRED
+                context.verify_mode = ssl.CERT_OPTIONAL if self._optional else ssl.CERT_REQUIRED
         except OSError as error:
             files = " and ".join(dict.fromkeys(self.files))
             raise ConfigError(f"the certificate in {files} cannot be used: {error}") from error

@@ -1,0 +1,57 @@
+"""The routes of the cluster's health, nodes and jobs."""
+
+from dataclasses import dataclass
+
+from sheepdog.client.management import Health, Job, Node, Page
+from sheepdog_frontend_rest.routes.common import LIMIT, After, Api, Limit, Routes, paged
+
+routes = Routes("cluster")
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeUse:
+    """The hosts on which a client has the volume with that vid open or locked."""
+
+    vid: int
+    hosts: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class UsagePage:
+    """A part of the volumes that are in use. The clients of the `silent` members are missing."""
+
+    items: list[VolumeUse]
+    next: str | None
+    silent: list[str]
+
+
+@routes("GET", "/health")
+async def health(api: Api) -> Health:
+    """Returns the health and capacity of the cluster. The status is 200 even if the cluster is broken."""
+    return await api.health()
+
+
+@routes("GET", "/nodes")
+async def list_nodes(api: Api, after: After = "", limit: Limit = LIMIT) -> Page[Node]:
+    """Lists the members, and the former members that have not come back."""
+    return paged(await api.list_nodes(), lambda node: node.name, after, limit)
+
+
+@routes("GET", "/usage")
+async def usage(api: Api, after: After = "", limit: Limit = LIMIT) -> UsagePage:
+    """Lists the hosts on which volumes are in use."""
+    found = await api.usage()
+    page = paged([VolumeUse(*one) for one in found.hosts.items()], lambda use: f"{use.vid:06x}", after, limit)
+    return UsagePage(page.items, page.next, found.silent)
+
+
+@routes("GET", "/jobs")
+async def list_jobs(api: Api, after: After = "", limit: Limit = LIMIT) -> Page[Job]:
+    """Lists the long work that is in progress."""
+    return paged(await api.list_jobs(), lambda job: job.id, after, limit)
+
+
+@routes("GET", "/jobs/{job}")
+async def get_job(api: Api, job: str) -> Job:
+    """Returns the progress of a job. After its end, a deletion is `finished`, and any other job gets 404."""
+    return await api.get_job(job)

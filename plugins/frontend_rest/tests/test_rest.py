@@ -1,0 +1,146 @@
+"""The REST API of real sheep, with tokens from the real dog."""
+
+import json
+import os
+import ssl
+from urllib.parse import quote
+
+import pytest
+
+from sheepdog.api import Role
+
+pytestmark = [pytest.mark.processes]
+
+MiB = 1 << 20
+
+
+@pytest.fixture(scope="module")
+def admin(site):
+    return site.caller(token=site.token("admin"))
+
+
+def audited(site):
+    return [json.loads(line) for line in next(site.cluster.sheep[0].directory.rglob("audit.log")).open()]
+
+
+def test_life_of_a_volume(site, admin):
+    """Each step answers with the record, by name and by id, and dog sees the result."""
+    status, volume = admin("POST", "/volumes", {"name": "life", "size_bytes": 8 * MiB, "labels": {"team": "web"}})
+    by_id = f"/volumes/id:{volume['id']}"
+    assert (status, admin("POST", "/volumes", {"name": "life", "size_bytes": 8 * MiB})) == (201, (201, volume))
+    assert admin("GET", "/volumes/life") == admin("GET", by_id) == (200, volume)
+    _, (first,) = admin("POST", "/snapshots", {"volumes": ["life"], "tag": "first"})
+    site.cluster.dog("vdi", "write", "life", "4096", "4", input=b"data")
+    admin("POST", "/snapshots", {"volumes": [f"id:{volume['id']}"], "tag": "second"})
+
+    assert admin("GET", f"/snapshots/life@second/changes?base={first['id']}")[1] == {
+        "items": [{"offset": 4096, "length": 4096, "zero": False}], "next": None,
+    }  # fmt: skip
+    assert admin("POST", "/snapshots/life@2/clone", {"name": "life/clone"})[0] == 201
+    assert admin("POST", f"/snapshots/{first['id']}/rollback")[0] == 200
+    assert admin("POST", f"{by_id}/resize", {"size_bytes": 16 * MiB})[1]["size_bytes"] == 16 * MiB
+    assert admin("POST", f"{by_id}/rename", {"name": "id:odd"})[1]["name"] == "id:odd"
+    assert admin("PATCH", "/volumes/name:id:odd/labels", {"set": {"a": "b"}, "remove": ["team"]}) == (200, {"a": "b"})
+    assert admin("PATCH", f"{by_id}/limits", {"iops": 500})[1]["iops"] == 500
+    assert admin("PUT", f"{by_id}/cache", {"write_back": True}) == (204, None)
+    assert admin("PUT", f"{by_id}/attachments/192.0.2.7") == (200, {"hosts": ["192.0.2.7"], "shared": False})
+    assert admin("PUT", f"{by_id}/attachments/192.0.2.8")[1]["error"] == "AttachmentConflict"
+    assert admin("DELETE", by_id)[0] == 409
+    assert admin("DELETE", f"{by_id}/attachments/192.0.2.7")[1]["hosts"] == []
+    status, job = admin("DELETE", by_id)
+
+    assert (status, admin("GET", f"/jobs/{job['id']}")[0], admin("DELETE", by_id)[0]) == (202, 200, 404)
+    assert site.cluster.dog("vdi", "read", "life/clone", "4096", "4").stdout == b"data"
+    assert [one["tag"] for one in admin("GET", "/snapshots?volume=name:id:odd")[1]["items"]] == ["first", "second"]
+
+
+def test_pages_and_odd_names(site, admin):
+    """Pages cover each volume once, also one whose name is not UTF-8."""
+    names = ["page-a", "page-ü <b>", os.fsdecode(b"page-\xff")]
+    for name in names:
+        site.cluster.dog("vdi", "create", name, "1M")
+    seen, after = [], ""
+    while after is not None:
+        _, page = admin("GET", f"/volumes?prefix=page-&limit=2&after={after}")
+        seen.append([volume["name"] for volume in page["items"]])
+        after = page["next"]
+    _, nodes = admin("GET", "/nodes?limit=1")
+
+    assert seen == [names[:2], names[2:]]
+    assert admin("GET", f"/volumes/{quote(names[1])}")[0] == 200
+    assert [node["state"] for node in admin("GET", f"/nodes?after={nodes['next']}")[1]["items"]] == ["serving"]
+    assert admin("GET", "/health")[1]["serving"] is True
+
+
+def test_tokens(site, admin):
+    """A token works on every node within its role, scope and quota, until it is revoked."""
+    secret = site.token("tenant", "--prefix", "t-", "--quota", "2M")
+    tenant, reader = site.caller(token=secret, index=1), site.caller(token=site.token("reader", "--role", "Client"))
+    admin("POST", "/volumes", {"name": "not-yours", "size_bytes": MiB})
+
+    answers = [tenant("POST", "/volumes", {"name": name, "size_bytes": 2 * MiB}) for name in ("t-a", "t-b", "x")]
+    assert [(status, body.get("error")) for status, body in answers] == [
+        (201, None), (403, "QuotaExceeded"), (403, "NotPermitted"),
+    ]  # fmt: skip
+    assert [volume["name"] for volume in tenant("GET", "/volumes")[1]["items"]] == ["t-a"]
+    assert [tenant("DELETE", "/volumes/not-yours")[0], tenant("POST", "/tokens", {"name": "more"})[0]] == [404, 403]
+    assert [reader(*one)[0] for one in (("GET", "/nodes"), ("DELETE", "/volumes/t-a"), ("GET", "/tokens"))] == [
+        200,
+        403,
+        403,
+    ]
+    listed = site.cluster.dog("token", "list", "--json").stdout
+    assert {one["name"]: one["quota_bytes"] for one in json.loads(listed)}["tenant"] == 2 * MiB
+    assert b"t-*" in site.cluster.dog("token", "list").stdout
+
+    site.cluster.dog("token", "revoke", "tenant")
+    assert tenant("GET", "/volumes")[0] == 401
+    for words, code in ((("revoke", "tenant"), 5), (("create", "admin"), 3), (("create", "a b"), 64)):
+        assert site.cluster.dog("token", *words, check=False).returncode == code
+    stored = b"".join(
+        path.read_bytes() for path in site.cluster.base.rglob("*") if path.name in ("settings", "audit.log")
+    )
+    assert b"tenant" in stored and secret[-64:].encode() not in stored + listed
+
+
+def test_certificates(site, admin):
+    """An administrator's certificate may change, a client's sees its volumes, and a revoked one is refused."""
+    operator = site.caller(certificate=site.certificate(Role.ADMINISTRATOR, "alice"))
+    guest = site.caller(certificate=site.certificate(Role.CLIENT, "guest", [b"guest-disk"]))
+
+    assert operator("POST", "/volumes", {"name": "guest-disk", "size_bytes": MiB})[0] == 201
+    assert operator("DELETE", "/volumes/guest-disk", Origin="https://elsewhere.example")[0] == 403
+    assert [volume["name"] for volume in guest("GET", "/volumes")[1]["items"]] == ["guest-disk"]
+    assert [guest("DELETE", "/volumes/guest-disk")[0], guest("GET", "/health")[0]] == [403, 403]
+    assert operator("GET", "/whoami", Authorization="Bearer wrong")[0] == 401
+    assert ("administrator alice", "REST POST /v1/volumes name=guest-disk size_bytes=1048576", "ok") in [
+        (line["who"], line["what"], line["result"]) for line in audited(site)
+    ]
+
+    site.cluster.dog("cluster", "revoke", "-f", "--name", "alice")
+    with pytest.raises((ssl.SSLError, ConnectionError)):
+        operator("GET", "/volumes")
+
+
+def test_bad_requests(site, admin):
+    """Each has a JSON error with the cause, and neither the answer nor the audit log repeats a passphrase."""
+    nobody = site.caller()
+    new = {"name": "bad", "size_bytes": MiB}
+    answers = [
+        nobody("POST", "/volumes", b"{not json"),
+        admin("POST", "/volumes", b"{not json"),
+        admin("POST", "/volumes", b"[" * 100_000),
+        admin("POST", "/volumes", b'{"name": "\\ud800", "size_bytes": 512}'),
+        admin("POST", "/volumes", {**new, "size": 1, "passphrase": "hunter2"}),
+        admin("POST", "/volumes", {**new, "redundancy": "3:1"}),
+        admin("POST", "/volumes", b" " * 300_000),
+        admin("GET", "/volumes?limit=5000"),
+        admin("GET", "/nothing"),
+        admin("PUT", "/health"),
+    ]
+
+    assert [status for status, _ in answers] == [401, 422, 400, 422, 422, 422, 413, 422, 404, 405]
+    assert all(body["message"] and not body["retryable"] for _, body in answers)
+    assert "body.size" in answers[4][1]["message"]
+    assert "hunter2" not in json.dumps([answers, audited(site)])
+    assert nobody("GET", "/openapi.json")[1]["components"]["schemas"]["Volume"]["properties"]["id"]["description"]
