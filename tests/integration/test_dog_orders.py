@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -11,12 +12,14 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
+import cbor2
 import pytest
 from scenes import MiB, rows, stored, vid_of_name, wait_stored, write
 
 from sheepdog.client.nbd import NbdClient
 from sheepdog.model.ids import is_data, vid_of
 from sheepdog.testing.processes.cluster import SheepCluster, run_python, wait_until
+from sheepdog.wire.extensions import VOLUME_ORDER
 from sheepdog.wire.opcodes import Op
 
 pytestmark = [pytest.mark.processes]
@@ -39,15 +42,20 @@ def nbd(cluster: SheepCluster, name: str, *, node: int = 0) -> NbdClient:
 
 
 @contextmanager
-def held_back(cluster: SheepCluster, opcode: int) -> Iterator[tuple[int, threading.Event, threading.Event]]:
-    """(port, arrived, go on): a way to the first sheep on which requests of that kind wait until they may go on."""
+def held_back(cluster: SheepCluster, held: int | str) -> Iterator[tuple[int, threading.Event, threading.Event]]:
+    """(port, arrived, go on): a way to the first sheep on which requests of that kind wait until they may go on.
+
+    :param held: the name of a management command; or an opcode, and then the sheep seems too old for the API.
+    """
     arrived, go_on = threading.Event(), threading.Event()
     streams: list[socket.socket] = []
 
     def pump(source: socket.socket, target: socket.socket, *, watched: bool) -> None:
         with suppress(OSError):
             while data := source.recv(1 << 20):
-                if watched and data[1] == opcode:
+                if watched and isinstance(held, int) and data[1] == VOLUME_ORDER:
+                    data = re.sub(rb"(?<=bdo.)(take|resize)", lambda name: name[0].upper(), data)
+                if watched and (data[1] == held or (isinstance(held, str) and b"bdo" + cbor2.dumps(held) in data)):
                     arrived.set()
                     go_on.wait(60)
                 target.sendall(data)
@@ -98,17 +106,19 @@ def listing(cluster: SheepCluster, name: str) -> list[tuple[str, str, str]]:
     return [(row[0], row[3], row[9]) for row in sorted(rows(cluster, name), key=lambda row: int(row[7], 16))]
 
 
-def test_two_snapshots_at_once(cluster: SheepCluster) -> None:
+@pytest.mark.parametrize("held", [Op.NEW_VDI, "take"], ids=["classic", "api"])
+def test_two_snapshots_at_once(cluster: SheepCluster, held: int | str) -> None:
     """Both have their tag, and what a guest wrote between them is in the volume and in the second one."""
-    cluster.dog("vdi", "create", "twice", "4M")
-    first = vid_of_name(cluster, "twice")
+    name = f"twice-{held}"
+    cluster.dog("vdi", "create", name, "4M")
+    first = vid_of_name(cluster, name)
     with (
-        nbd(cluster, "twice", node=1) as disk,
-        held_back(cluster, Op.NEW_VDI) as (port, arrived, go_on),
-        running_dog("vdi", "snapshot", "-v", "-r", "-s", "hourly", "twice", port=port) as hourly,
+        nbd(cluster, name, node=1) as disk,
+        held_back(cluster, held) as (port, arrived, go_on),
+        running_dog("vdi", "snapshot", "-v", "-r", "-s", "hourly", name, port=port) as hourly,
     ):
         assert arrived.wait(60)
-        cluster.dog("vdi", "snapshot", "-s", "daily", "twice")
+        cluster.dog("vdi", "snapshot", "-s", "daily", name)
         disk.write(0, b"acknowledged")
         go_on.set()
         output, errors = hourly.communicate(timeout=60)
@@ -116,25 +126,27 @@ def test_two_snapshots_at_once(cluster: SheepCluster) -> None:
         assert output == f"{first + 2:x} {first + 1:x}\n".encode()
         assert disk.read(0, 12) == b"acknowledged"
 
-    assert [(flag, tag) for flag, _, tag in listing(cluster, "twice")] == [("s", "daily"), ("s", "hourly"), ("=", "")]
-    assert cluster.dog("vdi", "read", "twice", "0", "12").stdout == b"acknowledged"
-    assert cluster.dog("vdi", "read", "-s", "hourly", "twice", "0", "12").stdout == b"acknowledged"
-    assert cluster.dog("vdi", "read", "-s", "daily", "twice", "0", "12").stdout == bytes(12)
+    assert [(flag, tag) for flag, _, tag in listing(cluster, name)] == [("s", "daily"), ("s", "hourly"), ("=", "")]
+    assert cluster.dog("vdi", "read", name, "0", "12").stdout == b"acknowledged"
+    assert cluster.dog("vdi", "read", "-s", "hourly", name, "0", "12").stdout == b"acknowledged"
+    assert cluster.dog("vdi", "read", "-s", "daily", name, "0", "12").stdout == bytes(12)
 
 
-def test_resize_during_a_snapshot(cluster: SheepCluster) -> None:
+@pytest.mark.parametrize("held", [Op.WRITE_OBJ, "resize"], ids=["classic", "api"])
+def test_resize_during_a_snapshot(cluster: SheepCluster, held: int | str) -> None:
     """The volume is larger, the snapshot is not, and the name is there once."""
-    cluster.dog("vdi", "create", "grown", "4M")
+    name = f"grown-{held}"
+    cluster.dog("vdi", "create", name, "4M")
     with (
-        held_back(cluster, Op.WRITE_OBJ) as (port, arrived, go_on),
-        running_dog("vdi", "resize", "grown", "8M", port=port) as resize,
+        held_back(cluster, held) as (port, arrived, go_on),
+        running_dog("vdi", "resize", name, "8M", port=port) as resize,
     ):
         assert arrived.wait(60)
-        cluster.dog("vdi", "snapshot", "-s", "daily", "grown")
+        cluster.dog("vdi", "snapshot", "-s", "daily", name)
         go_on.set()
         assert (resize.communicate(timeout=60), resize.returncode) == ((b"", b""), 0)
 
-    assert listing(cluster, "grown") == [("s", str(4 * MiB), "daily"), ("=", str(8 * MiB), "")]
+    assert listing(cluster, name) == [("s", str(4 * MiB), "daily"), ("=", str(8 * MiB), "")]
 
 
 def test_alter_copy_during_a_snapshot(cluster: SheepCluster) -> None:

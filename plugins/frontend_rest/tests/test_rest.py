@@ -26,12 +26,12 @@ def audited(site):
 def test_life_of_a_volume(site, admin):
     """Each step answers with the record, by name and by id, and dog sees the result."""
     status, volume = admin("POST", "/volumes", {"name": "life", "size_bytes": 8 * MiB, "labels": {"team": "web"}})
-    by_id = f"/volumes/id:{volume['id']}"
+    by_id = f"/volumes/{volume['id']}"
     assert (status, admin("POST", "/volumes", {"name": "life", "size_bytes": 8 * MiB})) == (201, (201, volume))
     assert admin("GET", "/volumes/life") == admin("GET", by_id) == (200, volume)
     _, (first,) = admin("POST", "/snapshots", {"volumes": ["life"], "tag": "first"})
     site.cluster.dog("vdi", "write", "life", "4096", "4", input=b"data")
-    admin("POST", "/snapshots", {"volumes": [f"id:{volume['id']}"], "tag": "second"})
+    admin("POST", "/snapshots", {"volumes": [volume["id"]], "tag": "second"})
 
     assert admin("GET", f"/snapshots/life@second/changes?base={first['id']}")[1] == {
         "items": [{"offset": 4096, "length": 4096, "zero": False}], "next": None,
@@ -39,8 +39,8 @@ def test_life_of_a_volume(site, admin):
     assert admin("POST", "/snapshots/life@2/clone", {"name": "life/clone"})[0] == 201
     assert admin("POST", f"/snapshots/{first['id']}/rollback")[0] == 200
     assert admin("POST", f"{by_id}/resize", {"size_bytes": 16 * MiB})[1]["size_bytes"] == 16 * MiB
-    assert admin("POST", f"{by_id}/rename", {"name": "id:odd"})[1]["name"] == "id:odd"
-    assert admin("PATCH", "/volumes/name:id:odd/labels", {"set": {"a": "b"}, "remove": ["team"]}) == (200, {"a": "b"})
+    assert admin("POST", f"{by_id}/rename", {"name": "name:odd"})[1]["name"] == "name:odd"
+    assert admin("PATCH", "/volumes/name:name:odd/labels", {"set": {"a": "b"}, "remove": ["team"]}) == (200, {"a": "b"})
     assert admin("PATCH", f"{by_id}/limits", {"iops": 500})[1]["iops"] == 500
     assert admin("PUT", f"{by_id}/cache", {"write_back": True}) == (204, None)
     assert admin("PUT", f"{by_id}/attachments/192.0.2.7") == (200, {"hosts": ["192.0.2.7"], "shared": False})
@@ -51,7 +51,7 @@ def test_life_of_a_volume(site, admin):
 
     assert (status, admin("GET", f"/jobs/{job['id']}")[0], admin("DELETE", by_id)[0]) == (202, 200, 404)
     assert site.cluster.dog("vdi", "read", "life/clone", "4096", "4").stdout == b"data"
-    assert [one["tag"] for one in admin("GET", "/snapshots?volume=name:id:odd")[1]["items"]] == ["first", "second"]
+    assert [one["tag"] for one in admin("GET", "/snapshots?volume=name:name:odd")[1]["items"]] == ["first", "second"]
 
 
 def test_pages_and_odd_names(site, admin):
@@ -69,6 +69,8 @@ def test_pages_and_odd_names(site, admin):
     assert seen == [names[:2], names[2:]]
     assert admin("GET", f"/volumes/{quote(names[1])}")[0] == 200
     assert [node["state"] for node in admin("GET", f"/nodes?after={nodes['next']}")[1]["items"]] == ["serving"]
+    assert admin("PUT", f"/hosts/{site.cluster.address(1)}/drain")[1]["error"] == "Unsafe"  # two copies on two nodes
+    assert (admin("GET", "/capacity")[0], len(admin("GET", "/hosts")[1]["items"])) == (200, 2)
     assert admin("GET", "/health")[1]["serving"] is True
 
 

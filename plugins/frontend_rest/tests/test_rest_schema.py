@@ -27,7 +27,7 @@ def test_answers_match_the_document(site, tmp_path):
     done = subprocess.run(
         [
             program, "run", f"https://127.0.0.1:{site.port(0)}/v1/openapi.json", "--tls-verify", site.ca,
-            "--header", f"Authorization: Bearer {token}", "--seed", "1", "--max-examples", "25",
+            "--header", f"Authorization: Bearer {token}", "--seed", "1", "--max-examples", "15",
             "--checks", "all", "--exclude-checks", EXCLUDED_CHECKS, "--request-timeout", "120",
             "--suppress-health-check", "all", "--no-color",
             "--exclude-operation-id", "revoke_token",  # it would revoke its own

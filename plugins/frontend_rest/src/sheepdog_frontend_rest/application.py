@@ -11,13 +11,15 @@ from fastapi.exceptions import RequestValidationError
 from fastapi.security import HTTPBearer
 from pydantic import ConfigDict, with_config
 from starlette.exceptions import HTTPException
+from starlette.routing import Route
 
 import sheepdog.client.management as management
 from sheepdog.api import SheepdogError
 from sheepdog_frontend_rest.access import DOCUMENT_PATH
 from sheepdog_frontend_rest.replies import Error, failure, refusal
-from sheepdog_frontend_rest.routes import cluster, nvme, schedules, snapshots, tokens, volumes
+from sheepdog_frontend_rest.routes import cluster, hosts, nvme, schedules, snapshots, tokens, volumes
 
+_ROUTERS = [subject.routes.router for subject in (volumes, snapshots, nvme, schedules, cluster, hosts, tokens)]
 _ERRORS = {
     400: "The body is not JSON.",
     401: "The token or certificate is missing, wrong or revoked.",
@@ -58,8 +60,8 @@ def build() -> FastAPI:
             Exception: _crashed,
         },
     )
-    for subject in (volumes, snapshots, nvme, schedules, cluster, tokens):
-        application.include_router(subject.routes.router, prefix="/v1")
+    for router in _ROUTERS:
+        application.include_router(router)
     application.openapi()
     return application
 
@@ -80,7 +82,15 @@ async def _not_routed(request: Request, error: HTTPException) -> Response:
     status = HTTPStatus(error.status_code)
     request.state.result = status.phrase
     text = f"{error.detail}; {DOCUMENT_PATH} describes the API"
-    return failure(status, status.phrase.replace(" ", ""), text, dict(error.headers or {}))
+    headers = {"Allow": _allowed(request.scope["path"])} if status is HTTPStatus.METHOD_NOT_ALLOWED else None
+    return failure(status, status.phrase.replace(" ", ""), text, headers)
+
+
+def _allowed(path: str) -> str:
+    """The methods of all routes with that path. The framework would name only those of the first."""
+    routes = (route for router in _ROUTERS for route in router.routes if isinstance(route, Route))
+    matching = [route.methods or () for route in routes if route.path_regex.match(path)]
+    return ", ".join(sorted({method for methods in matching for method in methods})) or "GET"
 
 
 async def _crashed(request: Request, error: Exception) -> Response:

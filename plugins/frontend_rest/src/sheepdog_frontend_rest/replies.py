@@ -17,12 +17,13 @@ from sheepdog.client.management import (
     NotPermitted,
     QuotaExceeded,
     Unrestricted,
+    Unsafe,
 )
 
 _STATUS: dict[int, tuple[type[SheepdogError], ...]] = {
     403: (NotPermitted, QuotaExceeded),
     404: (VdiNotFound, TagNotFound, NotFound),
-    409: (VdiExists, VdiLocked, NameTaken, Changed, Unrestricted, MemberTooOld),
+    409: (VdiExists, VdiLocked, NameTaken, Changed, Unrestricted, Unsafe, MemberTooOld),
     422: (InvalidParameters,),
     507: (StoreFull,),
 }

@@ -1,5 +1,6 @@
 """What all routes share: their registration, the parameters that name things, and paging."""
 
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from functools import wraps
 from typing import Annotated, Any, TypeVar
@@ -14,8 +15,9 @@ from sheepdog_frontend_rest.replies import Json
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Awaitable[Any]])  # Any: each route has its own result
 
-VOLUME = "The name of a volume, or `id:` and its id. Put `name:` before a name that begins with `id:` or `name:`."
+VOLUME = "The id or name of a volume. Put `name:` before a name that looks like an id, or begins with `name:`."
 SNAPSHOT = "The id of a snapshot, or `VOLUME@TAG`, or `VOLUME@NUMBER`."
+_ID = re.compile(r"[0-9a-fA-F]{22}")
 
 
 class Body(BaseModel):
@@ -28,7 +30,7 @@ class Routes:
     """The routes of one subject."""
 
     def __init__(self, tag: str) -> None:
-        self.router = APIRouter(tags=[tag])
+        self.router = APIRouter(prefix="/v1", tags=[tag])
 
     def __call__(self, method: str, path: str, status: int = 200) -> Callable[[F], F]:
         """Registers a coroutine. Its annotations describe the route, and ``Json`` renders its result."""
@@ -83,14 +85,14 @@ LIMIT = 100
 
 def volume_ref(text: str) -> VolumeRef:
     """The volume that a parameter names."""
-    return ById(text.removeprefix("id:")) if text.startswith("id:") else text.removeprefix("name:")
+    return ById(text) if _ID.fullmatch(text) else text.removeprefix("name:")
 
 
 def snapshot_ref(text: str) -> SnapshotRef:
     """The snapshot that a parameter names."""
     volume, at, selector = text.rpartition("@")
     if not at:
-        return ById(text.removeprefix("id:"))
+        return ById(text)
     return volume, int(selector) if selector.isascii() and selector.isdecimal() and len(selector) < 11 else selector
 
 
