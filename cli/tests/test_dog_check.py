@@ -20,7 +20,7 @@ NO_OBJ, INVALID_PARMS = 0x02, 0x05
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     """Three nodes with a vdi of one object in 2:1 strips; all copies of its inode are equal, and strip 1 is missing."""
-    monkeypatch.setattr("sheepdog_cli.dog.vdi.checker.PAUSE_S", 0.0)
+    monkeypatch.setattr("sheepdog.client.checker.PAUSE_S", 0.0)
     cluster = Cluster(nodes=NODES)
     add_vdi(cluster, policy=0x11)
     cluster.table[GET_HASH] = lambda header, data: (0, b"", b"\0\0\0\0" + b"d" * 20)

@@ -9,12 +9,12 @@ import pytest
 import replay
 from clusters import Cluster
 
+from sheepdog.client.cluster_snapshots.farm import Farm, FarmError
 from sheepdog.model.clusterinfo import ClusterInfo
 from sheepdog.model.farm import SnapshotLog, TrunkEntry
 from sheepdog.model.inode import INODE_BYTES, InodeHeader
 from sheepdog.model.vid_bitmap import VidBitmap
 from sheepdog.testing.vectors import load_json, pattern, unpack_archive, vectors_path
-from sheepdog_cli.dog.cluster.farm import Farm, FarmError
 
 
 @pytest.fixture

@@ -21,6 +21,8 @@ from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result, describe
 
 # Released names of what ``sheepdog.wire`` declares.
+# old_vid, new_vid, copies, set_bitmap, copy_policy, block_size_shift
+VDI_STATE_VARIANT = Struct("<IIBBBB")
 OP_CREATE_AND_WRITE_OBJ = Op.CREATE_AND_WRITE_OBJ
 OP_READ_OBJ = Op.READ_OBJ
 OP_WRITE_OBJ = Op.WRITE_OBJ
@@ -157,6 +159,25 @@ def create_vdi(
         snap_id=snap_id,
     )
     return unpack_vdi_reply(expect(call(Op.NEW_VDI, variant=variant, body=name.ljust(NAME_BYTES, b"\0"))))
+
+
+def create_like(call: Call, name: bytes, like: InodeHeader, *, base_vid: int, snapshot: bool = False) -> FoundVdi:
+    """Create a vdi with the size, redundancy, store policy and object size of ``like``.
+
+    :param snapshot: whether ``base_vid``, the working vdi, becomes a snapshot.
+    :raises RequestError: the sheep refused.
+    """
+    return create_vdi(
+        call,
+        name,
+        size=like.vdi_size,
+        base_vid=base_vid,
+        copies=like.nr_copies,
+        policy=like.copy_policy,
+        store_policy=like.store_policy,
+        shift=like.block_size_shift,
+        snap_id=1 if snapshot else 0,
+    )
 
 
 def delete_vdi(call: Call, name: bytes, *, snap_id: int = 0, tag: bytes = b"") -> None:

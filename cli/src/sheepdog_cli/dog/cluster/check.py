@@ -6,9 +6,10 @@ import sys
 
 from typer import Typer
 
+from sheepdog.client.checker import objects_of
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, name_text
-from sheepdog_cli.dog.vdi.check import check_objects, objects_of
+from sheepdog_cli.dog.vdi.check import check_objects
 from sheepdog_cli.dog.vdi.options import DryRun
 from sheepdog_cli.dog.vdi.placing import placement_oids
 from sheepdog_cli.dog.vdi.walk import walk

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import sys
 from dataclasses import replace
-from struct import Struct
 
 from typer import Typer
 
+from sheepdog.client.volume import VDI_STATE_VARIANT
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
@@ -20,8 +20,6 @@ from sheepdog_cli.dog.vdi.walk import walk
 
 COPIES_DEFAULT = 3
 
-# old_vid, new_vid, copies, set_bitmap, copy_policy, block_size_shift
-VDI_STATE_VARIANT = Struct("<IIBBBB")
 
 app = Typer()
 

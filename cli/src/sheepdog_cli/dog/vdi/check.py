@@ -3,28 +3,25 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Annotated
+from collections.abc import Callable
+from typing import Annotated
 
 from typer import Option, Typer
 
-from sheepdog.errors import TransportError
-from sheepdog.model.ids import data_oid, format_oid, object_bytes, vmstate_oid
-from sheepdog.model.inode import InodeHeader, object_count
+from sheepdog.client.checker import Checker, Cluster, Finding, objects_of
+from sheepdog.errors import SheepdogError, TransportError
+from sheepdog.model.ids import format_oid, object_bytes
+from sheepdog.model.inode import InodeHeader
 from sheepdog.model.ring import Ring
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.output import Progress
-from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain, describe, name_text
+from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain, describe, fail, name_text
 from sheepdog_cli.dog.values import NO_SELECTOR
-from sheepdog_cli.dog.vdi.checker import Checker
 from sheepdog_cli.dog.vdi.common import open_inode
 from sheepdog_cli.dog.vdi.options import DryRun, Snapshot, VolumeName
 from sheepdog_cli.dog.vdi.placing import placement_oids
-
-if TYPE_CHECKING:
-    from sheepdog.client import volume
 
 OIDS_PER_REQUEST = 1 << 18
 
@@ -50,18 +47,6 @@ def check(
         raise Quit(EXIT_FAILURE)
 
 
-def objects_of(inode: volume.Inode) -> Iterator[int]:
-    """The inode object, the nodes of a hypervolume's tree, every allocated data object, and the vm state."""
-    header = inode.header
-    yield inode.oid
-    yield from inode.map.nodes()
-    for index, owner in inode.map.items():
-        yield data_oid(owner, index)
-    if header.is_snapshot:
-        for number in range(object_count(header.vm_state_size, header.block_size_shift)):
-            yield vmstate_oid(header.vdi_id, number)
-
-
 def check_objects(
     session: Session, header: InodeHeader, oids: list[int], placed_as: Callable[[int], int], *, dry_run: bool
 ) -> int:
@@ -73,8 +58,22 @@ def check_objects(
     :raises Quit: one could not be looked at; said on stderr.
     """
     progress = Progress(sum(object_bytes(oid, header.block_size_shift) for oid in oids))
-    checker = Checker(session, header, placed_as, progress, dry_run=dry_run)
-    checker.check(oids)
+
+    def found(finding: Finding) -> None:
+        progress.end()
+        if finding.repairable:
+            sys.stdout.write(finding.text + "\n")
+        else:
+            complain(finding.text)
+
+    cluster = Cluster(session.call, session.open, session.nodes, session.epoch, placed_as)
+    try:
+        checker = Checker(cluster, header, found, advance=progress.advance, dry_run=dry_run)
+        checker.check(oids)
+    except SheepdogError as error:
+        progress.end()
+        fail(str(error))
+    progress.end()
     sys.stdout.write(f"finish check{'' if dry_run else '&repair'} {name_text(header.name)}\n")
     return checker.wrong
 

@@ -34,7 +34,7 @@ from sheepdog_cli.dog.session import Quit, Session, complain, describe, fail, mi
 from sheepdog_cli.dog.suggestions import volume_names
 from sheepdog_cli.dog.termination import cleaning_up_on_signals
 from sheepdog_cli.dog.values import NO_SELECTOR
-from sheepdog_cli.dog.vdi.common import create_like, failing_with, open_inode
+from sheepdog_cli.dog.vdi.common import failing_with, open_inode
 from sheepdog_cli.dog.vdi.delete import NotOpened, delete
 from sheepdog_cli.dog.vdi.options import Prealloc, Snapshot
 from sheepdog_cli.dog.vdi.placing import is_thin
@@ -95,7 +95,7 @@ def _share(session: Session, snapshot: InodeHeader, target: str) -> int:
 
 def _create(session: Session, like: InodeHeader, target: str, base_vid: int) -> int:
     with _creating(target):
-        return create_like(session, name_bytes(target), like, base_vid=base_vid).vid
+        return volume.create_like(session.call, name_bytes(target), like, base_vid=base_vid).vid
 
 
 def _copy(session: Session, source: volume.Inode, target: str, *, prealloc: bool) -> int:

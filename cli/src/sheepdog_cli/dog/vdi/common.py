@@ -205,24 +205,3 @@ def flag_of(header: InodeHeader) -> str:
     if header.is_snapshot:
         return "s"
     return "c" if header.is_clone else " "
-
-
-def create_like(
-    session: Session, name: bytes, like: InodeHeader, *, base_vid: int, snapshot: bool = False
-) -> volume.FoundVdi:
-    """Create a vdi with the size, redundancy, store policy and object size of ``like``.
-
-    :param snapshot: whether ``base_vid``, the working vdi, becomes a snapshot.
-    :raises RequestError: the sheep refused.
-    """
-    return volume.create_vdi(
-        session.call,
-        name,
-        size=like.vdi_size,
-        base_vid=base_vid,
-        copies=like.nr_copies,
-        policy=like.copy_policy,
-        store_policy=like.store_policy,
-        shift=like.block_size_shift,
-        snap_id=1 if snapshot else 0,
-    )

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
+from sheepdog.client.walker import AT_ONCE, WalkedVdi
 from sheepdog.encryption.mark import HEADER_BYTES_MIN, MARK_BYTES, is_marked
 from sheepdog.errors import InvalidParameters, TransportError
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import ENCRYPTION_BYTES, ENCRYPTION_OFFSET, PLAIN
 from sheepdog.wire.opcodes import Flag
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Quit, Session
-from sheepdog_cli.dog.vdi.walk import AT_ONCE, WalkedVdi
 
 
 def with_payloads(session: Session, walked: Iterable[WalkedVdi]) -> Iterator[tuple[WalkedVdi, int | None]]:

@@ -19,7 +19,7 @@ from sheepdog.model.inode import ENCRYPTED
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.settings import LABELS, Change
 from sheepdog_cli.dog.session import Session, fail, name_bytes
-from sheepdog_cli.dog.vdi.common import complain_object, create_like, failing_with
+from sheepdog_cli.dog.vdi.common import complain_object, failing_with
 
 
 def create(session: Session, shown: str, size: int, redundancy: CopyPolicy | None, shift: int, *, hyper: bool) -> int:
@@ -71,7 +71,7 @@ def snapshot(session: Session, inode: volume.Inode, tag: bytes) -> tuple[int, in
     with failing_with(None):
         # The daemon copies the tag with the inode that becomes the snapshot, so the tag must stand there before.
         volume.set_tag(inode, tag)
-    made = create_like(session, header.name, header, base_vid=header.vdi_id, snapshot=True)
+    made = volume.create_like(session.call, header.name, header, base_vid=header.vdi_id, snapshot=True)
     # If another client was quicker, the snapshot is of what was the working volume by then, and the sheep says its vid.
     return made.vid, made.attr_id or header.vdi_id
 

@@ -1,24 +1,18 @@
-"""Where objects belong, for the commands that look at single replicas."""
+"""``sheepdog.client.placing`` for commands: a failure ends the command with its reason."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 
-from sheepdog.client import admin
+from sheepdog.client import placing
 from sheepdog.errors import ProtocolError, RequestError, TransportError
-from sheepdog.model.anchors import placement_oid
-from sheepdog.wire.extensions import THIN, ThinOrder
-from sheepdog.wire.results import Result
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, fail
 
 
 def is_thin(session: Session) -> bool:
     """:raises Quit: the sheep does not say; the reason is on stderr."""
     try:
-        if session.call(THIN, variant=bytes([ThinOrder.PROBE])).result == Result.INVALID_PARMS:
-            return False  # the original, or a release before thin clusters
-        return bool(admin.cluster_info(session.call).flags & admin.FLAG_THIN)
+        return placing.is_thin(session.call)
     except (RequestError, ProtocolError, TransportError) as error:
         fail(f"Failed to get cluster information: {error}", EXIT_SYSTEM)
 
@@ -29,7 +23,6 @@ def placement_oids(session: Session) -> Callable[[int], int]:
     :raises Quit: as ``is_thin``.
     """
     try:
-        states = admin.vdi_states(session.call) if is_thin(session) else ()
+        return placing.placement_oids(session.call, thin=is_thin(session))
     except (RequestError, ProtocolError, TransportError) as error:
         fail(f"Failed to get the states of the volumes: {error}", EXIT_SYSTEM)
-    return partial(placement_oid, anchors={state.vid: state.anchor for state in states if state.anchor})

@@ -19,6 +19,7 @@ from typing import NamedTuple
 from typer import Typer
 
 from sheepdog.client import orders, volume
+from sheepdog.client.closed_names import ClosedName
 from sheepdog.client.encryption_record import set_record
 from sheepdog.client.volume_state import is_temporary
 from sheepdog.encryption.mark import HEAD_BYTES, SUBSYSTEM
@@ -46,8 +47,7 @@ from sheepdog_cli.dog.session import (
 )
 from sheepdog_cli.dog.termination import cleaning_up_on_signals
 from sheepdog_cli.dog.values import NO_SELECTOR
-from sheepdog_cli.dog.vdi.closed_names import ClosedName
-from sheepdog_cli.dog.vdi.common import complain_object, create_like, open_inode
+from sheepdog_cli.dog.vdi.common import complain_object, open_inode
 from sheepdog_cli.dog.vdi.delete import NotOpened, Pace, delete, refuse_used
 from sheepdog_cli.dog.vdi.options import Batch, Interval, Snapshot, VolumeName
 
@@ -212,7 +212,7 @@ def _make_room(
 
 def _create(session: Session, shown: str, like: InodeHeader, *, base_vid: int, snapshot: bool) -> int:
     try:
-        return create_like(session, name_bytes(shown), like, base_vid=base_vid, snapshot=snapshot).vid
+        return volume.create_like(session.call, name_bytes(shown), like, base_vid=base_vid, snapshot=snapshot).vid
     except RequestError as error:
         fail(f"Failed to create VDI {shown}: {error}")
     except TransportError:

@@ -8,6 +8,7 @@ from typing import NoReturn
 
 from typer import Typer
 
+from sheepdog.client import volume
 from sheepdog.client.management import Incomplete, SheepTooOld
 from sheepdog.errors import (
     ProtocolError,
@@ -24,7 +25,7 @@ from sheepdog_cli.dog.options import Raw, Verbose
 from sheepdog_cli.dog.output import confirm
 from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain, describe, fail, misuse, name_bytes
 from sheepdog_cli.dog.values import NO_SELECTOR
-from sheepdog_cli.dog.vdi.common import complain_object, create_like, open_inode
+from sheepdog_cli.dog.vdi.common import complain_object, open_inode
 from sheepdog_cli.dog.vdi.delete import NotOpened, Pace, delete, refuse_used, wait_freed
 from sheepdog_cli.dog.vdi.options import Batch, ForceOpen, Interval, Snapshot, VolumeName
 
@@ -93,7 +94,7 @@ def _in_steps(session: Session, shown: str, header: InodeHeader, pace: Pace) -> 
     except (NotOpened, Quit):
         fail("Failed to delete the current state")
     try:
-        return create_like(session, name_bytes(shown), header, base_vid=header.vdi_id).vid
+        return volume.create_like(session.call, name_bytes(shown), header, base_vid=header.vdi_id).vid
     except RequestError as error:
         fail(f"Failed to create VDI {shown}: {error}")
     except TransportError:

@@ -2,31 +2,29 @@
 
 What is seen from outside may be a write on its way, so it is only a reason to look again. Whether a copy is replaced or
 a strip made anew is decided by the object's primary, alone in the object's lane. Sheep of the original know nothing of
-that for strips; there dog writes the strip itself, as the original does.
+that for strips; there the checker writes the strip itself, as the original does.
 """
 
 from __future__ import annotations
 
-import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from struct import Struct
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from sheepdog.client import orders
+from sheepdog.client import admin, orders, placing, volume
+from sheepdog.client.admin import Call
 from sheepdog.client.connection import Connection, Response
-from sheepdog.errors import ProtocolError, SheepdogError, TransportError
-from sheepdog.model.ids import always_replicated, format_oid, object_bytes
-from sheepdog.model.inode import InodeHeader
+from sheepdog.errors import PluginMissing, ProtocolError, SheepdogError, TransportError
+from sheepdog.model.ids import always_replicated, data_oid, format_oid, object_bytes, vmstate_oid
+from sheepdog.model.inode import InodeHeader, object_count
 from sheepdog.model.ring import Ring
 from sheepdog.wire.extensions import COMPARE, REPAIR_NEEDLESS, SETTLE
 from sheepdog.wire.opcodes import Op
-from sheepdog.wire.results import Result
-from sheepdog_cli.dog.output import Progress
-from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain, describe, fail
+from sheepdog.wire.results import Result, describe
 
 if TYPE_CHECKING:
     from sheepdog.contracts.redundancy import RedundancyScheme
@@ -41,7 +39,7 @@ BLOCK_BYTES = 4096  # of a strip; a multiple of every stripe's share in it
 _FORW = Struct("<Q16sH6x")
 
 
-class Stopped(Exception):
+class Stopped(SheepdogError):
     """The check cannot go on; the message says why."""
 
 
@@ -49,72 +47,102 @@ class _Corrupt(Exception):
     """The holder of a strip knows that it is not what was stored."""
 
 
+class Finding(NamedTuple):
+    """Something that was wrong with an object.
+
+    :param repairable: it was repaired, or a run that is not dry would try to.
+    """
+
+    text: str
+    repairable: bool
+
+
+class Cluster(NamedTuple):
+    """The cluster that is checked, as it was when the check began.
+
+    :param connect: opens a connection to the sheep at an address.
+    :param placed_as: from ``placing.placement_oids``.
+    """
+
+    call: Call
+    connect: Callable[[str], Connection]
+    nodes: tuple[Node, ...]
+    epoch: int
+    placed_as: Callable[[int], int]
+
+    @classmethod
+    def of(cls, call: Call, connect: Callable[[str], Connection] = Connection) -> Cluster:
+        """Asks a sheep for the rest."""
+        placed_as = placing.placement_oids(call, thin=placing.is_thin(call))
+        return cls(call, connect, admin.members(call)[0], admin.current_epoch(call), placed_as)
+
+
+def objects_of(inode: volume.Inode) -> Iterator[int]:
+    """The inode object, the nodes of a hypervolume's tree, every allocated data object, and the vm state."""
+    header = inode.header
+    yield inode.oid
+    yield from inode.map.nodes()
+    for index, owner in inode.map.items():
+        yield data_oid(owner, index)
+    if header.is_snapshot:
+        for number in range(object_count(header.vm_state_size, header.block_size_shift)):
+            yield vmstate_oid(header.vdi_id, number)
+
+
 class Checker:
     """Checks the objects of one vdi. ``wrong``: how many objects were found that are not as they should be."""
 
     def __init__(
         self,
-        session: Session,
+        cluster: Cluster,
         header: InodeHeader,
-        placed_as: Callable[[int], int],
-        progress: Progress | None = None,
+        found: Callable[[Finding], None],
         *,
+        advance: Callable[[int], None] = lambda size_bytes: None,
         dry_run: bool = False,
     ) -> None:
-        """:param dry_run: say what is wrong and change nothing.
+        """:param found: is told each finding. Worker threads call it and ``advance``, but never two at a time.
+        :param advance: is told the size of each object that is done.
+        :param dry_run: report what is wrong, and change nothing.
 
-        :raises Quit: too few zones for the erasure code, or nothing installed that knows it; said on stderr.
+        :raises SheepdogError: too few zones for the erasure code, or no installed plugin knows it.
         """
         self.wrong = 0
         self._dry_run = dry_run
-        self._session = session
+        self._cluster = cluster
         self._header = header
-        self._ring = Ring(session.nodes)
-        self._placed_as = placed_as
+        self._ring = Ring(cluster.nodes)
         self._scheme: RedundancyScheme | None = None
-        self._progress = progress
+        self._found = found
+        self._advance = advance
         self._lock = threading.Lock()
         self._local = threading.local()
         self._connections: list[Connection] = []
         if header.copy_policy:
             if self._ring.zones < header.nr_copies:
-                fail("ABORT: Not enough active zones for consistency-checking erasure coded VDI")
-            self._scheme = _scheme(session, header)
+                raise Stopped("ABORT: Not enough active zones for consistency-checking erasure coded VDI")
+            self._scheme = _scheme(cluster.call, header)
 
     def check(self, oids: Iterable[int]) -> None:
         """Every object was compared, and repaired where that was possible.
 
-        :raises Quit: an object could not be looked at; said on stderr.
+        :raises Stopped: an object could not be looked at.
         """
-        failures = []
         try:
             with ThreadPoolExecutor(THREADS) as pool:
-                for failure in pool.map(self._guarded, oids):
-                    if failure is not None:
-                        failures.append(failure)
-                        pool.shutdown(wait=False, cancel_futures=True)
-                        break
+                for _ in pool.map(self._check_and_count, oids):  # a failure cancels what has not begun
+                    pass
         finally:
-            self._end_bar()
             for connection in self._connections:
                 connection.close()
-        if failures:
-            if failures[0]:
-                complain(failures[0])
-            raise Quit(EXIT_FAILURE)
 
-    def _guarded(self, oid: int) -> str | None:
-        try:
-            self._check_object(oid)
-        except Stopped as stopped:
-            return str(stopped)
-        if self._progress is not None:
-            with self._lock:
-                self._progress.advance(object_bytes(oid, self._header.block_size_shift))
-        return None
+    def _check_and_count(self, oid: int) -> None:
+        self._check_object(oid)
+        with self._lock:
+            self._advance(object_bytes(oid, self._header.block_size_shift))
 
     def _check_object(self, oid: int) -> None:
-        holders = self._ring.holders(self._placed_as(oid), self._header.nr_copies)
+        holders = self._ring.holders(self._cluster.placed_as(oid), self._header.nr_copies)
         if self._scheme is not None and not always_replicated(oid):
             self._check_strips(oid, holders, self._scheme)
         else:
@@ -127,7 +155,7 @@ class Checker:
         digests: dict[int, bytes] = {}
         corrupt: set[int] = set()
         for at, node in enumerate(holders):
-            response = self._call(node, oid, Op.GET_HASH, oid=oid, tgt_epoch=self._session.epoch)
+            response = self._call(node, oid, Op.GET_HASH, oid=oid, tgt_epoch=self._cluster.epoch)
             if response.result == Result.SUCCESS:
                 digests[at] = response.header[24:44]
             elif response.result == Result.EIO:
@@ -181,7 +209,7 @@ class Checker:
 
         :raises _Corrupt: there is one, of which its holder knows that it is wrong.
         """
-        epoch = self._session.epoch
+        epoch = self._cluster.epoch
         response = self._call(
             node, oid, Op.READ_PEER, epoch=epoch, tgt_epoch=epoch, oid=oid, ec_index=at, data_length=length
         )
@@ -237,7 +265,7 @@ class Checker:
             self._mend_strips(oid, holders, {at: bytes(scheme.rebuild(at, enough)) for at in missing}, corrupt)
 
     def _mend_strips(self, oid: int, holders: tuple[Node, ...], wanted: dict[int, bytes], corrupt: set[int]) -> None:
-        asked = self._call(holders[0], oid, COMPARE if corrupt else SETTLE, epoch=self._session.epoch, oid=oid)
+        asked = self._call(holders[0], oid, COMPARE if corrupt else SETTLE, epoch=self._cluster.epoch, oid=oid)
         if asked.result in (Result.OLD_NODE_VER, Result.NEW_NODE_VER):
             raise Stopped(f"failed to read {format_oid(oid)} from {holders[0].id.text}, {describe(asked.result)}")
         for at, strip in wanted.items():
@@ -259,7 +287,7 @@ class Checker:
 
     def _write_strip(self, oid: int, node: Node, at: int, strip: bytes) -> bool:
         response = self._call(
-            node, oid, Op.CREATE_AND_WRITE_PEER, epoch=self._session.epoch, oid=oid, ec_index=at,
+            node, oid, Op.CREATE_AND_WRITE_PEER, epoch=self._cluster.epoch, oid=oid, ec_index=at,
             copies=self._header.nr_copies, copy_policy=self._header.copy_policy, body=strip,
         )  # fmt: skip
         return bool(response.result == Result.SUCCESS)
@@ -274,7 +302,7 @@ class Checker:
         try:
             connection = pool.get(address)
             if connection is None:
-                connection = pool[address] = self._session.open(address)
+                connection = pool[address] = self._cluster.connect(address)
                 self._connections.append(connection)
             return connection.request(opcode, **fields)
         except (TransportError, ProtocolError) as error:
@@ -282,19 +310,14 @@ class Checker:
 
     def _say(self, *lines: str) -> None:
         with self._lock:
-            self._end_bar()
             self.wrong += bool(lines)
-            sys.stdout.write("".join(line + "\n" for line in lines))
+            for line in lines:
+                self._found(Finding(line, repairable=True))
 
     def _wrong(self, text: str) -> None:
         with self._lock:
-            self._end_bar()
             self.wrong += 1
-            complain(text)
-
-    def _end_bar(self) -> None:
-        if self._progress is not None:
-            self._progress.end()
+            self._found(Finding(text, repairable=False))
 
 
 def _word(at: int, corrupt: set[int]) -> str:
@@ -319,16 +342,13 @@ def _unchanged(before: dict[int, bytearray], now: dict[int, bytearray]) -> dict[
     return {at: bytearray().join(strip[block] for block in blocks) for at, strip in now.items()}
 
 
-def _scheme(session: Session, header: InodeHeader) -> RedundancyScheme:
+def _scheme(call: Call, header: InodeHeader) -> RedundancyScheme:
     from sheepdog import plugins
 
-    try:
-        coding = orders.order(session.call, "coding", policy=header.copy_policy)
-        if coding is not None:
-            return plugins.make_redundancy(coding["plugin"]).scheme(header.copy_policy, header.nr_copies)
-        for factory in plugins.make_redundancies():
-            if factory.accepts(header.copy_policy):
-                return factory.scheme(header.copy_policy, header.nr_copies)
-    except SheepdogError as error:
-        fail(str(error))
-    fail("no installed plugin supports this erasure code; try: pip install sheepdog-redundancy-ec")
+    coding = orders.order(call, "coding", policy=header.copy_policy)
+    if coding is not None:
+        return plugins.make_redundancy(coding["plugin"]).scheme(header.copy_policy, header.nr_copies)
+    for factory in plugins.make_redundancies():
+        if factory.accepts(header.copy_policy):
+            return factory.scheme(header.copy_policy, header.nr_copies)
+    raise PluginMissing("no installed plugin supports this erasure code; try: pip install sheepdog-redundancy-ec")

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
-from sheepdog.errors import ProtocolError
+from sheepdog.errors import ProtocolError, SheepdogError
 from sheepdog.model.farm import (
     LOG_NAME,
     OBJECTS_NAME,
@@ -24,12 +24,14 @@ from sheepdog.model.farm import (
     unpack_slice_list,
     unpack_trunk,
 )
+from sheepdog.model.ids import is_inode
+from sheepdog.model.inode import InodeHeader
 from sheepdog.toolkit.directories import sync_directory
 
 Buffer = bytes | bytearray | memoryview
 
 
-class FarmError(Exception):
+class FarmError(SheepdogError):
     """The directory cannot be used, or something in it is not what its name says."""
 
 
@@ -119,6 +121,14 @@ class Farm:
         """
         found = self._slice_list(digest)
         return self._load(found[0]) if found else b""
+
+    def headers(self, entries: Sequence[TrunkEntry]) -> dict[int, InodeHeader]:
+        """The inodes among these objects, by object id and in its order.
+
+        :raises FarmError: missing or damaged.
+        """
+        inodes = sorted((entry for entry in entries if is_inode(entry.oid)), key=lambda entry: entry.oid)
+        return {entry.oid: InodeHeader.unpack(self.load_head(entry.digest)) for entry in inodes}
 
     def trunk(self, record: SnapshotRecord) -> tuple[TrunkEntry, ...]:
         """The objects of a snapshot.

@@ -1,0 +1,25 @@
+"""Where objects belong, for programs that look at single replicas."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from sheepdog.client import admin
+from sheepdog.client.admin import Call
+from sheepdog.model.anchors import placement_oid
+from sheepdog.wire.extensions import THIN, ThinOrder
+from sheepdog.wire.results import Result
+
+
+def is_thin(call: Call) -> bool:
+    """Whether the cluster is a thin one."""
+    if call(THIN, variant=bytes([ThinOrder.PROBE])).result == Result.INVALID_PARMS:
+        return False  # the original, or a release before thin clusters
+    return bool(admin.cluster_info(call).flags & admin.FLAG_THIN)
+
+
+def placement_oids(call: Call, *, thin: bool) -> Callable[[int], int]:
+    """Gives the id that a ring has to be asked for, for the objects of all volumes that exist now."""
+    states = admin.vdi_states(call) if thin else ()
+    return partial(placement_oid, anchors={state.vid: state.anchor for state in states if state.anchor})
