@@ -15,12 +15,12 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from . import absence, ceph, recovery, space
+from . import absence, ceph, nvme, recovery, space
 from .classic import classic_cluster
 from .fio import Volume
 from .product import Sheepdog
 from .programs import BenchmarkError, Checkout, hosts
-from .rows import CLASSIC_ROWS, FIO_ROWS, S3_ROWS, MiB, Plan, Row, relative, side_by_side, take_turns
+from .rows import CLASSIC_ROWS, FIO_ROWS, NVME_ROWS, S3_ROWS, MiB, Plan, Row, relative, side_by_side, take_turns
 from .s3 import s3_bucket
 
 VOLUME_OPTIONS = {
@@ -79,6 +79,11 @@ class Bench:
             volumes[name] = Volume(cluster, f"bench{number}", self.size_bytes, options)
         return relative(take_turns(volumes, self.plan))
 
+    def nvme(self) -> str:
+        """NVMe over TCP, relative to NBD"""
+        cluster = self.sheepdog(Checkout(), "--nvme", str(nvme.PORT))
+        return relative(take_turns(self.stack.enter_context(nvme.loads(cluster, self.size_bytes)), self.plan))
+
     def recovery(self) -> str:
         """the rebuild after a host failure, with and without a guest"""
         cluster = self.sheepdog(Checkout(), host_count=recovery.HOSTS)
@@ -136,6 +141,7 @@ SUBCOMMANDS = {
     "ceph": Subcommand(Bench.ceph, FIO_ROWS, 1024),
     "product": Subcommand(Bench.product, FIO_ROWS, 1024, takes_checkouts=True),
     "options": Subcommand(Bench.options, FIO_ROWS, 512, 1, default_rows="w1,w16,r16,w1m,r1m"),
+    "nvme": Subcommand(Bench.nvme, NVME_ROWS, 256, 1),
     "recovery": Subcommand(Bench.recovery, (), 1024),
     "absence": Subcommand(Bench.absence, (), 1024),
     "snapshots": Subcommand(Bench.snapshots, FIO_ROWS, 512, default_rows="r1,r16,r1m"),
@@ -144,7 +150,7 @@ SUBCOMMANDS = {
     "classic": Subcommand(Bench.classic, CLASSIC_ROWS, 256, 1, takes_checkouts=True),
     "s3": Subcommand(Bench.s3, S3_ROWS, 0, 1, takes_checkouts=True),
 }
-PUBLISHED = ("ceph", "options", "recovery", "absence", "snapshots", "space", "memory", "classic", "s3")
+PUBLISHED = ("ceph", "options", "nvme", "recovery", "absence", "snapshots", "space", "memory", "classic", "s3")
 
 
 def positive(kind: Callable[[str], float]) -> Callable[[str], float]:

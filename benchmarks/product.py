@@ -23,7 +23,7 @@ class Sheepdog(Cluster):
         token = re.findall(r"sheep1_\S+", self._set_up(0, "init", *init_options))[0]
         for index in range(1, network.count):
             self._set_up(index, "join", token)
-        self._nbd: str = tomllib.loads(self._config(0).read_text())["nbd"].partition(",")[0]
+        self.nbd: str = tomllib.loads(self._config(0).read_text())["nbd"].partition(",")[0]
 
     def data_directory(self, index: int) -> Path:
         return self.directory / f"data{index}"
@@ -59,9 +59,9 @@ class Sheepdog(Cluster):
         wait_for(healthy, "the cluster did not become healthy")
 
     def fio_options(self, volume: str) -> list[str]:
-        if self._nbd.startswith("unix:"):
-            return ["--ioengine=nbd", f"--uri=nbd+unix:///{volume}?socket={self._nbd.removeprefix('unix:')}"]
-        return ["--ioengine=nbd", f"--uri=nbd://{self._nbd}/{volume}"]
+        if self.nbd.startswith("unix:"):
+            return ["--ioengine=nbd", f"--uri=nbd+unix:///{volume}?socket={self.nbd.removeprefix('unix:')}"]
+        return ["--ioengine=nbd", f"--uri=nbd://{self.nbd}/{volume}"]
 
     def create(self, volume: str, size_bytes: int, options: Sequence[object] = ()) -> None:
         if "--encrypted" not in options:

@@ -42,6 +42,7 @@ CLASSIC_ROWS = (
     Row("w4m", "4 MiB random writes", "randwrite", 4 * MiB, 4),
     Row("r4m", "4 MiB random reads", "randread", 4 * MiB, 4),
 )
+NVME_ROWS = tuple(row for row in FIO_ROWS if row.name in ("w1", "w16", "w64", "r1", "r16", "w64k"))
 S3_ROWS = (
     Row("put1", "4 KiB PUTs that replace an object", "PUT", 4 * KiB, 1),
     Row("put16", "4 KiB PUTs that replace an object", "PUT", 4 * KiB, 16),

@@ -58,6 +58,7 @@ def test_classic_checkouts(tmp_path):
     [
         ("product --rows mix16,thin,snap", 3),
         ("options --rows w16", 3),
+        ("nvme --rows w16,r16", 1),
         ("recovery", 3),
         pytest.param("absence", 4, marks=pytest.mark.soak),
         ("space", 4),
