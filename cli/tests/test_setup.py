@@ -299,6 +299,23 @@ def test_local_access(monkeypatch) -> None:
             first._local_access(given, Questions(False))
 
 
+def test_nvme(host) -> None:
+    """--nvme makes the sheep serve NVMe on its own address. A port that cannot be used is refused at once."""
+    port = addresses.free_port(HERE, 24420)
+    given = {"address": HERE, "directory": str(host / "data"), "port": str(addresses.free_port(HERE, port + 1))}
+    settings = replace(choices.choose(Given(given | {"nvme": str(port)}), Questions(False)), cluster="local")
+    path = str(host / "etc" / "sheep.toml")
+    textfiles.write_text(path, settings.text())
+
+    assert ("nvme", f"{HERE}:{port}") in [
+        (one.name, one.options) for one in parse(["sheep", "--config", path])[0].front_ends
+    ]
+    assert files.read(path) == (settings, "")
+    for text, words in (("yes", "invalid --nvme"), (given["port"], "the sheep itself uses")):
+        with pytest.raises(ConfigError, match=words):
+            choices.choose(Given(given | {"nvme": text}), Questions(False))
+
+
 def test_gateway(host) -> None:
     """A gateway's file makes the sheep a gateway that has no Raft address. A gateway takes no disks."""
     with pytest.raises(ConfigError, match="a gateway stores no objects"):

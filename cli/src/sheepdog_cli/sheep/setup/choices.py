@@ -6,7 +6,7 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from sheepdog.client.connection import DEFAULT_PORT
+from sheepdog.client.connection import DEFAULT_PORT, format_address
 from sheepdog.errors import ConfigError
 from sheepdog_cli.places import store_path
 from sheepdog_cli.sheep.options import installed
@@ -52,12 +52,14 @@ def choose(given: Given, questions: Questions, towards: str | None = None) -> Se
     port = given.number("port", 1, 65535) or DEFAULT_PORT
     zone = given.number("zone", 0, U32_MAX)
     address = _address(given, questions, towards)
-    for number in range(len(given.disks) if processes else 1):
-        check_free(address, port + number, "choose another --port, or stop that program")
+    ports = range(port, port + (len(given.disks) if processes else 1))
+    for number in ports:
+        check_free(address, number, "choose another --port, or stop that program")
+    nvme = _nvme(given, address, ports)
     nbd = f"{NBD_HOST}:{free_port(NBD_HOST, NBD_PORT)}" if "nbd" in installed("frontend") else None
     if processes:
         first, *others = (_directory(disk) for disk in _disks(given.disks))
-        return Settings("", address, port, first, tuple(others), zone, nbd, processes=True)
+        return Settings("", address, port, first, tuple(others), zone, nbd, processes=True, nvme=nvme)
     directory = given.values.get("directory")
     if directory is None:
         directory = questions.answer("Directory for the data", store_path(), _directory, "--directory")
@@ -66,7 +68,21 @@ def choose(given: Given, questions: Questions, towards: str | None = None) -> Se
     if not gateway and not given.disks and "directory" not in given.values:
         question = "Directories of additional disks for objects, separated by spaces (none)"
         further = questions.answer(question, "", lambda text: _disks(text.split()), "--disk")
-    return Settings("", address, port, directory, further, zone, nbd, gateway=gateway)
+    return Settings("", address, port, directory, further, zone, nbd, gateway=gateway, nvme=nvme)
+
+
+def _nvme(given: Given, address: str, ports: range) -> str | None:
+    """Where the host serves NVMe. Each of its sheep, which have ``ports``, needs a port for that too."""
+    first = given.number("nvme", 1, 65536 - len(ports))
+    if first is None:
+        return None
+    if "nvme" not in installed("frontend"):
+        raise ConfigError("--nvme needs the plugin sheepdog-frontend-nvme, which is not installed")
+    for number in range(first, first + len(ports)):
+        if number in ports:
+            raise ConfigError(f"the sheep itself uses port {number}; choose another port for --nvme, usually 4420")
+        check_free(address, number, "choose another port for --nvme, or stop that program")
+    return format_address(address, first)
 
 
 def _address(given: Given, questions: Questions, towards: str | None) -> str:

@@ -23,6 +23,7 @@ _HOST = (
     Option("", "zone", "NUMBER", "failure zone; replicas go to different zones (default: one zone per host)"),
     Option("", "config", "FILE", "path of the configuration file to write"),
     Option("", "nbd-group", "GROUP", "group that may use the NBD socket (default for a system service: sheepdog-nbd)"),
+    Option("", "nvme", "PORT", "also serve volumes by NVMe over TCP, on this port of the address (usually 4420)"),
     Option("", "no-service", "", "start the sheep in the background instead of as a systemd service"),
     Option("", "yes", "", "accept the defaults without prompting"),
 )

@@ -30,6 +30,7 @@ class Settings:
     :param processes: ``directory`` and each of ``disks`` have a sheep of their own.
     :param sockets_only: local access is by socket.
     :param gateway: the sheep stores no objects.
+    :param nvme: where it serves NVMe over TCP, if it does.
     """
 
     cluster: str
@@ -43,6 +44,7 @@ class Settings:
     processes: bool = False
     sockets_only: bool = False
     gateway: bool = False
+    nvme: str | None = None
 
     @property
     def encrypts(self) -> bool:
@@ -73,6 +75,7 @@ class Settings:
             "zone": self.zone,
             "gateway": self.gateway or None,
             "nbd": self.nbd,
+            "nvme": self.nvme,
             "transport": self.transport,
             "local-access": SOCKET if self.sockets_only else None,
             "resume-after": RESUME_AFTER_S,
@@ -112,6 +115,7 @@ def read(path: str) -> tuple[Settings, str] | None:
             disks=tuple(found["directory"][1:] if several else found.get("disks", ())),
             zone=found.get("zone"),
             nbd=found["nbd"] if isinstance(found.get("nbd"), str) else None,  # people may write a list
+            nvme=found["nvme"] if isinstance(found.get("nvme"), str) else None,
             transport=found.get("transport"),
             processes=several,
             sockets_only=found.get("local-access") == SOCKET,

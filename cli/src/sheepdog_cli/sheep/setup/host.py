@@ -99,6 +99,13 @@ class Host:
                     f"an earlier run was interrupted, and chose the {name} {text}. Run the command without --{name}, "
                     f"or stop the sheep and remove {self.config}"
                 )
+        if "nvme" in given.values and settings.nvme != format_address(
+            settings.address, given.number("nvme", 1, 65535) or 0
+        ):
+            raise ConfigError(
+                f"an earlier run was interrupted, and chose another --nvme. Run the command without it, and then set "
+                f"nvme in {self.config}"
+            )
         if "gateway" in given.flags and not settings.gateway:
             raise ConfigError(
                 "an earlier run was interrupted, and set this host up to store objects. Run the command without "
@@ -159,6 +166,8 @@ class Host:
                 out(f"  QEMU's user    usermod -aG {settings.nbd_group} USER\n")
         elif settings.nbd:
             out(f"  volumes        nbd://{settings.nbd}/NAME\n")
+        if settings.nvme:
+            out(f"  NVMe/TCP       {settings.nvme}, for hosts that 'dog vdi attach VOLUME NQN' names\n")
 
 
 def without_sockets(settings: Settings, given: Given) -> Settings:
