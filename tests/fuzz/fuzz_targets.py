@@ -12,6 +12,7 @@ import hashlib
 import io
 import json
 import logging
+import random
 import struct
 import sys
 import tempfile
@@ -25,17 +26,29 @@ if __name__ == "__main__":
     import atheris
 
     OURS = ["sheepdog", "sheepdog_cli", "sheepdog_backup", "sheepdog_frontend_http", "sheepdog_frontend_nbd"]
+    OURS += ["sheepdog_frontend_nvme"]
     instrumented = atheris.instrument_imports(include=OURS)
 else:
     instrumented = nullcontext()
 
 with instrumented:
+    import anyio
     import cbor2
 
-    from sheepdog.api import ConfigError, HttpUser, InvalidParameters, ProtocolError, StoreOptions
+    from sheepdog.api import (
+        ChapSecret,
+        ConfigError,
+        HostSecrets,
+        HttpUser,
+        InvalidParameters,
+        ProtocolError,
+        StoreOptions,
+    )
     from sheepdog.daemon.storage import journal_files
     from sheepdog.encryption import keyslots, luks
     from sheepdog.model import backup, journal_entry
+    from sheepdog.testing import nvme_host
+    from sheepdog.testing.fakes.host_paths import MemoryHostPaths
     from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
     from sheepdog.testing.fakes.volumes import MemoryVolumes
     from sheepdog.toolkit.net.fastcgi import FastCgi
@@ -48,6 +61,8 @@ with instrumented:
     from sheepdog_frontend_http.s3_errors import S3Error
     from sheepdog_frontend_nbd.connection import Connection
     from sheepdog_frontend_nbd.negotiation import Negotiation
+    from sheepdog_frontend_nvme import admission, options
+    from sheepdog_frontend_nvme.target import Target
 
 TARGETS = {}
 """Name -> (target, valid inputs to start from)."""
@@ -122,6 +137,66 @@ def nbd_negotiation(data):
 
     with mock.patch.object(logging.Logger, "exception", side_effect=AssertionError("an unexpected failure")):
         asyncio.run(negotiate())
+
+
+def capsule(opcode, nsid, *dwords, data=b"", length=0):
+    return nvme_host.pdu(4, nvme_host.entry(opcode, 1, nsid, dwords, len(data) or length, in_capsule=bool(data)), data)
+
+
+def nvme_start(subsystem, queue, controller):
+    names = struct.pack("<16xH238x256s256s256x", controller, subsystem.encode(), nvme_host.HOST_NQN.encode())
+    return struct.pack("<BBBBI120x", 0, 0, 128, 0, 128) + capsule(0x7F, 1, queue << 16, 31, data=names)
+
+
+CHAP = (0xE9010100, 80)
+ENABLE = capsule(0x7F, 0, 0, 0x14, 1)
+
+
+@target(
+    b"\0" + nvme_start(nvme_host.DISCOVERY_NQN, 0, 0xFFFF) + ENABLE + capsule(2, 0, 0x70, length=4),
+    b"\1"
+    + capsule(0x7F, 5, *CHAP, data=struct.pack("<6xBBBxBB30s30s", 0, 1, 1, 1, 1, b"\1", b""))
+    + capsule(0x7F, 6, *CHAP, length=80)
+    + capsule(0x7F, 5, *CHAP, data=b"\1\2\0\0\0\0\x20" + bytes(73)),
+    b"\2" + capsule(6, 1, 0, length=4096) + capsule(2, 0, 0x0C, length=4)
+    + capsule(9, 0, 0x0B, 0x900) + capsule(0x0C, 0),
+    b"\3" + capsule(2, 1, length=512) + capsule(9, 1, 0, 4, data=bytes(16)) + capsule(1, 1, length=512)
+    + nvme_host.pdu(6, struct.pack("<HHII4x", 1, 1, 0, 512), bytes(512)),
+)  # fmt: skip
+def nvme(data):
+    """No input makes a new, an authenticating, an admin or an I/O connection raise, or leave anything open."""
+    stage, piece = sum(data[:1]) % 4, 61 + sum(data[:1]) // 4
+    volumes, controllers, queues = MemoryVolumes(), {}, []
+    volumes.create("disk", 1 << 16, object_bytes=1 << 12)
+    paths = MemoryHostPaths(volumes)
+    subsystem = paths.attach("disk", nvme_host.HOST_NQN)
+    if stage == 1:
+        paths.secrets[nvme_host.HOST_NQN] = HostSecrets(ChapSecret(bytes(32)))
+
+    def connect(target, first):
+        ignore = dict.fromkeys(("write", "close", "abort", "pause_reading", "resume_reading"), lambda *_: None)
+        channel = SimpleNamespace(**ignore, congested=False, remote="a:1", is_there=lambda: True)
+        queues.append(admission.Connection(target, controllers, channel, lambda _: None, lambda _: None).queue)
+        feed(queues[-1].get_buffer, queues[-1].buffer_updated, first, 1 << 20)
+
+    async def talk():
+        context = SimpleNamespace(batch=nullcontext(), services=SimpleNamespace(random=random.Random(1)))
+        async with anyio.create_task_group() as tasks:
+            target = Target(options.parse("0"), context, paths, tasks)
+            connect(target, (nvme_start(subsystem, 0, 0xFFFF) + ENABLE) * bool(stage))
+            while stage > 1 and not all(one.accepts_queue(1) for one in controllers.values()):
+                await anyio.sleep(0)
+            if stage == 3:
+                connect(target, nvme_start(subsystem, 1, *controllers))
+            for at in range(1, len(data), piece):
+                feed(queues[-1].get_buffer, queues[-1].buffer_updated, data[at : at + piece], piece)
+                await anyio.sleep(0)
+            for queue in queues:
+                queue.closed(None)
+        assert not (volumes.open_count or controllers or paths.paths)
+
+    with mock.patch.object(logging.Logger, "exception", side_effect=AssertionError("an unexpected failure")):
+        asyncio.run(talk())
 
 
 def luks_seed(kdf):
