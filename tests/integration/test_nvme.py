@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
 
 import pytest
@@ -130,6 +131,28 @@ def test_secrets(cluster, api, call):
     assert b"host-secrets" in logs and secret.pack()[10:30].encode() not in logs
     api.set_host_secrets(host, None)
     paths(cluster, subsystem, 1, host=host)[0].close()
+
+
+def test_commands(cluster, tmp_path):
+    """``dog nvme`` shows a target and manages secrets. It explains wrong use without repeating a secret."""
+    subsystem, ours, theirs = attached(cluster, "shown", host=OTHER), ChapSecret(b"h" * 32), ChapSecret(b"c" * 32)
+    (file := tmp_path / "key").write_text(f"{theirs.pack()}\r\n")
+    port = int(cluster.sheep[1].nvme_address.rpartition(":")[2])
+    target = json.loads(cluster.dog("nvme", "target", "--json", "shown").stdout)
+    assert (target["nqn"], target["portals"][1]) == (subsystem, {"host": "127.0.0.1", "port": port})
+    assert f"nvme-uuid.{target['uuid']}\n" in cluster.dog("nvme", "target", "shown").stdout.decode()
+
+    words = ("nvme", "secret", "set", OTHER, "--secret-file")
+    cluster.dog(*words, "-", "--controller-secret-file", str(file), input=ours.pack().encode())
+
+    paths(cluster, subsystem, 1, host=OTHER, secret=ours, controller_secret=theirs)[0].close()
+    assert OTHER in cluster.dog("nvme", "secret", "list").stdout.decode().split()
+    for given, stdin in ((ours.pack(), b""), ("-", b""), ("-", ours.pack()[:-3].encode())):
+        done = cluster.dog(*words, given, input=stdin, check=False)
+        assert done.returncode == 64 and b"secret" in done.stderr and ours.pack()[10:30].encode() not in done.stderr
+    assert cluster.dog("nvme", "target", "nothing", check=False).returncode == 5
+    cluster.dog("nvme", "secret", "remove", OTHER)
+    paths(cluster, subsystem, 1, host=OTHER)[0].close()
 
 
 def await_end(host: NvmeHost) -> None:

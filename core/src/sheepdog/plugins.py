@@ -74,6 +74,7 @@ OUR_COMMANDS: Mapping[str, str] = {
     "backup": "sheepdog-backup",
     "http": "sheepdog-frontend-http",
     "mount": "sheepdog-frontend-fuse",
+    "nvme": "sheepdog-frontend-nvme",
     "umount": "sheepdog-frontend-fuse",
 }
 """The released commands of dog that are plugins, and their distributions."""

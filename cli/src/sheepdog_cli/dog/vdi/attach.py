@@ -38,7 +38,7 @@ def attach(
     ] = False,
     as_json: Json = False,
 ) -> None:
-    """Let a host (default: this one) write to a volume, and refuse unattached hosts."""
+    """Let a host (an address or an NQN; default: this one) write, and refuse unattached hosts."""
     with _failing(f"attach {shown}"):
         its = cluster(session).attach(api_name(shown), _host(host), shared=shared)
     _print(shown, its, as_json=as_json)
