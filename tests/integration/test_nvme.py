@@ -76,7 +76,10 @@ def test_life_of_a_volume(cluster, api):
         assert HOST_NQN in {host for hosts in api.usage().hosts.values() for host in hosts}
     assert cluster.dog("vdi", "read", "disk", "0", "4096").stdout == bytes(4096)
 
-    cluster.dog("vdi", "rollback", "-f", "--force", "-s", "before", "renamed")
+    with NvmeHost(portals[0], subsystem) as host:
+        cluster.dog("vdi", "rollback", "-f", "--force", "-s", "before", "renamed")
+        with pytest.raises(ConnectionError):
+            host.write(0, NEW)
     assert api.nvme_target("renamed").uuid == target.uuid
     with NvmeHost(portals[0], subsystem) as host:
         assert host.read(0, 4096) == OLD

@@ -78,7 +78,8 @@ def with_faults(guest: LinuxGuest, cluster: SheepCluster, device: str) -> None:
     """Three paths lose their active one three times, while the volume is snapshotted and enlarged."""
     guest.run(f"echo 0 >/run/passes; cat >/run/fio.sh <<'END'{FIO}END\nsh /run/fio.sh >/run/fio.err 2>&1 &")
     wait_pass(guest)
-    for fault in ("kill", "freeze", "kill"):
+    for fault, policy in (("kill", "numa"), ("freeze", "numa"), ("kill", "round-robin")):
+        guest.run(f"echo {policy} | tee /sys/class/nvme-subsystem/*/iopolicy")  # the last one tries both standby paths
         victim = active_sheep(guest, cluster)
         cluster.pause(victim)  # so that it has requests in flight
         guest.until("grep -Evq '^ *[0-9]+ +0$' /sys/block/nvme*c*/inflight || [ -e /run/fio.result ]")

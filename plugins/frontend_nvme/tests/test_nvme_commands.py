@@ -183,6 +183,7 @@ def test_discovery(nodes):
     host = nodes.host(subsystem=DISCOVERY_NQN)
 
     assert sorted(host.discover()) == sorted((nqn, portal) for nqn in subsystems for portal in portals)
+    assert status(host.admin, 0x02, 0x70 | 2048 << 16, length=8196) == (0x02, True)  # strangers may ask, too
     assert host.log(0x70, 8192)[1000:3100] == host.log(0x70, 2100, 1000)
     assert nodes.host(subsystem=DISCOVERY_NQN, host="nqn.2014-08.org.example:other").discover() == []
 

@@ -18,6 +18,7 @@ from sheepdog.api import SheepdogError
 from sheepdog_frontend_nvme import structures
 from sheepdog_frontend_nvme.namespace import Namespace
 from sheepdog_frontend_nvme.protocol import (
+    ADMIN_DATA_BYTES_MAX,
     ALL_NAMESPACES,
     NAMESPACE_ID,
     QUEUE_ENTRIES_MAX,
@@ -56,6 +57,7 @@ class Controller(ABC):
     """What both kinds of controllers do."""
 
     volume: UUID | None = None
+    transfer_max = TRANSFER_BYTES_MAX
 
     def __init__(self, target: Target, admin: Queue, number: int, nqn: str, host_id: bytes, keep_alive_ms: int) -> None:
         """:param nqn: of the host."""
@@ -147,12 +149,12 @@ class Controller(ABC):
     def _identify(self, command: Command) -> None:
         if command.dword10 & 0xFF != 0x01:
             raise Refusal(Status.INVALID_FIELD)
-        self._admin.complete_with(command, structures.controller(self.volume, self.id))
+        self._admin.complete_with(command, structures.controller(self.volume, self.id, self.transfer_max))
 
     def _get_log_page(self, command: Command) -> None:
         length = 4 * ((command.dwords10 >> 16 & 0xFFFFFFFF) + 1)
         offset = command.dword13 << 32 | command.dword12
-        if length > TRANSFER_BYTES_MAX or offset % 4:
+        if length > self.transfer_max or offset % 4:
             raise Refusal(Status.INVALID_FIELD)
         self._send_log(command, command.dword10 & 0xFF, offset, length)
 
@@ -186,6 +188,8 @@ class Controller(ABC):
 
 class DiscoveryController(Controller):
     """Lists the volumes of its host at the portals of all nodes."""
+
+    transfer_max = ADMIN_DATA_BYTES_MAX  # any client may ask, so its answers must not take much memory
 
     def __init__(self, target: Target, admin: Queue, number: int, nqn: str, host_id: bytes, keep_alive_ms: int) -> None:
         super().__init__(target, admin, number, nqn, host_id, keep_alive_ms)

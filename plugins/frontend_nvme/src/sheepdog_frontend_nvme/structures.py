@@ -16,7 +16,6 @@ from sheepdog_frontend_nvme.protocol import (
     QUEUE_ENTRIES_MAX,
     RANGE_BLOCKS_MAX,
     RANGES_MAX,
-    TRANSFER_BYTES_MAX,
     VERSION,
 )
 
@@ -44,13 +43,13 @@ def _text(offset: int, form: str, text: str) -> tuple[int, str, bytes]:
     return offset, form, text.encode().ljust(calcsize(form))
 
 
-def controller(volume: UUID | None, controller_id: int) -> bytes:
+def controller(volume: UUID | None, controller_id: int, transfer_max: int) -> bytes:
     """Identify Controller of a volume's subsystem, or of the discovery subsystem for ``None``."""
     common = (
         _text(4, "20s", "discovery" if volume is None else volume.hex),  # serial number
         _text(24, "40s", _MODEL),
         _text(64, "8s", _FIRMWARE),
-        (77, "B", (TRANSFER_BYTES_MAX // _PAGE_BYTES).bit_length() - 1),  # MDTS
+        (77, "B", (transfer_max // _PAGE_BYTES).bit_length() - 1),  # MDTS
         (78, "H", controller_id),
         (80, "I", VERSION),
         (111, "B", 2 if volume is None else 1),  # the type of the controller
