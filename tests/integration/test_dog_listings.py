@@ -273,7 +273,7 @@ def test_vdi_listings(cluster: SheepCluster) -> None:
 def test_plugins(cluster: SheepCluster) -> None:
     """The installed plugins, in three forms."""
     listed = document(cluster, "plugin", "list")
-    assert {"cluster", "store", "redundancy", "transport", "frontend"} >= {one["kind"] for one in listed}
+    assert {"cluster", "store", "redundancy", "transport", "frontend", "command"} >= {one["kind"] for one in listed}
     assert ("store", "plain") in {(one["kind"], one["name"]) for one in listed}
     assert len(out(cluster, "plugin", "list", "-r").splitlines()) == len(listed)
     assert out(cluster, "plugin", "list").splitlines()[0].split() == [
