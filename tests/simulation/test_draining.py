@@ -227,7 +227,7 @@ def test_older_releases(monkeypatch):
 
     async def scenario(simulation):
         site = await Site(simulation).build(5, objects=1)
-        with pytest.raises(Refused, match=r"10.0.0.3:7000 runs a release that cannot drain nodes"):
+        with pytest.raises(Refused, match=r"must know drained nodes; first upgrade 10.0.0.3:7000"):
             await site.command("drain", 4, via=0)
         await site.down(2)
         await drain(site, 4)

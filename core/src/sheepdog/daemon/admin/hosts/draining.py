@@ -95,7 +95,7 @@ class HostDrains:
 
     async def _check_releases(self) -> None:
         if old := await old_members(self._membership, self._peers):
-            why = f"{', '.join(node.text for node in old)} runs a release that cannot drain nodes; upgrade it first"
+            why = f"every member must know drained nodes; first upgrade {', '.join(node.text for node in old)}"
             raise RequestError(why, result=Result.NO_SUPPORT)
 
     async def _check_room(self, survey: Survey, gone: Collection[NodeId], zones: int, what: str) -> None:

@@ -136,13 +136,13 @@ class HostRemoval:
         """A certificate stays valid if another node has it too, as the sheep of one host do."""
         gone = [node.id.text.encode() for node in nodes]
         keys = {name: (one.text or "").splitlines() for name, one in self._settings.of(HOST_CERTIFICATES).items()}
-        shared = {key for name, its in keys.items() if name not in gone for key in its}
+        others = keys.keys() - {*gone, *self._settings.of(REMOVED)}
+        shared = {key for name in others for key in keys[name]}
         revoked = sorted({key for name in gone for key in keys.get(name, ())} - shared)
         return [
             *(Change(REMOVED, name, "removed") for name in gone),
             *(Change(REVOKED, key.encode(), "") for key in revoked),
             *(Change(one, name, None) for one in (MAINTENANCE, DRAINING, DRAINING_DISK) for name in gone),
-            *(Change(HOST_CERTIFICATES, name, None) for name in gone if not shared.isdisjoint(keys.get(name, ()))),
         ]
 
     # ---- on the node itself
