@@ -129,6 +129,7 @@ def reboot(hosts: Hosts) -> None:
 
     stop(hosts, 3, signal.SIGKILL)
     wait_health(hosts, f"{fourth}:7000 is down, and the cluster waits")
+    assert "Nothing was checked" in refused(hosts, 1, "dog", "cluster", "check")
     hosts.start(3)
     wait_healthy(hosts, 4)
 

@@ -32,7 +32,7 @@ LOOPBACK_NOTICE = (
 
 WRONG = (
     "waiting", "unformatted", "outside", "unavailable", "lost", "silent", "copies", "recovery", "missing", "disk",
-    "space", "voter", "certificate", "schedule", "clock", "network", "stuck", "replicas", "damaged",
+    "space", "voter", "certificate", "schedule", "clock", "network", "stuck", "replicas", "damaged", "absent",
 )  # fmt: skip
 """What a problem that is one can be about. Monitoring has an alert for each."""
 
@@ -328,7 +328,7 @@ def _awaited(facts: Facts) -> Iterator[Problem]:
         if name in waits:
             why = "is down for maintenance" if name in maintenance else "is down"
             text = f"{name} {why}, and the cluster waits {left} more before it rebuilds its data"
-            yield Problem(DEGRADED, "recovery", text, f"start it; if it will not return, {off} starts the rebuild now")
+            yield Problem(DEGRADED, "absent", text, f"start it; if it will not return, {off} starts the rebuild now")
         else:
             text = f"{name} is {'' if name in present else 'down and '}in maintenance for {left} more"
             yield Problem(HEALTHY, "maintenance", text, f"{off} ends that")

@@ -91,6 +91,12 @@ groups:
         annotations:
           summary: '{{ $labels.job }} is recovering'
           description: No action is needed; "dog cluster health" estimates the remaining time.
+      - alert: SheepdogHostAwaited
+        expr: max by (job) (sheepdog_problems{about="absent"}) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: A host of {{ $labels.job }} is down, and its data is not being rebuilt yet
+          description: '"dog cluster health" names it, and says how long its maintenance or grace period lasts.'
       - alert: SheepdogObjectsMissing
         expr: max by (job) (sheepdog_problems{about="missing"}) > 0
         for: 1m
