@@ -157,6 +157,9 @@ class Measurements:
     last_good: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
     """``backup`` and ``mirror``: by volume, the time of its last good state, in seconds since 1970."""
 
+    slow: Mapping[str, float] = field(default_factory=dict)
+    """The nodes that answer this one much more slowly than the others do, with their latency in seconds."""
+
 
 Measure: TypeAlias = Callable[[], Awaitable[Measurements]]
 """``await measure()`` returns the node's current metrics, within a second even under concurrent calls.

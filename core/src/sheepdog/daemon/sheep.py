@@ -264,7 +264,7 @@ class Sheep:
         self.progress = ProgressReport(self.recovery.status, self.state, parts.announcer)
         self.measuring: Measuring = Measuring(
             self.state, self.control.membership, self.backend, self.stats, clock, self.spawn, config.version,
-            self._queues, self.scrubber.status, self.control.settings,
+            self._queues, self.scrubber.status, self.control.settings, self.peers.latencies,
         )  # fmt: skip
         self.directories: Directories = Directories(
             self.state, self.control.membership, self.backend, self.peers, clock, parts.identity, parts.notes,
@@ -332,6 +332,7 @@ class Sheep:
             "stuck_s": max(waits),
             "divergent": len(self.unsettled.oids) + scrub["repairing"],
             "damaged": len(scrub["unrepairable"]),
+            "slow": {node.text: tuple(slowness) for node, slowness in self.peers.latencies.slow.items()},
             "open_volumes": len({vid for vid, _ in self.volumes.hosts()}),
         }
 

@@ -95,8 +95,8 @@ class Facts:
 def judge(facts: Facts) -> list[Problem]:
     """The worst first."""
     looks = (
-        _status, _members, _data_path, _volumes, _recovery, _awaited, _drains, _replicas, _disks, _refused, _voters,
-        _certificates, _schedules, _hosts, _local_access,
+        _status, _members, _data_path, _slow, _volumes, _recovery, _awaited, _drains, _replicas, _disks, _refused,
+        _voters, _certificates, _schedules, _hosts, _local_access,
     )  # fmt: skip
     found = [problem for look in looks for problem in look(facts)]
     assert all(problem.about in WRONG for problem in found if problem.severity), "an unknown kind of problem"
@@ -225,6 +225,14 @@ def _data_path(facts: Facts) -> Iterator[Problem]:
         elif health.get("stuck_s", 0) > STUCK_S:
             text = f"{name}: requests have been waiting for {duration_text(health['stuck_s'])}"
             yield Problem(DEGRADED, "stuck", text, "look for a slow disk or network; the log of that sheep has details")
+
+
+def _slow(facts: Facts) -> Iterator[Problem]:
+    seen = [(*slowness, name) for _, health in _answers(facts) for name, slowness in health.get("slow", {}).items()]
+    worst = {name: (kind, its_s, usual_s) for kind, its_s, usual_s, name in sorted(seen, key=lambda one: one[1])}
+    for name, (kind, its_s, usual_s) in sorted(worst.items())[:NAMED_MAX]:
+        text = f"{name} is slow: {kind} take {its_s * 1e3:.0f} ms there, and {usual_s * 1e3:.1f} ms on the other nodes"
+        yield Problem(HEALTHY, "slow", text, f"check its disks, CPU and network; 'dog node drain {name}' empties it")
 
 
 def _replicas(facts: Facts) -> Iterator[Problem]:

@@ -82,6 +82,9 @@ OBJECT_PAGE = Struct("<QBB")
 # flag of a WRITE_PEER of a strip: the data is zeros that need no space
 DISCARDS = 0x0800
 
+# Flag of READ_PEER to a node that is not the primary: it answers AGAIN unless its replica is as good as the primary's.
+# Only in thin clusters, because releases up to 1.1.0 would answer from any replica.
+IF_CURRENT = 0x0800
 # Flag of GET_HASH and of READ_PEER for recovery: zeros do not count (daemon/storage/held.py), and are not sent
 # (wire/without_zeros.py). The last u32 of the answer's variant is 1 then. Sheep of 0.1.0 leave it 0, as they answer the
 # question without the flag.

@@ -67,6 +67,12 @@ def _cluster(now: Measurements) -> Iterator[Metric]:
     yield _gauge("zones", "Failure zones that store objects.", now.zones)
     yield _gauge("awaited_members", "Sheep that the cluster is waiting for.", len(now.awaited))
     yield _gauge("short_volumes", "Volumes and snapshots that need more zones than there are.", now.short_volumes)
+    slow = GaugeMetricFamily(
+        "sheepdog_slow_peer_seconds", "Latency of a sheep that answers this one much too slowly.", labels=["peer"]
+    )
+    for peer, seconds in now.slow.items():
+        slow.add_metric([peer], seconds)
+    yield slow
     yield _gauge("clock_seconds", "The host's clock, in seconds since 1970.", now.time)
     yield _gauge("measurements_stale", "1 while the disks or the cluster driver do not respond.", now.stale)
 

@@ -25,6 +25,7 @@ from sheepdog.contracts.services import Clock
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Backend, Spawn
+from sheepdog.daemon.requests.latencies import Latencies
 from sheepdog.daemon.requests.loads import Loads, Times
 from sheepdog.daemon.requests.stats import Requests, Stats
 from sheepdog.daemon.state import SheepState
@@ -53,6 +54,7 @@ class Measuring:
         queues: Callable[[], Mapping[str, int]],
         scrub: Callable[[], Mapping[str, Any]],
         settings: Settings,
+        latencies: Latencies,
     ) -> None:
         """
         :param queues: as ``Measurements.queues``.
@@ -68,6 +70,7 @@ class Measuring:
         self._queues = queues
         self._scrub = scrub
         self._settings = settings
+        self._latencies = latencies
         self._delay = Times()
         self._looked: anyio.Event | None = None  # set when the look that is under way has ended
         self._disks: Sequence[DiskUse] = ()
@@ -124,6 +127,7 @@ class Measuring:
             driver=self._driver,
             stale=stale,
             last_good=self._last_good,
+            slow={node.text: slowness.its_s for node, slowness in self._latencies.slow.items()},
         )
 
     def _name(self, vid: int) -> bytes:

@@ -183,6 +183,12 @@ class PeerRequests:
         if request.flags & Flag.RECOVERY:
             self._read_version(key, connection, request)
             return
+        if request.flags & own.IF_CURRENT:
+            if self._gateway.reads_here(key.oid, self._placer.placement(key.oid)):
+                shards.read(key, request.offset, length, respond)
+            else:
+                respond(Result.AGAIN, None)
+            return
 
         def done(result: int, data: Any) -> None:  # Any: the bytes on success
             # A missing shard is not waited for: the reader computes it from others, and the primary rebuilds it.

@@ -1,4 +1,8 @@
-"""The read path of a gateway: its own replica, else the primary, else any node that has the object."""
+"""The read path of a gateway: its own replica, else the primary, else any node that has the object.
+
+In place of a primary that is slow (``requests.latencies``), another replica is asked first. Its node answers only if it
+would serve a client of its own from that replica.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +13,12 @@ from sheepdog.daemon.objects.attempts import Done, Operation, Parked
 from sheepdog.daemon.objects.missing import Recovery, part_of
 from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.striped import Striped
+from sheepdog.daemon.requests.latencies import READ, SMALL_BYTES
+from sheepdog.daemon.requests.peers import Answer, PeerPool
 from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.daemon.storage.shards import Shards
+from sheepdog.wire.extensions import IF_CURRENT
 from sheepdog.wire.header import Response
 from sheepdog.wire.peer_messages import ShardRead
 from sheepdog.wire.results import Result
@@ -33,6 +40,8 @@ class Reader(Protocol):
     shards: Shards | None
     striped: Striped
     recovery: Recovery
+    peers: PeerPool
+    in_flight: dict[int, int]
 
     def reads_here(self, oid: int, placement: Placement) -> bool:
         """Its own replica is as good as the primary's."""
@@ -86,7 +95,25 @@ class Read(Operation):
             self._local()
         else:
             self.worst = self.trying = 0
+            if not (gateway.peers.latencies.slow and self._around_slow_primary()):
+                self._next_node()
+
+    def _around_slow_primary(self) -> bool:
+        """Whether the read has gone to another replica."""
+        gateway, placement = self.gateway, self.placement
+        slow = gateway.peers.latencies.slow
+        if placement.primary not in slow or placement.local or self.oid in gateway.in_flight or not gateway.state.thin:
+            return False
+        link = next((link for link in placement.links if link.node not in slow), None)
+        if link is not None:
+            link.request(ShardRead(self.oid, self.offset, self.length, flags=IF_CURRENT), self.epoch, self._other_done)
+        return link is not None
+
+    def _other_done(self, response: Response) -> None:
+        if response.result:
             self._next_node()
+        else:
+            self._node_done(response)
 
     def _striped_done(self, result: int, data: Any) -> None:  # Any: the bytes on success
         recovery = self.gateway.recovery
@@ -128,7 +155,12 @@ class Read(Operation):
         if self.trying < len(links):
             link = links[self.trying]
             self.trying += 1
-            link.request(ShardRead(self.oid, self.offset, self.length), self.epoch, self._node_done)
+            done: Answer = self._node_done
+            latencies = gateway.peers.latencies
+            if latencies.read_due and self.length <= SMALL_BYTES:
+                latencies.read_due = False
+                done = latencies.timed(READ, link.node, done)
+            link.request(ShardRead(self.oid, self.offset, self.length), self.epoch, done)
             return
         if self.worst:
             self.ended(self.epoch, self.worst, None)

@@ -17,6 +17,7 @@ import anyio
 
 from sheepdog.contracts.services import Clock
 from sheepdog.contracts.transport import Buffer, Channel, Transport
+from sheepdog.daemon.requests.latencies import SMALL_BYTES, WRITE, Latencies
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.errors import ProtocolError, TransportError
 from sheepdog.model.node import NodeId
@@ -354,6 +355,7 @@ class PeerPool:
         """What is sent now belongs to it."""
         self._links: dict[NodeId, PeerLink] = {}
         self._next_common = COMMON
+        self.latencies = Latencies(clock.monotonic)
 
     def link(self, node: NodeId) -> PeerLink:
         """The connection to ``node``, made when first used."""
@@ -395,10 +397,15 @@ class PeerPool:
         self._next_common = id_
         if size_bytes <= JOIN_BYTES:
             buffers = [b"".join(buffers)]
+        timed = self.latencies.write_due and size_bytes <= SMALL_BYTES
+        if timed:
+            self.latencies.write_due = False
         for link in links:
             idle, channel = not link._pending, link._channel
             link.told = message.low_water
             link._pending.update(pending)
+            if timed:
+                link._pending[id_ - 1] = (self.latencies.timed(WRITE, link.node, done), now, True)
             if at_once and idle and len(buffers) == 1 and type(channel) is TcpChannel:
                 channel.write_now(buffers[0])
                 continue
@@ -437,6 +444,7 @@ class PeerPool:
         self.now = self.clock.monotonic()
         for link in list(self._links.values()):
             link.check(self.now)
+        self.latencies.tick(self.now)
 
     @property
     def waiting(self) -> bool:
@@ -451,6 +459,7 @@ class PeerPool:
         """Connections to nodes that are no members any more are dropped; what waits there is answered."""
         for node in [node for node in self._links if node not in members]:
             self._links.pop(node).forget()
+        self.latencies.keep(members)
 
     def close(self) -> None:
         """All connections end at once."""
