@@ -8,8 +8,9 @@ from typing import Annotated
 
 from typer import Option, Typer
 
-from sheepdog.client.management import Capacity, Client
+from sheepdog.client.management import Capacity
 from sheepdog.model.sizes import format_size
+from sheepdog_cli.dog import management
 from sheepdog_cli.dog.node.hosts import failing
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
@@ -24,7 +25,7 @@ app = Typer()
 def show_capacity(session: Session, raw: Raw = False, as_json: Json = False) -> None:
     """Show the raw, used and usable space, and whether a lost host could be rebuilt."""
     with failing("measure the capacity"):
-        found = Client(session.call).capacity()
+        found = management.cluster(session).capacity()
     totals = {
         "raw": found.raw_bytes,
         "used": found.used_bytes,
@@ -88,7 +89,7 @@ def balance(
 ) -> None:
     """Correct the weights of the nodes, so that unequal hosts fill evenly."""
     with failing("balance the cluster"):
-        found = Client(session.call).balance(dry_run=dry_run)
+        found = management.cluster(session).balance(dry_run=dry_run)
     before, after = _percent(found.before), _percent(found.after)
     if as_json:
         print_json(asdict(found))

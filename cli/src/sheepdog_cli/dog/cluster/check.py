@@ -9,7 +9,7 @@ from typer import Typer
 from sheepdog.client.checker import objects_of
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, name_text
-from sheepdog_cli.dog.vdi.check import check_objects
+from sheepdog_cli.dog.vdi.check import check_objects, refuse_while_awaited
 from sheepdog_cli.dog.vdi.options import DryRun
 from sheepdog_cli.dog.vdi.placing import placement_oids
 from sheepdog_cli.dog.vdi.walk import walk
@@ -21,6 +21,7 @@ app = Typer()
 def check(session: Session, dry_run: DryRun = False) -> None:
     """Check and repair all volumes."""
     session.load_nodes()
+    refuse_while_awaited(session)
     wrong, placed_as = 0, None
     for walked in walk(session, maps=True, entries=True):
         header = walked.header

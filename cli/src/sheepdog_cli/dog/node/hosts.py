@@ -16,6 +16,7 @@ from sheepdog.errors import InvalidParameters, SheepdogError
 from sheepdog.model.health import NO_ACTION, duration_text
 from sheepdog.model.hosts import MAINTENANCE_DEFAULT_S, split_host
 from sheepdog.model.rates import parse_seconds
+from sheepdog_cli.dog import management
 from sheepdog_cli.dog.contact import resolve
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import Progress, print_json
@@ -46,7 +47,7 @@ def maintenance(
     seconds = MAINTENANCE_DEFAULT_S if duration is None else parse_seconds(duration)
     if seconds is None:
         fail(f"Invalid duration '{duration}': give a number with s, m or h, such as 90m", EXIT_USAGE)
-    cluster, address = Client(session.call), _address(host)
+    cluster, address = management.cluster(session), _address(host)
     with failing(f"{'start' if switch == 'on' else 'end'} the maintenance of {host}"):
         nodes = cluster.start_maintenance(address, seconds) if switch == "on" else cluster.end_maintenance(address)
     _print(nodes, _maintenance_text, as_json=as_json)
@@ -71,7 +72,7 @@ def drain(
     as_json: Json = False,
 ) -> None:
     """Move all data off a host or one of its disks, keeping the full redundancy."""
-    cluster, address = Client(session.call), _address(host)
+    cluster, address = management.cluster(session), _address(host)
     what = host if disk is None else f"the disk {disk} of {host}"
     if cancel:
         with failing(f"cancel the drain of {what}"):
@@ -137,7 +138,7 @@ def remove(
     """Take a drained or lost host out of the cluster, with its vote and certificate."""
     address = _address(host)
     with failing(f"remove {host}"):
-        nodes = Client(session.call).remove_host(address, lost=lost, force=force)
+        nodes = management.cluster(session).remove_host(address, lost=lost, force=force)
     _print(nodes, lambda node: f"was removed{', and its certificate is revoked' * node.revoked}.", as_json=as_json)
     advise(
         "Run 'sheep leave' on that host. If you cannot, it keeps the cluster's secrets: 'dog cluster rotate authority'",
@@ -155,7 +156,7 @@ def states(
     """List the nodes that are up, down, in maintenance, draining or removed."""
     address = None if host is None else _address(host)
     with failing("list the nodes"):
-        nodes = Client(session.call).node_states(address)
+        nodes = management.cluster(session).node_states(address)
     if as_json:
         print_json([asdict(node) for node in nodes])
     elif raw:

@@ -15,6 +15,7 @@ from sheepdog.model.inode import InodeHeader
 from sheepdog.model.ring import Ring
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog import management
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.output import Progress
 from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain, describe, fail, name_text
@@ -38,6 +39,7 @@ def check(
 ) -> None:
     """Compare the replicas of a volume and repair them."""
     session.load_nodes()
+    refuse_while_awaited(session)
     inode = open_inode(session, shown, selector, then="FATAL: no inode objects")
     oids = list(objects_of(inode))
     if exist:
@@ -45,6 +47,19 @@ def check(
         return
     if check_objects(session, inode.header, oids, placement_oids(session), dry_run=dry_run) and dry_run:
         raise Quit(EXIT_FAILURE)
+
+
+def refuse_while_awaited(session: Session) -> None:
+    """While the cluster waits for a host, its replicas are missing on purpose, and would be reported as lost.
+
+    :raises Quit: it waits; said on stderr.
+    """
+    try:
+        problems = management.cluster(session).health().problems
+    except SheepdogError:
+        return  # an older sheep cannot tell, and the check itself meets any other trouble
+    if absent := next((problem for problem in problems if problem.about == "absent"), None):
+        fail(f"Nothing was checked: {absent.text}. Try again when 'dog cluster health' no longer reports that")
 
 
 def check_objects(
