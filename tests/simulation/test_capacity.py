@@ -11,7 +11,6 @@ from sheepdog.model.capacity import Capacity
 from sheepdog.model.ids import data_oid
 from sheepdog.testing.simulation import SimulatedSheep
 
-from .cases import slow_except
 from .operations import KINDS, OBJECTS, Refused, Site, run
 from .outages import POLICY_2_1
 from .test_faults import judge
@@ -82,7 +81,8 @@ def test_room_for_a_rebuild(sizes):
     run(scenario)
 
 
-@pytest.mark.parametrize("kind", slow_except(("thin", "2:1"), "thin"))
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["thin", "2:1"])
 def test_balance(sizes, kind):
     """Under load, and for two operators at once. Afterwards the fullest host is within a few percent of the mean."""
     sizes += [1, 1, 2, 2, 3, 4]
@@ -119,6 +119,7 @@ def test_balance(sizes, kind):
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("setup", "why"), [("classic", "classic cluster keeps"), ("init", "waits for a node")])
 def test_refusals(setup, why):
     """A classic cluster keeps its placement, and weights are not computed without a host that is awaited."""

@@ -77,7 +77,8 @@ def fix_vnodes(monkeypatch):
     monkeypatch.setattr(Membership, "__init__", lambda *parts, auto_vnodes: make(*parts, auto_vnodes=False))
 
 
-@pytest.mark.parametrize("fixed", slow_except((False, True), True))
+@pytest.mark.slow
+@pytest.mark.parametrize("fixed", [False, True])
 def test_restarts_and_cancellation(monkeypatch, fixed):
     """A drained host gets no data when it restarts, alone or with all others. A cancelled drain fills it again."""
     if fixed:
@@ -105,8 +106,8 @@ def test_restarts_and_cancellation(monkeypatch, fixed):
     run(scenario)
 
 
-@pytest.mark.parametrize("hosts", slow_except((4, 6), 4, 6))
-@pytest.mark.parametrize("kind", slow_except(KINDS, "thin", "2:1"))
+@pytest.mark.parametrize("hosts", slow_except((4, 6), 4))
+@pytest.mark.parametrize("kind", slow_except(KINDS, "2:1"))
 def test_failures_during_a_drain_lose_nothing(kind, hosts):
     """The cluster survives as many lost hosts as without the drain, because the drained host keeps what it had."""
     policy, options = KINDS[kind]
@@ -129,8 +130,9 @@ def test_failures_during_a_drain_lose_nothing(kind, hosts):
     run(scenario, **options)
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds(), 1))
-@pytest.mark.parametrize("kind", slow_except(KINDS, "thin"))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("kind", KINDS)
 def test_drain_under_load(kind, seed):
     """Guests see no error and no old data, while any one host is killed at any time of the drain."""
     policy, options = KINDS[kind]
@@ -184,6 +186,7 @@ def test_two_operators_cannot_take_too_many_zones():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_refusals():
     """For lack of room, for a host in maintenance or down, and for clients that would lose their gateway."""
 
@@ -239,6 +242,7 @@ def test_older_releases(monkeypatch):
     run(scenario, setup="classic")
 
 
+@pytest.mark.slow
 def test_remove_a_lost_host(monkeypatch):
     """The rebuild starts at once, and the vote is dropped. A host that comes back after all is a member again."""
     voters = vote(monkeypatch, 0, 1, 2, 3, 4)
@@ -328,6 +332,7 @@ def test_drain_a_disk(copies, seed):
     run(scenario, seed, disks=("/a", "/b"))
 
 
+@pytest.mark.slow
 def test_a_disk_drain_is_refused_without_room_and_can_be_cancelled():
     """After a cancellation the disk stays in use."""
 

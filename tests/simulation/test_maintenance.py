@@ -19,7 +19,7 @@ ALL = 3 * OBJECTS
 HOUR_S = 3600
 
 
-@pytest.mark.parametrize("why", ["maintenance", "grace period"])
+@pytest.mark.parametrize("why", slow_except(("maintenance", "grace period"), "grace period"))
 @pytest.mark.parametrize("kind", slow_except(("thin", "classic"), "thin"))
 def test_only_what_is_written_moves(kind, why):
     """A written object has three replicas at once. Nothing else moves, neither during the absence nor after it."""
@@ -47,7 +47,8 @@ def test_only_what_is_written_moves(kind, why):
     run(scenario, recovery_delay_s=0 if why == "maintenance" else 600, **KINDS[kind][1])
 
 
-@pytest.mark.parametrize("skews", slow_except([(0, 0), (10**6, -(10**6)), (-(10**6), 10**6)], (10**6, -(10**6))))
+@pytest.mark.slow
+@pytest.mark.parametrize("skews", [(0, 0), (10**6, -(10**6)), (-(10**6), 10**6)])
 def test_expiry(skews):
     """It lasts as long as was asked, whatever the clocks say, and also if the sheep that took the command is gone."""
 
@@ -68,6 +69,7 @@ def test_expiry(skews):
     run(scenario)
 
 
+@pytest.mark.slow
 def test_the_grace_period_ends_and_is_not_renewed_by_crashes():
     """A host that comes back and dies again before the cluster is clean gets no second period."""
 
@@ -89,6 +91,7 @@ def test_the_grace_period_ends_and_is_not_renewed_by_crashes():
     run(scenario, recovery_delay_s=60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("why", ["maintenance", "grace period"])
 @pytest.mark.parametrize("end", ["off", "second failure", "lost disk"])
 def test_the_wait_ends_early(end, why):
@@ -114,6 +117,7 @@ def test_the_wait_ends_early(end, why):
     run(scenario, recovery_delay_s=600, disks=("/a", "/b"))
 
 
+@pytest.mark.slow
 def test_a_returned_host_catches_up_while_another_is_away():
     """In a rolling reboot, only the shards of the absent host wait."""
 
@@ -213,6 +217,7 @@ def test_bad_input():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_total_outage():
     """The maintenance outlasts a restart of all hosts, and still expires."""
 
@@ -237,7 +242,8 @@ def test_total_outage():
     run(scenario)
 
 
-@pytest.mark.parametrize("kind", slow_except(("thin", "2:1"), "2:1"))
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["thin", "2:1"])
 def test_member_of_an_older_release(monkeypatch, kind):
     """It does not know maintenance and rebuilds its own share. That does no harm, and the others still end it."""
     changed = HostMaintenance._changed
@@ -262,8 +268,9 @@ def test_member_of_an_older_release(monkeypatch, kind):
     run(scenario, recovery_delay_s=0)
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds(), 1))
-@pytest.mark.parametrize("kind", slow_except(KINDS, "thin", "2:1"))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("kind", KINDS)
 def test_rolling_reboot_under_load(kind, seed):
     """Guests see no error and no old data. With three replicas, other hosts fail in the middle too."""
     policy, options = KINDS[kind]

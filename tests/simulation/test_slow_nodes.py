@@ -50,6 +50,7 @@ async def read_for(site, client, seconds):
             return longest_s
 
 
+@pytest.mark.slow
 def test_reads_go_around_it():
     """Health and the metrics name the node. A cluster that is slow as a whole has none."""
 
