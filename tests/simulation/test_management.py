@@ -158,12 +158,13 @@ def test_operators_at_once(seed):
 
 
 def test_in_use_right_after_a_snapshot():
-    """An open volume cannot be deleted or rolled back while its gateway still reads the inode of its new vid."""
+    """An open volume cannot be deleted or rolled back while its gateway still reads the inode of its new vid.
+    Deleting the snapshot by force in that time does not disturb it."""
 
     async def scenario(simulation, one, two):
         await one.create_volume("a", MiB)
         gateway = simulation.nodes[2].sheep
-        await gateway.volumes.open("a", user="a guest")
+        guest = await gateway.volumes.open("a", user="a guest")
         present = gateway.control.present
 
         async def slowly(vid):
@@ -177,6 +178,9 @@ def test_in_use_right_after_a_snapshot():
         for call in (two.delete_volume("a"), two.roll_back(snapshot)):
             with pytest.raises(VdiLocked, match="a guest"):
                 await call
+        await two.delete_snapshot(snapshot, force=True)
+        await guest.refresh()
+        assert guest.info.vid == (await two.get_volume("a")).vid
 
     on_cluster(scenario)
 

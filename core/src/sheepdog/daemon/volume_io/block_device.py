@@ -570,6 +570,11 @@ class BlockDevice:
             self._reloading = True
             self._spawn(self._reload)
 
+    def follow(self, vid: int) -> None:
+        """The volume goes on as ``vid`` after a snapshot, which may be deleted before the reload ends."""
+        self.coming = vid
+        self.freeze()
+
     def end(self, error: Exception) -> None:
         """The volume is no more. Whatever comes, and what waits, gets the error."""
         if self.ended is not None:
@@ -604,7 +609,10 @@ class BlockDevice:
         vid = self.vid
         if not self.snapshot:
             # Waits until a snapshot that is being made is complete.
-            vid = self.coming = await self._control.present(vid)
+            vid = await self._control.present(self.coming)
+            if generation != self.generation:
+                return
+            self.coming = vid
             if self.locked and self.frozen:
                 await self._control.keep_lock(vid)
         lease = 0 if self.snapshot else self._control.map_lease(vid)

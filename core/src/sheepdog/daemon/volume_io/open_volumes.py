@@ -273,10 +273,12 @@ class GatewayVolumes(VolumeListener):
     def continued(self, retired: int, vid: int) -> None:
         for opened in self._opens_of(retired):
             if not opened.device.snapshot:
-                opened.device.coming = vid  # its clients count as users of the new vid before it has read the inode
+                opened.device.follow(vid)
 
     def deleted(self, vid: int) -> None:
         for opened in self._opens_of(vid):
+            if opened.device.coming != vid:
+                continue  # that is its snapshot by now
             opened.device.end(VdiNotFound(f"volume {decode_name(opened.name)} was deleted"))
             for user in opened.users:
                 user.abandon()
