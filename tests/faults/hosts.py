@@ -132,14 +132,17 @@ class Hosts:
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         return connected
 
+    def nbd(self, host: int) -> NbdClient:
+        """As ``nbd_socket``, as a client that has yet to choose an export."""
+        with self.network.beside(host):
+            return NbdClient.connect(f"127.0.0.1:{NBD_PORT}", timeout_s=COMMAND_S)
+
     def image(self, host: int, export: str) -> bytes:
         """All bytes of a volume or snapshot.
 
         :raises SheepdogError: they cannot be read.
         """
-        with self.network.beside(host):
-            client = NbdClient.connect(f"127.0.0.1:{NBD_PORT}", timeout_s=COMMAND_S)
-        with client:
+        with self.nbd(host) as client:
             return client.read(0, client.go(export).size_bytes)
 
     def _command(self, host: int, program: str, *words: str) -> list[str]:

@@ -66,6 +66,8 @@ class _Scenario:
         say(f"{len(self._windows)} faults, {len(self._requests())} requests, commands: {dict(self._workload.counts)}")
         if not self._workload.counts["clone"]:
             self._findings.append("no snapshot could be taken and cloned during the whole run")
+        if not self._workload.counts["detach"]:
+            self._findings.append("no host could be detached during the whole run")
         if self._findings:
             for volume in self._workload.volumes:
                 (self._hosts.base / f"{volume.name}.history").write_text("\n".join(map(str, volume.requests)))

@@ -1,4 +1,4 @@
-"""The volumes and guests of a run, and an administrator who takes snapshots and makes clones during the faults."""
+"""The volumes and guests of a run, and administrators who snapshot, clone, attach and detach during the faults."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import itertools
 import random
 import threading
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass
 
 from sheepdog.errors import SheepdogError
@@ -14,7 +15,7 @@ from . import blocks
 from .clock import now, say
 from .guest import Guest
 from .history import Kind, Request, Volume
-from .hosts import Hosts
+from .hosts import TIMED_OUT, Hosts
 from .worker import Worker
 
 OBJECT_BLOCKS = 1024
@@ -22,6 +23,7 @@ PAUSE_S = (2.0, 6.0)
 SNAPSHOTS_MAX = 4
 CLONES_MAX = 2
 CLONE_EVERY = 3  # snapshots
+FENCED = "fenced"
 
 
 @dataclass(slots=True, eq=False)
@@ -38,7 +40,7 @@ class Snapshot:
 
 
 class Workload:
-    """Each host has a guest with a private volume and a guest on the shared one. One more guest roams."""
+    """Each host has a guest with an attached volume, and a guest on the shared one. One more guest roams."""
 
     def __init__(self, hosts: Hosts, seed: int) -> None:
         self.volumes: list[Volume] = []  # deleted clones stay here, for their history
@@ -51,22 +53,24 @@ class Workload:
         self._snapshots: list[Snapshot] = []
         self._guests: list[Worker] = []
         self._clone_guest: Worker | None = None
-        self._administrator: Worker | None = None
+        self._administrators: list[Worker] = []
 
     def start(self) -> None:
         shared, roaming = self._create("shared", 4), self._create("roaming", 2)
         private = [self._create(f"private{host}", 2) for host in self._hosts.all]
+        self._hosts.must(0, "dog", "vdi", "create", FENCED, "1M")
         for host in self._hosts.all:
+            self._hosts.must(host, "dog", "vdi", "attach", private[host].name)
             self._start_guest(shared, host)
             self._start_guest(private[host], host)
         self._start_guest(roaming, 0, roams=True)
-        self._administrator = Worker("administrator", self._administer)
+        self._administrators = [Worker("administrator", self._administer), Worker("fencer", self._fence)]
 
     def stop(self) -> None:
         """Every request has ended."""
         try:
-            if self._administrator is not None:
-                self._administrator.stop()
+            for administrator in self._administrators:
+                administrator.stop()
         finally:
             for guest in self._guests:
                 guest.stopping.set()
@@ -113,6 +117,26 @@ class Workload:
                 clone = self._clones.pop(0)
                 self._snapshots = [snapshot for snapshot in self._snapshots if snapshot.volume is not clone]
                 self._manage(self._any_host(), "delete", clone.name)
+
+    def _fence(self, stopping: threading.Event) -> None:
+        """Attaches a volume to one host after the other. Once a detach has returned, that host must not write."""
+        dice, hosts = random.Random(f"{self._seed}/fencer"), self._hosts
+        certain = list(hosts.all)  # no attach of theirs can still be on its way
+        while certain and not stopping.wait(dice.uniform(*PAUSE_S)):
+            host = dice.choice(certain)
+            address = hosts.network.host(host)
+            if (
+                hosts.run(dice.choice(hosts.all), "dog", "vdi", "attach", "--shared", FENCED, address).returncode
+                == TIMED_OUT
+            ):
+                certain.remove(host)
+                continue
+            with suppress(SheepdogError), hosts.nbd(host) as client:
+                client.go(FENCED)
+                client.write(0, b"attached")
+                if self._manage(dice.choice(hosts.all), "detach", FENCED, address):
+                    client.write(0, b"detached")
+                    self.findings.append(f"host {host} wrote to a volume after it was detached")
 
     def _take_snapshot(self, volume: Volume, tag: str) -> Snapshot | None:
         taking = Request(Kind.IMAGE, f"snapshot {tag}", self._any_host(), now(), count=volume.block_count)
