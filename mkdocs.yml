@@ -51,6 +51,7 @@ nav:
           - Map volumes as block devices: map.md
           - Use write-back caching: write-back.md
           - Use libvirt: libvirt.md
+          - Use OpenStack: openstack.md
           - Mount volumes as files: mount.md
           - Back up volumes: backup.md
           - List changed blocks: changed-blocks.md

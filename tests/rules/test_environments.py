@@ -30,6 +30,8 @@ def pytest_words(environment):
 
 def chosen_markers(words):
     """The combinations of markers that this pytest command chooses."""
+    if "-m" not in words:
+        return COMBINATIONS
     expression = compile(words[words.index("-m") + 1], "-m", "eval")  # the syntax is a subset of Python's
     return {markers for markers in COMBINATIONS if eval(expression, {name: name in markers for name in MARKERS})}
 

@@ -34,6 +34,7 @@ OP_READ_OBJ = Op.READ_OBJ
 
 _COMMON = Struct("<BBHIII")
 
+JOINED_BYTES_MAX = 128 * 1024  # a body up to this size is copied behind its header, and sent with it
 CONNECT_S = 3.0  # a host that does not answer by then has no network, or no power
 # A dead machine is noticed after about 5 + 3 * 5 seconds of silence; a live one may take as long as it likes.
 KEEPALIVE_IDLE_S = 5
@@ -247,15 +248,12 @@ class Connection:
         return [answers[number] for number in range(len(reads))]
 
     def _send(self, header: bytes, body: Buffer | None) -> None:
-        if not body:
+        # Not sendmsg: the sockets of eventlet, under which OpenStack runs, do not support it.
+        if body is None or len(body) <= JOINED_BYTES_MAX:
+            self._stream.sendall(header + (body or b""))
+        else:
             self._stream.sendall(header)
-            return
-        sent = self._stream.sendmsg([header, body])
-        if sent < HEADER_BYTES:
-            self._stream.sendall(header[sent:])
-            sent = HEADER_BYTES
-        if sent < HEADER_BYTES + len(body):
-            self._stream.sendall(memoryview(body)[sent - HEADER_BYTES :])
+            self._stream.sendall(body)
 
     def _receive(self, body_bytes_max: int, into: memoryview | None) -> Response:
         header = bytearray(HEADER_BYTES)

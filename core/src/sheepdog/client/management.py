@@ -18,6 +18,8 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 from sheepdog.client.admin import Call
 from sheepdog.client.command_channels import BlockingChannel, ThreadChannel, gateways_for
 from sheepdog.client.gateways import PATIENCE_S
+from sheepdog.contracts.outside import RemoteVolume
+from sheepdog.errors import ConfigError
 from sheepdog.management.api import Management
 from sheepdog.management.errors import (
     AttachmentConflict,
@@ -111,10 +113,27 @@ class Client:
         :param connect: opens the socket for an address, in place of ``certificate``.
         :raises ConfigError: an address or the certificate is invalid.
         """
-        self._channel = BlockingChannel(
-            addresses if callable(addresses) else gateways_for(addresses, certificate, patience_s, connect)
-        )
+        self._way = addresses if callable(addresses) else gateways_for(addresses, certificate, patience_s, connect)
+        self._channel = BlockingChannel(self._way)
         self._management = Management(self._channel, scope)
+
+    def open_volume(
+        self, name: str, *, snapshot: str | int | None = None, read_only: bool = False, user: str = "a program"
+    ) -> RemoteVolume:
+        """Opens a volume or snapshot to read and write its data, with failover. ``AsyncClient`` lacks this method.
+
+        :param user: describes the program to operators whose commands it blocks.
+        :raises ConfigError: the client is bound to one connection.
+        """
+        from sheepdog.client.remote_volumes import ClusterVolumes
+
+        if callable(self._way):
+            raise ConfigError("a client that is bound to one connection cannot open volumes")
+        if snapshot is None:  # these calls apply the scope
+            self.get_volume(name)
+        else:
+            self.get_snapshot((name, snapshot))
+        return ClusterVolumes(self._way, user=user).open(name, snapshot=snapshot, read_only=read_only)
 
     def close(self) -> None:
         """Closes the idle connections. A later call opens new ones."""

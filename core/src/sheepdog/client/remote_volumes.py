@@ -78,13 +78,15 @@ def _summary(call: admin.Call, found: VolumeHeader) -> VolumeSummary:
 class ClusterVolumes:
     """Implements ``RemoteVolumes``."""
 
-    def __init__(self, address: str, *, user: str, connect: Callable[[str], socket.socket] = open_socket) -> None:
+    def __init__(
+        self, address: str | Gateways, *, user: str, connect: Callable[[str], socket.socket] = open_socket
+    ) -> None:
         """
-        :param address: the sheep that is asked first, ``host:port``.
+        :param address: the sheep that is asked first, ``host:port``; or the sheep that another client knows.
         :param user: for whom volumes are opened, as operators are told.
         :raises InvalidParameters: ``user`` is too long.
         """
-        self._gateways = Gateways(address, connect=connect)
+        self._gateways = Gateways(address, connect=connect) if isinstance(address, str) else address
         self._open_socket = connect
         self._user = encode_name(user)
 
