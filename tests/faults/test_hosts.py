@@ -167,7 +167,10 @@ def remove_the_first(hosts: Hosts) -> None:
 
 
 def test_a_lost_host(hosts: Hosts) -> None:
-    """Its removal ends the grace period and moves its vote. When it comes back, it is locked out and can leave."""
+    """Its removal ends the grace period and moves its vote. When it comes back, it is locked out.
+
+    ``sheep leave`` stops a sheep that keeps trying to join.
+    """
     third = hosts.network.host(2)
     stop(hosts, 2, signal.SIGKILL)
     wait_health(hosts, "before it rebuilds its data")
@@ -178,7 +181,12 @@ def test_a_lost_host(hosts: Hosts) -> None:
     assert f"{third}:" not in dog(hosts, "cluster", "driver", "-r")
     assert f"{third}:7000 " in dog(hosts, "node", "states", "-r") and hosts.image(1, "still") == STILL
     hosts.start(2)
-    wait_until(lambda: hosts.run(2, "sheep", "leave", "--yes").returncode == 0, "the host to leave", timeout_s=WAIT_S)
     hosts.wait_exit(2)
     assert " removed " in dog(hosts, "node", "states", "-r", third)
+
+    hosts.network.split((0, 1, 3), (2,))
+    hosts.start(2)
+    wait_until(lambda: "The cluster is" in hosts.run(2, "dog", "cluster", "health").stdout, "its sheep to answer")
+    hosts.must(2, "sheep", "leave", "--yes")
+    hosts.wait_exit(2)
     wait_healthy(hosts, 3)
