@@ -4,6 +4,7 @@ import anyio
 import pytest
 
 from sheepdog.daemon.catalog.commands import Which
+from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.errors import InvalidParameters, RequestError, VdiLocked
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.settings import DETAILS, IDENTITY, INCOMPLETE, LABELS, TEXT_BYTES_MAX, Change
@@ -65,6 +66,56 @@ async def test_who_was_away_for_long(monkeypatch):
         await first.control.settings.change([Change(LABELS, b"last", "new")])  # waits until the file is brought in
 
         assert texts(first) == texts(second) == {b"kept": "old", b"last": "new"}
+
+
+def merge_late(monkeypatch, node):
+    """That node brings in its file two seconds after the others."""
+    bring_in = Settings._bring_in
+
+    async def late(self):
+        await anyio.sleep(2 * (self._state.me.id == node))
+        await bring_in(self)
+
+    monkeypatch.setattr(Settings, "_bring_in", late)
+
+
+@pytest.mark.parametrize("late", [0, 1])
+async def test_who_was_away_for_long_until_a_total_outage(monkeypatch, late):
+    """The same holds when all sheep start at once, whichever file is merged first."""
+    monkeypatch.setattr("sheepdog.daemon.cluster.settings.GONE_MAX", 2)
+    async with machines() as world:
+        both = first, second = await world.start_all(0, 1)
+        await first.format(copies=2)
+        await first.control.settings.change([Change(LABELS, b"gone", "old"), Change(LABELS, b"kept", "old")])
+        await world.stop(first)
+        for name in (b"gone", *(b"%d" % number for number in range(6))):
+            await second.control.settings.change([Change(LABELS, name, None)])
+        await world.stop(second)
+
+        merge_late(monkeypatch, both[late].state.me.id)
+        sheep = await world.start_all(0, 1)
+        await sheep[0].control.settings.change([Change(LABELS, b"last", "new")])
+        await anyio.sleep(3)
+
+        assert [texts(one) for one in sheep] == [{b"kept": "old", b"last": "new"}] * 2
+
+
+async def test_change_right_after_a_total_outage(monkeypatch):
+    """A file that is merged late does not undo a change that was acknowledged."""
+    async with machines() as world:
+        first, second = await world.start_all(0, 1)
+        await first.format(copies=2)
+        await world.stop(first)
+        for text in ("1", "2", "3"):
+            await second.control.settings.change([Change(LABELS, b"a", text)])
+        await world.stop(second)
+
+        merge_late(monkeypatch, second.state.me.id)
+        sheep = await world.start_all(0, 1)
+        await sheep[0].control.settings.change([Change(LABELS, b"a", "new")])
+        await anyio.sleep(3)
+
+        assert [texts(one) for one in sheep] == [{b"a": "new"}] * 2
 
 
 async def test_two_change_one():

@@ -90,6 +90,7 @@ class Settings:
         self._changes = 0
         self._saved = (0, 0)  # cluster and count of changes that the file is about
         self._brought = 0  # the cluster that knows what our file says, or is about to
+        self._replaceable = 0  # the cluster that knows it by now
         self._followers: dict[str, Callable[[bytes | None], None]] = {}
         membership.extra("settings", lambda: list(self._settings.items()), self._restore)
         self._merged: set[NodeId] = set()  # the members that have brought in their files, until all have
@@ -130,6 +131,7 @@ class Settings:
         for change in changes:
             if len(change.name) > NAME_BYTES_MAX or len((change.text or "").encode()) > TEXT_BYTES_MAX:
                 raise InvalidParameters(f"a setting has at most {TEXT_BYTES_MAX} bytes, its name {NAME_BYTES_MAX}")
+        await self.complete()  # else a file that is merged later could have higher versions
         try:
             await self._sections.submit(SET, ctime=self._state.ctime, changes=[list(change) for change in changes])
         except PayloadTooLarge:
@@ -267,7 +269,7 @@ class Settings:
         self._settings = {}
         self._by_subject = {}
         self._bytes = self._newest = 0
-        self._brought = 0
+        self._brought = self._replaceable = 0
         for key, setting in _settings(value or []):
             self._keep(key, setting)
         for changed in self._followers.values():
@@ -288,34 +290,50 @@ class Settings:
 
     async def _bring_in(self) -> None:
         """The cluster knows what this sheep's file says, which is not replaced before that."""
-        ctime = self._brought
+        ctime, restarted = self._brought, not self._state.settings_complete
+        stored: list[tuple[Key, Setting]] = []
         async with self._saving:
             while self._brought == ctime:
                 try:
                     data = await self._backend.executor.run(self._backend.storedir.read_settings)
-                    forgotten = self._forgotten_up_to()
+                    stored = _unpack(data, ctime)
+                    # During a restart of all sheep, the member that has an unknown setting may just be late.
+                    forgotten = _forgotten_up_to(self._settings.items()) if self._state.settings_complete else 0
                     newer = [
                         (key, setting)
-                        for key, setting in _unpack(data, ctime)
+                        for key, setting in stored
                         if self._is_news(key, setting) and (key in self._settings or setting.version > forgotten)
                     ]
                     for some in _pieces(newer):
                         await self._sections.submit(KNOWN, ctime=ctime, settings=some)
                     if not self._state.settings_complete:
                         await self._sections.submit(KNOWN, ctime=ctime, settings=[], last=True)
+                    self._replaceable = ctime if self._brought == ctime else 0
                     break
                 except SheepdogError as error:
                     logger.info("the stored settings have not reached the cluster yet: %s", error)
                     await anyio.sleep(RETRY_S)
         await self.store()
+        if restarted:
+            await self._remove_revived(ctime, stored)
 
-    def _forgotten_up_to(self) -> int:
-        """An unknown setting up to this version was removed so long ago that the cluster has forgotten it.
-
-        Only complete settings allow that conclusion. During a restart of all sheep, its owner may just be late.
-        """
-        removed = [setting.version for setting in self._settings.values() if setting.text is None]
-        return min(removed) if self._state.settings_complete and len(removed) >= GONE_MAX else 0
+    async def _remove_revived(self, ctime: int, stored: Sequence[tuple[Key, Setting]]) -> None:
+        """Removes what an older file has brought back, although this sheep's file was written after its removal."""
+        forgotten, keys = _forgotten_up_to(stored), {key for key, _ in stored}
+        while forgotten and self._brought == ctime:
+            try:
+                await self.complete()
+                revived = [
+                    (key, Setting(setting.version, None))
+                    for key, setting in self._settings.items()
+                    if setting.text is not None and setting.version <= forgotten and key not in keys
+                ]
+                for some in _pieces(revived):
+                    await self._sections.submit(KNOWN, ctime=ctime, settings=some)
+                return
+            except SheepdogError as error:
+                logger.info("outdated settings are not removed yet: %s", error)
+                await anyio.sleep(RETRY_S)
 
     async def store(self) -> None:
         """The file has what is set now, or the log says why not. The other members have the settings too."""
@@ -329,7 +347,7 @@ class Settings:
         async with self._saving:
             state = self._state
             now = (state.ctime, self._changes)
-            if self._saved == now or self._brought != state.ctime:
+            if self._saved == now or self._replaceable != state.ctime:
                 return
             self._forget_old()
             content = [state.ctime, list(self._settings.items())]  # now: a format can come before the worker runs
@@ -343,6 +361,12 @@ class Settings:
             old = islice((key for key, setting in self._settings.items() if setting.text is None), gone - GONE_MAX)
             for key in list(old):
                 del self._settings[key]
+
+
+def _forgotten_up_to(settings: Iterable[tuple[Key, Setting]]) -> int:
+    """A setting up to this version that is not among these was removed so long ago that no trace of it is left."""
+    removed = [setting.version for _, setting in settings if setting.text is None]
+    return min(removed) if len(removed) >= GONE_MAX else 0
 
 
 def _size(name: bytes, text: str | None) -> int:
