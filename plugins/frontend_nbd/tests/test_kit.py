@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 
+import anyio
 import anyio.to_thread
 import pytest
 
+from sheepdog.api import TcpTransport
 from sheepdog.client.nbd import NbdClient
-from sheepdog.testing.kits.frontend import FrontEndClient, FrontEndKit
+from sheepdog.testing.kits.frontend import FrontEndClient, FrontEndKit, make_context
 from sheepdog_frontend_nbd import sheepdog_frontend
 
 
@@ -51,7 +54,25 @@ class _NbdKit(FrontEndKit):
 
 
 class TestOverTcp(_NbdKit):
-    pass
+    async def test_requests_are_batched(self, volumes):
+        """A client without TLS also makes its requests inside the node's batch, so that they share flushes."""
+
+        class Batch:
+            def __enter__(self):
+                volumes.calls.append("begin")
+
+            def __exit__(self, *_):
+                volumes.calls.append("end")
+
+        transport = TcpTransport()
+        context = replace(make_context(volumes, transport), batch=Batch())
+        async with anyio.create_task_group() as group:
+            client = await self.open((await group.start(self.make(self.options).serve, context))[0], "disk")
+            await client.write(0, b"x")
+            assert volumes.calls[-3:] == ["begin", "write", "end"]
+            await client.aclose()
+            group.cancel_scope.cancel()
+        await transport.aclose()
 
 
 class TestOverUnixSocket(_NbdKit):

@@ -97,12 +97,8 @@ class _Server:
         client = _Client(self, channel)
         self._handshakes.begin(channel)
         self._clients[client] = None
-        offered = self._options.tls is not None
-        client.connection = self._connection(client, channel, offered=offered)
+        client.receiver = client.connection = self._connection(client, channel, offered=self._options.tls is not None)
         channel.write([protocol.greeting()])
-        if not offered:
-            return client.connection
-        client.receiver = client.connection
         return client
 
     def _connection(self, client: _Client, channel: Channel, *, offered: bool, zeroes: bool = True) -> Connection:
@@ -203,7 +199,7 @@ class _Server:
 
 
 class _Client:
-    """One client, and (where TLS is offered) the receiver of its bytes, which changes when TLS begins."""
+    """One client. It passes each receive as one batch to its ``receiver``, which changes when TLS begins."""
 
     __slots__ = ("_server", "channel", "connection", "receiver")
 
