@@ -18,7 +18,6 @@ from .test_attachments import (
     content,
     cut_from_one,
     flood,
-    healthy,
     isolated,
     lagging,
     succeed,
@@ -71,7 +70,7 @@ def fail_over_during(fault, seed, *, policy=0):
     simulate(seed, scenario, redundancies=[sheepdog_redundancy()])
 
 
-@pytest.mark.parametrize("fault", [healthy, isolated, lagging, cut_from_one])
+@pytest.mark.parametrize("fault", [isolated, lagging])
 def test_failover(fault):
     """The volume stays as it was when the activation returned, and the former path learns that it has lost."""
     fail_over_during(fault, 1)

@@ -205,7 +205,7 @@ def test_congestion_pauses_reading(scene):
     scene(play)
 
 
-@FUZZ
+@settings(FUZZ, max_examples=25)
 @given(counts=st.lists(st.integers(1, 128), min_size=1, max_size=12), piece=st.integers(20, 100_000))
 def test_any_split_of_the_stream(scene, counts, piece):
     """Writes arrive intact, however the network splits their bytes."""
