@@ -55,7 +55,7 @@ def local_sheep() -> tuple[str | None, int | None]:
 
     :raises ValueError: there is a configuration, and it is not understood.
     """
-    _, settings = _local_settings()
+    _, settings = local_settings()
     host, port = settings.get("bindaddr"), settings.get("port")
     return host if isinstance(host, str) else None, port if type(port) is int else None
 
@@ -65,7 +65,7 @@ def local_certificate() -> tuple[str, str | None, str | None] | None:
 
     :raises ValueError: as ``local_sheep``.
     """
-    directory, settings = _local_settings()
+    directory, settings = local_settings()
     name, _, options = str(settings.get("transport", "")).partition(":")
     words = dict(word.strip().partition("=")[::2] for word in options.split(","))
     if name.strip().lower() != "tls" or "cert" not in words:
@@ -79,7 +79,7 @@ def local_sockets() -> dict[int, str]:
 
     :raises ValueError: as ``local_sheep``.
     """
-    directory, settings = _local_settings()
+    directory, settings = local_settings()
     named, port = settings.get("directory"), settings.get("port", 7000)
     if "transport" not in settings or not named or not isinstance(port, int):
         return {}
@@ -95,18 +95,27 @@ def local_sockets() -> dict[int, str]:
     return {port + number: os.path.join(base, "sock") for number, base in enumerate(bases)}
 
 
-def _local_settings() -> tuple[str, dict[str, Any]]:  # Any: whatever a TOML file can hold
-    """The first configuration that can be read, and its directory; empty without one."""
+def local_config() -> str | None:
+    """The path of the first configuration that can be read; the user's own comes first."""
     named = os.environ.get(CONFIG_VARIABLE)
-    for path in (named,) if named else (_own_config(), SYSTEM_CONFIG):
-        if not os.access(path, os.R_OK):
-            continue
-        import tomllib  # only where there is something to read
+    return next(
+        (path for path in ((named,) if named else (_own_config(), SYSTEM_CONFIG)) if os.access(path, os.R_OK)), None
+    )
 
-        from sheepdog.toolkit.textfiles import read_text
 
-        try:
-            return os.path.dirname(os.path.abspath(path)), tomllib.loads(read_text(path))
-        except (ConfigError, ValueError) as error:
-            raise ValueError(f"{path}: {error}") from None
-    return "", {}
+def local_settings() -> tuple[str, dict[str, Any]]:  # Any: whatever a TOML file can hold
+    """The directory of that configuration, and what it says; empty without one.
+
+    :raises ValueError: as ``local_sheep``.
+    """
+    path = local_config()
+    if path is None:
+        return "", {}
+    import tomllib  # only where there is something to read
+
+    from sheepdog.toolkit.textfiles import read_text
+
+    try:
+        return os.path.dirname(os.path.abspath(path)), tomllib.loads(read_text(path))
+    except (ConfigError, ValueError) as error:
+        raise ValueError(f"{path}: {error}") from None

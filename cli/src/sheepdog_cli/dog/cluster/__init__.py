@@ -11,6 +11,7 @@ MODULES = {
     "check": "check",
     "alter-copy": "alter_copy",
     "health": "health",
+    "report": "report",
     "df": "capacity",
     "balance": "capacity",
     "schedule": "schedule",
