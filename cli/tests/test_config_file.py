@@ -36,6 +36,7 @@ SAME = {
     "local-access": ('"socket"', "socket"),
     "resume-after": ("30", "30"),
     "volume-keys": ('"/etc"', "/etc"),
+    "rest": ('"127.0.0.1:7080"', "127.0.0.1:7080"),
     "redundancy": ('"ec"', "ec"),
     "scrub": ('{ interval = "14d", rate = 5 }', "interval=14d,rate=5"),
     "store": ('"tree"', "tree"),

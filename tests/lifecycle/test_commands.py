@@ -1,6 +1,7 @@
 """Single situations that the model test reaches only by chance, and the options that it does not use."""
 
 import json
+import re
 import signal
 import time
 
@@ -343,5 +344,5 @@ def test_audit_log(dog, place):
     dog("backup", "restore", place, "a", "--as", "audited")
     log = (dog.site.cluster.sheep[0].directory / "audit.log").read_text()
 
-    assert "if then=create names=audited" in log
+    assert re.search(r"if then=create size=\d+ names=audited", log)
     assert "find-attributes" not in log

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
 from sheepdog.errors import ConfigError
 from sheepdog.model.policy import CopyPolicy
@@ -93,11 +94,16 @@ def parse_oid_option(text: str) -> int:
     return oid
 
 
-def parse_count(text: str, what: str) -> int:
-    if not re.fullmatch(r"[-+]?\d+", text, re.ASCII):
-        fail(f"The {what} is invalid: {text}")
-    number = int(text)
-    if number < 0 or (number == 0 and not what.startswith("interval")):
-        # The missing blank is part of the interface.
-        fail(f"The {what} must bepositive integer")
-    return number
+def count_parser(what: str) -> Callable[[str], int]:
+    """Returns the parser of a count. It is a named function, because some versions of Typer read its name."""
+
+    def count(text: str) -> int:
+        if not re.fullmatch(r"[-+]?\d+", text, re.ASCII):
+            fail(f"The {what} is invalid: {text}")
+        number = int(text)
+        if number < 0 or (number == 0 and not what.startswith("interval")):
+            # The missing blank is part of the interface.
+            fail(f"The {what} must bepositive integer")
+        return number
+
+    return count

@@ -214,6 +214,8 @@ class Disks:
         self.known_volumes = self.known_volumes + data if more else data
 
     # the part of ObjectStore that the control plane uses
+    drains_disks = False
+
     def keys(self):
         return [ShardKey(oid, REPLICA) for oid in sorted(self._space.pages)]
 

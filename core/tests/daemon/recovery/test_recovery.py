@@ -529,14 +529,14 @@ async def test_throttle_and_progress(make_store):
         assert all(w.has(2, oid) for oid in oids)
 
 
-async def test_delay_spares_the_traffic(make_store):
+async def test_delay_spares_the_traffic(make_store, monkeypatch):
     """With a delay nothing moves when a node leaves, unless it is asked for; its return ends the wait."""
     async with world(3, make_store) as w:
         oid, asked = w.object_on(0, 1), w.object_on(1, 0)
         for each in (oid, asked):
             await w.sheep[0].objects.create(each, 0, b"x" * 512)
         for plane in w.sheep:
-            plane.recovery._delay_s = 3600.0
+            monkeypatch.setattr(plane.recovery._deferral, "_grace_s", 3600.0)
         await w.change(1, 2)
         with anyio.fail_after(10):
             while w.sheep[2].recovery._phase == 0:

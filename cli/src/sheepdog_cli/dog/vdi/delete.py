@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
 from typing import Annotated, NamedTuple
 
 from typer import Option, Typer
@@ -39,7 +38,7 @@ from sheepdog_cli.dog.session import (
     fail,
     name_bytes,
 )
-from sheepdog_cli.dog.values import NO_SELECTOR, Selector, parse_count
+from sheepdog_cli.dog.values import NO_SELECTOR, Selector, count_parser
 from sheepdog_cli.dog.vdi.common import as_tag, complain_object, open_failure
 from sheepdog_cli.dog.vdi.options import Batch, ForceOpen, Interval, Labels, Snapshot, VolumeNames
 from sheepdog_cli.dog.vdi.selection import chosen
@@ -76,7 +75,7 @@ def delete_volumes(
             "-m",
             "--max-reclaim",
             metavar="max",
-            parser=partial(parse_count, what="maximum number of reclamation"),
+            parser=count_parser("maximum number of reclamation"),
             help="maximum number of block map entries to reclaim",
         ),
     ] = None,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Annotated
 
 from typer import Argument, Option
@@ -11,8 +10,8 @@ from sheepdog.model.policy import CopyPolicy
 from sheepdog_cli.dog.suggestions import one_of, snapshot_tags, volume_names
 from sheepdog_cli.dog.values import (
     Selector,
+    count_parser,
     parse_copies,
-    parse_count,
     parse_index,
     parse_oid_option,
     parse_shift,
@@ -90,7 +89,7 @@ Batch = Annotated[
         "-B",
         "--nr-batched-reclamation",
         metavar="number",
-        parser=partial(parse_count, what="number of batched reclamation"),
+        parser=count_parser("number of batched reclamation"),
         help="entries of the block map to reclaim per request",
     ),
 ]
@@ -100,7 +99,7 @@ Interval = Annotated[
         "-I",
         "--reclamation-interval",
         metavar="seconds",
-        parser=partial(parse_count, what="interval of batched reclamation"),
+        parser=count_parser("interval of batched reclamation"),
         help="pause between reclaim requests, in seconds",
     ),
 ]
