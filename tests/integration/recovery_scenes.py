@@ -12,10 +12,11 @@ from scenes import KiB, MiB, pattern, read_all, wait_stored, write
 from sheepdog.client import admin
 from sheepdog.client.volume import find_vdi
 from sheepdog.errors import SheepdogError
-from sheepdog.model.anchors import placement_oid, recorded_anchor
+from sheepdog.model.anchors import recorded_anchor
 from sheepdog.model.ids import inode_oid, is_data, is_inode, vid_of
 from sheepdog.model.inode import HEADER_BYTES, InodeHeader
 from sheepdog.model.node import Node
+from sheepdog.model.placement import Placing
 from sheepdog.model.ring import Ring
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog.testing.processes.packs import PackedShard
@@ -134,7 +135,7 @@ def in_place(cluster: SheepCluster, copies: int) -> None:
         for oid in sorted(have):
             inode = inodes.get(vid_of(oid))
             striped = inode is not None and inode.copy_policy != 0 and is_data(oid)
-            placed = ring.holders(placement_oid(oid, anchors), inode.nr_copies if inode else copies)
+            placed = Placing(anchors).nodes_of(ring, oid, inode.nr_copies if inode else copies)
             holders = [ports[node.id.port] for node in placed]
             wanted = sorted((strip if striped else -1, index) for strip, index in enumerate(holders))
             if sorted(have[oid]) != wanted:

@@ -392,3 +392,16 @@ def test_tests_say_what_they_defend():
                 silent.append(f"{path.relative_to(CHECKOUT)}: {name}")
 
     assert silent == []
+
+
+def test_placement_is_computed_in_one_place():
+    """Only ``model`` asks a ring for an object. Other code would miss anchors and disk classes."""
+    found = [
+        f"{path.relative_to(CHECKOUT)}:{node.lineno}"
+        for path in files(".py")
+        if "src" in path.relative_to(CHECKOUT).parts and path.parent != CORE / "model"
+        for node in ast.walk(parse(path))
+        if isinstance(node, ast.Call) and getattr(node.func, "attr", "") in ("holders", "holders_from")
+    ]
+
+    assert not found, "use Placing.nodes_of, or Placement.holders_in in the daemon"

@@ -21,6 +21,7 @@ from sheepdog.client.connection import Connection, Response
 from sheepdog.errors import PluginMissing, ProtocolError, SheepdogError, TransportError
 from sheepdog.model.ids import always_replicated, data_oid, format_oid, object_bytes, vmstate_oid
 from sheepdog.model.inode import InodeHeader, object_count
+from sheepdog.model.placement import Placing
 from sheepdog.model.ring import Ring
 from sheepdog.wire.extensions import COMPARE, REPAIR_NEEDLESS, SETTLE
 from sheepdog.wire.opcodes import Op
@@ -61,20 +62,19 @@ class Cluster(NamedTuple):
     """The cluster that is checked, as it was when the check began.
 
     :param connect: opens a connection to the sheep at an address.
-    :param placed_as: from ``placing.placement_oids``.
     """
 
     call: Call
     connect: Callable[[str], Connection]
     nodes: tuple[Node, ...]
     epoch: int
-    placed_as: Callable[[int], int]
+    placing: Placing
 
     @classmethod
     def of(cls, call: Call, connect: Callable[[str], Connection] = Connection) -> Cluster:
         """Asks a sheep for the rest."""
-        placed_as = placing.placement_oids(call, thin=placing.is_thin(call))
-        return cls(call, connect, admin.members(call)[0], admin.current_epoch(call), placed_as)
+        found = placing.read_placing(call, thin=placing.is_thin(call))
+        return cls(call, connect, admin.members(call)[0], admin.current_epoch(call), found)
 
 
 def objects_of(inode: volume.Inode) -> Iterator[int]:
@@ -142,7 +142,7 @@ class Checker:
             self._advance(object_bytes(oid, self._header.block_size_shift))
 
     def _check_object(self, oid: int) -> None:
-        holders = self._ring.holders(self._cluster.placed_as(oid), self._header.nr_copies)
+        holders = self._cluster.placing.nodes_of(self._ring, oid, self._header.nr_copies)
         if self._scheme is not None and not always_replicated(oid):
             self._check_strips(oid, holders, self._scheme)
         else:

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
-
 from sheepdog.client import admin
 from sheepdog.client.admin import Call
-from sheepdog.model.anchors import placement_oid
+from sheepdog.model.placement import Placing
 from sheepdog.wire.extensions import THIN, ThinOrder
 from sheepdog.wire.results import Result
 
@@ -19,7 +16,7 @@ def is_thin(call: Call) -> bool:
     return bool(admin.cluster_info(call).flags & admin.FLAG_THIN)
 
 
-def placement_oids(call: Call, *, thin: bool) -> Callable[[int], int]:
-    """Gives the id that a ring has to be asked for, for the objects of all volumes that exist now."""
+def read_placing(call: Call, *, thin: bool) -> Placing:
+    """What places the objects of all volumes that exist now."""
     states = admin.vdi_states(call) if thin else ()
-    return partial(placement_oid, anchors={state.vid: state.anchor for state in states if state.anchor})
+    return Placing({state.vid: state.anchor for state in states if state.anchor})

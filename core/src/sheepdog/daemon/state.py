@@ -105,7 +105,7 @@ class SheepState:
 
     def placement_oid(self, oid: int) -> int:
         """The id by which rings place the object."""
-        return anchors.placement_oid(oid, self.vdis.anchors)
+        return self.vdis.placing.placement_oid(oid)
 
     def anchor_record(self, vid: int) -> bytes:
         """What the volume's inode has to say of its anchor."""

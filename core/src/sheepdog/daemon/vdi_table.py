@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from sheepdog.model.families import Families
 from sheepdog.model.limits import BLOCK_SIZE_SHIFT_MAX
 from sheepdog.model.node import NodeId
+from sheepdog.model.placement import Placing
 from sheepdog.model.vdi_state import LockState, LockType, VdiState
 from sheepdog.model.vid_bitmap import VidBitmap
 
@@ -57,6 +58,7 @@ class VdiTable:
         "going",
         "half_done",
         "in_use",
+        "placing",
         "policies",
         "schemes",
         "shift_max",
@@ -87,6 +89,7 @@ class VdiTable:
         """(copies, copy policy, block size shift) of known volumes, for the data path to look up."""
         self.anchors: dict[int, int] = {}
         """Of the volumes that are not their own anchor (``model.anchors``)."""
+        self.placing = Placing(self.anchors)
         self._relatives: tuple[object, dict[int, dict[int, int]]] = (None, {})  # with the edition that they are of
         self.policies: set[int] = set()
         """Policy bytes of all volumes that were ever known since the last format."""

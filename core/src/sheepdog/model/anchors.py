@@ -12,10 +12,9 @@ cluster has no anchor there.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Mapping
 from struct import Struct
 
-from sheepdog.model.ids import INDEX_MASK, VID_MASK, VID_SHIFT
+from sheepdog.model.ids import VID_MASK
 
 Buffer = bytes | bytearray | memoryview
 
@@ -23,15 +22,6 @@ _RECORD = Struct("<II")  # anchor, checksum
 _CHECKED = Struct("<QII")  # ctime, vid, anchor
 RECORD_OFFSET = 616  # in the inode
 RECORD_END = RECORD_OFFSET + _RECORD.size
-
-
-def placement_oid(oid: int, anchors: Mapping[int, int]) -> int:
-    """The id that is hashed to place the object.
-
-    :param anchors: by vid, of the volumes that are not their own.
-    """
-    anchor = anchors.get(oid >> VID_SHIFT)  # only data objects have no bits above the vid
-    return oid if anchor is None else anchor << VID_SHIFT | oid & INDEX_MASK
 
 
 def pack_record(ctime: int, vid: int, anchor: int) -> bytes:

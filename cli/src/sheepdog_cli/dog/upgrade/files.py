@@ -152,6 +152,7 @@ def object_location(
     """Show the first replica node of an object."""
     from sheepdog.model.epochs import EpochRecord
     from sheepdog.model.node import mode_of_records
+    from sheepdog.model.placement import Placing
     from sheepdog.model.ring import Ring
     from sheepdog_cli.dog.vdi.lock import node_text
 
@@ -162,7 +163,7 @@ def object_location(
         with open(path, "rb") as source:
             raw = source.read()
         record = EpochRecord.unpack(raw, mode_of_records(raw[:-TIME_BYTES]))
-        holders = Ring(record.nodes).holders(oid, 1)
+        holders = Placing().nodes_of(Ring(record.nodes), oid, 1)
     except (OSError, SheepdogError):
         holders = ()
     if not holders:

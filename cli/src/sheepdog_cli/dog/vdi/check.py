@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from typing import Annotated
 
 from typer import Option, Typer
@@ -12,6 +11,7 @@ from sheepdog.client.checker import Checker, Cluster, Finding, objects_of
 from sheepdog.errors import SheepdogError, TransportError
 from sheepdog.model.ids import format_oid, object_bytes
 from sheepdog.model.inode import InodeHeader
+from sheepdog.model.placement import Placing
 from sheepdog.model.ring import Ring
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result
@@ -22,7 +22,7 @@ from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain, desc
 from sheepdog_cli.dog.values import NO_SELECTOR
 from sheepdog_cli.dog.vdi.common import open_inode
 from sheepdog_cli.dog.vdi.options import DryRun, Snapshot, VolumeName
-from sheepdog_cli.dog.vdi.placing import placement_oids
+from sheepdog_cli.dog.vdi.placing import read_placing
 
 OIDS_PER_REQUEST = 1 << 18
 
@@ -45,7 +45,7 @@ def check(
     if exist:
         _check_existence(session, shown, inode.header, oids)
         return
-    if check_objects(session, inode.header, oids, placement_oids(session), dry_run=dry_run) and dry_run:
+    if check_objects(session, inode.header, oids, read_placing(session), dry_run=dry_run) and dry_run:
         raise Quit(EXIT_FAILURE)
 
 
@@ -62,14 +62,11 @@ def refuse_while_awaited(session: Session) -> None:
         fail(f"Nothing was checked: {absent.text}. Try again when 'dog cluster health' no longer reports that")
 
 
-def check_objects(
-    session: Session, header: InodeHeader, oids: list[int], placed_as: Callable[[int], int], *, dry_run: bool
-) -> int:
+def check_objects(session: Session, header: InodeHeader, oids: list[int], placing: Placing, *, dry_run: bool) -> int:
     """The objects were compared and repaired, and that was said; with --dry-run only compared.
 
     Returns how many were not as they should be.
 
-    :param placed_as: from ``placement_oids``.
     :raises Quit: one could not be looked at; said on stderr.
     """
     progress = Progress(sum(object_bytes(oid, header.block_size_shift) for oid in oids))
@@ -81,7 +78,7 @@ def check_objects(
         else:
             complain(finding.text)
 
-    cluster = Cluster(session.call, session.open, session.nodes, session.epoch, placed_as)
+    cluster = Cluster(session.call, session.open, session.nodes, session.epoch, placing)
     try:
         checker = Checker(cluster, header, found, advance=progress.advance, dry_run=dry_run)
         checker.check(oids)
@@ -94,10 +91,10 @@ def check_objects(
 
 
 def _check_existence(session: Session, shown: str, header: InodeHeader, oids: list[int]) -> None:
-    ring, placed_as = Ring(session.nodes), placement_oids(session)
+    ring, placing = Ring(session.nodes), read_placing(session)
     wanted: dict[str, list[int]] = {node.id.text: [] for node in session.nodes}
     for oid in oids:
-        for node in ring.holders(placed_as(oid), header.nr_copies):
+        for node in placing.nodes_of(ring, oid, header.nr_copies):
             wanted[node.id.text].append(oid)
     lost = 0
     for node in session.nodes:

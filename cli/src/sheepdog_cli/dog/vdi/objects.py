@@ -19,7 +19,7 @@ from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain, desc
 from sheepdog_cli.dog.values import NO_SELECTOR
 from sheepdog_cli.dog.vdi.common import open_inode
 from sheepdog_cli.dog.vdi.options import Index, Snapshot, VolumeName
-from sheepdog_cli.dog.vdi.placing import placement_oids
+from sheepdog_cli.dog.vdi.placing import read_placing
 
 if TYPE_CHECKING:
     from sheepdog.model.node import Node
@@ -62,7 +62,7 @@ def location(
             return
         oid, epoch = data_oid(owner, index), session.epoch
     ring = Ring(session.nodes)
-    wanted = [node.id.text for node in ring.holders(placement_oids(session)(oid), header.nr_copies)]
+    wanted = [node.id.text for node in read_placing(session).nodes_of(ring, oid, header.nr_copies)]
     if as_json:
         answers = {node.id.text: _has(session, node, oid, epoch) for node in session.nodes}
         print_json({"oid": format_oid(oid), "copies": header.nr_copies, "nodes": answers, "placement": wanted})

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from sheepdog.client import placing
 from sheepdog.errors import ProtocolError, RequestError, TransportError
+from sheepdog.model.placement import Placing
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, fail
 
 
@@ -17,12 +16,12 @@ def is_thin(session: Session) -> bool:
         fail(f"Failed to get cluster information: {error}", EXIT_SYSTEM)
 
 
-def placement_oids(session: Session) -> Callable[[int], int]:
-    """Gives the id that a ring has to be asked for, for the objects of all volumes that exist now.
+def read_placing(session: Session) -> Placing:
+    """What places the objects of all volumes that exist now.
 
     :raises Quit: as ``is_thin``.
     """
     try:
-        return placing.placement_oids(session.call, thin=is_thin(session))
+        return placing.read_placing(session.call, thin=is_thin(session))
     except (RequestError, ProtocolError, TransportError) as error:
         fail(f"Failed to get the states of the volumes: {error}", EXIT_SYSTEM)

@@ -9,6 +9,7 @@ from typer import Typer
 from sheepdog.client import admin
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.ids import data_oid, format_oid
+from sheepdog.model.placement import Placing
 from sheepdog.model.ring import Ring
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
@@ -19,7 +20,7 @@ from sheepdog_cli.dog.values import NO_SELECTOR
 from sheepdog_cli.dog.vdi.common import open_inode
 from sheepdog_cli.dog.vdi.objects import check_index
 from sheepdog_cli.dog.vdi.options import Index, Oid, Snapshot, VolumeName
-from sheepdog_cli.dog.vdi.placing import placement_oids
+from sheepdog_cli.dog.vdi.placing import read_placing
 
 app = Typer()
 
@@ -59,8 +60,8 @@ def track(
     if stat.result != Result.SUCCESS:
         complain(f"Response's result: {describe(stat.result)}")
         raise Quit(EXIT_SYSTEM)
-    placed_as = placement_oids(session)(oid)
-    places = [(entry.epoch, _places(Ring(entry.nodes), placed_as, copies)) for entry in stat.entries]
+    placing = read_placing(session)
+    places = [(entry.epoch, _places(placing, Ring(entry.nodes), oid, copies)) for entry in stat.entries]
     if as_json:
         print_json(
             {
@@ -77,7 +78,7 @@ def track(
         out("".join(node + "\n" for node in nodes))
 
 
-def _places(ring: Ring, oid: int, copies: int) -> list[str]:
+def _places(placing: Placing, ring: Ring, oid: int, copies: int) -> list[str]:
     if len(ring.storage) < copies:
         return [node.id.text for node in ring.storage]
-    return [node.id.text for node in ring.holders(oid, copies)]
+    return [node.id.text for node in placing.nodes_of(ring, oid, copies)]

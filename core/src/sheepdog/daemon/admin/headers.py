@@ -107,7 +107,7 @@ class VolumeHeaders:
             if number % AT_ONCE == AT_ONCE - 1:
                 await checkpoint()  # others get their turn
             copies = (state.vdis.scheme_of(vid) or (0,))[0] or state.copies
-            for holder in state.ring.holders(inode_oid(vid), copies)[:1]:
+            for holder in state.vdis.placing.nodes_of(state.ring, inode_oid(vid), copies)[:1]:
                 found.setdefault(holder.id, []).append(vid)
         return found
 

@@ -80,10 +80,8 @@ class FormerReplicas:
         behind = [node for node in self.behind if node not in placement.holders]
         if not behind:
             return False  # a present replica node responds to the change only when it has reached this epoch
-        shards = placement.scheme.shards
         served = any(
-            not ring.storage or any(node.id in behind for node in ring.holders(placement.placed_as, shards))
-            for ring in self._former
+            not ring.storage or any(node in behind for node in placement.holders_in(ring)) for ring in self._former
         )
         if served and not self._asked:
             self.ask()

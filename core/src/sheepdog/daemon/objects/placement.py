@@ -14,6 +14,7 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.model.ids import TYPE_BITS, VID_MASK, VID_SHIFT, always_replicated, object_bytes
 from sheepdog.model.node import NodeId
+from sheepdog.model.placement import Placing
 from sheepdog.model.ring import Ring
 
 CACHE_MAX = 1 << 16
@@ -29,14 +30,14 @@ class Placement:
 
     __slots__ = (
         "copies", "here", "holders", "identical", "index", "links", "local", "object_bytes", "others", "placed_as",
-        "policy", "primary", "primary_link", "replica", "replica_set", "ring", "scheme", "shard_bytes", "short",
-        "writes_well",
+        "placing", "policy", "primary", "primary_link", "replica", "replica_set", "ring", "scheme", "shard_bytes",
+        "short", "writes_well",
     )  # fmt: skip
 
     def __init__(
         self,
         oid: int,
-        placed_as: int,
+        placing: Placing,
         ring: Ring,
         me: NodeId,
         scheme: RedundancyScheme,
@@ -46,8 +47,9 @@ class Placement:
     ) -> None:
         self.ring = ring  # what this is valid for
         self.replica = ShardKey(oid, REPLICA)  # names a whole copy
-        self.placed_as = placed_as  # what any ring has to be asked for
-        self.holders = tuple(node.id for node in ring.holders(placed_as, scheme.shards))
+        self.placing = placing
+        self.placed_as = placing.placement_oid(oid)  # equal for objects that are always placed together
+        self.holders = self.holders_in(ring, scheme.shards)
         self.scheme = scheme
         self.policy = scheme.policy
         self.copies = scheme.shards
@@ -64,6 +66,10 @@ class Placement:
         self.replica_set = frozenset(self.links)  # equal for objects with the same other nodes, in whatever order
         self.short = len(self.holders) < scheme.shards  # fewer zones than copies
         self.writes_well = False  # the last small write to our copy succeeded; no promise for the next one
+
+    def holders_in(self, ring: Ring, copies: int = 0) -> tuple[NodeId, ...]:
+        """The nodes of the object under another ring, and with ``copies`` for another number of replicas."""
+        return tuple(node.id for node in self.placing.nodes_of(ring, self.replica.oid, copies or self.copies))
 
 
 class PlainObjects(dict[int, Placement | None]):
@@ -119,8 +125,8 @@ class Placer:
             self._cache = {}
             self._ring = ring
         known = state.vdis.schemes.get(oid >> VID_SHIFT & VID_MASK)
-        entry, placed_as = self._cache.get(oid), state.placement_oid(oid)
-        if entry is not None and entry[0].placed_as == placed_as:
+        entry, placing = self._cache.get(oid), state.vdis.placing
+        if entry is not None and entry[0].placed_as == placing.placement_oid(oid):
             asked = entry[1]
             if asked is known or asked == (known or (copies, policy)):
                 return entry[0]
@@ -135,7 +141,7 @@ class Placer:
             policy = 0
         scheme = self._scheme_of(policy, copies)
         # Every strip has the size of a data object's, also the strips of attributes, which are smaller.
-        made = Placement(oid, placed_as, ring, state.me.id, scheme, object_bytes(oid, shift), 1 << shift, self._peers)
+        made = Placement(oid, placing, ring, state.me.id, scheme, object_bytes(oid, shift), 1 << shift, self._peers)
         self._cache[oid] = (made, asked)
         return made
 

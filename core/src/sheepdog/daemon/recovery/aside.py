@@ -99,7 +99,7 @@ class Aside:
         shards = placement.scheme.shards
         if lowered and placement.identical:
             shards = min(shards, lowered.get(vid_of(key.oid), shards))
-        holders = [node.id for node in ring.holders(placement.placed_as, shards)]
+        holders = placement.holders_in(ring, shards)
         me = self._state.me.id
         if placement.identical:
             return key.index == REPLICA and me in holders

@@ -87,8 +87,7 @@ class Deferral:
         for number, key in enumerate(keys):
             if number % AT_ONCE == AT_ONCE - 1:
                 await checkpoint()
-            placement = self._placer.placement(key.oid)
-            holders = [node.id for node in ring.holders(placement.placed_as, placement.copies)]
+            holders = self._placer.placement(key.oid).holders_in(ring)
             if me not in (holders if key.index == REPLICA else holders[key.index : key.index + 1]):
                 found.add(key)
         return found

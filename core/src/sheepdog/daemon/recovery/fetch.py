@@ -172,7 +172,7 @@ class Finder(Asker):
             ring = await self.ring(older)
             if ring is None:
                 continue
-            holders = [node.id for node in ring.holders(placement.placed_as, placement.scheme.shards)]
+            holders = placement.holders_in(ring)
             if not replica and older < epoch:
                 away |= dict.fromkeys(present.difference(node.id for node in ring.with_disks), older)
             if gathered and older < gathered and not found.parts:

@@ -647,7 +647,7 @@ class Simulation:
         assert running and running[0].sheep is not None
         found: dict[int, bytes | None] = {}
         state = running[0].sheep.state
-        for holder in state.ring.holders(state.placement_oid(oid), copies):
+        for holder in state.vdis.placing.nodes_of(state.ring, oid, copies):
             node = next(node for node in self.nodes if node.node.id == holder.id)
             store, key = node.open_store(), ShardKey(oid, REPLICA)
             found[node.number] = None
