@@ -33,6 +33,7 @@ nav:
   - How-to guides:
       - Cluster:
           - Size a cluster: sizing.md
+          - Build packages and an image: packaging.md
           - Run a node: sheep.md
           - Choose a cluster driver: cluster-drivers.md
           - Manage disks: disks.md
