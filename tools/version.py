@@ -14,7 +14,8 @@ def change(version: str) -> None:
     code = CHECKOUT / "core" / "src" / "sheepdog" / "__init__.py"
     text = code.read_text(encoding="utf-8")
     code.write_text(re.sub(r'(?m)^__version__ = "[^"]*"', f'__version__ = "{version}"', text), encoding="utf-8")
-    for path in (*CHECKOUT.glob("c*/pyproject.toml"), *CHECKOUT.glob("plugins/*/pyproject.toml")):
+    places = ("c*", "plugins/*", "integrations/*")
+    for path in (path for place in places for path in CHECKOUT.glob(f"{place}/pyproject.toml")):
         text = path.read_text(encoding="utf-8")
         text = re.sub(r'(?m)^version = "[^"]*"', f'version = "{version}"', text)
         text = re.sub(rf'"({OWN})==[^"]*"', rf'"\1=={version}"', text)
