@@ -46,6 +46,7 @@ nav:
           - Troubleshoot: troubleshooting.md
       - Volumes:
           - Manage volumes and nodes: dog.md
+          - Restore deleted volumes: trash.md
           - Attach volumes by NBD: nbd.md
           - Attach volumes by NVMe over TCP: nvme.md
           - Attach volumes to hosts: attachments.md

@@ -98,6 +98,7 @@ OPERATIONS = {
     "Volumes": "volumes",
     "Snapshots and clones": "snapshots",
     "Labels, limits and caching": "volume_settings",
+    "Trash": "trash",
     "Attachments": "attachments",
     "NVMe over TCP": "nvme",
     "Schedules": "schedules",

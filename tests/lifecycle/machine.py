@@ -38,7 +38,9 @@ seeds = st.integers(0, 1 << 32)
 
 # Actions, each as often as it is named.
 GUESTS = "create create write write discard resize resize snapshot change_key backup"
-CATALOG = "roll_back roll_back roll_back swap swap rename delete delete_snapshot clone create backup backup mirror"
+CATALOG = (
+    "roll_back roll_back roll_back swap swap rename delete trash delete_snapshot clone create backup backup mirror"
+)
 BACKUPS = "backup backup backup restore restore forget check mishap write resize roll_back"
 MIRRORS = "mirror mirror mirror promote fail_back write write roll_back"
 OTHERS = "import_image export copy tick tick set_clock set_clock write diff diff fence"
@@ -58,6 +60,7 @@ STORIES = (
     "backup restore! restore resume",
     "backup mirror delete create backup mirror",
     "backup mishap mishap",
+    "snapshot write backup mirror trash write backup mirror roll_back",
     "snapshot discard resize snapshot diff roll_back write snapshot diff fence",
 )
 """Orders that chance alone rarely finds. All actions prefer one name, and ``!`` makes a fault certain."""
@@ -349,6 +352,19 @@ class Lifecycle(RuleBasedStateMachine):
             self.put(site, name, None)
             left = [state.tag for state in site.states.listed()[0] if state.name == name and is_temporary(state.tag)]
             assert self.paused or not left, f"{left} stay after {name} is deleted"
+
+    def trash(self, site):
+        """A volume goes through the trash, and returns under any free name."""
+        if name := self.pick(self.volumes(site)):
+            content = site.holds[name]
+            self.dog(site, "vdi", "trash", "keep", "1h")
+            self.dog(site, "vdi", "delete", "-f", name)
+            self.dog(site, "vdi", "trash", "keep", "off")
+            self.put(site, name, None)
+            self.reconcile()
+            target = self.free_name(site)
+            self.dog(site, "vdi", "trash", "restore", name, "--as", target)
+            self.put(site, target, content)
 
     def rename(self, site):
         used = {state.name: state.snapshot for state in sorted(site.states.listed()[0], key=lambda one: -one.snapshot)}

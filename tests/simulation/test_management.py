@@ -10,7 +10,6 @@ from sheepdog.client.management import (
     AttachmentConflict,
     ById,
     Changed,
-    Management,
     NameTaken,
     NotFound,
     NotPermitted,
@@ -19,40 +18,10 @@ from sheepdog.client.management import (
     Retention,
     Scope,
 )
-from sheepdog.contracts.services import completed
 from sheepdog.errors import InvalidParameters, SheepdogError, TagNotFound, VdiExists, VdiLocked, VdiNotFound
-from sheepdog.testing.simulation import simulate
 
 from .cases import seeds, slow_except
-
-MiB = 1 << 20
-
-
-def on_cluster(scenario, seed=1, nodes=3):
-    """Runs ``scenario(simulation, first, second)`` with the API of two different nodes."""
-
-    async def start(simulation):
-        await simulation.start(nodes)
-        await simulation.format(copies=2, shift=20)
-        await scenario(simulation, api(simulation, 0), api(simulation, 1))
-
-    simulate(seed, start)
-
-
-def api(simulation, number, scope=None):
-    return Management(simulation.nodes[number].sheep.control.channel, scope)
-
-
-async def write(simulation, name, offset, data):
-    sheep = simulation.nodes[0].sheep
-    volume = await sheep.volumes.open(name)
-
-    def start(done):
-        with sheep.outbox:
-            volume.write(offset, data, done)
-
-    await completed(start)
-    await volume.aclose()
+from .managing import MiB, api, on_cluster, write
 
 
 def test_repeated_calls():

@@ -106,3 +106,9 @@ def test_volumes_that_nobody_can_read() -> None:
     problems = judge(Facts([member(recovery=recovery())], [("c:7000", 1)], 2, unread=[away, lost]))
     assert [problem.about for problem in problems] == ["unavailable", "lost", "missing", "gone"]
     assert problems[0].advice == "start the nodes that are down: c:7000, d:7000"
+
+
+def test_a_full_disk_points_to_the_trash():
+    """Purging is the quickest way to make room."""
+    (problem,) = judge(Facts([member(disks={"/d": (100 * GiB, 9 * GiB)}, trashed=2)]))
+    assert problem.advice.startswith("'dog vdi trash purge' frees the space of 2 deleted volumes")

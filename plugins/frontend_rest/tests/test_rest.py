@@ -54,6 +54,23 @@ def test_life_of_a_volume(site, admin):
     assert [one["tag"] for one in admin("GET", "/snapshots?volume=name:name:odd")[1]["items"]] == ["first", "second"]
 
 
+def test_trash(site, admin):
+    """A deleted volume can be restored until it is purged, unless it was deleted permanently."""
+    assert admin("PUT", "/trash-retention", {"seconds": 3600}) == (204, None)
+    assert admin("GET", "/trash-retention") == (200, {"seconds": 3600})
+    _, volume = admin("POST", "/volumes", {"name": "bin", "size_bytes": MiB})
+    admin("DELETE", "/volumes/bin")
+    assert [one["id"] for one in admin("GET", "/trash")[1]["items"]] == [volume["id"]]
+    assert admin("POST", f"/trash/{volume['id']}/restore?name=back")[1]["name"] == "back"
+    admin("DELETE", "/volumes/back")
+    assert admin("POST", f"/trash/{volume['id']}/purge")[0] == 202
+    assert admin("POST", f"/trash/{volume['id']}/restore")[0] == 404
+    admin("POST", "/volumes", {"name": "bin", "size_bytes": MiB})
+    admin("DELETE", "/volumes/bin?permanent=true")
+    assert admin("GET", "/trash")[1]["items"] == []
+    admin("PUT", "/trash-retention", {"seconds": 0})
+
+
 def test_pages_and_odd_names(site, admin):
     """Pages cover each volume once, also one whose name is not UTF-8."""
     names = ["page-a", "page-ü <b>", os.fsdecode(b"page-\xff")]

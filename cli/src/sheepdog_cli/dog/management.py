@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from sheepdog.client.management import Client
-from sheepdog.errors import ProtocolError, SheepdogError, TransportError
+from sheepdog.errors import InvalidParameters, ProtocolError, SheepdogError, TransportError
 from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire.results import Result
-from sheepdog_cli.dog.session import Session, describe, name_bytes
+from sheepdog_cli.dog.session import EXIT_USAGE, Session, describe, fail, name_bytes
 from sheepdog_cli.dog.values import Selector
 
 
@@ -26,6 +29,15 @@ def api_name(shown: str) -> str:
 def snapshot_ref(shown: str, selector: Selector) -> tuple[str, str | int]:
     """The snapshot that ``-s`` selects."""
     return api_name(shown), selector.snap_id or decode_name(selector.tag)
+
+
+@contextmanager
+def failing(what: str) -> Iterator[None]:
+    """An error of the cluster ends the command, and says what could not be done."""
+    try:
+        yield
+    except SheepdogError as error:
+        fail(f"Failed to {what}: {error}", EXIT_USAGE if isinstance(error, InvalidParameters) else error.exit_code)
 
 
 def classic_words(error: SheepdogError) -> str:

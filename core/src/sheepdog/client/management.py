@@ -60,13 +60,14 @@ from sheepdog.model.hosts import NodeState
 from sheepdog.model.rates import Rate
 from sheepdog.model.retention import Retention
 from sheepdog.model.scopes import Scope
+from sheepdog.model.trash import Trashed
 
 __all__ = [
     "AsyncClient", "AttachmentConflict", "Attachments", "Balance", "ById", "Capacity", "Changed", "Client", "Disk",
     "Extent", "FencingIncomplete", "Finding", "Health", "Incomplete", "Job", "Management", "MemberTooOld", "NameTaken",
     "Node", "NodeCapacity", "NodeState", "NotFound", "NotPermitted", "NvmeTarget", "Page", "Portal", "QuotaExceeded",
     "Rate", "Retention", "Rollback", "Schedule", "Scope", "SheepTooOld", "Snapshot", "SnapshotRef", "Token",
-    "Unrestricted", "Unsafe", "Usage", "Volume", "VolumeRef",
+    "Trashed", "Unrestricted", "Unsafe", "Usage", "Volume", "VolumeRef",
 ]  # fmt: skip
 
 P = ParamSpec("P")
@@ -197,6 +198,12 @@ class Client:
     remove_host = _blocking(Management.remove_host)
     capacity = _blocking(Management.capacity)
     balance = _blocking(Management.balance)
+
+    trash_retention = _blocking(Management.trash_retention)
+    set_trash_retention = _blocking(Management.set_trash_retention)
+    list_trash = _blocking(Management.list_trash)
+    restore_volume = _blocking(Management.restore_volume)
+    purge_volume = _blocking(Management.purge_volume)
 
     list_jobs = _blocking(Management.list_jobs)
     get_job = _blocking(Management.get_job)

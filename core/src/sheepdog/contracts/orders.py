@@ -69,6 +69,8 @@ class Orders:
     async def delete(self, name: str, snapshot: str | int | None = None, *, vid: int = 0, force: bool = False) -> None:
         """Deletes a volume or snapshot. Its name is free at once, and its space is freed in the background.
 
+        If the cluster has a trash, a volume goes there and keeps its space until it is purged.
+
         :param vid: as for ``roll_back``.
         :param force: proceed even if a client has it open.
         :raises VdiLocked: a client has it open; the message names the client.

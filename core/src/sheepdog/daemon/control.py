@@ -46,6 +46,7 @@ from sheepdog.daemon.management.creation import Creation
 from sheepdog.daemon.management.listing import Listing
 from sheepdog.daemon.management.orders import ManagedOrders
 from sheepdog.daemon.management.status import Status
+from sheepdog.daemon.management.trash import Trash
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.tracing import Tracers
 from sheepdog.daemon.requests.trust import distrusted
@@ -150,7 +151,11 @@ class Control:
         for name, handler in self.hosts.handlers.items():
             self.commands.add(name, handler)
         sources = replace(
-            health or HealthSources(), freed=self.vdis.deletions.freed, jobs=self.jobs.told, hosts=self.hosts.facts
+            health or HealthSources(),
+            freed=self.vdis.deletions.freed,
+            jobs=self.jobs.told,
+            hosts=self.hosts.facts,
+            trashed=lambda: len(self.trash.entries()),
         )
         self.health = Health(state, self.membership, backend, clock, version, services.transport, sources)
         self.space = Space(state, backend, objects, peers, clock, spawn)
@@ -161,6 +166,11 @@ class Control:
         listing = Listing(self.vdis, self.headers, keys, contents)
         creation = Creation(self.vdis, self.commands, self.header_writes, listing, contents, services.random)
         self._add_commands(listing, creation, Status(self.vdis, self.overview, peers))
+        self.trash: Trash = Trash(self.vdis, listing, self.overview.ask_all, clock)
+        self.commands.into_trash = self.trash.take
+        self.commands.add("trash-retention", self.trash.set_retention)
+        self.commands.add("restore", self.trash.restore)
+        self.commands.add("purge", self.trash.purge)
         self.channel = LocalChannel(self.commands, services)
         self.front_end_orders = ManagedOrders(Management(self.channel))
         self.disks = DiskOperations(backend)

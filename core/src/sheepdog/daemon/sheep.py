@@ -417,6 +417,7 @@ class Sheep:
                 tasks.start_soon(self.scrubber.run)
                 tasks.start_soon(self.control.membership.known.run)
                 tasks.start_soon(self.schedules.run)
+                tasks.start_soon(self.control.trash.run, self._leads)
                 tasks.start_soon(self.directories.run)
                 tasks.start_soon(self._run_membership)
                 if self.parts.disk_watch is not None:

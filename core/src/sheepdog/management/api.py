@@ -10,6 +10,7 @@ from sheepdog.management.nvme import NvmeOperations
 from sheepdog.management.schedules import ScheduleOperations
 from sheepdog.management.snapshots import SnapshotOperations
 from sheepdog.management.tokens import TokenOperations
+from sheepdog.management.trash import TrashOperations
 from sheepdog.management.volume_settings import SettingOperations
 
 
@@ -23,6 +24,7 @@ class Management(
     HostOperations,
     JobOperations,
     TokenOperations,
+    TrashOperations,
 ):
     """The management API over any channel. A front end uses ``Management(context.commands, scope)``.
 

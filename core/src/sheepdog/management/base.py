@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 from sheepdog.contracts.commands import CommandChannel
 from sheepdog.errors import InvalidParameters, ProtocolError, SheepdogError, TagNotFound, TransportError, VdiNotFound
 from sheepdog.management.errors import Changed, NotPermitted, SheepTooOld, typed
-from sheepdog.management.records import ById, Fields, Page, Snapshot, SnapshotRef, Volume, VolumeRef
+from sheepdog.management.records import ById, Fields, Page, SnapshotRef, VolumeRef
 from sheepdog.model.scopes import Scope
 from sheepdog.model.settings import IDENTITY
 from sheepdog.toolkit.volume_info import encode_name
@@ -72,11 +72,11 @@ class Operations:
     # ---- finding
 
     async def _volume_row(self, volume: VolumeRef) -> Fields:
-        which = {"name": volume_name(volume)} if isinstance(volume, str) else {"identity": _id(volume)}
+        which = {"name": volume_name(volume)} if isinstance(volume, str) else {"identity": checked_id(volume.id)}
         return await self._scoped_order("describe", room=ROW_BYTES, **which)
 
     async def _snapshot_row(self, snapshot: SnapshotRef) -> Fields:
-        which = _by_selector(*snapshot) if isinstance(snapshot, tuple) else {"snapshot": _id(snapshot)}
+        which = _by_selector(*snapshot) if isinstance(snapshot, tuple) else {"snapshot": checked_id(snapshot.id)}
         return await self._scoped_order("describe", room=ROW_BYTES, **which)
 
     async def _find_volume(self, volume: VolumeRef) -> Target:
@@ -169,10 +169,14 @@ def volume_name(text: str) -> bytes:
     return name
 
 
-def _id(which: ById | Volume | Snapshot) -> str:
-    if not (which.id.isascii() and which.id.isalnum() and len(which.id) <= 64):
-        raise InvalidParameters(f"{which.id!r:.80} is not an id")
-    return which.id.lower()
+def checked_id(text: str) -> str:
+    """The stored form of a stable id.
+
+    :raises InvalidParameters: the text cannot be one.
+    """
+    if not (text.isascii() and text.isalnum() and len(text) <= 64):
+        raise InvalidParameters(f"{text!r:.80} is not an id")
+    return text.lower()
 
 
 def _by_selector(volume: str, selector: str | int) -> Fields:

@@ -143,6 +143,7 @@ class VolumeOperations(Operations):
         *,
         force: bool = False,
         missing_ok: bool = True,
+        permanent: bool = False,
         vid: int = 0,
         keep_temporary: bool = False,
         batch: int = 0,
@@ -151,16 +152,18 @@ class VolumeOperations(Operations):
         """Deletes a volume, and returns the job that frees its space. Its name is free at once.
 
         Its snapshots stay, except those that backups, mirrors and exports have taken for their own use and that no
-        client has open.
+        client has open. If the cluster has a trash, the volume goes there and keeps its space.
 
         :param force: deletes it even if a client has it open.
         :param missing_ok: a volume that does not exist counts as deleted.
+        :param permanent: bypasses the trash.
         :param vid: deletes it only if it still has this vid.
         :param keep_temporary: keeps those snapshots too.
         :param batch: how many entries of its block map the job clears at once; 0 for the usual number.
         :param pause_s: how long the job rests between two batches.
         :raises VdiLocked: a client has it open; the message names the client.
         :raises Changed: it has another vid than the given one.
+        :raises InvalidParameters: the trash cannot hold it, as with a hypervolume.
         """
 
         async def delete(target: Target) -> Job:
@@ -171,7 +174,7 @@ class VolumeOperations(Operations):
                 )
             if snapshots and self._scope.labels:  # they have no labels of their own, and would leave scope and quota
                 raise VdiLocked("the volume has snapshots; delete them first")
-            freed = [await self._delete(target._replace(vid=vid or target.vid), force, batch, pause_s)]
+            freed = [await self._delete(target._replace(vid=vid or target.vid), force, batch, pause_s, not permanent)]
             for one in snapshots:
                 if is_temporary(one.tag) and not keep_temporary:
                     with suppress(VdiLocked, VdiNotFound, TagNotFound, Changed):
@@ -182,11 +185,11 @@ class VolumeOperations(Operations):
             return await self._with_volume(volume, delete)
         return freeing_job()
 
-    async def _delete(self, target: Target, force: bool, batch: int, pause_s: float) -> int:
-        """Returns the vid that is deleted."""
+    async def _delete(self, target: Target, force: bool, batch: int, pause_s: float, trash: bool = False) -> int:
+        """Returns the vid whose objects are being freed; 0 if the volume went into the trash."""
         answer = await self._scoped_order(
             "delete", name=target.name, id=target.number, tag=target.tag, vid=target.vid, force=force, batch=batch,
-            pause=round(1000 * pause_s),
+            pause=round(1000 * pause_s), trash=trash,
         )  # fmt: skip
         return int(answer["vid"])
 

@@ -371,7 +371,10 @@ def _disks(facts: Facts) -> Iterator[Problem]:
         for path, (size, free) in health["disks"].items():
             if free * 100 < size * FREE_PERCENT_MIN:
                 text = f"{name}: disk {path} is {100 - free * 100 // max(size, 1)} % full, {format_size(free)} left"
-                yield Problem(DEGRADED, "space", text, "add disks or hosts, or delete snapshots")
+                advice = "add disks or hosts, or delete snapshots"
+                if count := health.get("trashed"):
+                    advice = f"'dog vdi trash purge' frees the space of {plural(count, 'deleted volume')}; or {advice}"
+                yield Problem(DEGRADED, "space", text, advice)
 
 
 def _refused(facts: Facts) -> Iterator[Problem]:

@@ -14,8 +14,15 @@ BURST_S_MIN = 0.01
 BURST_S_MAX = 24 * 3600.0
 PER_SECOND_MAX = 1 << 50
 
-_DURATION = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*(ms|s|sec|m|min|h)?", re.IGNORECASE)
-_SECONDS = {"ms": 0.001, "": 1, "s": 1, "sec": 1, "m": 60, "min": 60, "h": 3600}
+_SECONDS = {
+    unit: seconds
+    for units, seconds in (
+        ("ms", 0.001), (" s sec second seconds", 1), ("m min minute minutes", 60), ("h hour hours", 3600),
+        ("d day days", 86400), ("w week weeks", 7 * 86400),
+    )
+    for unit in units.split(" ")
+}  # fmt: skip
+_DURATION = re.compile(rf"([0-9]+(?:\.[0-9]+)?)\s*({'|'.join(_SECONDS)})", re.IGNORECASE | re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +80,6 @@ def parse_bandwidth(text: str) -> int | None:
 
 
 def parse_seconds(text: str) -> float | None:
-    """``10``, ``10s``, ``500ms``, ``2m``, ``1h``; ``None``: it is no duration."""
+    """``10``, ``10s``, ``500ms``, ``2m``, ``1h``, ``7 days``; ``None``: it is no duration."""
     match = _DURATION.fullmatch(text.strip())
-    return float(match[1]) * _SECONDS[(match[2] or "").lower()] if match else None
+    return float(match[1]) * _SECONDS[match[2].lower()] if match else None

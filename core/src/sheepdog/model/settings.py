@@ -30,6 +30,11 @@ RENAMING = "renaming"  # a volume's name -> the one that it is getting
 RENAMED = "renamed"  # a volume's name -> numbers that its hash does not lead to
 FORMER = "former"  # a name that no volume has any more -> the one that it was changed to
 
+TRASH_RETENTION = "trash-retention"  # one setting with an empty name: seconds
+TRASHING = "trashing"  # the name of a volume that is being moved into the trash -> its id
+TRASHED = "trashed"  # the id of a volume in the trash -> as ``model.trash.Trashed`` packs it
+TRASHED_SETTING = "trashed-setting"  # that id, a slash and a subject -> the setting that the volume had
+
 REVOKED = "revoked"  # named by an entry of the revocation list
 LOCAL_ACCESS = "local-access"  # one setting with an empty name: the mode, and the group of the NBD socket
 TOKEN = "token"  # the name of a token of the REST API -> its digest and what it allows, as JSON

@@ -17,9 +17,9 @@ import sheepdog.client.management as management
 from sheepdog.api import SheepdogError
 from sheepdog_frontend_rest.access import DOCUMENT_PATH
 from sheepdog_frontend_rest.replies import Error, failure, refusal
-from sheepdog_frontend_rest.routes import cluster, hosts, nvme, schedules, snapshots, tokens, volumes
+from sheepdog_frontend_rest.routes import cluster, hosts, nvme, schedules, snapshots, tokens, trash, volumes
 
-_ROUTERS = [subject.routes.router for subject in (volumes, snapshots, nvme, schedules, cluster, hosts, tokens)]
+_ROUTERS = [subject.routes.router for subject in (volumes, snapshots, trash, nvme, schedules, cluster, hosts, tokens)]
 _ERRORS = {
     400: "The body is not JSON.",
     401: "The token or certificate is missing, wrong or revoked.",

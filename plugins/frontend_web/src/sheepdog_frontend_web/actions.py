@@ -79,7 +79,7 @@ async def _delete(orders: Orders, form: Form) -> Outcome:
     target = _confirmed(form)
     await orders.delete(target.name, target.snapshot, vid=target.vid, force="force" in form)
     if target.snapshot is None:
-        return Outcome(f"{shown(target.name)} was deleted. Its space is freed in the background.")
+        return Outcome(f"{shown(target.name)} was deleted. Unless it is in the trash, its space is being freed.")
     return Outcome(f"A snapshot of {shown(target.name)} was deleted.", page_of(target.name))
 
 

@@ -11,7 +11,7 @@ from typer import Option, Typer
 from sheepdog.client.management import Capacity
 from sheepdog.model.sizes import format_size
 from sheepdog_cli.dog import management
-from sheepdog_cli.dog.node.hosts import failing
+from sheepdog_cli.dog.management import failing
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, fail

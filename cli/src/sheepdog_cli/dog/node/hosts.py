@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from typing import Annotated
 
 from typer import Argument, Option, Typer
 
 from sheepdog.client.management import Client, NodeState
-from sheepdog.errors import InvalidParameters, SheepdogError
 from sheepdog.model.health import NO_ACTION, duration_text
 from sheepdog.model.hosts import MAINTENANCE_DEFAULT_S, split_host
 from sheepdog.model.rates import parse_seconds
 from sheepdog_cli.dog import management
 from sheepdog_cli.dog.contact import resolve
+from sheepdog_cli.dog.management import failing
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import Progress, print_json
 from sheepdog_cli.dog.session import EXIT_USAGE, Session, advise, complain, fail, misuse
@@ -182,15 +181,6 @@ def _states(node: NodeState) -> dict[str, str]:
         (node.draining_disk, "draining-disk", f"draining {node.draining_disk}"),
     )
     return {keyword: text for applies, keyword, text in found if applies}
-
-
-@contextmanager
-def failing(what: str) -> Iterator[None]:
-    """An error of the cluster ends the command, and says what could not be done."""
-    try:
-        yield
-    except SheepdogError as error:
-        fail(f"Failed to {what}: {error}", EXIT_USAGE if isinstance(error, InvalidParameters) else error.exit_code)
 
 
 def _address(text: str) -> str:

@@ -10,6 +10,7 @@ MODULES = {
     "clone": "clone",
     "rename": "rename",
     "delete": "delete",
+    "trash": "trash",
     "rollback": "rollback",
     "list": "listing",
     "schedule": "schedule",

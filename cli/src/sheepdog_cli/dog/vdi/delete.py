@@ -14,6 +14,7 @@ from typer import Option, Typer
 from sheepdog.client import orders, volume
 from sheepdog.client.management import Job, SheepTooOld
 from sheepdog.errors import (
+    InvalidParameters,
     ProtocolError,
     RequestError,
     SheepdogError,
@@ -80,6 +81,7 @@ def delete_volumes(
         ),
     ] = None,
     label: Labels = None,
+    permanent: Annotated[bool, Option("--permanent", help="bypass the trash, if the cluster has one")] = False,
 ) -> None:
     """Delete a volume or a snapshot."""
     if label:
@@ -92,18 +94,21 @@ def delete_volumes(
         confirm(f"This deletes {', '.join(names)}.\n{QUESTION}")
     if len(names) > 1:
         _check_all_there(session, names, selector)
-    codes = [_delete_one(session, name, selector, entries_max, Pace(batch, pause_s), force=force) for name in names]
+    pace = Pace(batch, pause_s)
+    codes = [
+        _delete_one(session, name, selector, entries_max, pace, force=force, trash=not permanent) for name in names
+    ]
     if any(codes):
         raise Quit(next(code for code in codes if code))
 
 
 def _delete_one(
-    session: Session, shown: str, selector: Selector, entries_max: int | None, pace: Pace, *, force: bool
+    session: Session, shown: str, selector: Selector, entries_max: int | None, pace: Pace, *, force: bool, trash: bool
 ) -> int:
     """The exit code. One that cannot be deleted does not keep the others."""
     try:
         if entries_max is None:
-            if not delete(session, shown, selector, force=force, temporary=not selector, pace=pace):
+            if not delete(session, shown, selector, force=force, temporary=not selector, trash=trash, pace=pace):
                 return EXIT_FAILURE
         else:
             _clear_some(session, shown, selector, entries_max, pace=pace, force=force)
@@ -148,6 +153,7 @@ def delete(
     missing_ok: bool = False,
     inode: volume.Inode | None = None,
     temporary: bool = False,
+    trash: bool = False,
     pace: Pace = FULL_SPEED,
 ) -> bool:
     """The vdi or snapshot is gone, and what it alone held is free; False if that last is not known, as ``wait_freed``.
@@ -156,6 +162,7 @@ def delete(
     :param missing_ok: that there is none is no error.
     :param inode: of the vdi, if it was read already.
     :param temporary: the snapshots that backups, mirrors and exports keep of it go too.
+    :param trash: a volume goes into the trash, if the cluster has one.
     :raises NotOpened: there is none, or it cannot be opened; said on stderr.
     :raises Quit: refused; said on stderr.
     """
@@ -168,7 +175,7 @@ def delete(
         else:
             job = api.delete_volume(
                 api_name(shown), force=force, missing_ok=False, keep_temporary=not temporary, batch=batch,
-                pause_s=pace.pause_s,
+                pause_s=pace.pause_s, permanent=not trash,
             )  # fmt: skip
     except SheepTooOld:
         inode = inode or _open(session, shown, selector, missing_ok)
@@ -184,6 +191,8 @@ def delete(
         tagged = as_tag(session, shown, selector, error)
         if tagged is not None:
             return delete(session, shown, tagged, force=force, missing_ok=missing_ok, pace=pace)
+        if trash and shown and not selector and isinstance(error, InvalidParameters):
+            fail(f"Failed to delete {shown}: {error}, with --permanent.")
         if error.result not in NOT_OPENED:
             complain_object(error)
             fail(f"Failed to delete {shown}: {describe(error.result)}")

@@ -30,6 +30,7 @@ _HOST = (
 _CLUSTER = (
     Option("", "driver", "DRIVER", "cluster driver: raft[:PORT] (default), or another driver as for 'sheep -c'"),
     Option("", "copies", "NUMBER", "number of replicas (default 3), or DATA:PARITY for erasure coding"),
+    Option("", "trash", "TIME", "keep deleted volumes restorable for this long, such as 7d (default: off)"),
     Option("", "no-tls", "", "do not authenticate or encrypt the traffic between hosts"),
     Option("", "local-access", "MODE", "socket: guarded by file permissions; loopback: open to all local users"),
     Option("", "show-token", "", "print the join token of this host's cluster and exit"),

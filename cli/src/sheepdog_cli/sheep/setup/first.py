@@ -7,17 +7,20 @@ import os
 import secrets
 import sys
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import replace
 
 from sheepdog.client import admin
 from sheepdog.client.connection import format_address
-from sheepdog.errors import ConfigError
+from sheepdog.errors import ConfigError, SheepdogError
 from sheepdog.model.plural import plural
 from sheepdog.model.policy import CopyPolicy
+from sheepdog.model.trash import parse_retention
 from sheepdog.plugins import require
 from sheepdog.toolkit import textfiles
 from sheepdog.toolkit.access_file import LOOPBACK, SOCKET
 from sheepdog_cli.dog.cluster.formatting import DEFAULT_STORE, make
+from sheepdog_cli.dog.management import cluster
 from sheepdog_cli.sheep.arguments import plugin_spec
 from sheepdog_cli.sheep.options import installed
 from sheepdog_cli.sheep.setup import certificates, driver, files, sheep
@@ -48,6 +51,7 @@ def init(given: Given, rest: Sequence[str]) -> None:
     found = host.interrupted(given)
     settings = found or _choose(host, given, asker)
     copies = _copies(given, asker)
+    retention_s = _retention(given, asker)
     if found is None:
         if driver.uses_raft(settings.cluster) and not os.path.exists(host.secret):
             textfiles.write_text(
@@ -58,6 +62,8 @@ def init(given: Given, rest: Sequence[str]) -> None:
         host.write(settings, finished=False)
     host.start(settings)
     _format(settings, copies)
+    if retention_s:
+        _keep_deleted(settings, retention_s)
     if driver.uses_raft(settings.cluster):
         settings = replace(settings, cluster=driver.lasting(settings.cluster))
     host.write(settings, finished=True)
@@ -133,6 +139,21 @@ def _redundancy(text: str) -> CopyPolicy:
             f"invalid number of copies '{text}': use 1 to 31, or DATA:PARITY as in 4:2, with 2, 4, 8 or 16 data "
             "shards and 1 to 15 parity shards"
         ) from None
+
+
+def _retention(given: Given, asker: Questions) -> int:
+    if "trash" in given.values:
+        return parse_retention(given.values["trash"])
+    return asker.answer("Time to keep deleted volumes in the trash, such as 7d", "off", parse_retention, "--trash")
+
+
+def _keep_deleted(settings: Settings, retention_s: int) -> None:
+    """:raises ConfigError: the sheep does not turn the trash on."""
+    with closing(session(settings)) as made:
+        try:
+            cluster(made).set_trash_retention(retention_s)
+        except SheepdogError as error:
+            raise ConfigError(f"cannot turn the trash on: {error}; run the same command again to resume") from None
 
 
 def _format(settings: Settings, copies: CopyPolicy) -> None:

@@ -55,6 +55,7 @@ class HealthSources:
     jobs: Callable[[], list[dict[str, Any]]] = list
     directories: Callable[[], Awaitable[dict[str, Any]]] | None = None  # see ``Directories.facts``
     local_access: Callable[[], str] = str
+    trashed: Callable[[], int] = int
     data_path: Callable[[], dict[str, Any]] = dict
     hosts: Callable[[], Awaitable[dict[str, Any]]] | None = None  # see ``HostCommands.facts``
 
@@ -120,6 +121,7 @@ class Health:
         ``admitted``: it is a member, whether or not the cluster runs; ``excluded``: it has left because its data path
         is broken; ``unreachable``: the sheep that it cannot reach; ``stuck_s``: how long its oldest request has waited;
         ``divergent``: objects whose replicas may differ; ``damaged``: shards that the scrub cannot repair.
+        ``trashed``: how many volumes are in the trash.
         ``open_volumes``: how many are open through it. ``slow``: node -> a ``latencies.Slowness`` as a list.
         ``local_access``: ``socket`` or ``loopback``; empty for a sheep that does not ask for certificates.
         ``recovery`` also has ``clean_epoch`` and ``lacking`` as in ``interfaces.Recovery``, and ``awaited``: the absent
@@ -163,6 +165,7 @@ class Health:
             "driver": await self._membership.driver_words(),
             "codings": {policy: coding.plugin for policy, coding in state.codings.items()},
             "jobs": self._sources.jobs(),
+            "trashed": self._sources.trashed(),
             "freed": self._sources.freed(),
             "failing": dict(islice(self._sources.failing().items(), FAILING_MAX)),
             "limited": {name: astuple(waits) for name, waits in self._sources.waits().items() if waits.delayed},

@@ -23,12 +23,13 @@ from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.codings import Codings
+from sheepdog.daemon.cluster.sections import Section
 from sheepdog.daemon.cluster.settings import requested_changes
 from sheepdog.errors import InvalidParameters, ProtocolError, SheepdogError, TagNotFound
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.settings import ATTACHED, HOST_SECRETS, INCOMPLETE, TOKEN
-from sheepdog.model.vdi_lookup import Outcome
+from sheepdog.model.vdi_lookup import LookupResult, Outcome
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result
 
@@ -57,6 +58,7 @@ class How(NamedTuple):
     batch: int = 0
     pause_ms: int = 0
     vid: int = 0
+    trash: bool = False  # a working volume goes into the trash, if the cluster has one
 
     def check(self, vid: int) -> None:
         """:raises RequestError: this is another volume."""
@@ -92,6 +94,7 @@ class Commands:
         self._unmapped = unmapped
         self._keys = keys
         self._any_status: set[str] = set()
+        self.into_trash: Callable[[Section, LookupResult], Awaitable[bool]] | None = None
         self._known: dict[str, Handler] = {
             "users": self._users,
             "delete": self._delete,
@@ -169,7 +172,7 @@ class Commands:
             return vid, await self._vdis.users.of(vid)
 
     async def delete(self, which: Which, how: How) -> int:
-        """The volume or snapshot of the number that is returned does not exist any more, and its name is free.
+        """Deletes a volume or snapshot. Returns the vid whose objects are being freed; 0 if it went into the trash.
 
         :raises VdiLocked: a client has it open.
         """
@@ -179,6 +182,8 @@ class Commands:
             how.check(vid)
             if not how.force:
                 await self._vdis.users.refuse(vid)
+            if how.trash and self.into_trash is not None and await self.into_trash(section, found):
+                return 0
             incomplete = not (which.tag or which.snap_id) and which.name in self._vdis.settings.of(INCOMPLETE)
             await self._vdis.deletions.begin(section, found, batch=how.batch, pause_ms=how.pause_ms)
             if incomplete:
@@ -284,7 +289,8 @@ def _which(fields: Fields) -> Which:
 
 
 def _how(fields: Fields) -> How:
-    return How(bool(fields.get("force")), _number(fields, "batch"), _number(fields, "pause"), _number(fields, "vid"))
+    batch, pause_ms, vid = (_number(fields, key) for key in ("batch", "pause", "vid"))
+    return How(bool(fields.get("force")), batch, pause_ms, vid, bool(fields.get("trash")))
 
 
 def _number(fields: Fields, key: str) -> int:

@@ -42,7 +42,7 @@ class Renames:
         self.attributes = attributes
         vdis.sections.register(RENAME, self._apply)
         vdis.settings.follow(RENAMED, self._strayed)
-        vdis.settle_names = self._settle
+        vdis.settlers[RENAMING] = self._settle
 
     async def rename(self, name: bytes, target: bytes, vid: int = 0) -> None:
         """The volume and its snapshots are called ``target``.

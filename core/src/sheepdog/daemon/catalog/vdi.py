@@ -63,7 +63,7 @@ from sheepdog.model.inode import (
     map_offset,
 )
 from sheepdog.model.node import NodeId
-from sheepdog.model.settings import DETAILS, INCOMPLETE, RENAMING
+from sheepdog.model.settings import DETAILS, INCOMPLETE
 from sheepdog.model.vdi_lookup import LookupResult, Outcome
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.wire.header import Request, Response
@@ -113,7 +113,8 @@ class Vdis:
         self._settling = False
         self.moved_locks: dict[int, int] = {}  # a snapshot whose lock went to the working volume -> that volume
         self.membership = membership
-        self.settle_names: Callable[[Section], Awaitable[None]] | None = None
+        self.settlers: dict[str, Callable[[Section], Awaitable[None]]] = {}
+        """The subject of settings that record an intent -> what finishes the operations that they name."""
         self._backend = backend
         self._spawn = spawn
         self.map_leases = MapLeases(state, sections, membership)
@@ -193,12 +194,13 @@ class Vdis:
         :param without: as if the volume of this number were deleted.
         """
         await self.half_done.settle(section)
-        if self.settings.of(RENAMING) and self.settle_names is not None and not self._settling:
-            self._settling = True
-            try:
-                await self.settle_names(section)
-            finally:
-                self._settling = False
+        for subject, settle in self.settlers.items():
+            if self.settings.of(subject) and not self._settling:
+                self._settling = True
+                try:
+                    await settle(section)
+                finally:
+                    self._settling = False
         while True:
             try:
                 return await self._lookup(name, tag, snap_id, without)
@@ -207,7 +209,7 @@ class Vdis:
 
     def _in_between(self) -> bool:
         """Names may mean what they will not mean in a moment."""
-        return bool(self.half_done.known or self.settings.of(RENAMING))
+        return bool(self.half_done.known) or any(map(self.settings.of, self.settlers))
 
     async def find(self, name: bytes, tag: bytes, snap_id: int, *, incomplete: bool = False) -> tuple[int, InodeHeader]:
         """The volume or snapshot meant, by an optimistic lookup.
@@ -406,7 +408,7 @@ class Vdis:
             result = await self.lookup(section, name, without=working)
             # A client may have left a tag there, for a snapshot that never came about.
             await self.objects.write(inode_oid(working), TAG_OFFSET, bytes(NAME_BYTES))
-        return await self._continue(section, snapshot, result, working), working
+        return await self.continue_from(section, snapshot, result, working), working
 
     async def renew(self, section: Section, found: LookupResult) -> InodeHeader:
         """The working volume goes on under a new number, which fences every writer of the old one.
@@ -414,9 +416,16 @@ class Vdis:
         The old one is a snapshot, and the caller's to delete.
         """
         vid, header = found.found()
-        return await self._continue(section, header, found, vid)
+        return await self.continue_from(section, header, found, vid)
 
-    async def _continue(self, section: Section, base: InodeHeader, result: LookupResult, working: int) -> InodeHeader:
+    async def continue_from(
+        self, section: Section, base: InodeHeader, result: LookupResult, working: int = 0
+    ) -> InodeHeader:
+        """Makes a working volume like ``base``, on top of it and with its name.
+
+        :param result: of the lookup of that name.
+        :param working: the volume that has the name now, and becomes a snapshot.
+        """
         if result.outcome is Outcome.FULL or not result.free:
             raise RequestError("every vdi number is in use", result=Result.FULL_VDI)
         return await self._new_child(section, child_of(base), base.name, result, working, last=False)
@@ -527,10 +536,14 @@ class Vdis:
 
         :param name: that no volume has any more, if there is one.
         """
+        self.state.vdis.mark_deleted(vid)
+        self.close(vid, name)
+
+    def close(self, vid: int, name: bytes) -> None:
+        """Ends the opens, locks and leases of a volume, and removes the settings of ``name`` unless that is empty."""
         if name:
             self.settings.volume_gone(name)
         vdis = self.state.vdis
-        vdis.mark_deleted(vid)
         self.snapshot_names.forget(vid)
         self.map_leases.deleted(vid)
         self.opened.deleted(vid)

@@ -23,10 +23,10 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.encryption.luks import Header
 from sheepdog.errors import InvalidParameters, RequestError, SheepdogError, TagNotFound, VdiNotFound
-from sheepdog.model import labels
+from sheepdog.model import labels, trash
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.scopes import Scope
-from sheepdog.model.settings import ATTACHED, CACHE, IDENTITY, INCOMPLETE, LABELS, LIMIT, Change, batches
+from sheepdog.model.settings import ATTACHED, CACHE, IDENTITY, INCOMPLETE, LABELS, LIMIT, TRASHED, Change, batches
 from sheepdog.model.stable_ids import stable_id, vid_in
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.toolkit.volume_info import decode_name, info_of
@@ -150,10 +150,14 @@ class Listing:
         )
 
     def members(self, scope: Scope) -> Iterator[VdiState]:
-        """The volumes and snapshots in the scope."""
+        """The volumes and snapshots in the scope, without those in the trash."""
         for known in self._state.vdis.states():
-            if known.name and self._live(known.vid) and self.contains(scope, known.name):
+            if known.name and self._live(known.vid) and self.contains(scope, known.name) and not self._trashed(known):
                 yield known
+
+    def _trashed(self, known: VdiState) -> bool:
+        before, prefix, identity = known.name.partition(trash.NAME_PREFIX)
+        return bool(prefix) and not before and known.snapshot and identity in self._settings.of(TRASHED)
 
     def _matching(self, fields: Fields) -> Iterator[tuple[bytes, int]]:
         """The sort key and the vid of everything that a command ``list`` selects."""

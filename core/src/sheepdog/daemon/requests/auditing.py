@@ -40,7 +40,8 @@ _QUERIES = (
 )  # fmt: skip
 _FIELDS = (
     "then", "name", "names", "new", "tag", "id", "force", "policy", "plugin", "step", "keys", "mode", "group", "host",
-    "shared", "all", "volumes", "snapshot", "size", "seconds", "disk", "cancel", "lost", "dry_run",
+    "shared", "all", "volumes", "snapshot", "size", "seconds", "disk", "cancel", "lost", "dry_run", "identity",
+    "trash",
 )  # fmt: skip
 
 

@@ -115,9 +115,14 @@ async def get_volume(api: Api, volume: VolumeInPath) -> Volume:
 
 
 @routes("DELETE", "/volumes/{volume}", 202)
-async def delete_volume(api: Api, volume: VolumeInPath, force: Force = False) -> Job:
+async def delete_volume(
+    api: Api,
+    volume: VolumeInPath,
+    force: Force = False,
+    permanent: Annotated[bool, Query(description="Bypass the trash, if the cluster has one.")] = False,
+) -> Job:
     """Deletes a volume, and returns the job that frees its space. Its snapshots stay. A repetition gets 404."""
-    return await api.delete_volume(volume_ref(volume), force=force, missing_ok=False)
+    return await api.delete_volume(volume_ref(volume), force=force, missing_ok=False, permanent=permanent)
 
 
 @routes("POST", "/volumes/{volume}/resize")
