@@ -103,6 +103,7 @@ OPERATIONS = {
     "NVMe over TCP": "nvme",
     "Schedules": "schedules",
     "Nodes and health": "cluster",
+    "Moves": "moves",
     "Hosts and capacity": "hosts",
     "Jobs": "jobs",
     "Tokens": "tokens",

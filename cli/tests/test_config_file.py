@@ -32,6 +32,7 @@ SAME = {
     "pidfile": ('"/run/sheep.pid"', "/run/sheep.pid"),
     "port": ("7001", "7001"),
     "recovery": ("{ max = 50, interval = 100 }", "max=50,interval=100"),
+    "disk-class": ('["SSD", "/disk2=hdd"]', "ssd", "/disk2=hdd"),
     "recovery-delay": ("30", "30"),
     "local-access": ('"socket"', "socket"),
     "resume-after": ("30", "30"),

@@ -12,6 +12,9 @@ from sheepdog.wire.results import Result
 from sheepdog_cli.dog.session import EXIT_USAGE, Session, describe, fail, name_bytes
 from sheepdog_cli.dog.values import Selector
 
+EXPLAINED = (Result.INVALID_PARMS, Result.NO_SUPPORT)
+"""The original's words for these results would hide why a disk class is refused."""
+
 
 def cluster(session: Session) -> Client:
     """The API of the contacted sheep. It does not fail over, because scripts expect an error from a dead sheep."""

@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 
-from sheepdog.errors import ConfigError
+from sheepdog.errors import ConfigError, InvalidParameters
+from sheepdog.model.disk_classes import class_name
 from sheepdog.model.policy import CopyPolicy
-from sheepdog_cli.dog.session import complain, fail, name_bytes
+from sheepdog_cli.dog.session import EXIT_USAGE, complain, fail, name_bytes
 
 U32_MAX = (1 << 32) - 1
 U64_MAX = (1 << 64) - 1
@@ -50,6 +51,14 @@ def parse_copies(text: str) -> CopyPolicy:
         complain("To create erasure coded vdi, set -c x:y")
         complain("  x(2,4,8,16)  - number of data strips")
         fail("  y(1 to 15)   - number of parity strips")
+
+
+def parse_class(text: str) -> str:
+    """The name of a disk class; empty for ``any``."""
+    try:
+        return class_name(text)
+    except InvalidParameters as error:
+        fail(str(error), EXIT_USAGE)
 
 
 def parse_snapshot(text: str) -> Selector:

@@ -20,10 +20,12 @@ from sheepdog.daemon.config import (
     SheepConfig,
     Throttle,
 )
+from sheepdog.errors import InvalidParameters
 from sheepdog.model.node import VnodeMode
 from sheepdog.toolkit.access_file import LOOPBACK, SOCKET
 from sheepdog_cli.getopt import Option
 from sheepdog_cli.places import NBD_SOCKET_NAME, nbd_socket
+from sheepdog_cli.sheep.disk_classes import named_class
 from sheepdog_cli.sheep.options import drivers_line, help_text, installed, version_text
 from sheepdog_cli.sizes import RATE_MAX, SUFFIX_HINT, parse_decimal, parse_size
 
@@ -88,6 +90,7 @@ class Arguments:
         self.throttle = Throttle()
         self.recovery_delay_s = 0.0
         self.resume_after_s = 0
+        self.disk_classes: dict[str, str] = {}
         self.scrub = ScrubConfig()
         self.volume_keys: str | None = None
         self.sockets_only = False
@@ -161,6 +164,7 @@ class Arguments:
             recovery_delay_s=self.recovery_delay_s,
             resume_after_s=self.resume_after_s,
             file=None if self.file is None else os.path.abspath(self.file),
+            disk_classes=tuple(self.disk_classes.items()),
             volume_keys=self.volume_keys,
             sockets_only=self.sockets_only,
             nbd_socket=nbd_socket(self.file) if self.file else os.path.abspath(f"{base}/{NBD_SOCKET_NAME}"),
@@ -373,6 +377,13 @@ class Arguments:
             else:
                 _refuse(f"invalid option {word}")
         self.throttle = Throttle(count, interval)
+
+    def on_disk_class(self, text: str) -> None:
+        try:
+            directory, name = named_class(text)
+        except InvalidParameters as error:
+            _refuse(str(error))
+        self.disk_classes[directory] = name
 
     def on_recovery_delay(self, text: str) -> None:
         message = f"Invalid recovery delay '{text}': must be an integer between 0 and {DELAY_MAX_S}"

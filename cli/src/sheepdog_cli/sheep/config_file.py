@@ -242,6 +242,9 @@ def _with_paths(option: Option, text: str, directory: str) -> str:
     """The argument of an option with absolute paths."""
     if option.argument.startswith("PATH") and not text.startswith("command:"):
         return _beside(text, directory, option.name) if text else text
+    if option.name == "disk-class":
+        place, sign, name = text.rpartition("=")
+        return f"{os.path.join(directory, place.strip())}={name}" if sign else text
     if option.argument == "LIST":
         text = _DIRECTORY_WORD.sub(lambda word: f"dir={_beside(word[1], directory, option.name)}", text)
     return _EXPLICIT_PATH.sub(lambda word: _beside(word[0], directory, option.name), text)

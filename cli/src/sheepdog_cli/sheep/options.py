@@ -69,6 +69,13 @@ EXTENSIONS = (
         "SECONDS",
         "seconds after an outage to resume without absent nodes, if no data is lost (0: never)",
     ),
+    Option(
+        "",
+        "disk-class",
+        "[DIR=]CLASS",
+        "class of all disks, or of those in DIR (default: detected); may be repeated",
+        repeats=True,
+    ),
     Option("", "disk-vnodes", "", "assign vnodes to disks in proportion to their size; set it on every sheep or none"),
     Option("", "volume-keys", "PATH|command:PROGRAM", "passphrases of encrypted volumes"),
     Option("", "scrub", "LIST", "interval and read rate of the scrub, which detects corrupt objects"),

@@ -21,8 +21,6 @@ from sheepdog.client.connection import Connection, Response
 from sheepdog.errors import PluginMissing, ProtocolError, SheepdogError, TransportError
 from sheepdog.model.ids import always_replicated, data_oid, format_oid, object_bytes, vmstate_oid
 from sheepdog.model.inode import InodeHeader, object_count
-from sheepdog.model.placement import Placing
-from sheepdog.model.ring import Ring
 from sheepdog.wire.extensions import COMPARE, REPAIR_NEEDLESS, SETTLE
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result, describe
@@ -68,12 +66,12 @@ class Cluster(NamedTuple):
     connect: Callable[[str], Connection]
     nodes: tuple[Node, ...]
     epoch: int
-    placing: Placing
+    locator: placing.Locator
 
     @classmethod
     def of(cls, call: Call, connect: Callable[[str], Connection] = Connection) -> Cluster:
         """Asks a sheep for the rest."""
-        found = placing.read_placing(call, thin=placing.is_thin(call))
+        found = placing.Locator(call, thin=placing.is_thin(call))
         return cls(call, connect, admin.members(call)[0], admin.current_epoch(call), found)
 
 
@@ -111,7 +109,7 @@ class Checker:
         self._dry_run = dry_run
         self._cluster = cluster
         self._header = header
-        self._ring = Ring(cluster.nodes)
+        self._ring = cluster.locator.ring(cluster.nodes, cluster.epoch)
         self._scheme: RedundancyScheme | None = None
         self._found = found
         self._advance = advance
@@ -142,7 +140,7 @@ class Checker:
             self._advance(object_bytes(oid, self._header.block_size_shift))
 
     def _check_object(self, oid: int) -> None:
-        holders = self._cluster.placing.nodes_of(self._ring, oid, self._header.nr_copies)
+        holders = self._cluster.locator.nodes_of(self._ring, oid, self._header.nr_copies)
         if self._scheme is not None and not always_replicated(oid):
             self._check_strips(oid, holders, self._scheme)
         else:

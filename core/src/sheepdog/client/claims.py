@@ -65,7 +65,7 @@ class Claim:
     def expected(self) -> Expected:
         return Expected(self.name, self.vid, self.note)
 
-    def create(self, note: str, size_bytes: int, object_bytes: int, redundancy: str) -> None:
+    def create(self, note: str, size_bytes: int, object_bytes: int, redundancy: str, disk_class: str = "") -> None:
         """The name has a new, empty volume with that note.
 
         :raises OrderRefused: there can be no such volume; the name has no note then.
@@ -74,7 +74,7 @@ class Claim:
         try:
             self.step(
                 note, then="create", size=size_bytes, copies=policy.copies, policy=policy.policy,
-                shift=object_bytes.bit_length() - 1,
+                shift=object_bytes.bit_length() - 1, **{"class": disk_class},
             )  # fmt: skip
         except orders.OrderRefused:
             with suppress(RequestError):

@@ -152,6 +152,7 @@ class Client:
     page_of_volumes = _blocking(Management.page_of_volumes)
     resize_volume = _blocking(Management.resize_volume)
     rename_volume = _blocking(Management.rename_volume)
+    move_volume = _blocking(Management.move_volume)
     delete_volume = _blocking(Management.delete_volume)
     volume_users = _blocking(Management.volume_users)
 

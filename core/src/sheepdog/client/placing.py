@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
-from sheepdog.client import admin
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any
+
+from sheepdog.client import admin, orders
 from sheepdog.client.admin import Call
+from sheepdog.model.disk_classes import ClassMap
+from sheepdog.model.node import Node
 from sheepdog.model.placement import Placing
+from sheepdog.model.ring import Ring
 from sheepdog.wire.extensions import THIN, ThinOrder
 from sheepdog.wire.results import Result
+
+ANSWER_BYTES_MAX = 240 * 1024
 
 
 def is_thin(call: Call) -> bool:
@@ -16,7 +25,32 @@ def is_thin(call: Call) -> bool:
     return bool(admin.cluster_info(call).flags & admin.FLAG_THIN)
 
 
-def read_placing(call: Call, *, thin: bool) -> Placing:
-    """What places the objects of all volumes that exist now."""
-    states = admin.vdi_states(call) if thin else ()
-    return Placing({state.vid: state.anchor for state in states if state.anchor})
+class Locator:
+    """Places the objects of the volumes that exist when it is made."""
+
+    def __init__(self, call: Call, *, thin: bool) -> None:
+        self._call = call
+        self._thin = thin
+        anchors = {state.vid: state.anchor for state in (admin.vdi_states(call) if thin else ()) if state.anchor}
+        classes = {
+            int.from_bytes(its[at : at + 3], "little"): name
+            for name, its in self._ask().get("classes", {}).items()
+            for at in range(0, len(its), 3)
+        }
+        self._placing = Placing(anchors, classes)
+        self.nodes_of, self.class_of = self._placing.nodes_of, self._placing.class_of
+
+    def ring(self, nodes: Iterable[Node], epoch: int) -> Ring:
+        """The ring of an epoch that had these members."""
+        return Ring(nodes, ClassMap.unpack(self._ask(epoch=epoch).get("map", b"")))
+
+    def _ask(self, **fields: int) -> dict[str, Any]:  # Any: what CBOR carries
+        return (self._thin and orders.order(self._call, "classes", room=ANSWER_BYTES_MAX, **fields)) or {}
+
+
+def disk_classes(call: Call) -> Callable[[int], str]:
+    """Gives the present disk class of a vid; empty for none."""
+    if not is_thin(call):
+        return lambda vid: ""
+    locator = Locator(call, thin=True)
+    return partial(locator.class_of, locator.ring((), admin.current_epoch(call)))

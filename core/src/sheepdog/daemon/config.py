@@ -99,6 +99,7 @@ class SheepConfig:
     :param base: absolute path of the base directory, which exists and is locked by this process.
     :param disks: absolute paths of the object directories; only ``base/obj`` when PATH had one element. They are
         as given on the command line, duplicates included; which of them can be used is for the daemon to find out.
+    :param disk_classes: pairs of a directory and the class of all disks in it.
     :param cluster: ``driver`` or ``driver:options``.
     :param bind_address: IP literal to listen on, None for all.
     :param port: TCP port, 1 to 65535.
@@ -158,6 +159,7 @@ class SheepConfig:
     sockets_only: bool = False
     nbd_socket: str = field(default="", compare=False)
     file: str | None = field(default=None, compare=False)
+    disk_classes: tuple[tuple[str, str], ...] = ()
 
     def __post_init__(self) -> None:
         assert not (self.gateway and self.vnodes is not None), "a gateway has no vnodes"

@@ -13,7 +13,9 @@ from sheepdog.daemon.admin.conversion import Conversion
 from sheepdog.daemon.admin.disks import DiskOperations
 from sheepdog.daemon.admin.headers import VolumeHeaders
 from sheepdog.daemon.admin.health import Health, HealthSources
+from sheepdog.daemon.admin.hosts.classes import DiskClasses
 from sheepdog.daemon.admin.hosts.commands import HostCommands
+from sheepdog.daemon.admin.hosts.survey import Surveyor
 from sheepdog.daemon.admin.info import Info
 from sheepdog.daemon.admin.jobs import Jobs
 from sheepdog.daemon.admin.overview import ClusterOverview
@@ -34,6 +36,7 @@ from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.barrier import Barrier
+from sheepdog.daemon.cluster.class_maps import ClassMaps
 from sheepdog.daemon.cluster.codings import Codings
 from sheepdog.daemon.cluster.disk_list import DiskList
 from sheepdog.daemon.cluster.membership import Membership
@@ -144,11 +147,15 @@ class Control:
         self.conversion = Conversion(state, self.membership, self.sections, self.barrier, backend, peers)
         self.info = Info(state, self.membership, backend, clock, repairs)
         self.headers = VolumeHeaders(state, backend, peers)
+        self.space = Space(state, backend, objects, peers, clock, spawn)
+        surveyor = Surveyor(state, self.membership, lambda nodes: self.overview.ask_all(nodes), backend.executor)
         self.hosts = HostCommands(
-            state, self.membership, self.settings, self.barrier, backend, peers, lifecycle,
-            lambda nodes: self.overview.ask_all(nodes), self.list_vdis, clock, spawn,
+            state, self.membership, self.settings, self.barrier, backend, peers, lifecycle, surveyor, self.list_vdis,
+            clock, spawn,
         )  # fmt: skip
-        for name, handler in self.hosts.handlers.items():
+        maps = ClassMaps(state, self.membership, self.settings, backend, spawn)
+        self.classes = DiskClasses(self.vdis, maps, surveyor, backend, self.space.figures)
+        for name, handler in (self.hosts.handlers | self.classes.handlers).items():
             self.commands.add(name, handler)
         sources = replace(
             health or HealthSources(),
@@ -156,9 +163,9 @@ class Control:
             jobs=self.jobs.told,
             hosts=self.hosts.facts,
             trashed=lambda: len(self.trash.entries()),
+            classes=self.classes.facts,
         )
         self.health = Health(state, self.membership, backend, clock, version, services.transport, sources)
-        self.space = Space(state, backend, objects, peers, clock, spawn)
         self.overview: ClusterOverview = ClusterOverview(
             state, self.membership, backend, peers, clock, self.health, self.headers, self.vdis, self.absence,
             self.space,

@@ -82,6 +82,7 @@ class RecoveryStatus:
 
     ``unfinished``: something is still missing here, even if recovery is switched off or can do no more at present.
     ``awaited``: all that is left to do waits for these absent nodes.
+    ``misplaced``: the shards that the last recovery could not move to the disk where they belong.
     """
 
     in_recovery: bool = False
@@ -90,6 +91,7 @@ class RecoveryStatus:
     total: int = 0
     unfinished: bool = False
     awaited: tuple[Awaited, ...] = ()
+    misplaced: int = 0
 
 
 class Recovery(Protocol):
@@ -259,9 +261,10 @@ class Backend(Protocol):
         :raises RequestError: NO_STORE; nothing changed.
         """
 
-    async def plug(self, path: str) -> None:
+    async def plug(self, path: str, disk_class: str | None = None) -> None:
         """The directory takes its share of the objects; recovery was told.
 
+        :param disk_class: replaces the detected one, also after a restart.
         :raises StoreError: nothing changed.
         """
 

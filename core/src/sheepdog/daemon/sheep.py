@@ -192,6 +192,7 @@ class Sheep:
             make_store=parts.make_store, store_names=parts.store_names, store=parts.store,
             store_name=parts.store_name, fixed_name=parts.fixed_store, shards=shards, recovery=self.recovery,
             identity=parts.identity, disks_changed=lambda: self.control.disk_list.changed(),
+            named_classes=config.disk_classes,
         )  # fmt: skip
         self.data_path = path = DataPath(
             self.dispatcher, self.placer, self.peers, shards, self.recovery, self.unsettled, self.stats, clock,

@@ -1,7 +1,7 @@
 """What one sheep knows: its own identity, the cluster's configuration, the epoch and its ring, all volumes.
 
 The control plane (membership, cluster operations) changes it, always between two awaits; the data path only reads it.
-Everything here is the same on every member once the same events were processed, except ``me`` and ``clean_start``.
+Everything here is the same on every member once the same events were processed, except ``me`` and ``disk_classes``.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from sheepdog.daemon.schemes import Coding
 from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.model import anchors
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
-from sheepdog.model.ids import is_sparse
+from sheepdog.model.ids import VID_SHIFT, is_sparse
 from sheepdog.model.node import Node, VnodeMode
 from sheepdog.model.ring import Ring
 
@@ -67,6 +67,8 @@ class SheepState:
         """False after a total outage, until the members have merged their stored settings. Clients' changes wait."""
         self.has_drained = False
         """The cluster has drained a node, so its members may announce records that older releases misread."""
+        self.disk_classes: Mapping[str, str] = {}
+        """The class of each disk of this sheep that has one, by path. It is replaced as a whole."""
         self._observers: list[Callable[[], None]] = []
 
     @property
@@ -107,9 +109,23 @@ class SheepState:
         """The id by which rings place the object."""
         return self.vdis.placing.placement_oid(oid)
 
-    def anchor_record(self, vid: int) -> bytes:
-        """What the volume's inode has to say of its anchor."""
-        return anchors.pack_record(self.ctime, vid, self.vdis.anchors.get(vid, 0))
+    def class_of(self, vid: int) -> str:
+        """The present disk class of a volume; empty for none."""
+        return self.vdis.placing.class_of(self.ring, vid)
+
+    def disks_for(self, oid: int) -> tuple[str, ...]:
+        """The paths of this sheep's disks that have the class of the object. None means that any disk will do."""
+        name = self.class_of(oid >> VID_SHIFT) if self.ring.classes.sizes else ""
+        return tuple(path for path, its in self.disk_classes.items() if its == name) if name else ()
+
+    def anchor_record(self, vid: int, disk_class: str = "") -> bytes:
+        """What the volume's inode has to say of its anchor and its class.
+
+        :param disk_class: of a new volume, which the table does not have yet.
+        """
+        record = anchors.pack_record(self.ctime, vid, self.vdis.anchors.get(vid, 0))
+        disk_class = disk_class or self.vdis.placing.first_class(vid)
+        return record + anchors.pack_class(self.ctime, vid, disk_class) if self.thin else record
 
     def relatives(self, vid: int) -> Mapping[int, int]:
         """See ``VdiTable.relatives``."""

@@ -158,7 +158,7 @@ class VdiTable:
         return len(self._states)
 
     def put(self, state: VdiState) -> None:
-        """``state`` replaces what was known of its vid; the bitmaps stay, and name and anchor if it has none."""
+        """``state`` replaces what was known of its vid; the bitmaps stay, and name, anchor and class if it has none."""
         vid = state.vid
         known = self._states.get(vid)
         if known is not None and known.name and not state.name and not state.deleted:
@@ -168,6 +168,10 @@ class VdiTable:
         elif state.anchor and vid not in self.anchors:
             self.anchors[vid] = state.anchor
             self.edition = object()
+        if state.disk_class:
+            self.placing.classes.setdefault(state.anchor or vid, state.disk_class)
+        if state.disk_class != (first := self.placing.first_class(vid)):
+            state = replace(state, disk_class=first)  # as the anchor
         if known is None or known.unlocked() != state.unlocked():
             self.touched.add(vid)
         self._families.put(state)
@@ -226,6 +230,7 @@ class VdiTable:
         self.edition = object()
         self.schemes.pop(vid, None)
         self.anchors.pop(vid, None)
+        self.placing.classes.pop(vid, None)
         self.snapshots.discard(vid)
 
     def clear(self) -> None:
@@ -240,6 +245,7 @@ class VdiTable:
         self.edition = object()
         self.schemes.clear()
         self.anchors.clear()
+        self.placing.classes.clear()
         self.policies.clear()
         self.widths.clear()
         self.shift_max = 0
@@ -260,8 +266,10 @@ class VdiTable:
                     self.abandoned[vid] = theirs.owner
             else:
                 self.learn(vid, theirs.name, theirs.snap_id)
-                if (theirs.snapshot and not ours.snapshot) or (theirs.anchor and not ours.anchor):
-                    self.put(replace(ours, snapshot=ours.snapshot or theirs.snapshot, anchor=theirs.anchor))
+                placed = (theirs.anchor and not ours.anchor) or (theirs.disk_class and not ours.disk_class)
+                if placed or (theirs.snapshot and not ours.snapshot):
+                    snapshot = ours.snapshot or theirs.snapshot
+                    self.put(replace(ours, snapshot=snapshot, anchor=theirs.anchor, disk_class=theirs.disk_class))
             if theirs.deleted:
                 self.mark_deleted(vid)
 

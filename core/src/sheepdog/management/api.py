@@ -6,6 +6,7 @@ from sheepdog.management.attachments import AttachmentOperations
 from sheepdog.management.cluster import ClusterOperations
 from sheepdog.management.hosts import HostOperations
 from sheepdog.management.jobs import JobOperations
+from sheepdog.management.moves import MoveOperations
 from sheepdog.management.nvme import NvmeOperations
 from sheepdog.management.schedules import ScheduleOperations
 from sheepdog.management.snapshots import SnapshotOperations
@@ -17,6 +18,7 @@ from sheepdog.management.volume_settings import SettingOperations
 class Management(
     SnapshotOperations,
     SettingOperations,
+    MoveOperations,
     AttachmentOperations,
     NvmeOperations,
     ScheduleOperations,

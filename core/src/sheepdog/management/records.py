@@ -65,6 +65,8 @@ class Volume:
     write_back: bool
     attachments: Attachments | None
     """``None`` if every host may write to it."""
+    disk_class: str = ""
+    """The class of the disks that store its data, or that it is moving to; empty for any disk."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +93,7 @@ class Snapshot:
     shared_bytes: int | None
     next_vid: int = field(default=0, compare=False)
     """The vid with which the volume went on. Only the call that has taken the snapshot knows it; otherwise it is 0."""
+    disk_class: str = ""
 
 
 VolumeRef: TypeAlias = str | ById | Volume
@@ -240,7 +243,7 @@ def _stored(row: Fields) -> Fields:
     return {
         "size_bytes": row["size"], "object_bytes": row["object"], "redundancy": row["redundancy"],
         "encrypted": row["encrypted"], "key_missing": row["locked"], "vid": row["vid"], "parent_vid": row["parent"],
-        "allocated_bytes": row["own"], "shared_bytes": row["shared"],
+        "allocated_bytes": row["own"], "shared_bytes": row["shared"], "disk_class": row.get("class", ""),
     }  # fmt: skip
 
 

@@ -110,6 +110,7 @@ class SnapshotOperations(VolumeOperations):
         size_bytes: int = 0,
         labels: Mapping[str, str] | None = None,
         exclusive: bool = False,
+        disk_class: str | None = None,
     ) -> Volume:
         """Creates a volume that shares its data with a snapshot, and returns it.
 
@@ -117,10 +118,15 @@ class SnapshotOperations(VolumeOperations):
 
         :param size_bytes: at least the size of the snapshot, which is the default.
         :param exclusive: refuses every existing volume.
+        :param disk_class: for what the clone writes; by default that of the snapshot, and empty for any disk.
         :raises VdiExists: another volume has the name.
         :raises QuotaExceeded: the scope has no room for it.
         """
-        fields = {"size": checked_size(size_bytes), "exclusive": exclusive, **self._new_volume(name, labels)}
+        fields = {
+            "size": checked_size(size_bytes),
+            "exclusive": exclusive,
+            **self._new_volume(name, labels, disk_class),
+        }
 
         async def clone(target: Target) -> Fields:
             return await self._scoped_order("clone", room=ROW_BYTES, snapshot=target.id, **fields)

@@ -13,6 +13,7 @@ from sheepdog.management.errors import Changed, NotPermitted, SheepTooOld
 from sheepdog.management.jobs import freeing_job
 from sheepdog.management.records import Fields, Job, Page, Snapshot, Volume, VolumeRef, snapshot_of, volume_of
 from sheepdog.model import labels as label_rules
+from sheepdog.model.disk_classes import class_name
 from sheepdog.model.limits import BLOCK_SIZE_SHIFT_MAX, BLOCK_SIZE_SHIFT_MIN, HYPERVOLUME_BYTES_MAX
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.sizes import format_size
@@ -35,6 +36,7 @@ class VolumeOperations(Operations):
         object_bytes: int = 0,
         hyper: bool = False,
         exclusive: bool = False,
+        disk_class: str = "",
     ) -> Volume:
         """Creates an empty volume, and returns it. If a volume of that name is as requested, returns that one.
 
@@ -43,6 +45,8 @@ class VolumeOperations(Operations):
         :param object_bytes: a power of two from 1 MiB to 2 GiB; by default that of the cluster.
         :param hyper: allows sizes up to 16 PiB, but no snapshots.
         :param exclusive: refuses every existing volume, even one that is as requested.
+        :param disk_class: keeps its data on the disks of this class, such as ``ssd``; by default any disk will do.
+        :raises InvalidParameters: the class has too few zones, or the cluster is classic.
         :raises VdiExists: another volume has the name.
         :raises QuotaExceeded: the scope has no room for it.
         """
@@ -50,7 +54,7 @@ class VolumeOperations(Operations):
         fields = {
             "size": checked_size(size_bytes), "copies": policy.copies, "policy": policy.policy,
             "shift": _shift(object_bytes), "hyper": hyper, "write_back": write_back, "exclusive": exclusive,
-            **self._new_volume(name, labels),
+            **self._new_volume(name, labels, disk_class or None),
         }  # fmt: skip
         if passphrase is None:
             return volume_of(await self._scoped_order("create", room=ROW_BYTES, **fields))
@@ -63,12 +67,13 @@ class VolumeOperations(Operations):
             raise VdiExists(f"the volume {name} exists, and has another passphrase")
         return volume_of(row)
 
-    def _new_volume(self, name: str, labels: Mapping[str, str] | None) -> Fields:
-        """The name and labels of a new volume, as the fields of a command."""
+    def _new_volume(self, name: str, labels: Mapping[str, str] | None, disk_class: str | None) -> Fields:
+        """The name, labels and class of a new volume, as the fields of a command."""
         wanted = {**self._scope.labels, **checked_labels(labels or {})}
         self._check_name(name)
         self._check_labels(wanted)
-        return {"name": volume_name(name), "labels": packed_labels(wanted) or ""}
+        fields = {"name": volume_name(name), "labels": packed_labels(wanted) or ""}
+        return fields if disk_class is None else fields | {"class": class_name(disk_class)}
 
     def _check_name(self, name: str) -> None:
         if not self._scope.allows_name(name):

@@ -6,7 +6,7 @@ and disks, and can share blocks. A new volume and a clone are their own anchors,
 the conversion of its cluster. The anchor of a vid never changes.
 
 The inode records it together with a checksum over the cluster's identity, so that an inode which is copied to another
-cluster has no anchor there.
+cluster has no anchor there. The disk class that the volume was created in follows in the same way.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from __future__ import annotations
 import zlib
 from struct import Struct
 
+from sheepdog.model.disk_classes import NAME_BYTES_MAX
 from sheepdog.model.ids import VID_MASK
 
 Buffer = bytes | bytearray | memoryview
@@ -21,7 +22,9 @@ Buffer = bytes | bytearray | memoryview
 _RECORD = Struct("<II")  # anchor, checksum
 _CHECKED = Struct("<QII")  # ctime, vid, anchor
 RECORD_OFFSET = 616  # in the inode
-RECORD_END = RECORD_OFFSET + _RECORD.size
+_CLASS = Struct(f"<{NAME_BYTES_MAX}sI")  # name, checksum
+_CLASS_OFFSET = RECORD_OFFSET + _RECORD.size
+RECORD_END = _CLASS_OFFSET + _CLASS.size
 
 
 def pack_record(ctime: int, vid: int, anchor: int) -> bytes:
@@ -29,16 +32,29 @@ def pack_record(ctime: int, vid: int, anchor: int) -> bytes:
     return _RECORD.pack(anchor, zlib.crc32(_CHECKED.pack(ctime, vid, anchor)) if anchor else 0)
 
 
+def pack_class(ctime: int, vid: int, disk_class: str) -> bytes:
+    """What follows the anchor's record in a thin cluster. Zeros for no class."""
+    name = disk_class.encode()
+    return _CLASS.pack(name, zlib.crc32(_CHECKED.pack(ctime, vid, 0) + name) if name else 0)
+
+
+def recorded_class(inode: Buffer, ctime: int, vid: int) -> str:
+    """What the beginning of an inode says; empty if the volume was created in no class."""
+    record = bytes(inode[_CLASS_OFFSET:RECORD_END])
+    name = record[:NAME_BYTES_MAX].rstrip(b"\0").decode("ascii", "ignore")
+    return name if record == pack_class(ctime, vid, name) else ""
+
+
 def recorded_anchor(inode: Buffer, ctime: int, vid: int) -> int:
     """What the beginning of an inode says; 0 if the volume is its own anchor."""
-    record = bytes(inode[RECORD_OFFSET:RECORD_END])
+    record = bytes(inode[RECORD_OFFSET:_CLASS_OFFSET])
     anchor = int.from_bytes(record[:4], "little")
     return anchor if anchor <= VID_MASK and record == pack_record(ctime, vid, anchor) else 0
 
 
 def with_record(data: Buffer, offset: int, record: bytes) -> Buffer:
     """``data``, which is for that offset of an inode, with the record wherever it covers the record's place."""
-    begin, end = max(offset, RECORD_OFFSET), min(offset + len(data), RECORD_END)
+    begin, end = max(offset, RECORD_OFFSET), min(offset + len(data), RECORD_OFFSET + len(record))
     part = record[begin - RECORD_OFFSET : end - RECORD_OFFSET]
     if begin >= end or data[begin - offset : end - offset] == part:
         return data

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from sheepdog.model.hosts import from_fields
@@ -60,6 +60,7 @@ class Capacity:
     :param rebuild_obstacle: why the other nodes could not rebuild its data if it were lost; empty if they could.
     :param rebuild_fill: how full the fullest of them would be then, from 0; 0 if there are too few zones.
     :param silent: the nodes that did not answer, and are missing from all figures.
+    :param classes: the same figures for the disks and the volumes of each disk class.
     """
 
     redundancy: str
@@ -72,6 +73,12 @@ class Capacity:
     rebuild_fill: float
     nodes: tuple[NodeCapacity, ...]
     silent: tuple[str, ...]
+    classes: Mapping[str, Capacity] = field(default_factory=dict)
+
+    @property
+    def zones(self) -> int:
+        """The number of zones that store objects."""
+        return len({node.zone for node in self.nodes if node.share})
 
     @property
     def raw_bytes(self) -> int:
@@ -99,6 +106,7 @@ class Capacity:
             found,
             largest_zone=tuple(found.largest_zone),
             silent=tuple(found.silent),
+            classes={name: cls.unpack(its) for name, its in packed.get("classes", {}).items()},
             nodes=tuple(replace(node, disks={path: (a, b) for path, (a, b) in node.disks.items()}) for node in nodes),
         )
 

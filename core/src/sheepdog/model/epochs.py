@@ -13,12 +13,15 @@ from struct import Struct
 
 from sheepdog.errors import InvalidParameters, ProtocolError
 from sheepdog.model.clusterinfo import NO_FLAGS, ClusterFlag, pack_store_name, unpack_store_name
+from sheepdog.model.disk_classes import NO_CLASSES, ClassMap
 from sheepdog.model.node import Node, VnodeMode, pack_nodes, unpack_nodes
 
 Buffer = bytes | bytearray | memoryview
 
 EPOCH_LOG_HEAD_BYTES = 48
 _TIME = Struct("<q")
+_CLASSES_END = Struct("<I8s")  # the length of the class map before it, and a mark that is no time
+_CLASSES_MARK = b"classmap"
 # ctime, time, epoch, nr_nodes, disable_recovery, nr_copies, copy_policy, flags, store
 _HEAD = Struct("<QQIIBBB3xH16s")
 assert _HEAD.size == EPOCH_LOG_HEAD_BYTES
@@ -50,10 +53,13 @@ class EpochRecord:
 
     nodes: tuple[Node, ...]
     time: int
+    classes: ClassMap = NO_CLASSES
 
     def pack(self, mode: VnodeMode = VnodeMode.NODE) -> bytes:
-        """The records, then the time."""
-        return pack_nodes(self.nodes, mode) + _TIME.pack(self.time)
+        """The records, then the time, and then the disk classes if the cluster uses any."""
+        classes = self.classes.pack()
+        end = classes and classes + _CLASSES_END.pack(len(classes), _CLASSES_MARK)
+        return pack_nodes(self.nodes, mode) + _TIME.pack(self.time) + end
 
     @classmethod
     def unpack(cls, buffer: Buffer, mode: VnodeMode = VnodeMode.NODE) -> EpochRecord:
@@ -61,10 +67,23 @@ class EpochRecord:
 
         :raises ProtocolError: the length does not fit whole records and a time.
         """
+        buffer, classes = split_classes(bytes(buffer))
         end = len(buffer) - _TIME.size
         if end < 0 or end % mode.record_bytes:
             raise ProtocolError(f"an epoch record of {len(buffer)} bytes does not hold whole nodes and a time")
-        return cls(unpack_nodes(memoryview(buffer)[:end], mode), _TIME.unpack_from(buffer, end)[0])
+        return cls(unpack_nodes(memoryview(buffer)[:end], mode), _TIME.unpack_from(buffer, end)[0], classes)
+
+
+def split_classes(record: bytes) -> tuple[bytes, ClassMap]:
+    """A packed ``EpochRecord`` without its disk classes, and those.
+
+    :raises ProtocolError: they are malformed.
+    """
+    end = len(record) - _CLASSES_END.size
+    if end < 0 or not record.endswith(_CLASSES_MARK):
+        return record, NO_CLASSES
+    begin = max(end - _CLASSES_END.unpack_from(record, end)[0], 0)
+    return record[:begin], ClassMap.unpack(record[begin:end])
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,7 @@ from os import fsdecode
 from statistics import median_high
 from typing import Any, NamedTuple
 
+from sheepdog.model.class_health import class_findings, unfinished_moves
 from sheepdog.model.electorate import Electorate
 from sheepdog.model.host_health import refused_hosts, waiting_advice
 from sheepdog.model.hosts import host_of
@@ -33,6 +34,7 @@ LOOPBACK_NOTICE = (
 WRONG = (
     "waiting", "unformatted", "outside", "unavailable", "lost", "silent", "copies", "recovery", "missing", "disk",
     "space", "voter", "certificate", "schedule", "clock", "network", "stuck", "replicas", "damaged", "absent",
+    "class",
 )  # fmt: skip
 """What a problem that is one can be about. Monitoring has an alert for each."""
 
@@ -96,7 +98,7 @@ def judge(facts: Facts) -> list[Problem]:
     """The worst first."""
     looks = (
         _status, _members, _data_path, _slow, _volumes, _recovery, _awaited, _drains, _replicas, _disks, _refused,
-        _voters, _certificates, _schedules, _hosts, _local_access,
+        _voters, _certificates, _schedules, _hosts, _local_access, _classes,
     )  # fmt: skip
     found = [problem for look in looks for problem in look(facts)]
     assert all(problem.about in WRONG for problem in found if problem.severity), "an unknown kind of problem"
@@ -123,7 +125,7 @@ def jobs_of(members: Sequence[Member]) -> list[Job]:
 
 def all_jobs(members: Sequence[Member]) -> dict[str, Job]:
     """By id, the jobs of programs, and then those of the sheep themselves."""
-    found = _reported_jobs(members) | dict(_drain_jobs(members))
+    found = _reported_jobs(members) | dict(_moving_jobs(members))
     for member in members:
         health, name = member.health or {}, member.name
         recovery = health.get("recovery", {})
@@ -146,8 +148,8 @@ def _reported_jobs(members: Sequence[Member]) -> dict[str, Job]:
     return dict(sorted(found.items(), key=lambda item: item[1].began))
 
 
-def _drain_jobs(members: Sequence[Member]) -> Iterator[tuple[str, Job]]:
-    """A drain is as far as the recovery that it has caused."""
+def _moving_jobs(members: Sequence[Member]) -> Iterator[tuple[str, Job]]:
+    """A drain or a move is as far as the recovery that it has caused."""
     answers = {member.name: member.health for member in members if member.health}
 
     def job(what: str, name: str, recovering: Iterable[str]) -> Job:
@@ -160,6 +162,8 @@ def _drain_jobs(members: Sequence[Member]) -> Iterator[tuple[str, Job]]:
             yield f"drain-{name}", job(f"drain of {name}", name, answers)
         if path := health.get("draining_disk"):
             yield f"disk-drain-{name}", job(f"drain of disk {path}", name, [name])
+    for key, what in unfinished_moves(answers).items():
+        yield key, job(what, "the cluster", answers)
 
 
 def _answers(facts: Facts) -> Iterator[tuple[str, dict[str, Any]]]:  # Any: as in Member
@@ -356,6 +360,11 @@ def _drains(facts: Facts) -> Iterator[Problem]:
             yield Problem(HEALTHY, "drain", f"{name}: disk {path} is being drained", "the node unplugs it afterwards")
 
 
+def _classes(facts: Facts) -> Iterator[Problem]:
+    for text, advice in class_findings(dict(_answers(facts))):
+        yield Problem(DEGRADED, "class", text, advice)
+
+
 def duration_text(seconds: float) -> str:
     """In seconds, minutes or hours, whichever reads best."""
     if seconds < 90:
@@ -370,7 +379,9 @@ def _disks(facts: Facts) -> Iterator[Problem]:
             yield Problem(DEGRADED, "disk", f"{name}: disk {path} was removed: {reason}", advice)
         for path, (size, free) in health["disks"].items():
             if free * 100 < size * FREE_PERCENT_MIN:
-                text = f"{name}: disk {path} is {100 - free * 100 // max(size, 1)} % full, {format_size(free)} left"
+                its = health.get("disk_classes", {}).get(path)
+                disk = f"{path} of class {its}" if its in health.get("class_zones", ()) else path
+                text = f"{name}: disk {disk} is {100 - free * 100 // max(size, 1)} % full, {format_size(free)} left"
                 advice = "add disks or hosts, or delete snapshots"
                 if count := health.get("trashed"):
                     advice = f"'dog vdi trash purge' frees the space of {plural(count, 'deleted volume')}; or {advice}"

@@ -29,9 +29,9 @@ def moves(before: Ring, now: Ring, widths: Iterable[int]) -> Moves | None:
     """The different (holders before, holders now) of all objects whose holders are not what they were.
 
     :param widths: numbers of shards that objects have.
-    :returns: ``None``: it would take long to tell, or there were no holders.
+    :returns: ``None``: it would take long to tell, as with disk classes, or there were no holders.
     """
-    if not before.storage or not now.storage:
+    if not before.storage or not now.storage or before.classes or now.classes:
         return None
     of_before = _found.setdefault(now.places, WeakKeyDictionary()).setdefault(before.places, {})
     wanted = frozenset(widths)

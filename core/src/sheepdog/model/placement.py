@@ -1,7 +1,8 @@
 """Says which nodes store an object. Nodes, dog and the tests all ask here, so that they cannot disagree.
 
-A ring knows only positions. The position of an object also depends on its volume, which may have an anchor
-(``model.anchors``). ``tests/rules`` checks that no code outside ``model`` asks a ring for an object directly.
+A ring knows only positions. Where an object belongs also depends on its volume, which may have an anchor
+(``model.anchors``) and a disk class (``model.disk_classes``). ``tests/rules`` checks that no code outside ``model``
+asks a ring for an object directly.
 """
 
 from __future__ import annotations
@@ -18,15 +19,38 @@ class Placing:
     """What the placement has to know about volumes. An empty one gives the classic placement.
 
     :param anchors: by vid, of the volumes that are not their own.
+    :param classes: by anchor, the class that the volume was created in, if any.
     """
 
     anchors: dict[int, int] = field(default_factory=dict)
+    classes: dict[int, str] = field(default_factory=dict)
 
     def placement_oid(self, oid: int) -> int:
         """The id that is hashed to place the object. It is the same for an object and its successors."""
         anchor = self.anchors.get(oid >> VID_SHIFT)  # only data objects have no bits above the vid
         return oid if anchor is None else anchor << VID_SHIFT | oid & INDEX_MASK
 
+    def first_class(self, vid: int) -> str:
+        """The class that the volume was created in; empty for none."""
+        return self.classes.get(self.anchors.get(vid, vid), "")
+
+    def class_of(self, ring: Ring, vid: int) -> str:
+        """The class of the volume's data objects in the epoch of that ring; empty for none."""
+        move = ring.classes.moved.get(self.anchors.get(vid, vid))
+        return self.first_class(vid) if move is None else move.disk_class
+
     def nodes_of(self, ring: Ring, oid: int, copies: int) -> tuple[Node, ...]:
-        """The nodes that store the object in the epoch of that ring, with the primary first."""
-        return ring.holders(self.placement_oid(oid), copies)
+        """The nodes that store the object in the epoch of that ring, with the primary first.
+
+        If its class has too few zones, other zones make up for them. An object thus has as many shards as it would have
+        without a class, and no rule about redundancy needs to know of classes.
+        """
+        placed_as = self.placement_oid(oid)
+        name = self.class_of(ring, oid >> VID_SHIFT) if ring.classes.sizes else ""
+        if not name:
+            return ring.holders(placed_as, copies)
+        found = ring.of_class(name).holders(placed_as, copies)
+        if len(found) >= min(copies, ring.zones):
+            return found
+        taken = {node.zone for node in found}
+        return (*found, *(node for node in ring.holders(placed_as, copies) if node.zone not in taken))[:copies]

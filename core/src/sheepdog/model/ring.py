@@ -18,7 +18,7 @@ gateway that comes or goes changes no placement, and costs the others next to no
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from itertools import chain
@@ -26,6 +26,7 @@ from struct import Struct
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
+from sheepdog.model.disk_classes import NO_CLASSES, ClassMap
 from sheepdog.model.hashing import fnv1a, hash_chain, hash_oid, sd_hash
 from sheepdog.model.node import VNODES_DEFAULT, VNODES_MAX, Node, NodeDisk, NodeId, VnodeMode
 
@@ -118,7 +119,7 @@ _circles: WeakValueDictionary[tuple[bytes, ...], _Circle] = WeakValueDictionary(
 class Ring:
     """The placement of one epoch. Immutable."""
 
-    __slots__ = ("_known", "nodes", "storage", "with_disks", "zones")
+    __slots__ = ("_known", "_of_classes", "classes", "nodes", "storage", "with_disks", "zones")
 
     nodes: tuple[Node, ...]
     """All members in order of (address, port), gateways included."""
@@ -128,8 +129,12 @@ class Ring:
     """The members that have disks. This includes drained ones, and those whose disks round to no vnodes."""
     zones: int
     """The number of zones among ``storage``, at most 31. No object has more replicas or shards."""
+    classes: ClassMap
+    """The disk classes of the epoch."""
 
-    def __init__(self, nodes: Iterable[Node]) -> None:
+    def __init__(self, nodes: Iterable[Node], classes: ClassMap = NO_CLASSES) -> None:
+        self.classes = classes
+        self._of_classes: dict[str, Ring] = {}
         self.nodes = tuple(sorted(nodes, key=lambda node: (node.id.address, node.id.port)))
         self.storage = tuple(node for node in self.nodes if node.vnodes > 0)
         self.with_disks = tuple(node for node in self.nodes if node.vnodes > 0 or node.space > 0)
@@ -156,6 +161,17 @@ class Ring:
     def positions(self) -> tuple[int, ...]:
         """All vnode positions, ascending."""
         return self._circle.positions
+
+    def of_class(self, name: str) -> Ring:
+        """The ring of the storage nodes that have disks of a class."""
+        if name not in self._of_classes:
+            self._of_classes[name] = self.with_sizes(self.classes.sizes.get(name, {}))
+        return self._of_classes[name]
+
+    def with_sizes(self, sizes: Mapping[str, int]) -> Ring:
+        """The ring of those storage nodes that have a size here, by ``address:port``, with vnodes in proportion."""
+        sized = (replace(node, space=size, disks=()) for node in self.storage if (size := sizes.get(node.id.text)))
+        return Ring(replace(node, vnodes=node.vnodes or 1) for node in auto_vnodes(sized))
 
     def holders(self, oid: int, copies: int) -> tuple[Node, ...]:
         """The nodes that store ``oid``, with the primary first.
@@ -234,7 +250,7 @@ def disk_vnodes(nodes: Iterable[Node]) -> tuple[Node, ...]:
     return tuple(replace(node, vnodes=min(sum(disk.vnodes for disk in node.disks), VNODES_MAX)) for node in nodes)
 
 
-def weighted_ring(nodes: Iterable[Node], mode: VnodeMode, *, auto: bool) -> Ring:
+def weighted_ring(nodes: Iterable[Node], mode: VnodeMode, *, auto: bool, classes: ClassMap = NO_CLASSES) -> Ring:
     """The ring that these members form.
 
     Drained nodes get no vnodes, and the others get those that they will have when the drained ones have left. But while
@@ -249,8 +265,8 @@ def weighted_ring(nodes: Iterable[Node], mode: VnodeMode, *, auto: bool) -> Ring
     members = tuple(nodes)
     others = weigh([node for node in members if not node.drain_zones])
     if len({node.zone for node in others if node.vnodes}) < max((node.drain_zones for node in members), default=0):
-        return Ring(weigh(members))
-    return Ring([*others, *(replace(node, vnodes=0) for node in members if node.drain_zones)])
+        return Ring(weigh(members), classes)
+    return Ring([*others, *(replace(node, vnodes=0) for node in members if node.drain_zones)], classes)
 
 
 class DiskRing:

@@ -73,6 +73,7 @@ class VdiState:
     :param snap_id: with ``name``, as in the inode; without one it says that the volume was deleted by the last that was
         heard of it. Not part of the bytes.
     :param anchor: the vid by which its data objects are placed, 0 for its own. The original has padding there.
+    :param disk_class: the class that it was created in, which is that of its anchor. Not part of the bytes.
     """
 
     vid: int
@@ -88,6 +89,7 @@ class VdiState:
     name: bytes = b""
     snap_id: int = 0
     anchor: int = 0
+    disk_class: str = ""
 
     def __post_init__(self) -> None:
         if len(self.participants) > PARTICIPANTS_MAX:

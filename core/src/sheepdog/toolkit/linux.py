@@ -93,11 +93,24 @@ def mounts() -> Iterator[tuple[str, str]]:
 
     :raises OSError: the kernel's table cannot be read.
     """
+    return ((point, kind) for point, kind, _ in _mount_table())
+
+
+def mount_source(real_path: str) -> str:
+    """The device, or whatever else is mounted, that a path without symbolic links lies on.
+
+    :raises OSError: the kernel's table cannot be read.
+    """
+    sources = {at: source for at, _, source in _mount_table() if f"{real_path}/".startswith(f"{at.rstrip('/')}/")}
+    return sources.get(max(sources, key=len, default=""), "")
+
+
+def _mount_table() -> Iterator[list[str]]:
     with open("/proc/self/mountinfo", "rb") as table:
         for line in table:
             fields, _, rest = line.partition(b" - ")
-            point = _OCTAL.sub(lambda code: bytes([int(code[1], 8)]), fields.split(b" ")[4])
-            yield os.fsdecode(point), os.fsdecode(rest.split(b" ")[0])
+            words = fields.split(b" ")[4], *rest.split(b" ")[:2]
+            yield [os.fsdecode(_OCTAL.sub(lambda code: bytes([int(code[1], 8)]), word)) for word in words]
 
 
 def _call(name: str, result_type: type, *arguments: object) -> int:

@@ -14,7 +14,8 @@ from sheepdog_cli.dog import management
 from sheepdog_cli.dog.management import failing
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
-from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, fail
+from sheepdog_cli.dog.session import EXIT_SYSTEM, EXIT_USAGE, Session, fail
+from sheepdog_cli.dog.values import parse_class
 
 UNEVEN = 0.1  # from this imbalance on, the report points to 'dog cluster balance'
 
@@ -22,29 +23,64 @@ app = Typer()
 
 
 @app.command("df")
-def show_capacity(session: Session, raw: Raw = False, as_json: Json = False) -> None:
+def show_capacity(
+    session: Session,
+    disk_class: Annotated[
+        str | None, Option("--class", metavar="class", parser=parse_class, help="show only the disks of this class")
+    ] = None,
+    raw: Raw = False,
+    as_json: Json = False,
+) -> None:
     """Show the raw, used and usable space, and whether a lost host could be rebuilt."""
     with failing("measure the capacity"):
         found = management.cluster(session).capacity()
-    totals = {
+    if disk_class and disk_class not in found.classes:
+        known = ", ".join(found.classes) or "none"
+        fail(f"The cluster has no disk class {disk_class}; its classes are: {known}", EXIT_USAGE)
+    found = found.classes[disk_class] if disk_class else found
+    if as_json:
+        print_json(_document(found))
+    elif raw:
+        sys.stdout.writelines(f"{key} {size}\n" for key, size in _totals(found).items())
+        sys.stdout.write(f"rebuild {'no' if found.rebuild_obstacle else 'yes'}\n")
+        sys.stdout.writelines(f"node {node.name} {node.size_bytes} {node.used_bytes}\n" for node in found.nodes)
+        for name, its in found.classes.items():
+            sys.stdout.write(f"class {name} {its.zones} {' '.join(map(str, _totals(its).values()))}\n")
+    else:
+        _print_nodes(found)
+        _print_totals(found, balances=not disk_class)
+        _print_classes(found)
+    if found.silent:
+        fail(f"These figures leave out {', '.join(found.silent)}, which does not answer", EXIT_SYSTEM)
+
+
+def _totals(found: Capacity) -> dict[str, int]:
+    return {
         "raw": found.raw_bytes,
         "used": found.used_bytes,
         "usable": found.usable_bytes,
         "available": found.available_bytes,
         "provisioned": found.provisioned_bytes,
     }
-    if as_json:
-        fullest = dict(zip(("node", "path", "fill"), found.fullest_disk, strict=True))
-        print_json(asdict(found) | {f"{key}_bytes": size for key, size in totals.items()} | {"fullest_disk": fullest})
-    elif raw:
-        sys.stdout.writelines(f"{key} {size}\n" for key, size in totals.items())
-        sys.stdout.write(f"rebuild {'no' if found.rebuild_obstacle else 'yes'}\n")
-        sys.stdout.writelines(f"node {node.name} {node.size_bytes} {node.used_bytes}\n" for node in found.nodes)
-    else:
-        _print_nodes(found)
-        _print_totals(found)
-    if found.silent:
-        fail(f"These figures leave out {', '.join(found.silent)}, which does not answer", EXIT_SYSTEM)
+
+
+def _document(found: Capacity) -> dict[str, object]:
+    return asdict(found) | {
+        **{f"{key}_bytes": size for key, size in _totals(found).items()},
+        "zones": found.zones,
+        "fullest_disk": dict(zip(("node", "path", "fill"), found.fullest_disk, strict=True)),
+        "classes": {name: _document(its) for name, its in found.classes.items()},
+    }
+
+
+def _print_classes(found: Capacity) -> None:
+    rows: list[tuple[str, ...]] = [("Class", "Zones", "Raw", "Used", "Usable", "Available", "Provisioned", "Rebuild")]
+    for name, its in found.classes.items():
+        sizes = [format_size(size) for size in _totals(its).values()]
+        rows.append((name, str(its.zones), *sizes, "no" if its.rebuild_obstacle else "yes"))
+    if found.classes:
+        line, width = "{:{width}}  {:>5}  {:>8}  {:>8}  {:>8}  {:>9}  {:>11}  {}\n", max(len(row[0]) for row in rows)
+        sys.stdout.write("\n" + "".join(line.format(*row, width=width) for row in rows))
 
 
 def _percent(part: float) -> str:
@@ -61,9 +97,9 @@ def _print_nodes(found: Capacity) -> None:
     sys.stdout.writelines("{:{width}}  {:>10}  {:>8}  {:>8}  {:>5}  {:>5}\n".format(*row, width=width) for row in rows)
 
 
-def _print_totals(found: Capacity) -> None:
+def _print_totals(found: Capacity, *, balances: bool) -> None:
     name, path, fill = found.fullest_disk
-    uneven = "; 'dog cluster balance' may lower that" if found.imbalance > UNEVEN else ""
+    uneven = "; 'dog cluster balance' may lower that" if balances and found.imbalance > UNEVEN else ""
     rebuild = f"possible after the loss of {{}}; the fullest node would be {_percent(found.rebuild_fill)} full"
     if found.rebuild_obstacle:
         rebuild = f"not possible after the loss of {{}}: {found.rebuild_obstacle}"

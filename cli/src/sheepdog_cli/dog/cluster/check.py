@@ -11,7 +11,7 @@ from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, name_text
 from sheepdog_cli.dog.vdi.check import check_objects, refuse_while_awaited
 from sheepdog_cli.dog.vdi.options import DryRun
-from sheepdog_cli.dog.vdi.placing import read_placing
+from sheepdog_cli.dog.vdi.placing import locator_of
 from sheepdog_cli.dog.vdi.walk import walk
 
 app = Typer()
@@ -22,7 +22,7 @@ def check(session: Session, dry_run: DryRun = False) -> None:
     """Check and repair all volumes."""
     session.load_nodes()
     refuse_while_awaited(session)
-    wrong, placing = 0, None
+    wrong, locator = 0, None
     for walked in walk(session, maps=True, entries=True):
         header = walked.header
         name = name_text(header.name)
@@ -31,8 +31,8 @@ def check(session: Session, dry_run: DryRun = False) -> None:
         else:
             sys.stdout.write(f"fix vdi {name}\n")
         try:
-            placing = placing or read_placing(session)  # after the walk has listed the volumes, so it has all
-            wrong += check_objects(session, header, list(objects_of(walked.inode())), placing, dry_run=dry_run)
+            locator = locator or locator_of(session)  # after the walk has listed the volumes, so it has all
+            wrong += check_objects(session, header, list(objects_of(walked.inode())), locator, dry_run=dry_run)
         except Quit:
             wrong += 1
             continue  # said already; the other vdis are checked all the same

@@ -6,10 +6,11 @@ import os
 import sys
 from typing import Annotated
 
-from typer import Argument, Typer
+from typer import Argument, Option, Typer
 
 from sheepdog.client import admin
 from sheepdog.errors import ProtocolError, TransportError
+from sheepdog.model.disk_classes import ANY
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
@@ -18,6 +19,7 @@ from sheepdog_cli.dog.node.info import percent
 from sheepdog_cli.dog.options import AllNodes, Force, Json, Raw
 from sheepdog_cli.dog.output import confirm_banner, print_json
 from sheepdog_cli.dog.session import Session, complain, describe, fail, name_text
+from sheepdog_cli.dog.values import parse_class
 from sheepdog_cli.sizes import format_size
 
 app = Typer(
@@ -80,11 +82,21 @@ def _disks(session: Session, node: object) -> list[admin.Disk]:
 
 
 @app.command("plug")
-def plug(session: Session, disks: Disks, force: Force = False) -> None:
+def plug(
+    session: Session,
+    disks: Disks,
+    force: Force = False,
+    disk_class: Annotated[
+        str | None,
+        Option("--class", metavar="class", parser=parse_class, help="class of the disks (default: detected)"),
+    ] = None,
+) -> None:
     """Add disks."""
+    if disk_class is not None and "disk_classes" not in health(session, None):
+        fail("This sheep runs a release without disk classes; upgrade it, or omit --class")
     if not force:
         confirm_banner("Caution! The directories to be plugged will be purged.")
-    _change(session, Op.MD_PLUG, disks)
+    _change(session, Op.MD_PLUG, disks, b"" if disk_class is None else (disk_class or ANY).encode())
 
 
 @app.command("unplug")
@@ -95,10 +107,10 @@ def unplug(session: Session, disks: Disks, force: Force = False) -> None:
     _change(session, Op.MD_UNPLUG, disks)
 
 
-def _change(session: Session, opcode: int, disks: str) -> None:
+def _change(session: Session, opcode: int, disks: str, variant: bytes = b"") -> None:
     failure = "Failed to execute request, look for sheep.log for more information"
     try:
-        response = session.call(opcode, body=os.fsencode(disks) + b"\0")
+        response = session.call(opcode, body=os.fsencode(disks) + b"\0", variant=variant)
     except TransportError:
         fail(failure)
     if response.result != Result.SUCCESS:

@@ -86,9 +86,31 @@ def drain(
     _print(nodes, lambda node: _drain_text(node, disk), as_json=as_json)
 
 
+class Obstacles:
+    """Tells whoever waits for data to be moved about each problem of the cluster, once."""
+
+    def __init__(self, cluster: Client, progress: Progress, what: str) -> None:
+        self._cluster = cluster
+        self._progress = progress
+        self._what = what
+        self._told: set[str] = set()
+        self._due_s = time.monotonic() + EXPLAIN_S
+
+    def tell(self) -> None:
+        """Asks for the cluster's health, unless it has done so recently."""
+        if time.monotonic() > self._due_s:
+            self._due_s = time.monotonic() + EXPLAIN_S
+            for finding in self._cluster.health().problems:
+                if finding.severity and finding.advice != NO_ACTION and finding.about not in self._told:
+                    self._told.add(finding.about)
+                    self._progress.end()
+                    complain(f"This may hold up {self._what}: {finding.text}")
+
+
 def _follow(cluster: Client, nodes: list[NodeState], disk: str | None, *, quiet: bool) -> list[NodeState]:
     """Returns the states of the nodes when their drain has ended."""
-    progress, told, explain_s = Progress(0, count=True), set[str](), time.monotonic() + EXPLAIN_S
+    progress = Progress(0, count=True)
+    obstacles = Obstacles(cluster, progress, "the drain")
     ids = {f"{'drain' if disk is None else 'disk-drain'}-{node.name}" for node in nodes}
     while any(node.draining_disk if disk else node.draining and not node.drained for node in nodes):
         time.sleep(LOOK_S)
@@ -96,13 +118,7 @@ def _follow(cluster: Client, nodes: list[NodeState], disk: str | None, *, quiet:
         if job is not None and not quiet:
             progress.total = job.total
             progress.set(job.done)
-        if time.monotonic() > explain_s:
-            explain_s = time.monotonic() + EXPLAIN_S
-            for finding in cluster.health().problems:
-                if finding.severity and finding.advice != NO_ACTION and finding.about not in told:
-                    told.add(finding.about)
-                    progress.end()
-                    complain(f"This may hold up the drain: {finding.text}")
+        obstacles.tell()
         nodes = [state for node in nodes for state in cluster.node_states(node.name)]
     progress.set(progress.total)
     if disk is None:

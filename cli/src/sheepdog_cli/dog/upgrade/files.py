@@ -150,7 +150,7 @@ def object_location(
     path: Annotated[str, Argument(metavar="<epoch file>")], text: Annotated[str, Argument(metavar="<oid>")] = ""
 ) -> None:
     """Show the first replica node of an object."""
-    from sheepdog.model.epochs import EpochRecord
+    from sheepdog.model.epochs import EpochRecord, split_classes
     from sheepdog.model.node import mode_of_records
     from sheepdog.model.placement import Placing
     from sheepdog.model.ring import Ring
@@ -162,7 +162,7 @@ def object_location(
     try:
         with open(path, "rb") as source:
             raw = source.read()
-        record = EpochRecord.unpack(raw, mode_of_records(raw[:-TIME_BYTES]))
+        record = EpochRecord.unpack(raw, mode_of_records(split_classes(raw)[0][:-TIME_BYTES]))
         holders = Placing().nodes_of(Ring(record.nodes), oid, 1)
     except (OSError, SheepdogError):
         holders = ()

@@ -34,6 +34,7 @@ MODULES = {
     "diff": "diff",
     "restore": "restore",
     "alter-copy": "alter_copy",
+    "move": "move",
     "lock": "lock",
     "mirror": "mirror",
     "key": "key",

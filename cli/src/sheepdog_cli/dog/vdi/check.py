@@ -8,11 +8,10 @@ from typing import Annotated
 from typer import Option, Typer
 
 from sheepdog.client.checker import Checker, Cluster, Finding, objects_of
+from sheepdog.client.placing import Locator
 from sheepdog.errors import SheepdogError, TransportError
 from sheepdog.model.ids import format_oid, object_bytes
 from sheepdog.model.inode import InodeHeader
-from sheepdog.model.placement import Placing
-from sheepdog.model.ring import Ring
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog import management
@@ -22,7 +21,7 @@ from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain, desc
 from sheepdog_cli.dog.values import NO_SELECTOR
 from sheepdog_cli.dog.vdi.common import open_inode
 from sheepdog_cli.dog.vdi.options import DryRun, Snapshot, VolumeName
-from sheepdog_cli.dog.vdi.placing import read_placing
+from sheepdog_cli.dog.vdi.placing import locator_of, ring_of
 
 OIDS_PER_REQUEST = 1 << 18
 
@@ -45,7 +44,7 @@ def check(
     if exist:
         _check_existence(session, shown, inode.header, oids)
         return
-    if check_objects(session, inode.header, oids, read_placing(session), dry_run=dry_run) and dry_run:
+    if check_objects(session, inode.header, oids, locator_of(session), dry_run=dry_run) and dry_run:
         raise Quit(EXIT_FAILURE)
 
 
@@ -62,7 +61,7 @@ def refuse_while_awaited(session: Session) -> None:
         fail(f"Nothing was checked: {absent.text}. Try again when 'dog cluster health' no longer reports that")
 
 
-def check_objects(session: Session, header: InodeHeader, oids: list[int], placing: Placing, *, dry_run: bool) -> int:
+def check_objects(session: Session, header: InodeHeader, oids: list[int], locator: Locator, *, dry_run: bool) -> int:
     """The objects were compared and repaired, and that was said; with --dry-run only compared.
 
     Returns how many were not as they should be.
@@ -78,7 +77,7 @@ def check_objects(session: Session, header: InodeHeader, oids: list[int], placin
         else:
             complain(finding.text)
 
-    cluster = Cluster(session.call, session.open, session.nodes, session.epoch, placing)
+    cluster = Cluster(session.call, session.open, session.nodes, session.epoch, locator)
     try:
         checker = Checker(cluster, header, found, advance=progress.advance, dry_run=dry_run)
         checker.check(oids)
@@ -91,10 +90,11 @@ def check_objects(session: Session, header: InodeHeader, oids: list[int], placin
 
 
 def _check_existence(session: Session, shown: str, header: InodeHeader, oids: list[int]) -> None:
-    ring, placing = Ring(session.nodes), read_placing(session)
+    locator = locator_of(session)
+    ring = ring_of(locator, session.nodes, session.epoch)
     wanted: dict[str, list[int]] = {node.id.text: [] for node in session.nodes}
     for oid in oids:
-        for node in placing.nodes_of(ring, oid, header.nr_copies):
+        for node in locator.nodes_of(ring, oid, header.nr_copies):
             wanted[node.id.text].append(oid)
     lost = 0
     for node in session.nodes:

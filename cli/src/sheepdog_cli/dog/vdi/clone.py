@@ -9,7 +9,7 @@ from typing import Annotated
 
 from typer import Argument, Option, Typer
 
-from sheepdog.client import orders, volume
+from sheepdog.client import orders, placing, volume
 from sheepdog.client.claims import Claim, new_note
 from sheepdog.client.encryption_record import record_of, set_record
 from sheepdog.client.management import ById, SheepTooOld
@@ -27,7 +27,7 @@ from sheepdog.model.stable_ids import stable_id
 from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.management import api_name, classic_words, cluster
+from sheepdog_cli.dog.management import EXPLAINED, api_name, classic_words, cluster
 from sheepdog_cli.dog.options import Raw, Verbose
 from sheepdog_cli.dog.output import Progress
 from sheepdog_cli.dog.session import Quit, Session, complain, describe, fail, misuse, name_bytes, name_text
@@ -36,7 +36,7 @@ from sheepdog_cli.dog.termination import cleaning_up_on_signals
 from sheepdog_cli.dog.values import NO_SELECTOR
 from sheepdog_cli.dog.vdi.common import failing_with, open_inode
 from sheepdog_cli.dog.vdi.delete import NotOpened, delete
-from sheepdog_cli.dog.vdi.options import Prealloc, Snapshot
+from sheepdog_cli.dog.vdi.options import DiskClass, Prealloc, Snapshot
 from sheepdog_cli.dog.vdi.placing import is_thin
 
 app = Typer()
@@ -50,6 +50,7 @@ def clone(
     selector: Snapshot = NO_SELECTOR,
     prealloc: Prealloc = False,
     alone: Annotated[bool, Option("-n", "--no-share", help="copy the objects instead of sharing them")] = False,
+    disk_class: DiskClass = None,
     raw: Raw = False,
     verbose: Verbose = False,
 ) -> None:
@@ -61,9 +62,9 @@ def clone(
     inode = open_inode(session, source, selector)
     with cleaning_up_on_signals():
         if alone:
-            vid = _copy(session, inode, target, prealloc=prealloc)
+            vid = _copy(session, inode, target, disk_class, prealloc=prealloc)
         else:
-            vid = _share(session, inode.header, target)
+            vid = _share(session, inode.header, target, disk_class)
             if prealloc:
                 with failing_with(None):
                     _fill(session, inode, vid, holes=True)
@@ -73,7 +74,7 @@ def clone(
 
 
 @contextmanager
-def _creating(target: str) -> Iterator[None]:
+def _creating(target: str, disk_class: str | None = None) -> Iterator[None]:
     try:
         yield
     except Superseded:
@@ -81,15 +82,18 @@ def _creating(target: str) -> Iterator[None]:
     except SheepTooOld:
         raise
     except SheepdogError as error:
-        fail(f"Failed to create VDI {target}: {classic_words(error)}")
+        why = error if disk_class and error.result in EXPLAINED else classic_words(error)
+        fail(f"Failed to create VDI {target}: {why}")
 
 
-def _share(session: Session, snapshot: InodeHeader, target: str) -> int:
+def _share(session: Session, snapshot: InodeHeader, target: str, disk_class: str | None) -> int:
     try:
-        with _creating(target):
+        with _creating(target, disk_class):
             source = ById(stable_id(snapshot.vdi_id, snapshot.create_time))
-            return cluster(session).clone_snapshot(source, api_name(target), exclusive=True).vid
-    except SheepTooOld:
+            return cluster(session).clone_snapshot(source, api_name(target), exclusive=True, disk_class=disk_class).vid
+    except SheepTooOld as error:
+        if disk_class:
+            fail(f"Failed to create VDI {target}: {error}")
         return _create(session, snapshot, target, snapshot.vdi_id)
 
 
@@ -98,14 +102,16 @@ def _create(session: Session, like: InodeHeader, target: str, base_vid: int) -> 
         return volume.create_like(session.call, name_bytes(target), like, base_vid=base_vid).vid
 
 
-def _copy(session: Session, source: volume.Inode, target: str, *, prealloc: bool) -> int:
+def _copy(session: Session, source: volume.Inode, target: str, disk_class: str | None, *, prealloc: bool) -> int:
     """A volume that shares no object with the snapshot. Clients cannot open it until it has all of them."""
     header = source.header
     claim: Claim | None
     try:
-        claim = _claim(session, header, target)
+        claim = _claim(session, header, target, disk_class)
         vid = claim.vid
-    except SheepTooOld:
+    except SheepTooOld as error:
+        if disk_class:
+            fail(f"Failed to create VDI {target}: {error}")
         claim, vid = None, _create(session, header, target, 0)
     try:
         with failing_with(None):
@@ -118,7 +124,7 @@ def _copy(session: Session, source: volume.Inode, target: str, *, prealloc: bool
     return vid
 
 
-def _claim(session: Session, like: InodeHeader, target: str) -> Claim:
+def _claim(session: Session, like: InodeHeader, target: str, disk_class: str | None) -> Claim:
     """The new, incomplete volume. It replaces what a killed copy of the same snapshot has left."""
     why = (
         f"is being copied from snapshot {like.snap_id} of {name_text(like.name)}; "
@@ -126,9 +132,11 @@ def _claim(session: Session, like: InodeHeader, target: str) -> Claim:
     )
     how = like.vdi_size, 1 << like.block_size_shift, redundancy_text(like.nr_copies, like.copy_policy)
     note, claim = new_note(why), Claim(session.call, name_bytes(target), 0, "")
-    with _creating(target):
+    with _creating(target, disk_class):
+        if disk_class is None:
+            disk_class = placing.disk_classes(session.call)(like.vdi_id)
         try:
-            claim.create(note, *how)
+            claim.create(note, *how, disk_class=disk_class)
         except Superseded:
             claim = Claim.look(session.call, claim.name)
             if claim.why != note.partition(DETAILS)[0]:
@@ -136,7 +144,7 @@ def _claim(session: Session, like: InodeHeader, target: str) -> Claim:
             if claim.vid:
                 orders.delete(session.call, claim.name, vid=claim.vid)
                 claim = Claim(session.call, claim.name, 0, "")
-            claim.create(note, *how)
+            claim.create(note, *how, disk_class=disk_class)
     return claim
 
 

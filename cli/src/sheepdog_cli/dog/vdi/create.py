@@ -24,14 +24,23 @@ from sheepdog.model.settings import REPLICATED_ONLY
 from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.management import api_name, classic_words, cluster
+from sheepdog_cli.dog.management import EXPLAINED, api_name, classic_words, cluster
 from sheepdog_cli.dog.options import Raw, Verbose
 from sheepdog_cli.dog.output import Progress
 from sheepdog_cli.dog.passphrases import PassphraseFile, passphrase, warn_of_loss
 from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain, describe, fail, misuse, name_bytes
 from sheepdog_cli.dog.vdi import old_sheep
 from sheepdog_cli.dog.vdi.common import check_meant, choose_redundancy, strips_of, volume_size
-from sheepdog_cli.dog.vdi.options import Copies, Encrypted, NewLabels, Prealloc, RedundancyPlugin, Shift, VolumeName
+from sheepdog_cli.dog.vdi.options import (
+    Copies,
+    DiskClass,
+    Encrypted,
+    NewLabels,
+    Prealloc,
+    RedundancyPlugin,
+    Shift,
+    VolumeName,
+)
 from sheepdog_cli.dog.vdi.selection import wanted
 from sheepdog_cli.sizes import disk_bytes, format_size
 
@@ -64,6 +73,7 @@ class NewVolume(NamedTuple):
     label: list[str] | None
     hyper: bool = False
     write_back: bool = False
+    disk_class: str = ""
 
 
 @app.command("create", context_settings=classic("PycaphrvzT", sizes=True))
@@ -79,6 +89,7 @@ def create(
     encrypted: Encrypted = False,
     passphrase_file: PassphraseFile = None,
     label: NewLabels = None,
+    disk_class: DiskClass = None,
     write_back: Annotated[
         bool,
         Option("--write-back", help="acknowledge writes from memory, and make them durable when the guest flushes"),
@@ -93,7 +104,9 @@ def create(
     size = disk_bytes(text, volume_size(text))
     if write_back and (copies.policy if copies else _cluster_info(session, shown).copy_policy):
         fail(REPLICATED_ONLY)
-    new = NewVolume(shown, copies, shift, plugin, encrypted, passphrase_file, label, hyper, write_back)
+    new = NewVolume(
+        shown, copies, shift, plugin, encrypted, passphrase_file, label, hyper, write_back, disk_class or ""
+    )
     made = make(session, new, size, lambda: check_meant(text, size))
     if prealloc:
         _preallocate(session, made.vid)
@@ -144,9 +157,10 @@ def make(
             vid = cluster(session).create_volume(
                 api_name(shown), disk_size, redundancy=str(redundancy or ""), labels=labels, write_back=new.write_back,
                 passphrase=secret or None, object_bytes=chosen_shift and 1 << chosen_shift, hyper=hyper, exclusive=True,
+                disk_class=new.disk_class,
             ).vid  # fmt: skip
         except SheepTooOld:
-            if new.write_back:
+            if new.write_back or new.disk_class:
                 raise
             vid = old_sheep.create(session, shown, size, redundancy, chosen_shift, hyper=hyper)
             if encrypted:
@@ -156,6 +170,8 @@ def make(
     except ConfigError as error:
         fail(f"{failure}: {error}")
     except SheepdogError as error:
+        if error.result in EXPLAINED and new.disk_class:
+            fail(f"{failure}: {error}")
         if error.result == Result.INVALID_PARMS and redundancy and redundancy.policy:
             choose_redundancy(session, redundancy.policy, new.plugin, failure)  # perhaps this can say more
         fail(f"{failure}: {classic_words(error)}")

@@ -42,7 +42,7 @@ from sheepdog_cli.dog.termination import cleaning_up_on_signals
 from sheepdog_cli.dog.transfer import Meter, side_by_side
 from sheepdog_cli.dog.vdi.create import NewVolume, make
 from sheepdog_cli.dog.vdi.label import set_labels
-from sheepdog_cli.dog.vdi.options import Copies, Encrypted, NewLabels, RedundancyPlugin, Shift
+from sheepdog_cli.dog.vdi.options import Copies, DiskClass, Encrypted, NewLabels, RedundancyPlugin, Shift
 from sheepdog_cli.dog.vdi.remote_disks import OpenDisk, open_remote, volumes_of
 from sheepdog_cli.dog.vdi.selection import wanted
 from sheepdog_cli.dog.vdi.unfinished import Note, drop_note, known_of, put_note
@@ -72,12 +72,13 @@ def import_image(
     encrypted: Encrypted = False,
     passphrase_file: PassphraseFile = None,
     label: NewLabels = None,
+    disk_class: DiskClass = None,
 ) -> None:
     """Create a volume from an image: a file, a URL, or - for stdin."""
     session.load_nodes()
     if not name:
         misuse("Specify a name for the new VDI")
-    new = NewVolume(name, copies, shift, plugin, encrypted, passphrase_file, label)
+    new = NewVolume(name, copies, shift, plugin, encrypted, passphrase_file, label, disk_class=disk_class or "")
     try:
         volumes = volumes_of(session, "dog vdi import")
         with cleaning_up_on_signals(), closing(volumes), volumes.job(f"import of {shown(word)} to {name}") as job:

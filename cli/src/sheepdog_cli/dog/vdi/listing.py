@@ -28,7 +28,7 @@ from sheepdog_cli.dog.vdi.common import flag_of
 from sheepdog_cli.dog.vdi.encrypted import with_payloads
 from sheepdog_cli.dog.vdi.options import Labels, Oid, OptionalName
 from sheepdog_cli.dog.vdi.selection import known, wanted, write_back_volumes
-from sheepdog_cli.dog.vdi.space import add_space
+from sheepdog_cli.dog.vdi.space import add_classes, add_space
 from sheepdog_cli.dog.vdi.walk import WalkedVdi, absent, walk
 from sheepdog_cli.sizes import format_size
 
@@ -83,6 +83,7 @@ def list_volumes(
                 complain(f"{name_text(vdi.name)} (vid={vdi.vid:x}) is on nodes that are down: {', '.join(vdi.away)}")
     if as_json:
         add_space(session, documents)
+        add_classes(session, documents)
         print_json(documents)
 
 

@@ -19,7 +19,7 @@ from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain, desc
 from sheepdog_cli.dog.values import NO_SELECTOR
 from sheepdog_cli.dog.vdi.common import open_inode
 from sheepdog_cli.dog.vdi.options import Index, Snapshot, VolumeName
-from sheepdog_cli.dog.vdi.placing import read_placing
+from sheepdog_cli.dog.vdi.placing import locator_of, ring_of
 
 if TYPE_CHECKING:
     from sheepdog.model.node import Node
@@ -45,8 +45,6 @@ def location(
     session: Session, name: VolumeName, index: Index = None, selector: Snapshot = NO_SELECTOR, as_json: Json = False
 ) -> None:
     """Show which nodes hold an object."""
-    from sheepdog.model.ring import Ring
-
     session.load_nodes()
     check_index(index)
     inode = open_inode(session, name, selector, then="FATAL: no inode objects")
@@ -61,8 +59,9 @@ def location(
             out(f"The inode object 0x{header.vdi_id:x} idx {index} is not allocated\n")
             return
         oid, epoch = data_oid(owner, index), session.epoch
-    ring = Ring(session.nodes)
-    wanted = [node.id.text for node in read_placing(session).nodes_of(ring, oid, header.nr_copies)]
+    locator = locator_of(session)
+    ring = ring_of(locator, session.nodes, session.epoch)
+    wanted = [node.id.text for node in locator.nodes_of(ring, oid, header.nr_copies)]
     if as_json:
         answers = {node.id.text: _has(session, node, oid, epoch) for node in session.nodes}
         print_json({"oid": format_oid(oid), "copies": header.nr_copies, "nodes": answers, "placement": wanted})

@@ -11,6 +11,7 @@ from sheepdog_cli.dog.suggestions import one_of, snapshot_tags, volume_names
 from sheepdog_cli.dog.values import (
     Selector,
     count_parser,
+    parse_class,
     parse_copies,
     parse_index,
     parse_oid_option,
@@ -75,6 +76,10 @@ Shift = Annotated[
 ]
 RedundancyPlugin = Annotated[
     str | None, Option("--redundancy", metavar="name", help="erasure code plugin to use, if several are installed")
+]
+DiskClass = Annotated[
+    str | None,
+    Option("--class", metavar="class", parser=parse_class, help="keep the data on disks of this class, or on 'any'"),
 ]
 Encrypted = Annotated[bool, Option("--encrypted", help="encrypt the volume")]
 NewLabels = Annotated[

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+
 from sheepdog.client import placing
 from sheepdog.errors import ProtocolError, RequestError, TransportError
-from sheepdog.model.placement import Placing
+from sheepdog.model.node import Node
+from sheepdog.model.ring import Ring
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, fail
 
 
@@ -16,12 +20,27 @@ def is_thin(session: Session) -> bool:
         fail(f"Failed to get cluster information: {error}", EXIT_SYSTEM)
 
 
-def read_placing(session: Session) -> Placing:
-    """What places the objects of all volumes that exist now.
+def locator_of(session: Session) -> placing.Locator:
+    """Places the objects of all volumes that exist now.
 
     :raises Quit: as ``is_thin``.
     """
+    with _asking():
+        return placing.Locator(session.call, thin=is_thin(session))
+
+
+def ring_of(locator: placing.Locator, nodes: Iterable[Node], epoch: int) -> Ring:
+    """The ring of an epoch that had these members.
+
+    :raises Quit: as ``is_thin``.
+    """
+    with _asking():
+        return locator.ring(nodes, epoch)
+
+
+@contextmanager
+def _asking() -> Iterator[None]:
     try:
-        return placing.read_placing(session.call, thin=is_thin(session))
+        yield
     except (RequestError, ProtocolError, TransportError) as error:
         fail(f"Failed to get the states of the volumes: {error}", EXIT_SYSTEM)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 
-from sheepdog.client import admin
+from sheepdog.client import admin, placing
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.wire.codec import BODY_BYTES_MAX
 from sheepdog.wire.extensions import SPACE_VARIANT, VOLUME_SPACE, SpaceOrder
@@ -20,6 +21,15 @@ def add_space(session: Session, documents: Sequence[dict[str, object]]) -> None:
     rows = _rows(session) if documents else {}
     for document in documents:
         document["real_bytes"], document["exclusive_bytes"] = rows.get(int(str(document["vid"]), 16), UNKNOWN)[2:4]
+
+
+def add_classes(session: Session, documents: Sequence[dict[str, object]]) -> None:
+    """The documents of volumes with a disk class have ``class``, if the sheep tells this client."""
+    with suppress(RequestError, ProtocolError, TransportError):
+        class_of = placing.disk_classes(session.call)
+        for document in documents:
+            if disk_class := class_of(int(str(document["vid"]), 16)):
+                document["class"] = disk_class
 
 
 def _rows(session: Session) -> Mapping[int, Sequence[object]]:

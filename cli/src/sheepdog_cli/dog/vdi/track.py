@@ -7,9 +7,9 @@ import sys
 from typer import Typer
 
 from sheepdog.client import admin
+from sheepdog.client.placing import Locator
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.ids import data_oid, format_oid
-from sheepdog.model.placement import Placing
 from sheepdog.model.ring import Ring
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
@@ -20,7 +20,7 @@ from sheepdog_cli.dog.values import NO_SELECTOR
 from sheepdog_cli.dog.vdi.common import open_inode
 from sheepdog_cli.dog.vdi.objects import check_index
 from sheepdog_cli.dog.vdi.options import Index, Oid, Snapshot, VolumeName
-from sheepdog_cli.dog.vdi.placing import read_placing
+from sheepdog_cli.dog.vdi.placing import locator_of, ring_of
 
 app = Typer()
 
@@ -60,8 +60,11 @@ def track(
     if stat.result != Result.SUCCESS:
         complain(f"Response's result: {describe(stat.result)}")
         raise Quit(EXIT_SYSTEM)
-    placing = read_placing(session)
-    places = [(entry.epoch, _places(placing, Ring(entry.nodes), oid, copies)) for entry in stat.entries]
+    locator = locator_of(session)
+    places = [
+        (entry.epoch, _places(locator, ring_of(locator, entry.nodes, entry.epoch), oid, copies))
+        for entry in stat.entries
+    ]
     if as_json:
         print_json(
             {
@@ -78,7 +81,7 @@ def track(
         out("".join(node + "\n" for node in nodes))
 
 
-def _places(placing: Placing, ring: Ring, oid: int, copies: int) -> list[str]:
+def _places(locator: Locator, ring: Ring, oid: int, copies: int) -> list[str]:
     if len(ring.storage) < copies:
         return [node.id.text for node in ring.storage]
-    return [node.id.text for node in placing.nodes_of(ring, oid, copies)]
+    return [node.id.text for node in locator.nodes_of(ring, oid, copies)]

@@ -7,8 +7,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from sheepdog.client.connection import DEFAULT_PORT, format_address
-from sheepdog.errors import ConfigError
+from sheepdog.errors import ConfigError, InvalidParameters
+from sheepdog.model.disk_classes import ANY
 from sheepdog_cli.places import store_path
+from sheepdog_cli.sheep.disk_classes import named_class
 from sheepdog_cli.sheep.options import installed
 from sheepdog_cli.sheep.setup.addresses import check_free, free_port, own_addresses, take_address
 from sheepdog_cli.sheep.setup.files import Settings
@@ -26,6 +28,7 @@ class Given:
     values: dict[str, str] = field(default_factory=dict)
     disks: list[str] = field(default_factory=list)
     flags: set[str] = field(default_factory=set)
+    disk_classes: list[str] = field(default_factory=list)
 
     def number(self, name: str, least: int, most: int) -> int | None:
         """:raises ConfigError: it is given, and none."""
@@ -45,6 +48,8 @@ def choose(given: Given, questions: Questions, towards: str | None = None) -> Se
     processes, gateway = "processes" in given.flags, "gateway" in given.flags
     if gateway and (processes or given.disks):
         raise ConfigError("a gateway stores no objects: omit --disk and --processes, or omit --gateway")
+    if gateway and given.disk_classes:
+        raise ConfigError("a gateway has no disks: omit --disk-class, or omit --gateway")
     if processes and (len(given.disks) < 2 or "directory" in given.values):
         raise ConfigError(
             "--processes is for a host with several disks: specify each with --disk, and omit --directory"
@@ -59,7 +64,8 @@ def choose(given: Given, questions: Questions, towards: str | None = None) -> Se
     nbd = f"{NBD_HOST}:{free_port(NBD_HOST, NBD_PORT)}" if "nbd" in installed("frontend") else None
     if processes:
         first, *others = (_directory(disk) for disk in _disks(given.disks))
-        return Settings("", address, port, first, tuple(others), zone, nbd, processes=True, nvme=nvme)
+        classes = _classes(given, [first, *others])
+        return Settings("", address, port, first, tuple(others), zone, nbd, processes=True, nvme=nvme, classes=classes)
     directory = given.values.get("directory")
     if directory is None:
         directory = questions.answer("Directory for the data", store_path(), _directory, "--directory")
@@ -68,7 +74,20 @@ def choose(given: Given, questions: Questions, towards: str | None = None) -> Se
     if not gateway and not given.disks and "directory" not in given.values:
         question = "Directories of additional disks for objects, separated by spaces (none)"
         further = questions.answer(question, "", lambda text: _disks(text.split()), "--disk")
-    return Settings("", address, port, directory, further, zone, nbd, gateway=gateway, nvme=nvme)
+    classes = _classes(given, further or [directory])
+    return Settings("", address, port, directory, further, zone, nbd, gateway=gateway, nvme=nvme, classes=classes)
+
+
+def _classes(given: Given, disks: Sequence[str]) -> tuple[str, ...]:
+    """The values of ``disk-class`` in the configuration."""
+    try:
+        named = dict(map(named_class, given.disk_classes))
+    except InvalidParameters as error:
+        raise ConfigError(f"invalid --disk-class: {error}") from None
+    for place in named.keys() - {"/"}:
+        if not any(f"{disk}/".startswith(f"{place}/") for disk in disks):
+            raise ConfigError(f"--disk-class names {place}, but the disks are {', '.join(disks)}")
+    return tuple(("" if place == "/" else f"{place}=") + (name or ANY) for place, name in named.items())
 
 
 def _nvme(given: Given, address: str, ports: range) -> str | None:

@@ -18,6 +18,7 @@ _HOST = (
     Option("", "address", "ADDRESS", "address on the storage network; the sheep listens only on this address"),
     Option("", "directory", "DIRECTORY", "data directory"),
     Option("", "disk", "DIRECTORY", "store objects on this disk instead of in the data directory; may be repeated"),
+    Option("", "disk-class", "[DIR=]CLASS", "class of all disks, or of DIR (default: detected); may be repeated"),
     Option("", "processes", "", "run one sheep process per --disk, on consecutive ports from --port"),
     Option("", "port", "PORT", "TCP port of the sheep (default 7000)"),
     Option("", "zone", "NUMBER", "failure zone; replicas go to different zones (default: one zone per host)"),
@@ -97,6 +98,8 @@ def main(words: Sequence[str]) -> int:
                 rest.append(text)
             elif option.name == "disk":
                 given.disks.append(text)
+            elif option.name == "disk-class":
+                given.disk_classes.append(text)
             elif option.argument:
                 given.values[option.name] = text
             else:

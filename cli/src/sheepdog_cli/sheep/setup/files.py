@@ -31,6 +31,7 @@ class Settings:
     :param sockets_only: local access is by socket.
     :param gateway: the sheep stores no objects.
     :param nvme: where it serves NVMe over TCP, if it does.
+    :param classes: the values of ``--disk-class``.
     """
 
     cluster: str
@@ -45,6 +46,7 @@ class Settings:
     sockets_only: bool = False
     gateway: bool = False
     nvme: str | None = None
+    classes: tuple[str, ...] = ()
 
     @property
     def encrypts(self) -> bool:
@@ -83,6 +85,7 @@ class Settings:
             "processes": self.processes or None,
             "directory": [self.directory, *self.disks] if self.processes else self.directory,
             "disks": None if self.processes else list(self.disks) or None,
+            "disk-class": list(self.classes) or None,
         }
         lines = [f"{_UNFINISHED}{unfinished}", _HEAD] if unfinished else [_HEAD]
         # JSON writes such values as TOML does, but for one control character
@@ -120,6 +123,7 @@ def read(path: str) -> tuple[Settings, str] | None:
             processes=several,
             sockets_only=found.get("local-access") == SOCKET,
             gateway=found.get("gateway") is True,
+            classes=(named,) if isinstance(named := found.get("disk-class", ()), str) else tuple(named),
         )
     except ConfigError as error:
         raise ConfigError(f"cannot read {path}: {error}") from None

@@ -106,6 +106,11 @@ class Host:
                 f"an earlier run was interrupted, and chose another --nvme. Run the command without it, and then set "
                 f"nvme in {self.config}"
             )
+        if not set(map(str.lower, given.disk_classes)) <= set(map(str.lower, settings.classes)):
+            raise ConfigError(
+                "an earlier run was interrupted, and chose another --disk-class. Run the command without it, and then "
+                f"set disk-class in {self.config}"
+            )
         if "gateway" in given.flags and not settings.gateway:
             raise ConfigError(
                 "an earlier run was interrupted, and set this host up to store objects. Run the command without "

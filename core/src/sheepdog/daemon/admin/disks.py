@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Awaitable, Callable
 
 from sheepdog.daemon.interfaces import Backend
 from sheepdog.errors import SheepdogError
+from sheepdog.model.disk_classes import NAME_BYTES_MAX, class_name
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.payloads import MD_INFO_BYTES, MdDisk, MdInfo, unpack_paths
 from sheepdog.wire.results import Result
@@ -35,18 +37,20 @@ class DiskOperations:
         return Response(body=MdInfo(await self._backend.executor.run(measure)).pack())
 
     async def md_plug(self, request: Request) -> Response:
-        """MD_PLUG: SUCCESS when at least one of the directories was added."""
-        return await self._each(request, plug=True)
+        """MD_PLUG: SUCCESS when at least one of the directories was added. The variant may name their class."""
+        named = (request.variant or b"")[:NAME_BYTES_MAX].rstrip(b"\0").decode(errors="replace")
+        disk_class = class_name(named) if named else None
+        return await self._each(request, lambda path: self._backend.plug(path, disk_class))
 
     async def md_unplug(self, request: Request) -> Response:
         """MD_UNPLUG: SUCCESS when at least one of the directories was removed."""
-        return await self._each(request, plug=False)
+        return await self._each(request, self._backend.unplug)
 
-    async def _each(self, request: Request, *, plug: bool) -> Response:
+    async def _each(self, request: Request, change: Callable[[str], Awaitable[None]]) -> Response:
         changed = False
         for path in unpack_paths(request.body):
             try:
-                await (self._backend.plug(path) if plug else self._backend.unplug(path))
+                await change(path)
                 changed = True
             except SheepdogError as error:
                 logger.warning("disk %s: %s", path, error)

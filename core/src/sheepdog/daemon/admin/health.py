@@ -58,6 +58,7 @@ class HealthSources:
     trashed: Callable[[], int] = int
     data_path: Callable[[], dict[str, Any]] = dict
     hosts: Callable[[], Awaitable[dict[str, Any]]] | None = None  # see ``HostCommands.facts``
+    classes: Callable[[], dict[str, Any]] = dict  # see ``DiskClasses.facts``
 
 
 class Health:
@@ -125,7 +126,7 @@ class Health:
         ``open_volumes``: how many are open through it. ``slow``: node -> a ``latencies.Slowness`` as a list.
         ``local_access``: ``socket`` or ``loopback``; empty for a sheep that does not ask for certificates.
         ``recovery`` also has ``clean_epoch`` and ``lacking`` as in ``interfaces.Recovery``, and ``awaited``: the absent
-        nodes for which all its remaining work waits -> for how many more seconds.
+        nodes for which all its remaining work waits -> for how many more seconds; and ``misplaced``.
 
         :param more: also ``loads``: kind -> counts, seconds, bytes, failed, as ``Measurements.loads``.
         """
@@ -146,6 +147,7 @@ class Health:
             "excluded": state.excluded,
             "local_access": self._sources.local_access(),
             **self._sources.data_path(),
+            **self._sources.classes(),
             "awaited": [node.text for node in self._membership.awaited()],
             "recovery": {
                 "active": recovery.in_recovery,
@@ -155,6 +157,7 @@ class Health:
                 "total": recovery.total,
                 "object_bytes": state.object_bytes_max(),
                 "clean_epoch": backend.recovery.clean_epoch,
+                "misplaced": recovery.misplaced,
                 "lacking": backend.recovery.lacking,
                 "awaited": {one.node.id.text: one.until_s - self._clock.monotonic() for one in recovery.awaited},
             },

@@ -150,7 +150,7 @@ class ClusterOverview(Overview):
     # ---- one look
 
     async def _look(self) -> ClusterState:
-        state = self._state
+        state, epoch = self._state, self._state.epoch  # the answers may be older than a later epoch
         nodes = sorted(
             (member.node for member in self._membership.members()), key=lambda node: (node.id.address, node.id.port)
         )
@@ -171,7 +171,7 @@ class ClusterOverview(Overview):
         awaited = [node.text for node in self._membership.awaited()] if self._membership.admitted else []
         return ClusterState(
             time=self._clock.time(),
-            epoch=state.epoch,
+            epoch=epoch,
             serving=state.serving,
             health=WORDS[max((problem.severity for problem in problems), default=0)],
             problems=tuple(problems),

@@ -34,6 +34,7 @@ from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section
 from sheepdog.daemon.cluster.settings import requested_changes
 from sheepdog.errors import InvalidParameters, ProtocolError, TagNotFound
+from sheepdog.model.disk_classes import class_name
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import VDI_SIZE_OFFSET, check_name
 from sheepdog.model.limits import flat_bytes_max
@@ -119,7 +120,8 @@ class ConditionalCommands:
             copy_policy=messages.integer(fields, "policy"),
             block_size_shift=messages.integer(fields, "shift"),
         )
-        header, _ = await self._vdis.make(check_name(names[0]), wanted, prepare=prepare)
+        disk_class = class_name(messages.text(fields, "class"))
+        header, _ = await self._vdis.make(check_name(names[0]), wanted, prepare=prepare, disk_class=disk_class)
         return {"vid": header.vdi_id}
 
     async def _renew(self, names: Sequence[bytes], fields: Fields, prepare: Prepare) -> Fields:

@@ -115,6 +115,7 @@ class Vdis:
         self.membership = membership
         self.settlers: dict[str, Callable[[Section], Awaitable[None]]] = {}
         """The subject of settings that record an intent -> what finishes the operations that they name."""
+        self.use_class: Callable[[str, int], Awaitable[None]] | None = None  # with the zones that are needed
         self._backend = backend
         self._spawn = spawn
         self.map_leases = MapLeases(state, sections, membership)
@@ -289,17 +290,21 @@ class Vdis:
         tag: bytes | None = None,
         *,
         prepare: Callable[[Section], Awaitable[None]] | None = None,
+        disk_class: str | None = None,
     ) -> tuple[InodeHeader, int]:
         """The volume that is wanted exists. Returns its header, and the number of the snapshot that was made on the way
         if the client cannot know it.
 
         :param tag: of the snapshot, if not the one that a client has set.
         :param prepare: runs first in the section, and may refuse by raising.
+        :param disk_class: of a new volume or a clone. A clone inherits by default.
         """
         snapshot = 0
         async with self.sections.exclusive() as section:
             if prepare is not None:
                 await prepare(section)
+            if disk_class and self.use_class is not None:
+                await self.use_class(disk_class, wanted.copies or self.state.copies)
             result = await self.lookup(section, name)
             if result.outcome is Outcome.FULL or not result.free:
                 raise RequestError("every vdi number is in use", result=Result.FULL_VDI)
@@ -325,11 +330,11 @@ class Vdis:
                     + (", though no node that stores it is present" if result.unreadable else "")
                 )
             elif wanted.base_vdi_id:
-                header = await self._new_child(section, wanted, name, result, 0)
+                header = await self._new_child(section, wanted, name, result, 0, disk_class=disk_class)
             else:
                 if result.vid and self.state.flags & ClusterFlag.RECYCLE_VID:
                     raise VdiExists("snapshots of that name exist")
-                header = await self._new_volume(section, wanted, name, result)
+                header = await self._new_volume(section, wanted, name, result, disk_class or "")
         await self.barrier.wait()
         return header, snapshot
 
@@ -345,13 +350,14 @@ class Vdis:
         if taken:
             raise VdiExists("a snapshot of the volume has that tag")
 
-    async def _new_volume(self, section: Section, wanted: VdiRequest, name: bytes, result: LookupResult) -> InodeHeader:
+    async def _new_volume(
+        self, section: Section, wanted: VdiRequest, name: bytes, result: LookupResult, disk_class: str
+    ) -> InodeHeader:
         header = self.children.new_header(wanted, name, result, None)
         await self._bind(header.copy_policy)
-        await self.children.create_volume(header)
-        await section.finish(
-            CREATED, vid=header.vdi_id, retired=0, state=messages.pack_state(state_of(header.vdi_id, header))
-        )
+        await self.children.create_volume(header, disk_class)
+        state = messages.pack_state(state_of(header.vdi_id, header, 0, disk_class))
+        await section.finish(CREATED, vid=header.vdi_id, retired=0, state=state)
         return header
 
     async def _new_child(
@@ -363,6 +369,7 @@ class Vdis:
         working: int,
         *,
         last: bool = True,
+        disk_class: str | None = None,
     ) -> InodeHeader:
         """A child of the base volume.
 
@@ -378,7 +385,7 @@ class Vdis:
         header = self.children.new_header(wanted, name, result, base_header)
         await self._bind(header.copy_policy)
         vid = header.vdi_id
-        state = messages.pack_state(self.children.state_of(header))
+        state = messages.pack_state(self.children.state_of(header, disk_class))
         await section.change(PREPARE, vid=vid, base=base, retired=working, state=state)
         try:
             # From here on no gateway starts a write to the new snapshot's data, and those under way are over.

@@ -144,12 +144,19 @@ class ChildMaker:
             parent_vdi_id=wanted.base_vdi_id if base is not None else 0,
         )
 
-    def state_of(self, header: InodeHeader) -> VdiState:
-        """Of a new child. One that continues its parent's name inherits the anchor, and a clone is its own."""
-        parent, inherits = header.parent_vdi_id, self._state.thin and header.snap_id > 1
-        return state_of(header.vdi_id, header, self._state.vdis.anchors.get(parent, parent) if inherits else 0)
+    def state_of(self, header: InodeHeader, disk_class: str | None = None) -> VdiState:
+        """Of a new child. One that continues its parent's name inherits the anchor, and a clone is its own.
 
-    async def create_volume(self, header: InodeHeader) -> None:
+        :param disk_class: of a clone; by default the present one of its parent.
+        """
+        state, parent = self._state, header.parent_vdi_id
+        known = state.vdis.get(parent)
+        if state.thin and header.snap_id > 1 and (known is None or known.name in (b"", header.name)):
+            anchor = state.vdis.anchors.get(parent, parent)
+            return state_of(header.vdi_id, header, anchor, state.vdis.placing.first_class(parent))
+        return state_of(header.vdi_id, header, 0, state.class_of(parent) if disk_class is None else disk_class)
+
+    async def create_volume(self, header: InodeHeader, disk_class: str = "") -> None:
         """The inode of a volume without parent exists.
 
         :raises RequestError: VDI_WRITE; the inode may exist, which no lookup sees.
@@ -157,7 +164,7 @@ class ChildMaker:
         data = header.pack()
         if header.is_hypervolume:
             data += btree.BtreeNode().pack()
-        await self._create(header, data)
+        await self._create(header, data, disk_class)
 
     async def base_header(self, base: int) -> InodeHeader:
         """The header of the base volume.
@@ -210,8 +217,8 @@ class ChildMaker:
             raise RequestError(f"vid={vid:x}: {error}", result=Result.VDI_WRITE) from error
         return replace(header, vdi_id=vid)
 
-    async def _create(self, header: InodeHeader, data: bytes | bytearray) -> None:
-        recorded = with_record(data, 0, self._state.anchor_record(header.vdi_id))
+    async def _create(self, header: InodeHeader, data: bytes | bytearray, disk_class: str = "") -> None:
+        recorded = with_record(data, 0, self._state.anchor_record(header.vdi_id, disk_class))
         try:
             await self._objects.create(
                 inode_oid(header.vdi_id), 0, recorded, copies=header.nr_copies, policy=header.copy_policy

@@ -21,6 +21,7 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.vdi_table import VdiPicture, VdiTable
 from sheepdog.errors import ProtocolError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
+from sheepdog.model.disk_classes import NO_CLASSES, ClassMap
 from sheepdog.model.limits import VIDS
 from sheepdog.model.node import Node, VnodeMode
 from sheepdog.model.vdi_state import VdiState
@@ -46,7 +47,7 @@ class Member:
 
     def admit(self) -> Member:
         """It belongs to the cluster, and what it brought is part of the state: nobody needs to remember that."""
-        greeting = replace(self.greeting, members=(), inventory=(), unfinished=(), directory={})
+        greeting = replace(self.greeting, members=(), classes=NO_CLASSES, inventory=(), unfinished=(), directory={})
         return replace(self, admitted=True, inventory=(), greeting=greeting)
 
 
@@ -165,6 +166,7 @@ class Transfer:
     vdis: VdiPicture
     claims: Any
     extras: Fields
+    classes: ClassMap = NO_CLASSES  # of ``epoch``, and of the one before if it was lifted
     knows_thin: bool = True  # of the sender; releases up to 1.1.0 drop the anchors
 
     def refusal(self, state: SheepState) -> str | None:
@@ -224,6 +226,7 @@ class Transfer:
                 "free": [vid for vid in sorted(known) if vid not in self.vdis.in_use],
                 "claims": self.claims,
                 "extras": self.extras,
+                "classes": self.classes.pack(),
                 "thin": self.knows_thin,
             }
         )
@@ -279,6 +282,7 @@ class Transfer:
             vdis=vdis,
             claims=fields.get("claims", []),
             extras=extras if isinstance(extras, dict) else {},
+            classes=ClassMap.unpack(octets(fields, "classes")),
             knows_thin=bool(integer(fields, "thin")),
         )
 

@@ -18,11 +18,28 @@ from sheepdog.model.ring import Ring
 EPOCHS_MAX = 256  # a longer history is not examined
 
 
-def redundancies(state: SheepState) -> set[tuple[int, int]]:
-    """(shards stored, shards needed to read) of the cluster's default and of every volume."""
-    kinds = {(volume.copies, volume.copy_policy) for volume in state.vdis.states() if not volume.deleted}
-    kinds.add((state.copies, state.copy_policy))
+def redundancies(state: SheepState, disk_class: str = "") -> set[tuple[int, int]]:
+    """(shards stored, shards needed to read) of the cluster's default and of every volume.
+
+    :param disk_class: only of the volumes in that class, or the default if it has none.
+    """
+    kinds = {
+        (volume.copies, volume.copy_policy)
+        for volume in state.vdis.states()
+        if not volume.deleted and (not disk_class or state.class_of(volume.vid) == disk_class)
+    }
+    if not (disk_class and kinds):
+        kinds.add((state.copies, state.copy_policy))
     return {(copies, data_strips(policy) if policy else 1) for copies, policy in kinds if copies}
+
+
+def class_widths(state: SheepState) -> dict[str, int]:
+    """The zones that each disk class needs for its volumes. Classes without volumes are left out."""
+    widths: dict[str, int] = {}
+    for vid, (copies, _, _) in state.vdis.schemes.items() if state.ring.classes.sizes else ():
+        if (name := state.class_of(vid)) and copies > widths.get(name, 0) and vid not in state.vdis.deleted:
+            widths[name] = copies
+    return widths
 
 
 async def find_gap(

@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from sheepdog.contracts.cluster import PAYLOAD_BYTES_MAX
 from sheepdog.daemon.interfaces import Backend, PeerCaller
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ProtocolError, TransportError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus, DiskConfig
+from sheepdog.model.disk_classes import NO_CLASSES, ClassMap
 from sheepdog.model.epochs import EpochRecord
 from sheepdog.model.node import Node, NodeId, VnodeMode
 from sheepdog.model.ring import Ring
@@ -24,7 +27,7 @@ from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
-RECORD_BYTES_MAX = max(mode.nodes_max * mode.record_bytes for mode in VnodeMode) + 8
+RECORD_BYTES_MAX = max(mode.nodes_max * mode.record_bytes for mode in VnodeMode) + 8 + PAYLOAD_BYTES_MAX
 STAMPED_EPOCHS = 4  # how many of the newest epochs the oldest member states the time of
 
 
@@ -49,8 +52,8 @@ class EpochLog:
         self.own_ctime, self.clean = config.ctime, config.shutdown
         return config
 
-    async def load_newest(self) -> tuple[int, tuple[Node, ...]]:
-        """The newest epoch of this sheep and its members; 0 without any."""
+    async def load_newest(self) -> tuple[int, tuple[Node, ...], ClassMap]:
+        """The newest epoch of this sheep, its members and its disk classes; 0 without any."""
         storedir = self._backend.storedir
 
         def read() -> tuple[int, EpochRecord | None]:
@@ -63,9 +66,9 @@ class EpochLog:
         epoch, record = await self._backend.executor.run(read)
         self.own_epoch = epoch
         if record is None:
-            return 0, ()
+            return 0, (), NO_CLASSES
         self._times[epoch] = record.time
-        return epoch, record.nodes
+        return epoch, record.nodes, record.classes
 
     async def write_config(self, *, clean: bool = False) -> None:
         """The config file says what the state says.
@@ -101,10 +104,10 @@ class EpochLog:
             if state.status is ClusterStatus.OK:  # otherwise the config is written when the sheep begins to serve
                 await self.write_config()
 
-    async def write(self, epoch: int, nodes: tuple[Node, ...], time: int) -> None:
+    async def write(self, epoch: int, nodes: tuple[Node, ...], time: int, classes: ClassMap) -> None:
         """``epoch`` is logged; this sheep takes part in it."""
         storedir = self._backend.storedir
-        await self._backend.executor.run(partial(storedir.write_epoch, epoch, EpochRecord(nodes, time)))
+        await self._backend.executor.run(partial(storedir.write_epoch, epoch, EpochRecord(nodes, time, classes)))
         self._times[epoch] = time
         self.own_epoch = epoch
 
@@ -144,7 +147,7 @@ class EpochLog:
                 continue
             record = await self._backend.executor.run(partial(storedir.read_epoch, epoch))
             if record is not None:
-                await self._backend.executor.run(partial(storedir.write_epoch, epoch, EpochRecord(record.nodes, time)))
+                await self._backend.executor.run(partial(storedir.write_epoch, epoch, replace(record, time=time)))
                 self._times[epoch] = time
 
     # ---- history
@@ -197,7 +200,7 @@ class EpochLog:
         record = await self._backend.executor.run(partial(self._backend.storedir.read_epoch, epoch))
         if record is None:
             record = await self._fetch(members, epoch)
-        return None if record is None else Ring(record.nodes)
+        return None if record is None else Ring(record.nodes, record.classes)
 
     async def _fetch(self, members: Sequence[NodeId], epoch: int) -> EpochRecord | None:
         for node in members:

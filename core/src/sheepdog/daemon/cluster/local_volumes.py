@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from sheepdog.contracts.store import ObjectStore, ShardKey
 from sheepdog.errors import ProtocolError, StoreError
-from sheepdog.model.anchors import RECORD_END, recorded_anchor
+from sheepdog.model.anchors import RECORD_END, recorded_anchor, recorded_class
 from sheepdog.model.ids import INODE_BIT, VID_MASK, is_inode, vid_of
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.vdi_state import VdiState
@@ -20,7 +20,7 @@ from sheepdog.model.vdi_state import VdiState
 logger = logging.getLogger(__name__)
 
 
-def state_of(vid: int, header: InodeHeader, anchor: int = 0) -> VdiState:
+def state_of(vid: int, header: InodeHeader, anchor: int = 0, disk_class: str = "") -> VdiState:
     """The state that an inode's header implies."""
     return VdiState(
         vid=vid,
@@ -33,6 +33,7 @@ def state_of(vid: int, header: InodeHeader, anchor: int = 0) -> VdiState:
         name=header.name,
         snap_id=header.snap_id if header.name else 0,
         anchor=anchor,
+        disk_class=disk_class,
     )
 
 
@@ -87,7 +88,8 @@ def _state_in(store: ObjectStore, key: ShardKey, epoch: int | None, ctime: int) 
         header = InodeHeader.unpack(view[:count])
         if header.vdi_id != vid_of(key.oid):
             raise ProtocolError(f"it says that it belongs to vid={header.vdi_id:06x}")
-        return state_of(header.vdi_id, header, recorded_anchor(view[:count], ctime, header.vdi_id))
+        where = view[:count], ctime, header.vdi_id
+        return state_of(header.vdi_id, header, recorded_anchor(*where), recorded_class(*where))
     except (StoreError, ProtocolError) as error:
         logger.warning("inode oid=%016x cannot be read at start: %s", key.oid, error)
         return None

@@ -37,6 +37,7 @@ from sheepdog.daemon.schemes import Coding, unpack_record
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ClusterUnavailable, JoinRefused, ProtocolError, SessionLost
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus, mode_flag
+from sheepdog.model.disk_classes import NO_CLASSES
 from sheepdog.model.epochs import epoch_after
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.ring import Ring, weighted_ring
@@ -79,6 +80,7 @@ class Membership(SessionKeeper):
         self.auto_vnodes = auto_vnodes
         self.gateway = state.me.gateway
         self.epoch_nodes: tuple[Node, ...] = ()  # members of state.epoch as logged
+        self.classes = NO_CLASSES  # of state.epoch
         self.frozen = FrozenStates()
         self.welcomer: NodeId | None = None  # while this sheep fetches the state of the cluster from it
         self.coders: tuple[Coding, ...] = ()  # the redundancy plugins that this sheep has
@@ -182,7 +184,7 @@ class Membership(SessionKeeper):
             await self._load()
         elif self.log.own_ctime and self.log.own_ctime == self.state.ctime:
             # The session may have ended while an epoch was being written.
-            epoch, self.epoch_nodes = await self.log.load_newest()
+            epoch, self.epoch_nodes, self.classes = await self.log.load_newest()
             self.state.install(epoch=epoch)
         await self._set_aside_what_is_old()
         self._nonce = self._random_u64()
@@ -214,7 +216,7 @@ class Membership(SessionKeeper):
         state.ctime, state.flags = config.ctime, config.flags
         state.copies, state.copy_policy = config.copies, config.copy_policy
         state.block_size_shift, state.store_name = config.block_size_shift, config.default_store
-        epoch, self.epoch_nodes = await self.log.load_newest()
+        epoch, self.epoch_nodes, self.classes = await self.log.load_newest()
         drain_zones = next((node.drain_zones for node in self.epoch_nodes if node.id == state.me.id), 0)
         state.me = replace(state.me, drain_zones=drain_zones)
         data = await self._backend.executor.run(self._backend.storedir.read_codings)
@@ -243,6 +245,7 @@ class Membership(SessionKeeper):
             gateway=self.gateway,
             recovery_disabled=state.recovery_disabled,
             members=self.epoch_nodes,
+            classes=self.classes,
             inventory=tuple(inventory),
             unfinished=tuple(unfinished),
             complete=complete,
@@ -446,7 +449,7 @@ class Membership(SessionKeeper):
         # All of it, though only a part may have been sent.
         me = replace(me, inventory=(*me.inventory, *self.inventory()[0], *self.known.remembered()))
         state.vdis.clear()
-        self.epoch_nodes = ()
+        self.epoch_nodes, self.classes = (), NO_CLASSES
         self.sections.restore([])
         for _, restore in self._extras.values():
             restore(None)
@@ -467,7 +470,7 @@ class Membership(SessionKeeper):
             state.copies, state.copy_policy = greeting.copies, greeting.copy_policy
             state.block_size_shift, state.store_name = greeting.block_size_shift, greeting.store
             state.recovery_disabled = greeting.recovery_disabled
-            self.epoch_nodes = greeting.members
+            self.epoch_nodes, self.classes = greeting.members, greeting.classes
             self.log.learn_time(greeting.epoch, greeting.epoch_time)
         last_member = any(node.id == member.node.id for node in self.epoch_nodes)
         if greeting.ctime == state.ctime and (last_member or not state.flags & ClusterFlag.RECYCLE_VID):
@@ -510,7 +513,7 @@ class Membership(SessionKeeper):
             self._refusal = reason
             raise JoinRefused(reason)
         transfer.copy_to(state)
-        self.epoch_nodes = transfer.epoch_nodes
+        self.epoch_nodes, self.classes = transfer.epoch_nodes, transfer.classes
         self.log.learn_time(transfer.epoch, transfer.epoch_time)
         younger = self._members
         self._members = {member.node.id: member for member in transfer.members}
@@ -525,14 +528,14 @@ class Membership(SessionKeeper):
         if transfer.status is ClusterStatus.OK:
             await self._start_serving(transfer.before_nodes, transfer.epoch, lifted=transfer.lifted)
             time = transfer.epoch_time or self.log.time(transfer.epoch)
-            await self.log.write(transfer.epoch, transfer.epoch_nodes, time)
+            await self.log.write(transfer.epoch, transfer.epoch_nodes, time, self.classes)
         ring = self._ring()
         state.install(
             status=transfer.status, epoch=transfer.epoch, members=tuple(m.node for m in self.members()), ring=ring
         )
         if transfer.status is ClusterStatus.OK:
             if transfer.lifted:
-                self._backend.recovery.membership_changed(Ring(transfer.before_nodes), True)
+                self._backend.recovery.membership_changed(Ring(transfer.before_nodes, self.classes), True)
             elif not self.log.clean:
                 self._backend.recovery.membership_changed(ring, False)
             self.log.clean = False
@@ -569,6 +572,7 @@ class Membership(SessionKeeper):
             members=tuple(self._members.values()),
             vdis=state.vdis.picture(),
             claims=self.sections.export(),
+            classes=self.classes,
             extras={name: export() for name, (export, _) in self._extras.items()},
         )
 
@@ -576,7 +580,9 @@ class Membership(SessionKeeper):
 
     def _ring(self) -> Ring:
         auto = ClusterFlag.AUTO_VNODES in self.state.flags if self.state.ctime else self.auto_vnodes
-        return weighted_ring([member.node for member in self.members()], self.state.mode, auto=auto)
+        return weighted_ring(
+            [member.node for member in self.members()], self.state.mode, auto=auto, classes=self.classes
+        )
 
     async def _refresh(self, *, changed: bool) -> None:
         """Status, epoch and ring follow the members.
@@ -613,12 +619,12 @@ class Membership(SessionKeeper):
         """A new epoch of the present members stands, the cluster runs, and recovery from the previous epoch began."""
         state = self.state
         before = self.epoch_nodes
-        old_ring = state.ring if state.status is ClusterStatus.OK else Ring(before)
+        old_ring = state.ring if state.status is ClusterStatus.OK else Ring(before, self.classes)
         await self._start_serving(before, state.epoch)
         ring = self._ring()
         epoch = state.epoch + 1
         self.epoch_nodes = ring.nodes
-        await self.log.write(epoch, ring.nodes, int(self._clock.time()))
+        await self.log.write(epoch, ring.nodes, int(self._clock.time()), self.classes)
         state.install(
             status=ClusterStatus.OK, epoch=epoch, members=tuple(member.node for member in self.members()), ring=ring
         )
@@ -644,12 +650,13 @@ class Membership(SessionKeeper):
     async def formatted(self, time: int) -> None:
         """After a format: epoch 1 of the present members, nothing to recover."""
         state = self.state
+        self.classes = NO_CLASSES
         ring = self._ring()
         self.epoch_nodes = ring.nodes
         self._serving = True
         self.log.clean = False
         await self.log.write_config()
-        await self.log.write(1, ring.nodes, time)
+        await self.log.write(1, ring.nodes, time, self.classes)
         await self.guard.serving()
         state.install(
             status=ClusterStatus.OK, epoch=1, members=tuple(member.node for member in self.members()), ring=ring

@@ -16,6 +16,7 @@ import cbor2
 from sheepdog.contracts.cluster import PAYLOAD_BYTES_MAX
 from sheepdog.daemon.schemes import Coding, pack_codings, unpack_coding, unpack_codings
 from sheepdog.errors import PayloadTooLarge, ProtocolError
+from sheepdog.model.disk_classes import NO_CLASSES, ClassMap
 from sheepdog.model.inode import NAME_BYTES
 from sheepdog.model.node import Node, NodeId, VnodeMode, pack_nodes, unpack_nodes
 from sheepdog.model.vdi_state import LockState, VdiState
@@ -155,9 +156,11 @@ def pack_state(state: VdiState) -> list[Any]:
     ]
     if state.lock_state is not LockState.UNLOCKED:
         fields.append(state.pack())
-    if state.name or state.snap_id:
+    if state.name or state.snap_id or state.disk_class:
         fields += [None] * (7 - len(fields))
         fields += [state.name, state.snap_id]
+    if state.disk_class:
+        fields.append(state.disk_class)
     return fields
 
 
@@ -174,8 +177,9 @@ def unpack_state(fields: Any) -> VdiState:
     name, snap_id = fields[7:9] if len(fields) > 8 else (b"", 0)
     if not (isinstance(name, bytes) and len(name) < NAME_BYTES and isinstance(snap_id, int) and 0 <= snap_id < 1 << 32):
         raise ProtocolError(f"the name of vid={vid:x} is malformed")
+    disk_class = fields[9] if len(fields) > 9 and isinstance(fields[9], str) else ""
     if len(fields) > 6 and isinstance(fields[6], bytes):
-        return replace(VdiState.unpack(fields[6]), name=name, snap_id=snap_id)
+        return replace(VdiState.unpack(fields[6]), name=name, snap_id=snap_id, disk_class=disk_class)
     return VdiState(
         vid=vid,
         copies=copies,
@@ -187,6 +191,7 @@ def unpack_state(fields: Any) -> VdiState:
         anchor=bits >> 8 & 0xFFFFFF,
         name=name,
         snap_id=snap_id,
+        disk_class=disk_class,
     )
 
 
@@ -223,6 +228,7 @@ class Greeting:
     gateway: bool = False
     recovery_disabled: bool = False
     members: tuple[Node, ...] = ()
+    classes: ClassMap = NO_CLASSES  # of ``epoch``
     inventory: tuple[VdiState, ...] = field(default=())
     unfinished: tuple[Any, ...] = field(default=())  # half-done volumes: their own form, see Vdis
     complete: bool = True  # False: INVENTORY messages with the rest follow
@@ -255,6 +261,7 @@ class Greeting:
                 "gateway": self.gateway,
                 "norec": self.recovery_disabled,
                 "members": pack_records(self.members),
+                "classes": self.classes.pack(),
                 "vdis": [pack_state(state) for state in self.inventory],
                 "half": list(self.unfinished),
                 "all": self.complete,
@@ -289,6 +296,7 @@ class Greeting:
             gateway=bool(integer(fields, "gateway")),
             recovery_disabled=bool(integer(fields, "norec")),
             members=unpack_records(fields, "members"),
+            classes=ClassMap.unpack(octets(fields, "classes")),
             inventory=tuple(unpack_states(fields.get("vdis", []))),
             unfinished=tuple(fields["half"]) if isinstance(fields.get("half"), list) else (),
             complete=bool(integer(fields, "all", 1)),
@@ -306,6 +314,7 @@ def inventory_chunks(states: Sequence[VdiState]) -> list[tuple[VdiState, ...]]:
     size = 0
     for state in states:
         length = (1500 if state.lock_state is not LockState.UNLOCKED else 32) + len(state.name) + 8
+        length += len(state.disk_class)
         if size + length > INVENTORY_BYTES_MAX:
             chunks.append([])
             size = 0

@@ -31,6 +31,7 @@ from sheepdog.errors import (
     VdiNotFound,
 )
 from sheepdog.model import labels
+from sheepdog.model.disk_classes import class_name
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import ENCRYPTED, ENCRYPTION_OFFSET, InodeHeader, check_name
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, HYPERVOLUME_SHIFT, flat_bytes_max
@@ -174,7 +175,7 @@ class Creation:
 
         await self._settings.complete()
         try:
-            return (await self._vdis.make(name, wanted, prepare=prepare))[0], identity
+            return (await self._vdis.make(name, wanted, prepare=prepare, disk_class=_class(fields)))[0], identity
         except SheepdogError:
             if self._settings.text(IDENTITY, name) == identity:
                 with suppress(SheepdogError):
@@ -194,6 +195,7 @@ class Creation:
 
     async def _existing(self, header: InodeHeader, fields: Fields, alike: bool) -> Fields:
         """The row of a volume that has the wanted name, if it can be the result of the same command."""
+        alike = alike and _class(fields) in (None, self._vdis.state.class_of(header.vdi_id))
         if alike and not fields.get("exclusive"):
             with suppress(VdiNotFound):
                 row = await self._listing.describe({"name": header.name, "scope": fields.get("scope")})
@@ -302,6 +304,10 @@ def _name(fields: Fields) -> bytes:
     if not name:
         raise InvalidParameters("a volume needs a name")
     return name
+
+
+def _class(fields: Fields) -> str | None:
+    return class_name(messages.text(fields, "class")) if "class" in fields else None
 
 
 def _volumes(fields: Fields) -> Sequence[tuple[bytes, str]]:

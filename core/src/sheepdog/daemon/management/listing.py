@@ -274,6 +274,7 @@ class Listing:
             "vid": vdi.vid, "parent": header.parent_vdi_id, "identity": stable_id(vdi.vid, header.create_time),
             "since": info.since, "size": visible_bytes(header, luks), "object": info.object_bytes,
             "redundancy": info.copies, "hyper": header.is_hypervolume, "unavailable": not header.create_time,
+            "class": self._state.class_of(vdi.vid),
             "own": None if vdi.own is None else vdi.own * info.object_bytes,
             "shared": None if vdi.shared is None else vdi.shared * info.object_bytes,
             "encrypted": luks is not None, "locked": luks is not None and not self._keys.can_open(luks.mark, info.name),

@@ -82,7 +82,7 @@ class Deferral:
         """Those of the shards that would not belong here if the awaited nodes were members."""
         state, me = self._state, self._state.me.id
         nodes = [*state.ring.nodes, *(one.node for one in awaited)]
-        ring = weighted_ring(nodes, state.mode, auto=ClusterFlag.AUTO_VNODES in state.flags)
+        ring = weighted_ring(nodes, state.mode, auto=ClusterFlag.AUTO_VNODES in state.flags, classes=state.ring.classes)
         found = set()
         for number, key in enumerate(keys):
             if number % AT_ONCE == AT_ONCE - 1:

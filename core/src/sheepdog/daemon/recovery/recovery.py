@@ -156,6 +156,8 @@ class Recovery:
         self._maintenance_changes = 0
         self._phase = PREPARING
         self._total = 0
+        self._relocated: set[ShardKey] = set()  # the misplaced shards that this recovery has listed
+        self._stranded: set[ShardKey] = set()  # those of them that are still misplaced
         self._complete: dict[int, set[NodeId]] = {}
 
     def _store(self) -> ObjectStore:
@@ -167,7 +169,7 @@ class Recovery:
     def status(self) -> RecoveryStatus:
         """Where the current recovery stands. One that was switched off and has listed what is missing is none."""
         if not self._active:
-            return RecoveryStatus(unfinished=bool(self.missing.in_vain))
+            return RecoveryStatus(unfinished=bool(self.missing.in_vain), misplaced=len(self._stranded))
         if self._phase == RECOVERING and (self._state.recovery_disabled or self._held):
             return RecoveryStatus(unfinished=True)
         finished = self._total - len(self.missing.todo)
@@ -484,7 +486,7 @@ class Recovery:
             self._deferral.missed(clean)
         self.missing.todo = todo
         self.missing.todo.update(dict.fromkeys(sorted(misplaced)))
-        self.missing.misplaced = misplaced
+        self.missing.misplaced, self._relocated = misplaced, set(misplaced)
         self.missing.no_room = {}
         self.missing.in_vain = {}
         self._total = len(self.missing.todo)
@@ -569,6 +571,8 @@ class Recovery:
     # ---- finishing
 
     async def _finish(self) -> bool:
+        if await self._more_misplaced():
+            return False
         epoch = self._state.epoch
         again = self.standing.progress.gathered == epoch
         if self.missing.in_vain:
@@ -590,6 +594,23 @@ class Recovery:
         if self.standing.progress.gathered == self._state.epoch and not self.missing.in_vain:
             self._purge_soon(again)
         return True
+
+    async def _more_misplaced(self) -> bool:
+        """Lists the shards that came to a disk of the wrong class since recovery began; says whether there are any.
+
+        A copy-on-write shares the blocks of its source, on the disk where that was at the time.
+        """
+        self._stranded = set()
+        if self._shards is None or not self._state.ring.classes:
+            return False
+        store = self._store()
+        self._stranded = await self._executor.run(lambda: set(store.misplaced()))
+        new = self._stranded - self._relocated
+        self._relocated |= new
+        self.missing.misplaced |= new
+        self.missing.todo.update(dict.fromkeys(sorted(new)))
+        self._total += len(new)
+        return bool(new) or self._replaced()
 
     async def _settled(self) -> bool:
         """What may differ since an end without warning is in step again; False: replaced before it was."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TypeVar
 
@@ -16,7 +16,10 @@ from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.interfaces import Lifecycle, Recovery, StoreDirectory
 from sheepdog.daemon.requests.stats import Stats
 from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.disk_classes import class_of_disk, record_class
+from sheepdog.daemon.storage.packs.store import PackedStore
 from sheepdog.daemon.storage.shards import Shards
+from sheepdog.daemon.storage.store_wrapper import layer_of
 from sheepdog.errors import PluginError, RequestError, ShardCorrupt, StoreDeviceError, StoreError
 from sheepdog.model.limits import NODE_DISKS_MAX
 from sheepdog.model.node import VnodeMode
@@ -49,6 +52,7 @@ class LocalBackend:
         recovery: Recovery,
         identity: Identity,
         disks_changed: Callable[[], None],
+        named_classes: Sequence[tuple[str, str]] = (),
     ) -> None:
         """
         :param make_store: opens a store plugin by name on this sheep's disks.
@@ -56,6 +60,7 @@ class LocalBackend:
         :param fixed_name: the store that this sheep always uses, whatever the cluster is formatted with.
         :param identity: remembers over a restart which disks are in use.
         :param disks_changed: called on the event loop when a disk came or went.
+        :param named_classes: as ``SheepConfig.disk_classes``.
         """
         self.storedir = storedir
         self.executor = executor
@@ -73,6 +78,15 @@ class LocalBackend:
         self._lifecycle = lifecycle
         self._make_store = make_store
         self._fixed_name = fixed_name
+        self._named_classes = named_classes
+        self._set_classes({path: class_of_disk(path, named_classes) for path in self._paths})
+
+    def _set_classes(self, classes: Mapping[str, str]) -> None:
+        """Only packs can keep an object on certain disks. With another store, all disks must have one class."""
+        self._classes = classes
+        packed = self.store is not None and layer_of(self.store, PackedStore) is not None
+        usable = packed or len({classes.get(path) for path in self._paths}) == 1
+        self._state.disk_classes = {path: name for path, name in classes.items() if name and usable}
 
     async def switch(self, store_name: str) -> None:
         """A store of that name is in use and holds nothing. A no-op on gateways.
@@ -105,6 +119,7 @@ class LocalBackend:
         await self.executor.run(self.identity.disks_wiped)
         self.store_name = name
         self._paths = list(self.store.weights())
+        self._set_classes(self._classes)
         if self.shards is not None:
             self.shards.replace(self.store)
         self.disks_changed()  # another store knows nothing of disks that came or went since the start
@@ -164,8 +179,8 @@ class LocalBackend:
                 self.failed[_without_slashes(path)] = "it could not be used when the sheep started"
                 self.identity.disk_removed(path, self.failed[_without_slashes(path)])
 
-    async def plug(self, path: str) -> None:
-        """The directory takes its share of the objects.
+    async def plug(self, path: str, disk_class: str | None = None) -> None:
+        """See ``interfaces.Backend``.
 
         :raises StoreError: nothing changed.
         """
@@ -173,12 +188,19 @@ class LocalBackend:
         if self._state.mode is VnodeMode.DISK and len(self._paths) >= NODE_DISKS_MAX:
             raise StoreError(f"a sheep announces at most {NODE_DISKS_MAX} disks, and has that many")
 
-        def add() -> None:
+        def add() -> str:
             store.add_disk(path)
+            try:
+                record_class(path, disk_class)
+            except StoreError:
+                store.remove_disk(path)
+                raise
             self.identity.disk_added(_without_slashes(path))
+            return class_of_disk(_without_slashes(path), self._named_classes)
 
-        await self.executor.run(add)
+        found = await self.executor.run(add)
         self._paths.append(_without_slashes(path))
+        self._set_classes({**self._classes, _without_slashes(path): found})
         self.failed.pop(_without_slashes(path), None)
         self.recovery.disks_changed()
         self.disks_changed()

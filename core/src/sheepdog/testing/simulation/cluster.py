@@ -295,6 +295,7 @@ class SimulatedSheep:
         self.notes = SimulatedNotes()
         self.identity = Identity()
         self.resume_after_s = 0
+        self.disk_class = ""  # of all its disks
         self.recovery_delay_s = simulation.recovery_delay_s
         self.clock = SimulatedClock()
         self.sheep: Sheep | None = None
@@ -346,6 +347,7 @@ class SimulatedSheep:
         config = SheepConfig(
             base="/simulated", disks=tuple(self.paths), nosync=simulation.nosync, vnode_mode=simulation.mode,
             gateway=self.gateway, resume_after_s=self.resume_after_s, recovery_delay_s=self.recovery_delay_s,
+            disk_classes=(("/", self.disk_class),),
         )  # fmt: skip
         self.sheep = Sheep(node, config, parts)
         self._executor = executor

@@ -358,7 +358,10 @@ class Paths(dict[ShardKey, str]):
         super().__init__()
         self.disks = disks
         self._layout = layout
+        self._node = node
         self._by_path = {disk.path: disk for disk in disks}
+        self._drained = drained
+        self._rings_among: dict[tuple[str, ...], DiskRing | None] = {}
         self._ring: DiskRing | None = None
         if len(disks) > 1:
             # A disk that was full when it was first used has weight 0 and still must be found. Among vnodes of disks it
@@ -374,16 +377,28 @@ class Paths(dict[ShardKey, str]):
         self[key] = path
         return path
 
-    def disk_of(self, key: ShardKey) -> Disk:
+    def disk_of(self, key: ShardKey, among: tuple[str, ...] = ()) -> Disk:
         """Where the shard belongs.
 
+        :param among: the paths of the disks to choose from, as long as one of them is in use and not drained.
         :raises StoreDeviceError: no disk is left.
         """
+        if among and self._ring is not None and (ring := self._ring_among(among)) is not None:
+            return self._by_path[ring.disk_of(key[0])]
         if self._ring is not None:
             return self._by_path[self._ring.disk_of(key[0])]
         if not self.disks:
             raise StoreDeviceError("there is no disk left")
         return self.disks[0]
+
+    def _ring_among(self, paths: tuple[str, ...]) -> DiskRing | None:
+        if paths not in self._rings_among:
+            homes = [disk for disk in self.disks if disk.path in paths and disk.path != self._drained]
+            ring = self._ring if len(homes) == len(self.disks) else None
+            if homes and ring is None:
+                ring = DiskRing(((disk.path, max(disk.weight_bytes, 1)) for disk in homes), self._node)
+            self._rings_among[paths] = ring
+        return self._rings_among[paths]
 
     def disks_for(self, key: ShardKey) -> tuple[Disk, ...]:
         """All disks, the one where the shard belongs first."""

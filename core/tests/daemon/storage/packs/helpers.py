@@ -26,6 +26,9 @@ class OneLine:
     def __init__(self, thin=True):
         self.thin = thin
 
+    def disks_for(self, oid):
+        return ()
+
     def placement_oid(self, oid):
         return oid if oid >> 56 else oid & 0xFFFFFFFF
 

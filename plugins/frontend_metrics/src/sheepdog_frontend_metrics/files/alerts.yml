@@ -85,6 +85,13 @@ groups:
         annotations:
           summary: Volumes of {{ $labels.job }} have too few replicas
           description: Start sheep on more hosts.
+      - alert: SheepdogDiskClass
+        expr: max by (job) (sheepdog_problems{about="class"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: Some data of {{ $labels.job }} is not on the disks of its class
+          description: '"dog cluster health" names the class, and "dog cluster df" shows its zones and its space.'
       - alert: SheepdogRecovery
         expr: max by (job) (sheepdog_problems{about="recovery"}) > 0
         labels: { severity: info }

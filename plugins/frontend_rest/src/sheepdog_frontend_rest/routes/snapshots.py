@@ -13,6 +13,7 @@ from sheepdog_frontend_rest.routes.common import (
     After,
     Api,
     Body,
+    DiskClass,
     Force,
     Limit,
     Name,
@@ -45,6 +46,8 @@ class NewClone(Body):
     labels: dict[str, str] = Field(default_factory=dict)
     exclusive: bool = False
     """Refuse every existing volume, even one that is such a clone."""
+    disk_class: DiskClass | None = None
+    """For what the clone writes; by default that of the snapshot, and empty for any disk."""
 
 
 @routes("GET", "/snapshots")

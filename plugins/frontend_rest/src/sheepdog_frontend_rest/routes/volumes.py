@@ -14,6 +14,7 @@ from sheepdog_frontend_rest.routes.common import (
     After,
     Api,
     Body,
+    DiskClass,
     Force,
     Limit,
     Name,
@@ -44,6 +45,15 @@ class NewVolume(Body):
     """A power of two from 1 MiB to 2 GiB; by default that of the cluster."""
     exclusive: bool = False
     """Refuse every existing volume, even one that is as requested."""
+    disk_class: DiskClass = ""
+    """Keeps its data on the disks of this class; by default any disk will do."""
+
+
+class Destination(Body):
+    """Where a volume is moved."""
+
+    disk_class: DiskClass
+    """Empty or `any` for all disks."""
 
 
 class NewSize(Body):
@@ -129,6 +139,12 @@ async def delete_volume(
 async def resize_volume(api: Api, volume: VolumeInPath, new: NewSize) -> Volume:
     """Grows a volume. Clients that have it open are notified."""
     return await api.resize_volume(volume_ref(volume), new.size_bytes)
+
+
+@routes("POST", "/volumes/{volume}/move", 202)
+async def move_volume(api: Api, volume: VolumeInPath, destination: Destination) -> Job:
+    """Starts to move a volume and its snapshots while it is in use, and returns the job."""
+    return await api.move_volume(volume_ref(volume), **destination.model_dump())
 
 
 @routes("POST", "/volumes/{volume}/rename")

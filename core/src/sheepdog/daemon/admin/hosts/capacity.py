@@ -17,7 +17,7 @@ from sheepdog.contracts.services import Executor
 from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, names, unsafe
 from sheepdog.daemon.catalog.interface import ListedVdi
 from sheepdog.daemon.cluster import messages
-from sheepdog.daemon.cluster.coverage import redundancies
+from sheepdog.daemon.cluster.coverage import class_widths, redundancies
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Spawn
@@ -62,8 +62,13 @@ class ClusterCapacity:
 
     async def measure(self) -> Capacity:
         """The figures of the members that answer."""
-        state, survey = self._state, await self._surveyor.survey()
-        space, ring = survey.space, survey.ring
+        survey, volumes = await self._surveyor.survey(), await self._list_volumes()
+        names = sorted({*survey.class_names, *class_widths(self._state)}) if self._state.thin else []
+        classes = {name: await self._measure(survey.of_class(name), volumes) for name in names}
+        return replace(await self._measure(survey, volumes), classes=classes)
+
+    async def _measure(self, survey: Survey, volumes: Sequence[ListedVdi]) -> Capacity:
+        state, space, ring = self._state, survey.space, survey.ring
         _ = ring.places  # computed here, so that the worker thread only reads the ring
         spread = await self._executor.run(lambda: shares(ring, state.copies))
         spread = {node: share for node, share in spread.items() if node in space}
@@ -71,7 +76,7 @@ class ClusterCapacity:
         stretch = min(state.copies, ring.zones) / (data_strips(state.copy_policy) if state.copy_policy else 1)
         usable = min((space[node].size / share for node, share in spread.items()), default=0) / (stretch or 1)
         free = min(((space[node].size - space[node].used) / share for node, share in spread.items()), default=0)
-        headers = (listed.header for listed in await self._list_volumes())
+        headers = (listed.header for listed in volumes if survey.disk_class in ("", state.class_of(listed.vid)))
         largest, obstacle, fill = await self._rebuild(survey)
         return Capacity(
             redundancy=redundancy_text(state.copies, state.copy_policy),
@@ -97,7 +102,7 @@ class ClusterCapacity:
             sizes[node.zone] += space[node.id].size if node.id in space else 0
         largest = [node.id for node in survey.ring.storage if node.zone == sizes.most_common(1)[0][0]]
         texts, later = [node.text for node in largest], self._surveyor.ring_without(survey, largest)
-        kinds = redundancies(self._state)
+        kinds = redundancies(self._state, survey.disk_class)
         if any(stored == needed for stored, needed in kinds):
             return texts, "volumes with 1 copy would lose data", 0.0
         if later.zones < (zones := max(stored for stored, _ in kinds)):

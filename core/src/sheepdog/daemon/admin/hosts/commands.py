@@ -29,7 +29,7 @@ from sheepdog.daemon.admin.hosts.disk_draining import DiskDrains
 from sheepdog.daemon.admin.hosts.draining import HostDrains
 from sheepdog.daemon.admin.hosts.maintenance import HostMaintenance
 from sheepdog.daemon.admin.hosts.removal import HostRemoval
-from sheepdog.daemon.admin.hosts.survey import AskAll, Surveyor
+from sheepdog.daemon.admin.hosts.survey import Surveyor
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.membership import Membership
@@ -53,7 +53,7 @@ class HostCommands:
         backend: Backend,
         peers: PeerCaller,
         lifecycle: Lifecycle,
-        ask_all: AskAll,
+        surveyor: Surveyor,
         list_volumes: ListVolumes,
         clock: Clock,
         spawn: Spawn,
@@ -63,7 +63,7 @@ class HostCommands:
         self._settings = settings
         self._barrier = barrier
         self._backend = backend
-        self._surveyor = Surveyor(state, membership, ask_all, backend.executor)
+        self._surveyor = surveyor
         self._maintenance = HostMaintenance(state, membership, settings, self._surveyor, backend.recovery, clock, spawn)
         self._drains = HostDrains(state, membership, settings, self._surveyor, peers, spawn)
         self._disk_drains = DiskDrains(state, settings, self._surveyor, backend, spawn)

@@ -10,7 +10,8 @@ import logging
 
 import anyio
 
-from sheepdog.daemon.admin.hosts.survey import Surveyor, unsafe
+from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, unsafe
+from sheepdog.daemon.cluster.coverage import class_widths
 from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Backend, Spawn
 from sheepdog.daemon.state import SheepState
@@ -68,8 +69,19 @@ class DiskDrains:
             why = f"the release or the store of {node.id.text} cannot drain disks; use 'dog node md unplug'"
             raise RequestError(why, result=Result.NO_SUPPORT)
         _check_room(node, path, disks[node])
+        await self._check_class(survey, node, path)
         await self._settings.change([Change(DRAINING_DISK, node.id.text.encode(), path)])
         return node
+
+    async def _check_class(self, survey: Survey, node: Node, path: str) -> None:
+        """The volumes of the disk's class go to the node's other disks of that class, or else to other nodes."""
+        name = survey.health[node.id].get("disk_classes", {}).get(path)
+        if name in class_widths(self._state):
+            part = survey.of_class(name)
+            if len(disks := part.health[node.id]["disks"]) > 1:
+                _check_room(node, path, disks)
+            else:
+                await self._surveyor.check_room(part, [node.id], f"{path} of {node.id.text}")
 
     async def cancel(self, nodes: list[Node], path: str) -> None:
         """The disk will store its share again, unless it has been unplugged already."""

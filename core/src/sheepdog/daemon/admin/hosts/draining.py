@@ -17,16 +17,14 @@ from dataclasses import replace
 import anyio
 
 from sheepdog.daemon.admin.conversion import old_members
-from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, names, unsafe
-from sheepdog.daemon.cluster.coverage import redundancies
+from sheepdog.daemon.admin.hosts.survey import Surveyor, names, unsafe
+from sheepdog.daemon.cluster.coverage import class_widths, redundancies
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import PeerCaller, Spawn
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import RequestError, SheepdogError
-from sheepdog.model.capacity import FULL
 from sheepdog.model.node import Node, NodeId
-from sheepdog.model.plural import plural
 from sheepdog.model.ring import ZONES_MAX
 from sheepdog.model.settings import DRAINING, REMOVED, Change
 from sheepdog.wire.results import Result
@@ -84,7 +82,9 @@ class HostDrains:
         await self._check_releases()
         gone = {node.id for node in survey.ring.nodes if node in nodes or self.zones(node.id)}
         zones = max(stored for stored, _ in redundancies(self._state))
-        await self._check_room(survey, gone, zones, names(nodes))
+        for part in map(survey.of_class, ["", *sorted(class_widths(self._state))]):
+            if not part.disk_class or any(node.id in part.space for node in nodes):
+                await self._surveyor.check_room(part, gone, names(nodes))
         self._surveyor.check_unchanged(survey)
         wanted = [Change(DRAINING, node.id.text.encode(), str(zones)) for node in nodes]
         await self._settings.change([*wanted, Change(DRAINING, EVER, "")])
@@ -97,20 +97,6 @@ class HostDrains:
         if old := await old_members(self._membership, self._peers):
             why = f"every member must know drained nodes; first upgrade {', '.join(node.text for node in old)}"
             raise RequestError(why, result=Result.NO_SUPPORT)
-
-    async def _check_room(self, survey: Survey, gone: Collection[NodeId], zones: int, what: str) -> None:
-        later = self._surveyor.ring_without(survey, gone)
-        if later.zones < zones:
-            raise unsafe(
-                f"volumes need {plural(zones, 'zone')}, and without {what} the cluster has {later.zones}; "
-                "add a host first"
-            )
-        node, fill = await self._surveyor.fullest(survey, later)
-        if fill > FULL:
-            raise unsafe(
-                f"without {what}, the disks of {node.text} would be {fill * 100:.0f} % full, and the limit is "
-                f"{FULL * 100:.0f} %; add disks or hosts first"
-            )
 
     # ---- on the node itself
 

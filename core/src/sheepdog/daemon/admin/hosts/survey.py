@@ -11,7 +11,7 @@ from sheepdog.daemon.cluster.coverage import EPOCHS_MAX, find_gap, redundancies
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import RequestError
-from sheepdog.model.capacity import NodeSpace, projected_fill
+from sheepdog.model.capacity import FULL, NodeSpace, projected_fill
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.health import Member
 from sheepdog.model.node import Node, NodeId
@@ -36,11 +36,34 @@ class Survey:
     """What the members said about themselves in one epoch.
 
     :param health: as HEALTH says, of the members that answered and serve.
+    :param disk_class: the ring and the disks are only those of this class.
     """
 
     epoch: int
     ring: Ring
     health: Mapping[NodeId, dict[str, Any]]  # Any: what CBOR carries
+    disk_class: str = ""
+
+    @property
+    def class_names(self) -> list[str]:
+        """The classes that the members' disks have."""
+        return sorted({name for one in self.health.values() for name in one.get("class_sizes", ())})
+
+    def class_sizes(self, name: str) -> dict[str, int]:
+        """By ``address:port``, the recorded size of the disks of a class."""
+        sizes = {node.text: one.get("class_sizes", {}).get(name) for node, one in self.health.items()}
+        return {node: size for node, size in sizes.items() if size}
+
+    def of_class(self, name: str) -> Survey:
+        """The same, as if the cluster had only the disks of that class. An empty name leaves all of them."""
+        if not name:
+            return self
+
+        def disks(one: dict[str, Any]) -> dict[str, Any]:  # Any: as above
+            return {path: its for path, its in one["disks"].items() if one.get("disk_classes", {}).get(path) == name}
+
+        ring = self.ring.with_sizes(self.ring.classes.sizes.get(name) or self.class_sizes(name))
+        return Survey(self.epoch, ring, {node: one | {"disks": disks(one)} for node, one in self.health.items()}, name)
 
     @property
     def clean_epoch(self) -> int:
@@ -116,20 +139,46 @@ class Surveyor:
         """The ring of the other members."""
         state = self._state
         nodes = [replace(node, drain_zones=0) for node in survey.ring.storage if node.id not in gone]
+        if survey.disk_class:
+            return survey.ring.with_sizes({node.id.text: node.space for node in nodes})
         return weighted_ring(nodes, state.mode, auto=ClusterFlag.AUTO_VNODES in state.flags)
 
     async def fullest(self, survey: Survey, later: Ring) -> tuple[NodeId, float]:
         """The node of ``later`` that would be the fullest, and how full, with the least favourable redundancy."""
-        widths, space = {stored for stored, _ in redundancies(self._state)}, survey.space
+        widths, space = {stored for stored, _ in redundancies(self._state, survey.disk_class)}, survey.space
         now = survey.ring
         if survey.clean_epoch != survey.epoch:  # most of the data may still be where it belonged then
-            now = await self._membership.epoch_ring(survey.clean_epoch) or now
+            then = await self._membership.epoch_ring(survey.clean_epoch)
+            if then is not None:
+                now = then.of_class(survey.disk_class) if survey.disk_class else then
         _ = now.places, later.places  # computed here, so that the worker thread only reads the rings
 
         def work() -> list[tuple[NodeId, float]]:
             return [one for width in sorted(widths) for one in projected_fill(now, later, width, space).items()]
 
         return max(await self._executor.run(work), key=lambda one: one[1], default=(self._state.me.id, 0.0))
+
+    async def check_room(self, survey: Survey, gone: Collection[NodeId], what: str) -> None:
+        """Checks that the other members can take over the data, or with ``Survey.of_class`` that of one class.
+
+        :param what: names what goes away.
+        :raises RequestError: HALT, they have too few zones or too little room.
+        """
+        name, later = survey.disk_class, self.ring_without(survey, gone)
+        zones = max(stored for stored, _ in redundancies(self._state, name))
+        whose = f" of class {name}" if name else ""
+        if later.zones < zones:
+            advice = "add such disks on another host, or move the volumes with 'dog vdi move'"
+            raise unsafe(
+                f"volumes{whose} need {plural(zones, 'zone')}, and without {what} the "
+                + (f"class has {later.zones}; {advice}" if name else f"cluster has {later.zones}; add a host first")
+            )
+        node, fill = await self.fullest(survey, later)
+        if fill > FULL:
+            raise unsafe(
+                f"without {what}, the disks{whose} of {node.text} would be {fill * 100:.0f} % full, and the limit is "
+                f"{FULL * 100:.0f} %; add disks or hosts first"
+            )
 
     async def loss(self, survey: Survey, lost: Collection[NodeId]) -> str | None:
         """Why some data may exist only on these absent nodes and on others that are absent."""

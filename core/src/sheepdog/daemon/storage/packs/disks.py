@@ -14,6 +14,7 @@ from sheepdog.daemon.storage.packs.disk import PackDisk, has_packs, lock_number
 from sheepdog.daemon.storage.packs.layout import Layout, Name
 from sheepdog.daemon.storage.packs.reclaim import Reclaimer
 from sheepdog.errors import ConfigError, StoreBusy, StoreError
+from sheepdog.toolkit.filestore.disk import Disk
 from sheepdog.toolkit.filestore.store import FileStore
 
 logger = logging.getLogger(__name__)
@@ -29,6 +30,9 @@ class Lineage(Protocol):
     def placement_oid(self, oid: int) -> int:
         """The id by which the object is placed. It is the same for an object and its successors."""
 
+    def disks_for(self, oid: int) -> tuple[str, ...]:
+        """The paths of the disks that have the object's class; none if any disk will do."""
+
     def relatives(self, vid: int) -> Mapping[int, int]:
         """The volume and those related to it by snapshots and clones, each with its distance."""
 
@@ -41,6 +45,9 @@ class NoLineage:
 
     def placement_oid(self, oid: int) -> int:
         return oid
+
+    def disks_for(self, oid: int) -> tuple[str, ...]:
+        return ()
 
     def relatives(self, vid: int) -> Mapping[int, int]:
         return {vid: 0}
@@ -116,12 +123,15 @@ class PackDisks:
 
     # ---- where a shard belongs
 
+    def home_disk(self, oid: int) -> Disk:
+        return self._files.paths.disk_of(ShardKey(self.lineage.placement_oid(oid)), self.lineage.disks_for(oid))
+
     def home_path(self, oid: int) -> str:
-        return self._files.paths.disk_of(ShardKey(self.lineage.placement_oid(oid))).path
+        return self.home_disk(oid).path
 
     def home(self, oid: int) -> PackDisk:
         """The disk for a new shard. Its packs are created when they are first needed."""
-        disk = self._files.paths.disk_of(ShardKey(self.lineage.placement_oid(oid)))
+        disk = self.home_disk(oid)
         for opened in self.open:
             if opened.disk is disk:
                 return opened

@@ -195,7 +195,7 @@ class PackedStore(StoreWrapper):
             else:
                 self._create(key, size_bytes, content, durable, reserve=reserve, compare=True)
 
-        disk = self.inner.paths.disk_of(key)
+        disk = self._disks.home_disk(key.oid)
         return IncomingShard(self, disk, size_bytes, can_share=partial(self.can_share, key), create=create)
 
     def can_share(self, key: ShardKey, source: ShardKey) -> bool:

@@ -1,0 +1,97 @@
+"""Changes the disk classes of the cluster, and keeps this sheep's entry in them up to date.
+
+Each change starts an epoch (``model.disk_classes``). A sheep proposes a whole new map, which is applied only if the
+epoch is still the one that it was made from.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import replace
+
+import anyio
+
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.cluster.settings import Settings
+from sheepdog.daemon.interfaces import Backend, Spawn
+from sheepdog.daemon.state import OK, SheepState
+from sheepdog.errors import RequestError, SheepdogError
+from sheepdog.model.disk_classes import ClassMap
+from sheepdog.model.node import NodeId
+from sheepdog.model.settings import DRAINING_DISK
+from sheepdog.wire.results import Result
+
+logger = logging.getLogger(__name__)
+
+SET = "cluster.classes"
+LOOK_S = 1.0
+CHANGE_MIN = 0.01  # a smaller change of a size is not worth an epoch
+
+
+class ClassMaps:
+    """Of one sheep."""
+
+    def __init__(
+        self, state: SheepState, membership: Membership, settings: Settings, backend: Backend, spawn: Spawn
+    ) -> None:
+        self._state = state
+        self._membership = membership
+        self._settings = settings
+        self._backend = backend
+        self._spawn = spawn
+        self._watching = False
+        membership.sections.register(SET, self._apply)
+        state.observe(self._changed)
+
+    async def change(self, epoch: int, classes: ClassMap) -> None:
+        """The epoch after ``epoch`` has begun with these classes.
+
+        :raises RequestError: AGAIN, another epoch came first.
+        """
+        await self._membership.sections.submit(SET, epoch=epoch, classes=classes.pack())
+
+    async def _apply(self, fields: Fields, sender: NodeId) -> None:
+        if self._state.status is not OK or messages.integer(fields, "epoch") != self._state.epoch:
+            raise RequestError("the members or their disks changed meanwhile; try again", result=Result.AGAIN)
+        self._membership.classes = ClassMap.unpack(messages.octets(fields, "classes"))
+        await self._membership.lift()
+
+    def own_sizes(self) -> dict[str, int]:
+        """The recorded size of this sheep's disks by class, without one that is being drained."""
+        state, store = self._state, self._backend.store
+        drained = self._settings.text(DRAINING_DISK, state.me.id.text.encode())
+        sizes = Counter[str]()
+        for path, size in store.weights().items() if store is not None and state.disk_classes else ():
+            if path in state.disk_classes and path != drained:
+                sizes[state.disk_classes[path]] += max(size, 1)
+        return dict(sizes)
+
+    def _changed(self) -> None:
+        if self._state.ring.classes.sizes and not self._watching:
+            self._watching = True
+            self._spawn(self._watch)
+
+    async def _watch(self) -> None:
+        """Disks come, fail, grow and are drained in many ways, so this looks at the result."""
+        state = self._state
+        while (classes := state.ring.classes).sizes:
+            me, own = state.me.id.text, self.own_sizes()
+            sizes = {name: _with_size(its, me, own.get(name, 0)) for name, its in classes.sizes.items()}
+            if sizes != classes.sizes and state.serving and state.settings_complete:
+                try:
+                    await self.change(state.epoch, replace(classes, sizes=sizes))
+                    logger.info("announced the disk classes of this sheep: %s", ", ".join(own) or "none")
+                except SheepdogError as error:
+                    logger.info("the disk classes of this sheep cannot be announced yet: %s", error)
+            await anyio.sleep(LOOK_S)
+        self._watching = False
+
+
+def _with_size(sizes: Mapping[str, int], node: str, size: int) -> Mapping[str, int]:
+    if abs(size - sizes.get(node, 0)) <= CHANGE_MIN * size:
+        return sizes
+    return {name: its for name, its in {**sizes, node: size}.items() if its}

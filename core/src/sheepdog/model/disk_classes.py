@@ -1,0 +1,90 @@
+"""Disk classes: their names, and what an epoch records about them (docs/disk-classes.md).
+
+A volume is created in a class, and its inode records that for good, like its anchor. Everything about classes that can
+change is a part of the epoch: which nodes have disks of a class, and which volumes were moved to another one. So
+recovery knows where an object belonged in every past epoch, and a move is as safe as a change of members.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from struct import Struct, error
+from typing import NamedTuple
+
+import cbor2
+
+from sheepdog.errors import InvalidParameters, ProtocolError
+
+ANY = "any"  # how operators spell the absence of a class, which is the empty name in the code
+NAME_BYTES_MAX = 16
+CLASSES_MAX = 16  # in use at once
+MOVED_MAX = 4000  # every epoch lists them, and has to fit into the greeting of a node
+
+_NAME = re.compile(rf"[a-z0-9][a-z0-9_-]{{0,{NAME_BYTES_MAX - 1}}}", re.ASCII)
+_MOVE = Struct("<II")  # anchor, epoch
+
+
+def class_name(text: str) -> str:
+    """The name in lower case; empty for ``any`` and for no text.
+
+    :raises InvalidParameters: no class can have that name.
+    """
+    name = text.strip().lower()
+    if name and not _NAME.fullmatch(name):
+        raise InvalidParameters(
+            f"{text!r:.60} is not a disk class; a name has up to {NAME_BYTES_MAX} letters, digits, '-' and '_', "
+            "such as ssd"
+        )
+    return "" if name == ANY else name
+
+
+class Move(NamedTuple):
+    """The class that a volume was moved to, and the epoch that began with that."""
+
+    disk_class: str
+    epoch: int
+
+
+@dataclass(frozen=True, slots=True)
+class ClassMap:
+    """The classes of one epoch. It is empty in a cluster that uses none.
+
+    :param sizes: class -> ``address:port`` -> the bytes of that node's disks. It lists only the classes that volumes
+        use, and keeps absent nodes, so that a node which returns has its place at once.
+    :param moved: by anchor.
+    """
+
+    sizes: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    moved: Mapping[int, Move] = field(default_factory=dict)
+
+    def __bool__(self) -> bool:
+        return bool(self.sizes or self.moved)
+
+    def pack(self) -> bytes:
+        """CBOR; no bytes for an empty map."""
+        moved: dict[str, bytearray] = {}
+        for anchor, move in sorted(self.moved.items()):
+            moved.setdefault(move.disk_class, bytearray()).extend(_MOVE.pack(anchor, move.epoch))
+        return cbor2.dumps({"sizes": self.sizes, "moved": moved}, canonical=True) if self else b""
+
+    @classmethod
+    def unpack(cls, data: bytes) -> ClassMap:
+        """:raises ProtocolError: ``pack`` did not make this."""
+        if not data:
+            return NO_CLASSES
+        try:
+            found = cbor2.loads(data)
+            sizes = {str(name): {str(node): int(its[node]) for node in its} for name, its in found["sizes"].items()}
+            moved = {
+                anchor: Move(str(name), epoch)
+                for name, records in found["moved"].items()
+                for anchor, epoch in _MOVE.iter_unpack(records)
+            }
+        except (cbor2.CBORDecodeError, error, AttributeError, KeyError, TypeError, ValueError) as failure:
+            raise ProtocolError(f"the disk classes of an epoch are malformed: {failure}") from None
+        return cls(sizes, moved)
+
+
+NO_CLASSES = ClassMap()
