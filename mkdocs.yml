@@ -38,6 +38,7 @@ nav:
           - Choose a cluster driver: cluster-drivers.md
           - Manage disks: disks.md
           - Maintain and remove hosts: maintenance.md
+          - Upgrade a cluster: upgrade.md
           - Use disk classes: disk-classes.md
           - Use a thin cluster: thin.md
           - Monitor a cluster: monitoring.md

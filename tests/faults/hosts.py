@@ -32,6 +32,7 @@ class Hosts:
         self.base = base
         self.all = tuple(range(network.count))
         self.pids: dict[int, int] = {}
+        self.programs: dict[int, Path] = {}  # the directory of sheep and dog, on hosts that run another release
         self._children: list[subprocess.Popen[bytes]] = []
 
     def __enter__(self) -> Hosts:
@@ -146,7 +147,8 @@ class Hosts:
             return client.read(0, client.go(export).size_bytes)
 
     def _command(self, host: int, program: str, *words: str) -> list[str]:
-        return [*self.network.command(host), str(Path(sys.executable).with_name(program)), *words]
+        programs = self.programs.get(host, Path(sys.executable).parent)
+        return [*self.network.command(host), str(programs / program), *words]
 
     def _directory(self, host: int) -> Path:
         return self.base / f"host{host}"

@@ -1,24 +1,21 @@
 """When a host has been detached, none of its writes is applied any more, whatever held them back."""
 
-from dataclasses import replace
-
 import cbor2
 import pytest
 import trio
 
-from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.errors import NotAttached, SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import map_offset
 from sheepdog.testing.simulation import simulate
-from sheepdog.wire.extensions import ATTACHMENTS, VOLUME_ORDER
+from sheepdog.wire.extensions import VOLUME_ORDER
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .guests import BLOCK, Guest, MiB, make_disk
-from .outages import POLICY_2_1, Scene, survive_ends
+from .outages import POLICY_2_1, Scene
 
 OBJECTS = 6
 OLD, NEW = b"o" * BLOCK, b"n" * BLOCK
@@ -297,32 +294,3 @@ def test_usage_and_overview(monkeypatch):
         assert [(node.name, node.since) for node in absent] == [("10.0.0.3:7000", 0)]
 
     simulate(1, scenario)
-
-
-def test_old_releases(monkeypatch):
-    """Nothing is attached while an old sheep is a member, and none joins a cluster that has attachments."""
-    refusals, greeting = survive_ends(monkeypatch), Membership._greeting
-
-    def old_greeting(*arguments, **options):
-        return replace(greeting(*arguments, **options), knows_thin=False)
-
-    async def scenario(simulation):
-        scene = await Scene(simulation).build(3, 2)
-        dog = simulation.client("dog")
-        dog.gateway = 0
-        await simulation.kill(2)
-        await trio.sleep(10)
-        monkeypatch.setattr(Membership, "_greeting", old_greeting)
-        await scene.start(2)
-        scene.sheep(2).dispatcher._handlers[ATTACHMENTS] = None
-        answer = await command(dog, "attach", host=REMOTE)
-        assert answer["result"] == Result.NO_SUPPORT and simulation.nodes[2].address in answer["why"]
-        await scene.write(b"2")
-
-        await simulation.kill(2)
-        await trio.sleep(10)
-        await succeed(dog, "attach", host=REMOTE)
-        await scene.start(2)
-        assert ["attachments" in refusal for refusal in refusals] == [True]
-
-    simulate(1, scenario, thin=False)

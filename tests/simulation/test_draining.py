@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 import trio
 
-from sheepdog.daemon.admin.conversion import Conversion
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.health import Member, all_jobs
 from sheepdog.model.node import VnodeMode
-from sheepdog.wire.header import Response
 from sheepdog.wire.results import Result
 
 from .cases import seeds, slow_except
@@ -211,35 +207,6 @@ def test_refusals():
             await site.command("remove", 3, via=0)
 
     run(scenario)
-
-
-def test_older_releases(monkeypatch):
-    """They would compute another ring. So there is no drain while one is a member, and none joins after a drain."""
-    refusals, old = survive_ends(monkeypatch), {"10.0.0.3"}
-    serve, greeting = Conversion.serve, Membership._greeting
-
-    async def serve_unless_old(conversion, request):
-        is_old = conversion._state.me.id.host in old
-        return Response(Result.INVALID_PARMS) if is_old else await serve(conversion, request)
-
-    def greet(membership, *arguments, **options):
-        return replace(greeting(membership, *arguments, **options), knows_thin=membership.state.me.id.host not in old)
-
-    monkeypatch.setattr(Conversion, "serve", serve_unless_old)
-    monkeypatch.setattr(Membership, "_greeting", greet)
-
-    async def scenario(simulation):
-        site = await Site(simulation).build(5, objects=1)
-        with pytest.raises(Refused, match=r"must know drained nodes; first upgrade 10.0.0.3:7000"):
-            await site.command("drain", 4, via=0)
-        await site.down(2)
-        await drain(site, 4)
-        await site.down(4)
-        await simulation.restart(2)
-        await simulation.until(lambda: refusals, "the refusal")
-        assert "the cluster has drained a node" in refusals[0]
-
-    run(scenario, setup="classic")
 
 
 @pytest.mark.slow

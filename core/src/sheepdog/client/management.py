@@ -56,6 +56,7 @@ from sheepdog.management.records import (
 from sheepdog.management.tokens import Token
 from sheepdog.model.attachments import Attachments
 from sheepdog.model.capacity import Balance, Capacity, NodeCapacity
+from sheepdog.model.features import NodeVersion, Versions
 from sheepdog.model.hosts import NodeState
 from sheepdog.model.rates import Rate
 from sheepdog.model.retention import Retention
@@ -65,9 +66,9 @@ from sheepdog.model.trash import Trashed
 __all__ = [
     "AsyncClient", "AttachmentConflict", "Attachments", "Balance", "ById", "Capacity", "Changed", "Client", "Disk",
     "Extent", "FencingIncomplete", "Finding", "Health", "Incomplete", "Job", "Management", "MemberTooOld", "NameTaken",
-    "Node", "NodeCapacity", "NodeState", "NotFound", "NotPermitted", "NvmeTarget", "Page", "Portal", "QuotaExceeded",
-    "Rate", "Retention", "Rollback", "Schedule", "Scope", "SheepTooOld", "Snapshot", "SnapshotRef", "Token",
-    "Trashed", "Unrestricted", "Unsafe", "Usage", "Volume", "VolumeRef",
+    "Node", "NodeCapacity", "NodeState", "NodeVersion", "NotFound", "NotPermitted", "NvmeTarget", "Page", "Portal",
+    "QuotaExceeded", "Rate", "Retention", "Rollback", "Schedule", "Scope", "SheepTooOld", "Snapshot", "SnapshotRef",
+    "Token", "Trashed", "Unrestricted", "Unsafe", "Usage", "Versions", "Volume", "VolumeRef",
 ]  # fmt: skip
 
 P = ParamSpec("P")
@@ -199,6 +200,8 @@ class Client:
     remove_host = _blocking(Management.remove_host)
     capacity = _blocking(Management.capacity)
     balance = _blocking(Management.balance)
+    versions = _blocking(Management.versions)
+    finish_upgrade = _blocking(Management.finish_upgrade)
 
     trash_retention = _blocking(Management.trash_retention)
     set_trash_retention = _blocking(Management.set_trash_retention)

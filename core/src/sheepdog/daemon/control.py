@@ -39,6 +39,7 @@ from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.class_maps import ClassMaps
 from sheepdog.daemon.cluster.codings import Codings
 from sheepdog.daemon.cluster.disk_list import DiskList
+from sheepdog.daemon.cluster.features import Features
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.sections import Sections
 from sheepdog.daemon.cluster.settings import Settings
@@ -59,9 +60,11 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ClusterUnavailable, SheepdogError
 from sheepdog.management.api import Management
 from sheepdog.model.clusterinfo import ClusterStatus
+from sheepdog.model.health import Member
 from sheepdog.model.ids import is_attribute, is_data
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, HYPERVOLUME_SHIFT
+from sheepdog.model.node import Node
 from sheepdog.model.ring import Ring
 from sheepdog.model.vdi_state import LockState, LockType
 from sheepdog.wire.extensions import (
@@ -120,6 +123,7 @@ class Control:
             self.membership.speaks = messages.TLS if proof.needed else messages.TLS | messages.PLAIN
             self.membership.distrusted = partial(distrusted, services.transport)
         self.barrier = Barrier(self.membership, peers, gateway, clock)
+        self.features = Features(state, self.membership, self.barrier, backend, self._ask_all, spawn)
         self.codings = Codings(state, schemes, self.membership, self.sections, backend, spawn)
         self.settings = Settings(state, self.membership, self.sections, backend, spawn)
         CacheModes(state, self.settings, self.barrier, spawn)
@@ -141,22 +145,22 @@ class Control:
         self.absence = Absence(state, self.membership)
         self.disk_list = DiskList(state, self.membership, backend, spawn)
         self.admin = Admin(
-            state, self.membership, self.sections, self.barrier, self.vdis, backend, peers, lifecycle, clock, spawn,
-            self.disk_list, before_shutdown,
+            state, self.membership, self.sections, self.barrier, self.vdis, backend, self.features, lifecycle, clock,
+            spawn, self.disk_list, before_shutdown,
         )  # fmt: skip
-        self.conversion = Conversion(state, self.membership, self.sections, self.barrier, backend, peers)
+        self.conversion = Conversion(state, self.membership, self.sections, self.barrier, backend, self.features)
         self.info = Info(state, self.membership, backend, clock, repairs)
         self.headers = VolumeHeaders(state, backend, peers)
         self.space = Space(state, backend, objects, peers, clock, spawn)
-        surveyor = Surveyor(state, self.membership, lambda nodes: self.overview.ask_all(nodes), backend.executor)
+        surveyor = Surveyor(state, self.membership, self._ask_all, backend.executor)
         self.hosts = HostCommands(
-            state, self.membership, self.settings, self.barrier, backend, peers, lifecycle, surveyor, self.list_vdis,
-            clock, spawn,
+            state, self.membership, self.settings, self.barrier, backend, lifecycle, surveyor, self.list_vdis, clock,
+            spawn,
         )  # fmt: skip
         maps = ClassMaps(state, self.membership, self.settings, backend, spawn)
         self.classes = DiskClasses(self.vdis, maps, surveyor, backend, self.space.figures)
-        for name, handler in (self.hosts.handlers | self.classes.handlers).items():
-            self.commands.add(name, handler)
+        for name, handler in (self.hosts.handlers | self.classes.handlers | self.features.handlers).items():
+            self.commands.add(name, handler, any_status=name == "versions")
         sources = replace(
             health or HealthSources(),
             freed=self.vdis.deletions.freed,
@@ -183,6 +187,9 @@ class Control:
         self.disks = DiskOperations(backend)
         self.tracers = Tracers(dispatcher, clock)
         self._register(dispatcher)
+
+    async def _ask_all(self, nodes: Sequence[Node]) -> list[Member]:
+        return await self.overview.ask_all(nodes)  # which is made after those that need it
 
     def _add_commands(self, listing: Listing, creation: Creation, status: Status) -> None:
         for command, handler in (

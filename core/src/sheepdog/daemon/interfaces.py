@@ -198,6 +198,12 @@ class StoreDirectory(Protocol):
     def write_codings(self, data: bytes) -> None:
         """``data`` takes the place of what was written before."""
 
+    def read_features(self) -> bytes:
+        """What was written by ``write_features``; empty for nothing."""
+
+    def write_features(self, data: bytes) -> None:
+        """``data`` takes the place of what was written before."""
+
     def read_settings(self) -> bytes:
         """What was written by ``write_settings``; empty for nothing."""
 

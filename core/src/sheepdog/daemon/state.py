@@ -6,14 +6,16 @@ Everything here is the same on every member once the same events were processed,
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Final
 
 from sheepdog.daemon.schemes import Coding
 from sheepdog.daemon.vdi_table import VdiTable
+from sheepdog.errors import ClusterUnavailable
 from sheepdog.model import anchors
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
+from sheepdog.model.features import Feature, FeatureSet
 from sheepdog.model.ids import VID_SHIFT, is_sparse
 from sheepdog.model.node import Node, VnodeMode
 from sheepdog.model.ring import Ring
@@ -25,6 +27,10 @@ OK: Final = ClusterStatus.OK
 def always() -> bool:
     """While nobody says otherwise."""
     return True
+
+
+async def _no_features(feature: Feature) -> None:
+    raise ClusterUnavailable("this sheep is starting")
 
 
 class SheepState:
@@ -65,8 +71,9 @@ class SheepState:
         """The name under which the settings of a volume are, if a rename has made it differ from the volume table."""
         self.settings_complete = True
         """False after a total outage, until the members have merged their stored settings. Clients' changes wait."""
-        self.has_drained = False
-        """The cluster has drained a node, so its members may announce records that older releases misread."""
+        self.features = FeatureSet()
+        self.require: Callable[[Feature], Awaitable[None]] = _no_features
+        """Returns when the feature is on, or refuses with the way out; see ``cluster.features``."""
         self.disk_classes: Mapping[str, str] = {}
         """The class of each disk of this sheep that has one, by path. It is replaced as a whole."""
         self._observers: list[Callable[[], None]] = []
@@ -84,6 +91,11 @@ class SheepState:
     def thin(self) -> bool:
         """Objects take only the space of what was written, and share blocks with those of snapshots."""
         return ClusterFlag.THIN in self.flags
+
+    @property
+    def needed_features(self) -> frozenset[str]:
+        """The features that every member must know."""
+        return self.features.on | {str(Feature.THIN)} if self.thin else self.features.on
 
     def may_write(self, vid: int, host: str) -> bool:
         """False if this sheep knows for certain that the attachments of the volume exclude the host.

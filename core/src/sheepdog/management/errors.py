@@ -16,7 +16,7 @@ class SheepTooOld(ConfigError):
 
 
 class MemberTooOld(RequestError):
-    """Another member of the cluster runs a release that does not support the operation. The message names it."""
+    """A member runs a release that does not support the operation, or the upgrade is not finished. See the message."""
 
     result = Result.NO_SUPPORT
 

@@ -1,4 +1,4 @@
-"""Maintains, drains and removes hosts, and plans the capacity (docs/maintenance.md).
+"""Maintains, drains and removes hosts, plans the capacity (docs/maintenance.md), and finishes upgrades.
 
 ``host`` is an IP address, which means all nodes on that host, or the ``address:port`` of one node.
 """
@@ -14,6 +14,7 @@ from sheepdog.management.base import PAGE_BYTES, Operations
 from sheepdog.management.errors import Changed, Unsafe
 from sheepdog.management.records import Fields
 from sheepdog.model.capacity import Balance, Capacity
+from sheepdog.model.features import Versions
 from sheepdog.model.hosts import MAINTENANCE_DEFAULT_S, MAINTENANCE_MAX_S, NodeState, from_fields
 
 ATTEMPTS = 5  # of a command during whose checks the members change
@@ -92,6 +93,17 @@ class HostOperations(Operations):
         :raises InvalidParameters: the cluster is classic, or does not have automatic weights.
         """
         return from_fields(Balance, await self._checked("balance", dry_run=dry_run))
+
+    async def versions(self) -> Versions:
+        """Returns which release each member runs, which features are on, and whether going back is possible."""
+        return Versions.unpack(await self._checked("versions"))
+
+    async def finish_upgrade(self) -> Versions:
+        """Switches on all features of the release that the members run. Earlier releases cannot join afterwards.
+
+        :raises MemberTooOld: the message names a member that runs an earlier release, or does not answer.
+        """
+        return Versions.unpack(await self._checked("finish-upgrade"))
 
     async def _about(self, command: str, **fields: Any) -> list[NodeState]:  # Any: what CBOR carries
         return [from_fields(NodeState, row) for row in (await self._checked(command, **fields))["nodes"]]

@@ -118,7 +118,6 @@ FORWARD_READ = 0xED  # a gateway asks the object's primary for bytes that must b
 class AttachmentStep(IntEnum):
     """What an ATTACHMENTS request asks for."""
 
-    PROBE = 0  # whether the node enforces attachments
     STORE = 1  # the node has applied and stored the settings
     FENCE = 2  # the changes of the volume that were sent to the node have ended, or never arrive
     HOSTS = 3  # answer: a CBOR list of [vid, host] for the clients that have a volume open through the node

@@ -204,6 +204,12 @@ class Disks:
     def write_codings(self, data):
         self.codings = data
 
+    def read_features(self):
+        return getattr(self, "features", b"")
+
+    def write_features(self, data):
+        self.features = data
+
     def read_settings(self):
         return self.settings
 

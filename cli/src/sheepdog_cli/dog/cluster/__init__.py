@@ -21,6 +21,8 @@ MODULES = {
     "revoke": "revoke",
     "rotate": "rotate",
     "local-access": "local_access",
+    "versions": "versions",
+    "finish-upgrade": "versions",
     "thin": "thin",
     "add-voter": "voters",
     "replace-voter": "voters",

@@ -140,7 +140,7 @@ def make(session: Session, *, store: str, copies: int, policy: int, shift: int, 
     complain(f"Format failed: {describe(response.result)}")
     if response.result == Result.NO_STORE:
         _print_stores(session)
-    if flags & admin.FLAG_THIN and response.result in (Result.VER_MISMATCH, Result.INVALID_PARMS):
+    if flags & admin.FLAG_THIN and response.result in (Result.NO_SUPPORT, Result.INVALID_PARMS):
         complain("A thin cluster needs a release after 1.1.0 on every node.")
     raise Quit(EXIT_SYSTEM)
 

@@ -69,8 +69,8 @@ def _convert(session: Session, *, force: bool) -> None:
         fail("Recovery moves the objects, and it is disabled. Run 'dog cluster recover enable' first")
     if not info.flags & admin.FLAG_THIN and not force:
         confirm(f"The conversion cannot be undone, and releases up to 1.1.0 cannot join a thin cluster.\n{QUESTION}")
-    if old := _ask(session, ThinOrder.CONVERT)["old"]:
-        fail(f"Upgrade and restart these nodes first: {', '.join(old)}")
+    if refused := _ask(session, ThinOrder.CONVERT).get("refused"):
+        fail(f"Failed to convert the cluster: {refused}")
     progress = Progress(0, count=True)
     while True:
         session.load_nodes()

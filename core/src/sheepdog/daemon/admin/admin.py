@@ -8,16 +8,16 @@ from dataclasses import replace
 import cbor2
 
 from sheepdog.contracts.services import Clock
-from sheepdog.daemon.admin.conversion import old_members
 from sheepdog.daemon.catalog.deletions import DELETED
 from sheepdog.daemon.catalog.vdi import ADDED, Vdis
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.disk_list import DiskList
+from sheepdog.daemon.cluster.features import Features
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Sections
-from sheepdog.daemon.interfaces import Backend, Lifecycle, PeerCaller, Spawn, Work
+from sheepdog.daemon.interfaces import Backend, Lifecycle, Spawn, Work
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import (
     ClusterUnavailable,
@@ -29,6 +29,7 @@ from sheepdog.errors import (
     SheepdogError,
 )
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus, mode_flag, pack_store_name
+from sheepdog.model.features import KNOWN, FeatureSet
 from sheepdog.model.limits import (
     BLOCK_SIZE_SHIFT_DEFAULT,
     BLOCK_SIZE_SHIFT_MAX,
@@ -77,7 +78,7 @@ class Admin:
         barrier: Barrier,
         vdis: Vdis,
         backend: Backend,
-        peers: PeerCaller,
+        features: Features,
         lifecycle: Lifecycle,
         clock: Clock,
         spawn: Spawn,
@@ -90,7 +91,7 @@ class Admin:
         self._barrier = barrier
         self._vdis = vdis
         self._backend = backend
-        self._peers = peers
+        self._features = features
         self._lifecycle = lifecycle
         self._clock = clock
         self._spawn = spawn
@@ -141,8 +142,9 @@ class Admin:
         mode = mode_flag(self._state.mode)  # what dog says of it does not matter, but it must not be the other one
         if wanted.flags & ~int(KNOWN_FLAGS | mode):
             raise InvalidParameters(f"cluster flags 0x{wanted.flags:x}")
-        if wanted.flags & ClusterFlag.THIN and (old := await old_members(self._membership, self._peers)):
-            raise RequestError(f"{old[0].text} does not know thin clusters", result=Result.VER_MISMATCH)
+        features = FeatureSet(KNOWN if wanted.flags & ClusterFlag.THIN else frozenset(), KNOWN)
+        if features.on:
+            await self._features.check(features.on)
         now = self._clock.time()
         await self._sections.submit(
             FORMAT,
@@ -153,6 +155,7 @@ class Admin:
             policy=policy,
             flags=wanted.flags | mode,
             shift=shift,
+            features=features.pack(),
         )
         await self._barrier.wait()
         return Response()
@@ -170,6 +173,7 @@ class Admin:
         self._vdis.reset()
         state.vdis.clear()
         state.codings.clear()
+        state.features = FeatureSet.unpack(fields.get("features"))
         state.epoch = 0
         state.ctime = messages.integer(fields, "ctime")
         state.flags = flags

@@ -10,30 +10,21 @@ from __future__ import annotations
 import cbor2
 
 from sheepdog.contracts.store import ObjectStore
-from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.barrier import Barrier
+from sheepdog.daemon.cluster.features import Features
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Sections
-from sheepdog.daemon.interfaces import Backend, PeerCaller
+from sheepdog.daemon.interfaces import Backend
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import RequestError
+from sheepdog.model.features import KNOWN, Feature
 from sheepdog.model.node import NodeId
-from sheepdog.wire.extensions import THIN, ThinOrder
+from sheepdog.wire.extensions import ThinOrder
 from sheepdog.wire.header import Request, Response
-from sheepdog.wire.opcodes import SHEEP_PROTO_VER
 from sheepdog.wire.results import Result
 
 CONVERT = "cluster.thin"
-
-
-async def old_members(membership: Membership, peers: PeerCaller) -> list[NodeId]:
-    """The members whose release does not know thin clusters.
-
-    :raises TransportError: one does not answer.
-    """
-    probe = Request(THIN, proto=SHEEP_PROTO_VER, variant=bytes([ThinOrder.PROBE]))
-    return [node for node in membership.other_members() if (await peers.call(node, probe)).result]
 
 
 class Conversion:
@@ -46,14 +37,14 @@ class Conversion:
         sections: Sections,
         barrier: Barrier,
         backend: Backend,
-        peers: PeerCaller,
+        features: Features,
     ) -> None:
         self._state = state
         self._membership = membership
         self._sections = sections
         self._barrier = barrier
         self._backend = backend
-        self._peers = peers
+        self._features = features
         sections.register(CONVERT, self._apply)
 
     async def serve(self, request: Request) -> Response:
@@ -75,16 +66,16 @@ class Conversion:
         return {"thin": self._state.thin, "left": 0 if self._backend.store is None else await self._backend.use(count)}
 
     async def _convert(self) -> Fields:
+        """The operator has confirmed that there is no way back, so this finishes an upgrade too."""
+        try:
+            await self._features.enable([Feature.THIN] if self._state.thin else KNOWN)
+        except RequestError as error:
+            return {"refused": str(error)}
         async with self._sections.exclusive() as section:  # no snapshot is half done
-            epoch = self._state.epoch
-            if old := await old_members(self._membership, self._peers):
-                return {"old": [node.text for node in old]}
-            await section.finish(CONVERT, epoch=epoch)
+            await section.finish(CONVERT)
         await self._barrier.wait()
-        return {"old": []}
+        return {}
 
     async def _apply(self, fields: Fields, sender: NodeId) -> None:
-        if messages.integer(fields, "epoch") != self._state.epoch:
-            raise RequestError("the members have changed since they were asked", result=Result.AGAIN)
         await self._membership.log.become_thin()
         self._backend.recovery.disks_changed()

@@ -18,6 +18,7 @@ from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.interfaces import Backend
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.volume_io.throttles import Waits
+from sheepdog.model.features import KNOWN
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result
 
@@ -110,7 +111,8 @@ class Health:
     async def facts(self, *, more: bool = False) -> dict[str, Any]:  # Any: what CBOR carries
         """How this sheep is, in a form that CBOR can carry.
 
-        ``version``, ``time`` (of this host's clock), ``epoch``, ``status``, ``serving``; ``awaited``: members of the
+        ``version``, and the features that it ``knows``.
+        ``time`` (of this host's clock), ``epoch``, ``status``, ``serving``; ``awaited``: members of the
         last epoch for whom the cluster waits; ``recovery``: ``active``, ``unfinished``, ``disabled``, ``finished`` and
         ``total`` objects, ``object_bytes`` of the largest; ``disks``: path -> (size, free); ``failed``: path -> why
         the disk was taken out; ``driver``: what the cluster driver says of itself; ``codings``: policy byte -> the
@@ -139,6 +141,7 @@ class Health:
         disks = await self._disks()
         facts = {
             "version": self._version,
+            "knows": sorted(KNOWN),
             "time": self._clock.time(),
             "epoch": state.epoch,
             "status": state.status.name,

@@ -32,6 +32,7 @@ from sheepdog.daemon.interfaces import Gateway, PeerCaller
 from sheepdog.daemon.requests.client import ASKED_FROM
 from sheepdog.errors import InvalidParameters, RequestError, TransportError, VdiLocked
 from sheepdog.model.attachments import Attachments, canonical_host, is_loopback
+from sheepdog.model.features import Feature
 from sheepdog.model.node import NodeId
 from sheepdog.model.nvme import HostSecrets, checked_nqn, is_nqn, subsystem_nqn, volume_uuid
 from sheepdog.model.settings import ATTACHED, HOST_SECRETS, IDENTITY, RENAMING, Change
@@ -98,8 +99,7 @@ class VolumeAttachments:
         host, shared = self._host(messages.text(fields, "host")), bool(fields.get("shared"))
         if is_loopback(host) and all(node.id.host != host for node in self._state.members):
             raise InvalidParameters(f"{host} is a loopback address; give the address that 'dog node list' shows")
-        if not self._state.writers:  # otherwise no old sheep is admitted
-            await self._refuse_old_members()
+        await self._state.require(Feature.ATTACHMENTS)
         return await self._change(fields, lambda now: (now or Attachments()).with_host(host, shared=shared))
 
     async def detach(self, fields: Fields) -> Fields:
@@ -148,13 +148,6 @@ class VolumeAttachments:
         await self.fence(vid)
         return {"attached": text}
 
-    async def _refuse_old_members(self) -> None:
-        # A greeting that an old sheep has passed on lacks the flag, so only the member itself can tell.
-        for member in self._membership.members():
-            node = member.node.id
-            if not member.greeting.knows_thin and node != self._state.me.id:
-                _refuse_old(node, (await self._peers.call(node, _request(AttachmentStep.PROBE))).result)
-
     # ---- NVMe hosts
 
     async def _give_identity(self, name: bytes, found: LookupResult) -> None:
@@ -178,7 +171,7 @@ class VolumeAttachments:
         """The command ``host-secrets``."""
         host, given = checked_nqn(messages.text(fields, "host")), messages.text(fields, "secrets")
         text = HostSecrets.parse(given).pack() if given else None
-        await self._refuse_old_members()
+        await self._state.require(Feature.ATTACHMENTS)
         await self._settings.complete()
         await self._settings.change([Change(HOST_SECRETS, host.encode(), text)])
         await self.fence(0)  # every member has the secrets on return
@@ -189,7 +182,7 @@ class VolumeAttachments:
     async def fence(self, vid: int) -> None:
         """No write to the volume that the present attachments or active paths forbid can be applied any more.
 
-        :raises RequestError: AGAIN if that is not certain yet, NO_SUPPORT if a member is too old.
+        :raises RequestError: AGAIN if that is not certain yet.
         """
         silent: dict[NodeId, None] = {}
         with anyio.move_on_after(PATIENCE_S):
@@ -197,12 +190,9 @@ class VolumeAttachments:
                 view = self._view()
                 for step in (AttachmentStep.STORE, AttachmentStep.FENCE):
                     silent = dict.fromkeys(view[1])
-                    results: dict[NodeId, int] = {}
                     async with anyio.create_task_group() as tasks:
                         for node in view[1]:
-                            tasks.start_soon(self._repeat, node, step, vid, silent, results)
-                    for node, result in results.items():
-                        _refuse_old(node, result)
+                            tasks.start_soon(self._repeat, node, step, vid, silent)
                 if view[1] and self._state.serving and self._view() == view:
                     return
                 await anyio.sleep(RETRY_S)
@@ -216,16 +206,14 @@ class VolumeAttachments:
     def _view(self) -> tuple[int, list[NodeId]]:
         return self._state.epoch, [member.node.id for member in self._membership.members()]
 
-    async def _repeat(
-        self, node: NodeId, step: AttachmentStep, vid: int, silent: dict[NodeId, None], results: dict[NodeId, int]
-    ) -> None:
+    async def _repeat(self, node: NodeId, step: AttachmentStep, vid: int, silent: dict[NodeId, None]) -> None:
         """Asks a member until it has done the step, does not know it, or has left."""
         while node in self._view()[1]:
             request = _request(step, self._membership.position, vid)
             try:
                 here = node == self._state.me.id
-                results[node] = (await (self.answer(request) if here else self._peers.call(node, request))).result
-                if results[node] in (Result.SUCCESS, Result.INVALID_PARMS):
+                result = (await (self.answer(request) if here else self._peers.call(node, request))).result
+                if result in (Result.SUCCESS, Result.INVALID_PARMS):
                     break
             except TransportError as error:
                 logger.debug("node=%s did not confirm a change of attachments: %s", node.text, error)
@@ -235,8 +223,6 @@ class VolumeAttachments:
     async def answer(self, request: Request) -> Response:
         """ATTACHMENTS: SUCCESS when the step is done, AGAIN after a while."""
         step = request.offset
-        if step == AttachmentStep.PROBE:
-            return Response()
         if step in (AttachmentStep.HOSTS, AttachmentStep.PORTALS):
             body = cbor2.dumps(self._hosts_here() if step == AttachmentStep.HOSTS else list(self.portals_here))
             return Response(body=body) if len(body) <= request.data_length else Response(Result.BUFFER_SMALL)
@@ -303,11 +289,3 @@ def _page(pairs: list[tuple[int, str]], after: int) -> Fields:
 
 def _request(step: AttachmentStep, position: int = 0, vid: int = 0) -> Request:
     return Request(ATTACHMENTS, proto=SHEEP_PROTO_VER, oid=position, cow_oid=vid, offset=step)
-
-
-def _refuse_old(node: NodeId, result: int) -> None:
-    if result == Result.INVALID_PARMS:
-        raise RequestError(
-            f"node {node.text} runs a release that does not enforce attachments; upgrade all nodes first",
-            result=Result.NO_SUPPORT,
-        )

@@ -22,6 +22,7 @@ from sheepdog.daemon.vdi_table import VdiPicture, VdiTable
 from sheepdog.errors import ProtocolError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.disk_classes import NO_CLASSES, ClassMap
+from sheepdog.model.features import KNOWN, Feature, listed, unpack_names
 from sheepdog.model.limits import VIDS
 from sheepdog.model.node import Node, VnodeMode
 from sheepdog.model.vdi_state import VdiState
@@ -88,6 +89,34 @@ def strategy(auto: bool) -> str:
     return "auto" if auto else "fixed"
 
 
+def configuration(state: SheepState) -> dict[str, Any]:  # Any: the types of these fields
+    """The fields that a greeting and a transfer have in common."""
+    return {
+        "ctime": state.ctime, "epoch": state.epoch, "flags": state.flags, "copies": state.copies,
+        "copy_policy": state.copy_policy, "block_size_shift": state.block_size_shift, "store": state.store_name,
+        "recovery_disabled": state.recovery_disabled,
+    }  # fmt: skip
+
+
+def adopt_configuration(state: SheepState, greeting: Greeting) -> None:
+    """The state of a waiting cluster has the newer epoch and the configuration that a joiner brings."""
+    state.ctime, state.epoch = greeting.ctime, greeting.epoch
+    state.flags = ClusterFlag(greeting.flags)
+    state.copies, state.copy_policy = greeting.copies, greeting.copy_policy
+    state.block_size_shift, state.store_name = greeting.block_size_shift, greeting.store
+    state.recovery_disabled = greeting.recovery_disabled
+
+
+def _feature_refusal(state: SheepState, members: Mapping[Any, Member], greeting: Greeting) -> str | None:
+    if unknown := state.needed_features - greeting.knows:
+        return f"the cluster uses {listed(unknown)}, which this release does not know; upgrade the sheep"
+    # After an outage, the joiner can be the first one to remember a feature.
+    for member in members.values():
+        if member.admitted and (unknown := greeting.features.on - state.needed_features - member.greeting.knows):
+            return f"the cluster uses {listed(unknown)}, which {member.node.id.text} does not know; upgrade it first"
+    return None
+
+
 def refusal(state: SheepState, members: Mapping[Any, Member], joiner: Member) -> str | None:
     """Why ``joiner`` must not become a member (the words for its log), or ``None`` when it may.
 
@@ -98,12 +127,8 @@ def refusal(state: SheepState, members: Mapping[Any, Member], joiner: Member) ->
         return f"invalid protocol version: {SHEEP_PROTO_VER}, {greeting.proto}"
     if state.ctime and greeting.ctime and state.ctime != greeting.ctime:
         return f"joining node ctime doesn't match: {greeting.ctime} vs {state.ctime}"
-    if state.thin and not greeting.knows_thin:
-        return "the cluster is thin, which this release cannot take part in; upgrade the sheep"
-    if state.writers and not greeting.knows_thin:  # the same release brought both
-        return "volumes of this cluster have attachments, which this release does not enforce; upgrade the sheep"
-    if not greeting.knows_thin and (state.has_drained or any(one.node.drain_zones for one in members.values())):
-        return "the cluster has drained a node, which this release does not understand; upgrade the sheep"
+    if reason := _feature_refusal(state, members, greeting):
+        return reason
     if greeting.vnode_mode is not state.mode:
         how = "with" if state.mode is VnodeMode.DISK else "without"
         return (
@@ -167,16 +192,13 @@ class Transfer:
     claims: Any
     extras: Fields
     classes: ClassMap = NO_CLASSES  # of ``epoch``, and of the one before if it was lifted
-    knows_thin: bool = True  # of the sender; releases up to 1.1.0 drop the anchors
+    knows: frozenset[str] = KNOWN  # the features of the sender, which drops what belongs to others
 
     def refusal(self, state: SheepState) -> str | None:
         """Why a joiner with that state must not adopt this one."""
-        if not self.knows_thin and (ClusterFlag.THIN in self.flags or (state.thin and state.ctime == self.ctime)):
-            return "the cluster is thin, but its oldest member runs a release that does not know that; upgrade it first"
-        if not self.knows_thin and state.me.drain_zones:
-            return (
-                "this sheep is drained, but the oldest member runs a release that does not know that; upgrade it first"
-            )
+        needed = state.needed_features if state.ctime == self.ctime else frozenset()
+        if unknown := needed.union([Feature.THIN] if ClusterFlag.THIN in self.flags else []) - self.knows:
+            return f"the cluster uses {listed(unknown)}, which its oldest member does not know; upgrade that one first"
         return None
 
     def copy_to(self, state: SheepState) -> None:
@@ -227,7 +249,7 @@ class Transfer:
                 "claims": self.claims,
                 "extras": self.extras,
                 "classes": self.classes.pack(),
-                "thin": self.knows_thin,
+                "knows": sorted(self.knows),
             }
         )
 
@@ -283,7 +305,7 @@ class Transfer:
             claims=fields.get("claims", []),
             extras=extras if isinstance(extras, dict) else {},
             classes=ClassMap.unpack(octets(fields, "classes")),
-            knows_thin=bool(integer(fields, "thin")),
+            knows=unpack_names(fields.get("knows", [])),
         )
 
 

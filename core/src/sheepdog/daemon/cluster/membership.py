@@ -24,7 +24,14 @@ from sheepdog.contracts.cluster import ClusterDriver, Delivered, Event, Joined, 
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.absence import Absence
-from sheepdog.daemon.cluster.admission import DirectoryGuard, Member, Transfer, refusal
+from sheepdog.daemon.cluster.admission import (
+    DirectoryGuard,
+    Member,
+    Transfer,
+    adopt_configuration,
+    configuration,
+    refusal,
+)
 from sheepdog.daemon.cluster.epoch_log import EpochLog
 from sheepdog.daemon.cluster.known_volumes import KnownVolumes
 from sheepdog.daemon.cluster.local_volumes import local_states
@@ -88,6 +95,7 @@ class Membership(SessionKeeper):
         self.distrusted: Distrusted | None = None  # where sheep have to prove who they are
         self.guard = DirectoryGuard()
         self.known = KnownVolumes(state, backend, lambda: self.admitted)
+        self.loaders = [self.known.load]  # read more of the base directory, once the cluster is known
         self.inventory: Inventory = lambda: (state.vdis.states(), [])  # what we bring to a cluster that we join
         self.merge_unfinished: Callable[[tuple[Any, ...]], None] = lambda entries: None
         self._backend = backend
@@ -132,6 +140,11 @@ class Membership(SessionKeeper):
         """This sheep is the oldest admitted member."""
         members = self.members()
         return bool(members) and members[0].node.id == self.state.me.id
+
+    @property
+    def has_joiners(self) -> bool:
+        """Some node waits to be judged."""
+        return any(member.pending for member in self._members.values())
 
     def extra(self, name: str, export: Export, restore: Restore) -> None:
         """More replicated state that a joiner needs. ``restore(None)`` must reset it."""
@@ -224,32 +237,27 @@ class Membership(SessionKeeper):
         if self._backend.store is not None:
             recycle = bool(state.flags & ClusterFlag.RECYCLE_VID)
             state.vdis.merge(await self._backend.use(partial(local_states, ctime=state.ctime, recycle=recycle)))
-        await self.known.load()
+        for load in self.loaders:
+            await load()
         state.install(epoch=epoch)
 
     def _greeting(self, inventory: Iterable[VdiState], unfinished: Iterable[Any], *, complete: bool) -> Greeting:
         state = self.state
         return Greeting(
+            **configuration(state),
             proto=SHEEP_PROTO_VER,
             nonce=self._nonce,
-            ctime=state.ctime,
-            epoch=state.epoch,
             epoch_time=self.log.time(state.epoch),
-            flags=int(state.flags),
-            copies=state.copies,
-            copy_policy=state.copy_policy,
-            block_size_shift=state.block_size_shift,
-            store=state.store_name,
             auto_vnodes=self.auto_vnodes,
             vnode_mode=state.mode,
             gateway=self.gateway,
-            recovery_disabled=state.recovery_disabled,
             members=self.epoch_nodes,
             classes=self.classes,
             inventory=tuple(inventory),
             unfinished=tuple(unfinished),
             complete=complete,
             codings=dict(state.codings),
+            features=state.features,
             installed=self.coders,
             speaks=self.speaks,
             directory=self.guard.greeting(),
@@ -465,11 +473,7 @@ class Membership(SessionKeeper):
             and greeting.ctime
             and (not state.ctime or (greeting.ctime == state.ctime and epoch_after(greeting.epoch, state.epoch)))
         ):
-            state.ctime, state.epoch = greeting.ctime, greeting.epoch
-            state.flags = ClusterFlag(greeting.flags)
-            state.copies, state.copy_policy = greeting.copies, greeting.copy_policy
-            state.block_size_shift, state.store_name = greeting.block_size_shift, greeting.store
-            state.recovery_disabled = greeting.recovery_disabled
+            adopt_configuration(state, greeting)
             self.epoch_nodes, self.classes = greeting.members, greeting.classes
             self.log.learn_time(greeting.epoch, greeting.epoch_time)
         last_member = any(node.id == member.node.id for node in self.epoch_nodes)
@@ -480,6 +484,7 @@ class Membership(SessionKeeper):
         if greeting.ctime == state.ctime:
             if greeting.flags & ClusterFlag.THIN:
                 await self.log.become_thin()  # a crash may have ended the others before they noted the conversion
+            state.features = state.features.merged(greeting.features)
             for policy, coding in greeting.codings.items():
                 state.codings.setdefault(policy, coding)
             for hook in self._returned_hooks:
@@ -555,16 +560,9 @@ class Membership(SessionKeeper):
     def _transfer(self, before: tuple[Node, ...], *, lifted: bool) -> Transfer:
         state = self.state
         return Transfer(
+            **configuration(state),
             position=self.position,
             status=state.status,
-            ctime=state.ctime,
-            epoch=state.epoch,
-            flags=state.flags,
-            copies=state.copies,
-            copy_policy=state.copy_policy,
-            block_size_shift=state.block_size_shift,
-            store=state.store_name,
-            recovery_disabled=state.recovery_disabled,
             epoch_nodes=self.epoch_nodes,
             epoch_time=self.log.time(state.epoch),
             before_nodes=before,

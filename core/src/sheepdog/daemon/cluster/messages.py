@@ -17,6 +17,7 @@ from sheepdog.contracts.cluster import PAYLOAD_BYTES_MAX
 from sheepdog.daemon.schemes import Coding, pack_codings, unpack_coding, unpack_codings
 from sheepdog.errors import PayloadTooLarge, ProtocolError
 from sheepdog.model.disk_classes import NO_CLASSES, ClassMap
+from sheepdog.model.features import KNOWN, FeatureSet, unpack_names
 from sheepdog.model.inode import NAME_BYTES
 from sheepdog.model.node import Node, NodeId, VnodeMode, pack_nodes, unpack_nodes
 from sheepdog.model.vdi_state import LockState, VdiState
@@ -236,7 +237,8 @@ class Greeting:
     installed: tuple[Coding, ...] = ()  # redundancy plugins; nothing from sheep of 0.1.0
     speaks: int = PLAIN  # how other hosts may talk to it
     directory: Fields = field(default_factory=dict)  # identity and generations: their own form, see Generations
-    knows_thin: bool = True  # releases up to 1.1.0 do not
+    features: FeatureSet = field(default_factory=FeatureSet)  # of the cluster that it was formatted in
+    knows: frozenset[str] = KNOWN  # the features of its release; none up to 1.1.0
 
     def pack(self) -> bytes:
         """The greeting as a payload.
@@ -251,7 +253,7 @@ class Greeting:
                 "ctime": self.ctime,
                 "epoch": self.epoch,
                 "time": self.epoch_time,
-                "flags": self.flags,
+                "flags": int(self.flags),
                 "copies": self.copies,
                 "policy": self.copy_policy,
                 "shift": self.block_size_shift,
@@ -268,7 +270,8 @@ class Greeting:
                 "codings": pack_codings(self.codings),
                 "speaks": self.speaks,
                 "dir": self.directory,
-                "thin": self.knows_thin,
+                "features": self.features.pack(),
+                "knows": sorted(self.knows),
                 "coders": [list(coding) for coding in self.installed],
             }
         )
@@ -304,7 +307,8 @@ class Greeting:
             installed=tuple(unpack_coding(value) for value in sequence(fields, "coders")),
             speaks=integer(fields, "speaks", PLAIN),
             directory=fields["dir"] if isinstance(fields.get("dir"), dict) else {},
-            knows_thin=bool(integer(fields, "thin")),
+            features=FeatureSet.unpack(fields.get("features")),
+            knows=unpack_names(fields.get("knows", [])),
         )
 
 

@@ -33,6 +33,7 @@ from sheepdog.errors import (
     SheepdogError,
 )
 from sheepdog.model.clusterinfo import ClusterStatus
+from sheepdog.model.features import Feature
 from sheepdog.model.node import NodeId
 from sheepdog.model.settings import (
     ATTACHED,
@@ -231,7 +232,7 @@ class Settings:
     def _check_complete(self) -> None:
         members = self._membership.members()
         # Releases up to 1.1.0 do not report the end of their file, and their clusters have no attachments.
-        old = not all(member.greeting.knows_thin for member in members)
+        old = not all(Feature.ATTACHMENTS in member.greeting.knows for member in members)
         if old or (members and all(member.node.id in self._merged for member in members)):
             self._state.settings_complete = True
 

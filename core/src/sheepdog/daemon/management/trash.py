@@ -29,6 +29,7 @@ from sheepdog.daemon.management.listing import Listing, visible_bytes
 from sheepdog.errors import InvalidParameters, SheepdogError, VdiExists, VdiNotFound
 from sheepdog.model.attachments import Attachments
 from sheepdog.model.clusterinfo import ClusterFlag
+from sheepdog.model.features import Feature
 from sheepdog.model.health import Member
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import SNAP_CTIME_OFFSET, InodeHeader, check_name
@@ -98,6 +99,8 @@ class Trash:
             raise InvalidParameters(f"the trash keeps volumes for at most {RETENTION_MAX_S // 86400} days")
         if seconds and self._state.flags & ClusterFlag.RECYCLE_VID:
             raise InvalidParameters("a cluster that was formatted with --recyclevid cannot have a trash")
+        if seconds:
+            await self._state.require(Feature.TRASH)
         await self._settings.change([Change(TRASH_RETENTION, b"", str(seconds) if seconds else None)])
         await self._vdis.barrier.wait()
         return {}

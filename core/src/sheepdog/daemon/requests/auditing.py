@@ -37,7 +37,7 @@ AUDITED = frozenset(
 _QUERIES = (
     "users", "wait", "attributes", "find-attributes", "objects", "job", "settings", "status", "hosts", "describe",
     "list", "changes", "defaults", "health", "nodes", "jobs", "nvme-target", "node-states", "capacity",
-    "classes",
+    "classes", "versions",
 )  # fmt: skip
 _FIELDS = (
     "then", "name", "names", "new", "tag", "id", "force", "policy", "plugin", "step", "keys", "mode", "group", "host",

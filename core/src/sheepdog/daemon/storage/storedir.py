@@ -138,6 +138,7 @@ class StoreDirectory:
         self._node_config = os.path.join(base, "node_config")
         self._known_volumes = os.path.join(base, "volumes.known")
         self._codings = os.path.join(base, "redundancy")
+        self._features = os.path.join(base, "features")
         self._settings = os.path.join(base, "settings")
         self._lock_fd = -1
         self._numbers = itertools.count()
@@ -287,6 +288,14 @@ class StoreDirectory:
     def write_codings(self, data: bytes) -> None:
         """``data`` is on disk, in the place of what was written before."""
         self._write(self._codings, data)
+
+    def read_features(self) -> bytes:
+        """What was written by ``write_features``; empty for nothing."""
+        return self._read(self._features) or b""
+
+    def write_features(self, data: bytes) -> None:
+        """``data`` is on disk, in the place of what was written before."""
+        self._write(self._features, data)
 
     def read_settings(self) -> bytes:
         """What was written by ``write_settings``; empty for nothing."""

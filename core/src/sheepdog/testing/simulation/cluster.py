@@ -188,7 +188,7 @@ class SimulatedStoreDirectory:
         self._mode = mode
         self._config: bytes | None = None
         self._epochs: dict[int, bytes] = {}
-        self._known_volumes = self._codings = self._settings = b""
+        self._known_volumes = self._codings = self._settings = self._features = b""
 
     def reserved_bytes(self, disk: str) -> int:
         return 0
@@ -219,6 +219,12 @@ class SimulatedStoreDirectory:
 
     def write_codings(self, data: bytes) -> None:
         self._codings = data
+
+    def read_features(self) -> bytes:
+        return self._features
+
+    def write_features(self, data: bytes) -> None:
+        self._features = data
 
     def read_settings(self) -> bytes:
         return self._settings

@@ -4,7 +4,7 @@ from typing import Annotated
 
 from fastapi import Path, Query
 
-from sheepdog.client.management import Balance, Capacity, NodeState, Page
+from sheepdog.client.management import Balance, Capacity, NodeState, Page, Versions
 from sheepdog_frontend_rest.routes.common import LIMIT, After, Api, Limit, Routes, paged
 
 routes = Routes("hosts")
@@ -71,3 +71,15 @@ async def capacity(api: Api) -> Capacity:
 async def balance(api: Api, dry_run: Annotated[bool, Query(description="Only compute the gain.")] = False) -> Balance:
     """Corrects the weights of the nodes so that they fill evenly."""
     return await api.balance(dry_run=dry_run)
+
+
+@routes("GET", "/versions")
+async def versions(api: Api) -> Versions:
+    """Returns which release each member runs, which features are on, and whether going back is possible."""
+    return await api.versions()
+
+
+@routes("POST", "/versions/finish-upgrade")
+async def finish_upgrade(api: Api) -> Versions:
+    """Switches on all features of the release that the members run. Earlier releases cannot join afterwards."""
+    return await api.finish_upgrade()

@@ -22,6 +22,7 @@ from sheepdog.errors import InvalidParameters, RequestError
 from sheepdog.model.capacity import FULL, shares
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.disk_classes import ANY, CLASSES_MAX, MOVED_MAX, ClassMap, Move, class_name
+from sheepdog.model.features import Feature
 from sheepdog.model.node import NodeId
 from sheepdog.model.plural import plural
 from sheepdog.model.policy import data_strips
@@ -129,6 +130,7 @@ class DiskClasses:
 
     async def _change(self, make: Callable[[Survey], Awaitable[ClassMap]]) -> None:
         self._check_cluster()
+        await self._state.require(Feature.DISK_CLASSES)
         for left in reversed(range(ATTEMPTS)):
             survey = await self._surveyor.survey()
             classes = await make(survey)
@@ -188,7 +190,7 @@ class DiskClasses:
         had, has = await self._backend.executor.run(lambda: (shares(before.ring, width), shares(later.ring, width)))
 
         def staying(node: NodeId) -> float:
-            disks = before.health[node]["disks"]
+            disks: dict[str, tuple[int, int]] = before.health[node]["disks"]
             both = sum(size for path, (size, _) in disks.items() if path in later.health[node]["disks"])
             return had.get(node, 0.0) * both / max(sum(size for size, _ in disks.values()), 1)
 

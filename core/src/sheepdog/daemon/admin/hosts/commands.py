@@ -35,7 +35,7 @@ from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.settings import Settings
-from sheepdog.daemon.interfaces import Backend, Lifecycle, PeerCaller, Spawn
+from sheepdog.daemon.interfaces import Backend, Lifecycle, Spawn
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.hosts import NodeState, nodes_of
 from sheepdog.model.node import Node
@@ -51,7 +51,6 @@ class HostCommands:
         settings: Settings,
         barrier: Barrier,
         backend: Backend,
-        peers: PeerCaller,
         lifecycle: Lifecycle,
         surveyor: Surveyor,
         list_volumes: ListVolumes,
@@ -65,7 +64,7 @@ class HostCommands:
         self._backend = backend
         self._surveyor = surveyor
         self._maintenance = HostMaintenance(state, membership, settings, self._surveyor, backend.recovery, clock, spawn)
-        self._drains = HostDrains(state, membership, settings, self._surveyor, peers, spawn)
+        self._drains = HostDrains(state, membership, settings, self._surveyor, spawn)
         self._disk_drains = DiskDrains(state, settings, self._surveyor, backend, spawn)
         self._removal = HostRemoval(state, membership, settings, self._surveyor, lifecycle, spawn)
         self._capacity = ClusterCapacity(state, membership, self._surveyor, list_volumes, backend.executor, spawn)

@@ -4,8 +4,7 @@ The operator's wish is a cluster setting. The node that it names announces a rec
 an epoch in which it stores nothing. It stays a member and keeps its shards as stale ones until that epoch is clean, so
 no object has fewer copies at any time. Its epoch files remember the record across a restart.
 
-A release that does not know ``drain_zones`` would compute another ring. So no node announces it while such a member is
-present, and a cluster that has drained a node admits none any more.
+A release that does not know ``drain_zones`` would compute another ring. So a drain needs ``Feature.DRAIN``.
 """
 
 from __future__ import annotations
@@ -16,24 +15,22 @@ from dataclasses import replace
 
 import anyio
 
-from sheepdog.daemon.admin.conversion import old_members
 from sheepdog.daemon.admin.hosts.survey import Surveyor, names, unsafe
 from sheepdog.daemon.cluster.coverage import class_widths, redundancies
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.settings import Settings
-from sheepdog.daemon.interfaces import PeerCaller, Spawn
+from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import RequestError, SheepdogError
+from sheepdog.errors import SheepdogError
+from sheepdog.model.features import Feature
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.ring import ZONES_MAX
 from sheepdog.model.settings import DRAINING, REMOVED, Change
-from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
 RETRY_S = 1.0
 ANNOUNCE_S = 30.0
-EVER = b""  # the name of the setting which says that some node has been drained
 
 
 class HostDrains:
@@ -45,14 +42,12 @@ class HostDrains:
         membership: Membership,
         settings: Settings,
         surveyor: Surveyor,
-        peers: PeerCaller,
         spawn: Spawn,
     ) -> None:
         self._state = state
         self._membership = membership
         self._settings = settings
         self._surveyor = surveyor
-        self._peers = peers
         self._spawn = spawn
         self._announcing = False
         settings.follow(DRAINING, lambda _: self._changed())
@@ -67,7 +62,7 @@ class HostDrains:
         """The nodes will give up their vnodes. The caller holds the cluster-wide lock.
 
         :param away: nodes that are in maintenance.
-        :raises RequestError: HALT, the others cannot take the data; NO_SUPPORT, a member runs an older release.
+        :raises RequestError: HALT, the others cannot take the data; NO_SUPPORT, the feature is off.
         """
         nodes = [node for node in nodes if node.space and not self.zones(node.id)]
         if not nodes:
@@ -79,29 +74,22 @@ class HostDrains:
             raise unsafe(f"{names(planned)} is in maintenance; end that first")
         if silent := [node for node in survey.ring.nodes if node.id not in survey.health]:
             raise unsafe(f"{names(silent)} does not report its free space; see 'dog cluster health'")
-        await self._check_releases()
         gone = {node.id for node in survey.ring.nodes if node in nodes or self.zones(node.id)}
         zones = max(stored for stored, _ in redundancies(self._state))
         for part in map(survey.of_class, ["", *sorted(class_widths(self._state))]):
             if not part.disk_class or any(node.id in part.space for node in nodes):
                 await self._surveyor.check_room(part, gone, names(nodes))
+        await self._state.require(Feature.DRAIN)
         self._surveyor.check_unchanged(survey)
-        wanted = [Change(DRAINING, node.id.text.encode(), str(zones)) for node in nodes]
-        await self._settings.change([*wanted, Change(DRAINING, EVER, "")])
+        await self._settings.change([Change(DRAINING, node.id.text.encode(), str(zones)) for node in nodes])
 
     async def cancel(self, nodes: Collection[Node]) -> None:
         """The nodes will store their share again."""
         await self._settings.change([Change(DRAINING, node.id.text.encode(), None) for node in nodes])
 
-    async def _check_releases(self) -> None:
-        if old := await old_members(self._membership, self._peers):
-            why = f"every member must know drained nodes; first upgrade {', '.join(node.text for node in old)}"
-            raise RequestError(why, result=Result.NO_SUPPORT)
-
     # ---- on the node itself
 
     def _changed(self) -> None:
-        self._state.has_drained = bool(self._settings.of(DRAINING))
         if not self._announcing and self._is_outdated():
             self._announcing = True
             self._spawn(self._announce)
@@ -118,7 +106,7 @@ class HostDrains:
                 await self._settings.complete()
                 zones = self.zones(state.me.id)
                 if zones:
-                    await self._check_releases()
+                    await state.require(Feature.DRAIN)
                 if zones != state.me.drain_zones and not self._settings.text(REMOVED, state.me.id.text.encode()):
                     logger.info("this sheep %s", "is drained" if zones else "stores objects again")
                     with anyio.move_on_after(ANNOUNCE_S):

@@ -1,0 +1,173 @@
+"""Switches features on (``model.features``), and remembers them in the base directory.
+
+A feature is switched on in the order of all changes, after every member has said that it knows it. From then on
+``admission`` refuses releases that do not. Each greeting brings the features that the joiner remembers, so they are in
+force as soon as the first node that has heard of them starts after an outage.
+
+The members are asked directly, because release 1.1.0 drops what it does not know from the greetings that it passes on.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import asdict
+from typing import Any
+
+import anyio
+
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.barrier import Barrier
+from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.interfaces import Backend, Spawn
+from sheepdog.daemon.state import OK, SheepState
+from sheepdog.errors import ConfigError, ProtocolError, RequestError, SheepdogError
+from sheepdog.model.features import (
+    KNOWN,
+    Feature,
+    FeatureSet,
+    Versions,
+    listed,
+    node_version,
+    unpack_names,
+)
+from sheepdog.model.health import Member
+from sheepdog.model.node import Node, NodeId
+from sheepdog.wire.results import Result
+
+logger = logging.getLogger(__name__)
+
+ENABLE = "cluster.features"
+
+AskAll = Callable[[Sequence[Node]], Awaitable[list[Member]]]
+
+
+class Features:
+    """Serves ``versions`` and ``finish-upgrade``, and ``SheepState.require``."""
+
+    def __init__(
+        self,
+        state: SheepState,
+        membership: Membership,
+        barrier: Barrier,
+        backend: Backend,
+        ask_all: AskAll,
+        spawn: Spawn,
+    ) -> None:
+        self._state = state
+        self._membership = membership
+        self._barrier = barrier
+        self._backend = backend
+        self._ask_all = ask_all
+        self._spawn = spawn
+        self._saving = anyio.Lock()
+        self._saved = (0, FeatureSet())
+        self.handlers: dict[str, Callable[[Fields], Awaitable[Fields]]] = {
+            "versions": self._show,
+            "finish-upgrade": self._finish,
+        }
+        state.require = self.require
+        state.observe(self._changed)
+        membership.loaders.append(self._load)
+        membership.extra("features", lambda: state.features.pack(), self._restore)
+        membership.sections.register(ENABLE, self._apply)
+
+    async def versions(self) -> Versions:
+        """Asks all members, in any status of the cluster."""
+        nodes = sorted((member.node for member in self._membership.members()), key=lambda node: node.id)
+        return Versions.of(map(node_version, await self._ask_all(nodes)), self._state.needed_features)
+
+    async def require(self, feature: Feature) -> None:
+        """The feature is on.
+
+        :raises RequestError: NO_SUPPORT, a member does not know it, or the operator has not confirmed the upgrade.
+        """
+        if feature in self._state.needed_features:
+            return
+        if feature not in self._state.features.allowed:
+            why = (
+                f"the feature '{feature}' is off, so that the cluster can still go back to its former release; "
+                "upgrade all nodes, and then run 'dog cluster finish-upgrade'"
+            )
+            raise RequestError(why, result=Result.NO_SUPPORT)
+        await self.enable([feature])
+
+    async def check(self, names: Iterable[str]) -> None:
+        """Every member knows these features.
+
+        :raises RequestError: NO_SUPPORT, one does not, or does not answer.
+        """
+        nodes, wanted = (await self.versions()).nodes, set(names)
+        if silent := [node.name for node in nodes if node.features is None]:
+            raise RequestError(f"{listed(silent)} does not say which release it runs", result=Result.NO_SUPPORT)
+        if old := [node.name for node in nodes if not wanted.issubset(node.features or ())]:
+            why = f"every member must know {listed(wanted)}; first upgrade and restart {listed(old)}"
+            raise RequestError(why, result=Result.NO_SUPPORT)
+
+    async def enable(self, names: Iterable[str]) -> None:
+        """These features are on, and every member has stored that.
+
+        :raises RequestError: as ``check``; AGAIN, the members changed meanwhile.
+        """
+        epoch = self._state.epoch
+        if wanted := sorted(set(map(str, names)) - self._state.features.on):
+            await self.check(wanted)
+            await self._membership.sections.submit(ENABLE, epoch=epoch, names=wanted)
+        await self._barrier.wait()
+
+    async def _show(self, fields: Fields) -> Fields:
+        return asdict(await self.versions())
+
+    async def _finish(self, fields: Fields) -> Fields:
+        await self.enable(KNOWN.union((await self.versions()).ready))
+        return await self._show(fields)
+
+    async def _apply(self, fields: Fields, sender: NodeId) -> None:
+        state = self._state
+        # A joiner may have been accepted already, by the features that were on before.
+        if messages.integer(fields, "epoch") != state.epoch or self._membership.has_joiners:
+            raise RequestError("the members changed while they were asked; try again", result=Result.AGAIN)
+        names = unpack_names(fields.get("names"))
+        state.features = state.features.merged(FeatureSet(names))
+        logger.info("features are switched on: %s", listed(names))
+        await self._save()
+
+    def _restore(self, value: Any) -> None:  # Any: what CBOR carries
+        """A member of release 1.1.0 passes no features on, so what this sheep has stored stays."""
+        ctime, saved = self._saved
+        self._state.features = FeatureSet.unpack(value).merged(saved if ctime == self._state.ctime else FeatureSet())
+
+    # ---- the file
+
+    async def _load(self) -> None:
+        """:raises ConfigError: a later release has switched features on that this one does not know."""
+        data = await self._backend.executor.run(self._backend.storedir.read_features)
+        try:
+            ctime, packed = json.loads(data or b"[0, null]")
+            found = FeatureSet.unpack(packed)
+        except (ProtocolError, TypeError, ValueError) as error:
+            logger.error("the file of features is damaged, using the features of the other sheep: %s", error)
+            return
+        if ctime == self._state.ctime:
+            if unknown := found.on - KNOWN:
+                raise ConfigError(f"the cluster uses {listed(unknown)}, which this release does not know; upgrade it")
+            self._state.features, self._saved = found, (ctime, found)
+
+    def _changed(self) -> None:
+        state = self._state
+        if state.status is OK and self._saved != (state.ctime, state.features):
+            self._spawn(self._save)
+
+    async def _save(self) -> None:
+        async with self._saving:
+            ctime, features = record = self._state.ctime, self._state.features
+            if record == self._saved or not (any(features) or any(self._saved[1])):
+                return
+            data = json.dumps([ctime, features.pack()]).encode()
+            try:
+                await self._backend.executor.run(lambda: self._backend.storedir.write_features(data))
+                self._saved = record
+            except SheepdogError as error:  # the other members have them too, and the next epoch tries again
+                logger.warning("cannot store the features of the cluster: %s", error)
