@@ -27,3 +27,8 @@ def vid_in(snapshot_id: str) -> int:
     """The vid of the snapshot with that id; 0 if the text is not an id."""
     match = _ID.fullmatch(snapshot_id)
     return int(match[1], 16) if match else 0
+
+
+def is_id(text: str) -> bool:
+    """Whether the text has the form of an id."""
+    return _ID.fullmatch(text) is not None

@@ -185,10 +185,11 @@ class LinuxGuest:
         self._port: socket.socket | None = None
         boot_image.run_tool([mkfs, "-q", "-E", "lazy_itable_init=0", str(self._disk), f"{DISK_BYTES >> 10}k"])
 
-    def boot(self, *, systemd: bool) -> None:
+    def boot(self, *, systemd: bool, ports: Sequence[int] = ()) -> None:
         """Returns when the guest accepts commands.
 
         :param systemd: the guest runs this machine's systemd, and udev. Otherwise it runs nothing but the commands.
+        :param ports: TCP ports of this machine's loopback that lead to the same ports of the guest.
         """
         self.close()
         self._port, theirs = socket.socketpair()
@@ -202,7 +203,8 @@ class LinuxGuest:
         command += ["-kernel", str(self._image.kernel), "-initrd", str(self._image.initrd)]
         command += ["-append", f"{options} program={program}", "-virtfs", share]
         command += ["-drive", f"file={self._disk},format=raw,if=virtio,cache=unsafe"]
-        command += ["-nic", "user,model=virtio-net-pci,ipv6=off", "-serial", "stdio"]
+        forwards = "".join(f",hostfwd=tcp:127.0.0.1:{port}-:{port}" for port in ports)
+        command += ["-nic", f"user,model=virtio-net-pci,ipv6=off{forwards}", "-serial", "stdio"]
         command += ["-chardev", f"socket,id=agent,fd={theirs.fileno()}", "-serial", "chardev:agent"]
         with theirs, self._console.open("wb") as console:
             self._process = subprocess.Popen(
