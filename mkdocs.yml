@@ -55,6 +55,7 @@ nav:
           - Map volumes as block devices: map.md
           - Use write-back caching: write-back.md
           - Use libvirt: libvirt.md
+          - Use Kubernetes: kubernetes.md
           - Use OpenStack: openstack.md
           - Mount volumes as files: mount.md
           - Back up volumes: backup.md

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 CHECKOUT = Path(__file__).resolve().parent.parent
+DEPLOY = CHECKOUT / "integrations" / "csi" / "deploy"
 OWN = r"sheepdog-[a-z-]+"
 
 
@@ -20,6 +21,10 @@ def change(version: str) -> None:
         text = re.sub(r'(?m)^version = "[^"]*"', f'version = "{version}"', text)
         text = re.sub(rf'"({OWN})==[^"]*"', rf'"\1=={version}"', text)
         path.write_text(text, encoding="utf-8")
+    for path in (DEPLOY / "chart" / "Chart.yaml", DEPLOY / "kubernetes.yaml"):
+        text = path.read_text(encoding="utf-8")
+        text = re.sub(r'(?m)^(version|appVersion): "[^"]*"', rf'\1: "{version}"', text)
+        path.write_text(re.sub(r'"sheepdog:[^"]*-1"', f'"sheepdog:{version}-1"', text), encoding="utf-8")
 
 
 if __name__ == "__main__":

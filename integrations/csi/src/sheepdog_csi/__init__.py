@@ -1,0 +1,1 @@
+"""A Container Storage Interface driver for Sheepdog (docs/kubernetes.md)."""
