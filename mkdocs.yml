@@ -48,6 +48,7 @@ nav:
           - Troubleshoot: troubleshooting.md
       - Volumes:
           - Manage volumes and nodes: dog.md
+          - Move and flatten volumes: move.md
           - Restore deleted volumes: trash.md
           - Attach volumes by NBD: nbd.md
           - Attach volumes by NVMe over TCP: nvme.md

@@ -33,6 +33,7 @@ class Hosts:
         self.all = tuple(range(network.count))
         self.pids: dict[int, int] = {}
         self.programs: dict[int, Path] = {}  # the directory of sheep and dog, on hosts that run another release
+        self._token = ""
         self._children: list[subprocess.Popen[bytes]] = []
 
     def __enter__(self) -> Hosts:
@@ -51,16 +52,24 @@ class Hosts:
             child.kill()
             child.wait()
 
-    def set_up(self, redundancy: str) -> None:
-        """The first host has made a cluster, and the others have joined it."""
-        token = ""
-        for host in self.all:
-            self._config(host).parent.mkdir(parents=True)
-            verb = ("join", token) if token else ("init", "--copies", redundancy)
-            place = ("--address", self.network.host(host), "--directory", str(self._directory(host) / "data"))
-            output = self.must(host, "sheep", *verb, "--yes", "--no-service", *place)
-            token = token or re.findall(r"sheep1_\S+", output)[0]
-            self.pids[host] = self.network.pids(host)[0]
+    def set_up(self, redundancy: str, count: int | None = None, *options: str) -> None:
+        """The first host has made a cluster with these further options, and the others have joined it.
+
+        :param count: of the hosts that take part, if not all do.
+        """
+        self._token = re.findall(r"sheep1_\S+", self._set_up(0, "init", "--copies", redundancy, *options))[0]
+        for host in self.all[1:count]:
+            self.join(host)
+
+    def join(self, host: int) -> None:
+        self._set_up(host, "join", self._token)
+
+    def _set_up(self, host: int, *words: str) -> str:
+        self._config(host).parent.mkdir(parents=True)
+        place = ("--address", self.network.host(host), "--directory", str(self._directory(host) / "data"))
+        output = self.must(host, "sheep", *words, "--yes", "--no-service", *place)
+        self.pids[host] = self.network.pids(host)[0]
+        return output
 
     # ---- processes
 

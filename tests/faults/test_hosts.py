@@ -34,7 +34,7 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
     if (reason := network.why_not()) is not None:
         missing_service(reason)
     with network.Network(4) as net, Hosts(net, tmp_path) as made:
-        made.set_up("3")
+        made.set_up("3", None, "--trash", "7d")
         for name in ("still", "vm"):
             made.must(0, "dog", "vdi", "create", "-z", "20", name, str(SIZE))
         with connect(made, 0, "still") as client:
@@ -169,9 +169,10 @@ def remove_the_first(hosts: Hosts) -> None:
 def test_a_lost_host(hosts: Hosts) -> None:
     """Its removal ends the grace period and moves its vote. When it comes back, it is locked out.
 
-    ``sheep leave`` stops a sheep that keeps trying to join.
+    ``sheep leave`` stops a sheep that keeps trying to join. The trash that ``sheep init`` has turned on survives.
     """
     third = hosts.network.host(2)
+    dog(hosts, "vdi", "delete", "still")
     stop(hosts, 2, signal.SIGKILL)
     wait_health(hosts, "before it rebuilds its data")
     assert "use --lost" in refused(hosts, 1, "dog", "node", "remove", third)
@@ -179,6 +180,8 @@ def test_a_lost_host(hosts: Hosts) -> None:
     assert "revoked" in dog(hosts, "node", "remove", "--lost", third)
     wait_healthy(hosts, 3)
     assert f"{third}:" not in dog(hosts, "cluster", "driver", "-r")
+    assert "for 7 days" in dog(hosts, "vdi", "trash", "keep")
+    dog(hosts, "vdi", "trash", "restore", "still")
     assert f"{third}:7000 " in dog(hosts, "node", "states", "-r") and hosts.image(1, "still") == STILL
     hosts.start(2)
     hosts.wait_exit(2)

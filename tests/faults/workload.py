@@ -22,6 +22,7 @@ OBJECT_BLOCKS = 1024
 PAUSE_S = (2.0, 6.0)
 SNAPSHOTS_MAX = 4
 CLONES_MAX = 2
+RESHAPE_EVERY = 3  # turns of the administrator
 CLONE_EVERY = 3  # snapshots
 FENCED = "fenced"
 
@@ -59,6 +60,7 @@ class Workload:
         shared, roaming = self._create("shared", 4), self._create("roaming", 2)
         private = [self._create(f"private{host}", 2) for host in self._hosts.all]
         self._hosts.must(0, "dog", "vdi", "create", FENCED, "1M")
+        self._hosts.must(0, "dog", "vdi", "trash", "keep", "20s")
         for host in self._hosts.all:
             self._hosts.must(host, "dog", "vdi", "attach", private[host].name)
             self._start_guest(shared, host)
@@ -109,6 +111,8 @@ class Workload:
             clone_due = self.counts["clone"] * CLONE_EVERY < self.counts["snapshot"]
             if snapshot is not None and snapshot.taking.values and clone_due:
                 self._clone(snapshot, f"clone{turn}")
+            if turn % RESHAPE_EVERY == 1:
+                self._reshape(volume)
             if len(self._snapshots) > SNAPSHOTS_MAX:
                 old = self._snapshots.pop(self._random.randrange(SNAPSHOTS_MAX))
                 self._verify(old, self._any_host())
@@ -117,6 +121,13 @@ class Workload:
                 clone = self._clones.pop(0)
                 self._snapshots = [snapshot for snapshot in self._snapshots if snapshot.volume is not clone]
                 self._manage(self._any_host(), "delete", clone.name)
+
+    def _reshape(self, volume: Volume) -> None:
+        """Flattens the newest clone. With enough hosts, it moves the volume to a redundancy that tolerates as much."""
+        if self._clones:
+            self._manage(self._any_host(), "flatten", "--no-wait", self._clones[-1].name)
+        if len(self._hosts.all) > 4:
+            self._manage(self._any_host(), "move", "--no-wait", "-c", self._random.choice(("3", "2:2")), volume.name)
 
     def _fence(self, stopping: threading.Event) -> None:
         """Attaches a volume to one host after the other. Once a detach has returned, that host must not write."""

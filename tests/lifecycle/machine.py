@@ -43,7 +43,7 @@ CATALOG = (
 )
 BACKUPS = "backup backup backup restore restore forget check mishap write resize roll_back"
 MIRRORS = "mirror mirror mirror promote fail_back write write roll_back"
-OTHERS = "import_image export copy tick tick set_clock set_clock write diff diff fence"
+OTHERS = "import_image export copy tick tick set_clock set_clock write diff diff fence move flatten"
 
 STORIES = (
     "create backup_all swap write backup_all",
@@ -60,6 +60,7 @@ STORIES = (
     "backup restore! restore resume",
     "backup mirror delete create backup mirror",
     "backup mishap mishap",
+    "snapshot write clone backup mirror move write flatten backup mirror diff roll_back",
     "snapshot write backup mirror trash write backup mirror roll_back",
     "snapshot discard resize snapshot diff roll_back write snapshot diff fence",
 )
@@ -365,6 +366,14 @@ class Lifecycle(RuleBasedStateMachine):
             target = self.free_name(site)
             self.dog(site, "vdi", "trash", "restore", name, "--as", target)
             self.put(site, target, content)
+
+    def move(self, site):
+        if name := self.pick(self.volumes(site)):
+            self.dog(site, "vdi", "move", name, "--copies", self.random.randint(1, len(site.cluster.sheep)))
+
+    def flatten(self, site):
+        if name := self.pick(self.volumes(site)):
+            self.dog(site, "vdi", "flatten", name)
 
     def rename(self, site):
         used = {state.name: state.snapshot for state in sorted(site.states.listed()[0], key=lambda one: -one.snapshot)}

@@ -35,7 +35,7 @@ async def write(simulation, name, offset, data):
 
 
 async def read(simulation, name, offset, length, snapshot=None):
-    sheep = simulation.running()[0].sheep
+    sheep = simulation.running()[-1].sheep
     volume = await sheep.volumes.open(name, snapshot=snapshot, read_only=True)
 
     def start(done):
@@ -49,4 +49,4 @@ async def read(simulation, name, offset, length, snapshot=None):
 
 def stored_keys(simulation):
     """The replicas and shards on all running nodes; a key appears once for each node that has it."""
-    return [key for node in simulation.running() for key in list(node.sheep.backend.store.keys())]
+    return [key for node in simulation.running() if not node.gateway for key in list(node.open_store().keys())]

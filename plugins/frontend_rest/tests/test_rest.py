@@ -37,6 +37,8 @@ def test_life_of_a_volume(site, admin):
         "items": [{"offset": 4096, "length": 4096, "zero": False}], "next": None,
     }  # fmt: skip
     assert admin("POST", "/snapshots/life@2/clone", {"name": "life/clone"})[0] == 201
+    assert admin("POST", "/volumes/life/flatten")[1]["what"] == "flattening of life"
+    assert "needs 17 zones" in str(admin("POST", f"{by_id}/move", {"redundancy": "16:1"}))
     assert admin("POST", f"/snapshots/{first['id']}/rollback")[0] == 200
     assert admin("POST", f"{by_id}/resize", {"size_bytes": 16 * MiB})[1]["size_bytes"] == 16 * MiB
     assert admin("POST", f"{by_id}/rename", {"name": "name:odd"})[1]["name"] == "name:odd"

@@ -154,6 +154,7 @@ class Client:
     resize_volume = _blocking(Management.resize_volume)
     rename_volume = _blocking(Management.rename_volume)
     move_volume = _blocking(Management.move_volume)
+    flatten_volume = _blocking(Management.flatten_volume)
     delete_volume = _blocking(Management.delete_volume)
     volume_users = _blocking(Management.volume_users)
 

@@ -49,8 +49,11 @@ from sheepdog.daemon.management.channel import LocalChannel
 from sheepdog.daemon.management.creation import Creation
 from sheepdog.daemon.management.listing import Listing
 from sheepdog.daemon.management.orders import ManagedOrders
+from sheepdog.daemon.management.reshaping import Reshaping
+from sheepdog.daemon.management.scheme_switch import SchemeSwitch
 from sheepdog.daemon.management.status import Status
 from sheepdog.daemon.management.trash import Trash
+from sheepdog.daemon.recovery.staging import Staging
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.tracing import Tracers
 from sheepdog.daemon.requests.trust import distrusted
@@ -108,6 +111,7 @@ class Control:
         health: HealthSources | None = None,
         before_shutdown: Callable[[], Awaitable[None]] | None = None,
         contents: Callable[[], VolumeContents] = VolumeContents,
+        staging: Staging | None = None,
     ) -> None:
         """:param auto_vnodes: the sheep was started without ``-V``."""
         clock = services.clock
@@ -164,7 +168,7 @@ class Control:
         sources = replace(
             health or HealthSources(),
             freed=self.vdis.deletions.freed,
-            jobs=self.jobs.told,
+            jobs=lambda: self.jobs.told() + self.reshaping.jobs(),
             hosts=self.hosts.facts,
             trashed=lambda: len(self.trash.entries()),
             classes=self.classes.facts,
@@ -182,6 +186,12 @@ class Control:
         self.commands.add("trash-retention", self.trash.set_retention)
         self.commands.add("restore", self.trash.restore)
         self.commands.add("purge", self.trash.purge)
+        switch = SchemeSwitch(self.vdis, staging, backend, peers)
+        self.reshaping: Reshaping = Reshaping(self.vdis, switch, self.codings.bind, contents, services.random, spawn)
+        self.commands.add("recode", self.reshaping.recode)
+        self.commands.add("flatten", self.reshaping.flatten)
+        for name, handler in staging.handlers.items() if staging is not None else ():
+            self.commands.add(name, handler)
         self.channel = LocalChannel(self.commands, services)
         self.front_end_orders = ManagedOrders(Management(self.channel))
         self.disks = DiskOperations(backend)

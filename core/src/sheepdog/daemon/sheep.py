@@ -221,6 +221,7 @@ class Sheep:
             auto_vnodes=config.vnodes is None, schemes=schemes, keys=keys, version=config.version, repairs=repairs,
             health=health, before_shutdown=lambda: self.directories.generations.advance_all(),
             contents=lambda: self._contents,
+            staging=self.recovery.make_staging(schemes, lambda: self.objects, self.peers),
         )  # fmt: skip
         membership = self.control.membership
         probes = Probes(self.state, self.peers, self.dispatcher)
@@ -419,6 +420,7 @@ class Sheep:
                 tasks.start_soon(self.control.membership.known.run)
                 tasks.start_soon(self.schedules.run)
                 tasks.start_soon(self.control.trash.run, self._leads)
+                tasks.start_soon(self.control.reshaping.run, self._leads)
                 tasks.start_soon(self.directories.run)
                 tasks.start_soon(self._run_membership)
                 if self.parts.disk_watch is not None:

@@ -19,7 +19,9 @@ from sheepdog.model.features import Feature, FeatureSet
 from sheepdog.model.ids import VID_SHIFT, is_sparse
 from sheepdog.model.node import Node, VnodeMode
 from sheepdog.model.ring import Ring
+from sheepdog.model.vdi_state import VdiState
 
+CLUSTER_ITSELF = "(the cluster)"  # in place of the host of a client, for work that changes no content
 OK: Final = ClusterStatus.OK
 """For what each request runs through: looking a member of an enum up costs as much as two calls."""
 
@@ -100,10 +102,10 @@ class SheepState:
     def may_write(self, vid: int, host: str) -> bool:
         """False if this sheep knows for certain that the attachments of the volume exclude the host.
 
-        :param host: empty for the host of this sheep.
+        :param host: empty for the host of this sheep. ``CLUSTER_ITSELF`` may always write.
         """
         writers = self.writers
-        if not writers or (known := self.vdis.get(vid)) is None or known.snapshot:
+        if not writers or host == CLUSTER_ITSELF or (known := self.vdis.get(vid)) is None or known.snapshot:
             return True
         hosts = writers.get(known.name)
         if hosts is None:
@@ -131,13 +133,15 @@ class SheepState:
         return tuple(path for path, its in self.disk_classes.items() if its == name) if name else ()
 
     def anchor_record(self, vid: int, disk_class: str = "") -> bytes:
-        """What the volume's inode has to say of its anchor and its class.
+        """What the volume's inode has to say of its anchor, its class and the revision of its redundancy.
 
         :param disk_class: of a new volume, which the table does not have yet.
         """
         record = anchors.pack_record(self.ctime, vid, self.vdis.anchors.get(vid, 0))
         disk_class = disk_class or self.vdis.placing.first_class(vid)
-        return record + anchors.pack_class(self.ctime, vid, disk_class) if self.thin else record
+        known = self.vdis.get(vid) or VdiState(vid)
+        scheme = anchors.pack_scheme(self.ctime, vid, known.revision, known.copies, known.copy_policy)
+        return record + anchors.pack_class(self.ctime, vid, disk_class) + scheme if self.thin else record
 
     def relatives(self, vid: int) -> Mapping[int, int]:
         """See ``VdiTable.relatives``."""

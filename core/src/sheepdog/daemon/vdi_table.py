@@ -42,6 +42,10 @@ class VdiPicture:
         return [self.known[vid] for vid in sorted(self.known)]
 
 
+def _with_scheme(state: VdiState, source: VdiState) -> VdiState:
+    return replace(state, copies=source.copies, copy_policy=source.copy_policy, revision=source.revision)
+
+
 class VdiTable:
     """All known volumes."""
 
@@ -163,6 +167,8 @@ class VdiTable:
         known = self._states.get(vid)
         if known is not None and known.name and not state.name and not state.deleted:
             state = replace(state, name=known.name, snap_id=known.snap_id)
+        if known is not None and known.revision > state.revision:
+            state = _with_scheme(state, known)
         if vid in self.anchors and state.anchor != self.anchors[vid]:
             state = replace(state, anchor=self.anchors[vid])  # objects have been placed by it
         elif state.anchor and vid not in self.anchors:
@@ -251,11 +257,14 @@ class VdiTable:
         self.shift_max = 0
         self.snapshots.clear()
 
-    def merge(self, states: Iterable[VdiState]) -> None:
+    def merge(self, states: Iterable[VdiState], *, revisions: bool = True) -> None:
         """What another sheep knows is added by union: a volume known anywhere is used, one deleted anywhere is deleted,
         one that is a snapshot anywhere is a snapshot. Scheme, lock and name of a volume known already stay.
 
-        A lock that only they know of is over, because its holder's membership is, but may be taken up again."""
+        A lock that only they know of is over, because its holder's membership is, but may be taken up again.
+
+        :param revisions: a higher revision brings its scheme along.
+        """
         for theirs in sorted(states, key=lambda state: state.vid):
             vid = theirs.vid
             self.in_use.add(vid)
@@ -265,6 +274,8 @@ class VdiTable:
                 if theirs.owner is not None:
                     self.abandoned[vid] = theirs.owner
             else:
+                if revisions and theirs.revision > ours.revision:
+                    self.put(ours := _with_scheme(ours, theirs))
                 self.learn(vid, theirs.name, theirs.snap_id)
                 placed = (theirs.anchor and not ours.anchor) or (theirs.disk_class and not ours.disk_class)
                 if placed or (theirs.snapshot and not ours.snapshot):

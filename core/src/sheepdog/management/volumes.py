@@ -50,7 +50,7 @@ class VolumeOperations(Operations):
         :raises VdiExists: another volume has the name.
         :raises QuotaExceeded: the scope has no room for it.
         """
-        policy = _policy(redundancy)
+        policy = checked_redundancy(redundancy)
         fields = {
             "size": checked_size(size_bytes), "copies": policy.copies, "policy": policy.policy,
             "shift": _shift(object_bytes), "hyper": hyper, "write_back": write_back, "exclusive": exclusive,
@@ -238,7 +238,11 @@ def packed_labels(labels: Mapping[str, str]) -> str | None:
         raise InvalidParameters(str(error)) from None
 
 
-def _policy(redundancy: str) -> CopyPolicy:
+def checked_redundancy(redundancy: str) -> CopyPolicy:
+    """The redundancy that the text names; without a text it has 0 copies.
+
+    :raises InvalidParameters: the text is invalid.
+    """
     try:
         return CopyPolicy.parse(redundancy.strip()) if redundancy.strip() else CopyPolicy(0)
     except ConfigError as error:

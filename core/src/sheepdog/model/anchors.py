@@ -6,7 +6,8 @@ and disks, and can share blocks. A new volume and a clone are their own anchors,
 the conversion of its cluster. The anchor of a vid never changes.
 
 The inode records it together with a checksum over the cluster's identity, so that an inode which is copied to another
-cluster has no anchor there. The disk class that the volume was created in follows in the same way.
+cluster has no anchor there. The disk class that the volume was created in follows in the same way, and then
+the redundancy that a move has given it.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ _CHECKED = Struct("<QII")  # ctime, vid, anchor
 RECORD_OFFSET = 616  # in the inode
 _CLASS = Struct(f"<{NAME_BYTES_MAX}sI")  # name, checksum
 _CLASS_OFFSET = RECORD_OFFSET + _RECORD.size
-RECORD_END = _CLASS_OFFSET + _CLASS.size
+_SCHEME = Struct("<IBB2xI")  # revision, copies, policy, checksum
+_SCHEME_OFFSET = _CLASS_OFFSET + _CLASS.size
+RECORD_END = _SCHEME_OFFSET + _SCHEME.size
 
 
 def pack_record(ctime: int, vid: int, anchor: int) -> bytes:
@@ -40,9 +43,25 @@ def pack_class(ctime: int, vid: int, disk_class: str) -> bytes:
 
 def recorded_class(inode: Buffer, ctime: int, vid: int) -> str:
     """What the beginning of an inode says; empty if the volume was created in no class."""
-    record = bytes(inode[_CLASS_OFFSET:RECORD_END])
+    record = bytes(inode[_CLASS_OFFSET:_SCHEME_OFFSET])
     name = record[:NAME_BYTES_MAX].rstrip(b"\0").decode("ascii", "ignore")
     return name if record == pack_class(ctime, vid, name) else ""
+
+
+def pack_scheme(ctime: int, vid: int, revision: int, copies: int, policy: int) -> bytes:
+    """What follows the class's record. Zeros for a vid that has the redundancy with which it was made."""
+    if not revision:
+        return bytes(_SCHEME.size)
+    return _SCHEME.pack(
+        revision, copies, policy, zlib.crc32(_CHECKED.pack(ctime, vid, revision) + bytes([copies, policy]))
+    )
+
+
+def recorded_scheme(inode: Buffer, ctime: int, vid: int) -> tuple[int, int, int] | None:
+    """The revision, copies and policy that the beginning of an inode states, if it does."""
+    record = bytes(inode[_SCHEME_OFFSET:RECORD_END]).ljust(_SCHEME.size, b"\0")
+    scheme = _SCHEME.unpack(record)[:3]
+    return scheme if scheme[0] and record == pack_scheme(ctime, vid, *scheme) else None
 
 
 def recorded_anchor(inode: Buffer, ctime: int, vid: int) -> int:

@@ -143,7 +143,7 @@ def _reported_jobs(members: Sequence[Member]) -> dict[str, Job]:
     for member in members:
         for told in (member.health or {}).get("jobs", []):
             job = Job(told["what"], told["who"], told["began"], told["unit"], told["done"], told["total"])
-            if told["id"] not in found or found[told["id"]].done < job.done:
+            if told["id"] not in found or found[told["id"]][-2:] < (job.done, job.total):
                 found[told["id"]] = job
     return dict(sorted(found.items(), key=lambda item: item[1].began))
 

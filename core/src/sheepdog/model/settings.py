@@ -50,8 +50,10 @@ MIRRORED = "mirrored"  # its last complete mirror state, likewise
 REPOSITORY = "repository"  # a digest of a location for backups -> the id of the repository that was there last
 ATTACHED = "attached"  # the hosts that may write to a volume, as ``model.attachments`` packs them
 HOST_SECRETS = "host-secrets"  # an NVMe host's NQN -> what ``model.nvme.HostSecrets`` packs; no command returns it
+MOVING = "moving"  # the redundancy that a volume is getting, as ``model.reshaping.Intent`` packs it
+FLATTENING = "flattening"  # likewise for a clone that is being flattened
 
-SINCE_1_2 = (IDENTITY, BACKED_UP, MIRRORED, CACHE, ATTACHED)
+SINCE_1_2 = (IDENTITY, BACKED_UP, MIRRORED, CACHE, ATTACHED, MOVING, FLATTENING)
 OF_VOLUMES = (LABELS, LIMIT, SCHEDULE, SCHEDULE + RUN, INCOMPLETE, *SINCE_1_2)
 """Subjects whose names are volumes: they go with them."""
 

@@ -74,6 +74,7 @@ class VdiState:
         heard of it. Not part of the bytes.
     :param anchor: the vid by which its data objects are placed, 0 for its own. The original has padding there.
     :param disk_class: the class that it was created in, which is that of its anchor. Not part of the bytes.
+    :param revision: the epoch in which a move gave it its redundancy; 0 if none has. Not part of the bytes.
     """
 
     vid: int
@@ -90,6 +91,7 @@ class VdiState:
     snap_id: int = 0
     anchor: int = 0
     disk_class: str = ""
+    revision: int = 0
 
     def __post_init__(self) -> None:
         if len(self.participants) > PARTICIPANTS_MAX:

@@ -35,6 +35,7 @@ MODULES = {
     "restore": "restore",
     "alter-copy": "alter_copy",
     "move": "move",
+    "flatten": "move",
     "lock": "lock",
     "mirror": "mirror",
     "key": "key",

@@ -1,20 +1,22 @@
-"""``dog vdi move`` (docs/disk-classes.md#move-a-volume)."""
+"""``dog vdi move`` and ``flatten`` (docs/move.md)."""
 
 from __future__ import annotations
 
 import sys
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Annotated
 
 from typer import Option, Typer
 
-from sheepdog.client.management import Job
+from sheepdog.client.management import Client, Job
 from sheepdog_cli.dog.management import api_name, cluster, failing
 from sheepdog_cli.dog.node.hosts import Obstacles
 from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import Progress, print_json
-from sheepdog_cli.dog.session import Session, misuse
-from sheepdog_cli.dog.vdi.options import DiskClass, VolumeName
+from sheepdog_cli.dog.session import Session, complain, fail, misuse
+from sheepdog_cli.dog.vdi.options import Copies, DiskClass, VolumeName
+
+NoWait = Annotated[bool, Option("--no-wait", help="return as soon as the work has started")]
 
 app = Typer()
 
@@ -24,28 +26,61 @@ def move(
     session: Session,
     shown: VolumeName,
     disk_class: DiskClass = None,
-    no_wait: Annotated[bool, Option("--no-wait", help="return as soon as the move has started")] = False,
+    redundancy: Copies = None,
+    no_wait: NoWait = False,
     as_json: Json = False,
 ) -> None:
-    """Move a volume and its snapshots to another disk class while it is in use."""
-    if disk_class is None:
-        misuse("Specify where the volume is to be moved, such as --class ssd")
-    api = cluster(session)
+    """Move a volume and its snapshots to another disk class or redundancy while it is in use."""
+    if disk_class is None and redundancy is None:
+        misuse("Specify where the volume is to be moved, such as --class ssd or --copies 4:2")
+    api, wanted = cluster(session), None if redundancy is None else str(redundancy)
     with failing(f"move {shown}"):
-        job = api.move_volume(api_name(shown), disk_class=disk_class)
+        volume = api.get_volume(api_name(shown))
+        job = api.move_volume(volume, disk_class=disk_class, redundancy=wanted)
     if not no_wait:
-        progress = Progress(0, count=True)
-        obstacles = Obstacles(api, progress, "the move")
+        with failing(f"follow the {job.what}"):
+            job = _follow(api, job, quiet=as_json)
+            now = api.get_volume(volume)
+        if wanted not in (None, now.redundancy):
+            fail(f"Another command has replaced the move: {shown} has the redundancy {now.redundancy} now.")
+    _print(job, as_json=as_json)
 
-        def show(now: Job) -> None:
-            if now.done < now.total and not as_json:
-                progress.total = now.total
-                progress.set(now.done)
-            obstacles.tell()
 
-        with failing(f"follow the move of {shown}, which continues"):
-            job = api.wait(job, show)
-        progress.set(progress.total)
+@app.command("flatten")
+def flatten(session: Session, shown: VolumeName, no_wait: NoWait = False, as_json: Json = False) -> None:
+    """Copy the objects that a clone shares with its parent, while it is in use."""
+    api = cluster(session)
+    with failing(f"flatten {shown}"):
+        volume = api.get_volume(api_name(shown))
+        job = api.flatten_volume(volume)
+    if not no_wait:
+        with failing(f"follow the {job.what}"):
+            job = _follow(api, job, quiet=as_json)
+            api.get_volume(volume)  # a deletion also ends the job
+    _print(job, as_json=as_json)
+
+
+def _follow(api: Client, job: Job, *, quiet: bool) -> Job:
+    """Returns the job when it has finished, and says why it waits."""
+    progress, told = Progress(0, count=True), {job.what}
+    obstacles = Obstacles(api, progress, f"the {job.what}")
+
+    def show(now: Job) -> None:
+        if now.done < now.total and not quiet:
+            progress.total = now.total
+            progress.set(now.done)
+        if now.what not in told:
+            told.add(now.what)
+            progress.end()
+            complain(f"In progress: the {now.what}")
+        obstacles.tell()
+
+    finished = api.wait(job, show)
+    progress.set(progress.total)
+    return replace(finished, what=job.what)
+
+
+def _print(job: Job, *, as_json: bool) -> None:
     if as_json:
         print_json(asdict(job))
     else:

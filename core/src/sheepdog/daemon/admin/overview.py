@@ -110,6 +110,7 @@ class ClusterOverview(Overview):
         self._last = ClusterState()
         self._jobs: dict[str, Job] = {}
         self._asked = -FRESH_S
+        self._begun = self._ended = 0  # the numbers of the last looks
         self._copied: tuple[float, int] | None = None
         self._readable = Readable()
         self._left: tuple[int, dict[str, int]] = (0, {})
@@ -117,14 +118,25 @@ class ClusterOverview(Overview):
     async def look(self) -> ClusterState:
         async with self._looking:
             if self._clock.monotonic() - self._asked >= FRESH_S or self._last.epoch != self._state.epoch:
-                self._last = await self._look()
-                self._asked = self._clock.monotonic()
+                await self._look_again()
             return self._last
 
+    async def _look_again(self) -> None:
+        self._begun += 1
+        number, self._last = self._begun, await self._look()
+        self._asked, self._ended = self._clock.monotonic(), number
+
     async def jobs(self) -> dict[str, Job]:
-        """Returns all long work in the cluster by id, as fresh as ``look``."""
-        await self.look()
-        return self._jobs
+        """Returns all long work in the cluster by id.
+
+        The members are asked after the call has begun. An older answer could lack a job that has just started, which a
+        caller would take for finished.
+        """
+        earlier = self._begun
+        async with self._looking:
+            if self._ended <= earlier:
+                await self._look_again()
+            return self._jobs
 
     async def history(self, count: int) -> Sequence[EpochState]:
         newest = self._state.epoch

@@ -6,7 +6,7 @@ Open volumes call ``VdiControl``, which ``control.Control`` implements. The cata
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import NamedTuple, Protocol
 
 from sheepdog.contracts.services import VolumeInfo
@@ -48,6 +48,13 @@ class VolumeContents:
     async def changes(self, snapshot: VolumeInfo, base: VolumeInfo, offset: int) -> tuple[Sequence[ChangedRange], int]:
         """Some of the ranges that differ between two snapshots, and the offset to go on from; 0 at the end."""
         raise InvalidParameters("this sheep cannot compare snapshots")
+
+    async def unshare(self, header: InodeHeader, own: Container[int], report: Callable[[int, int], None]) -> bool:
+        """Copies the objects of a working volume that belong to other vids than ``own``. Returns False if none does.
+
+        :param report: is told how many objects are done, of how many. It may end the work by raising.
+        """
+        raise InvalidParameters("this sheep cannot write volumes")
 
 
 class VdiControl(Protocol):

@@ -156,6 +156,10 @@ class Vdis:
             raise HalfDone(vid, pending)
         return header
 
+    async def stored_header(self, vid: int) -> InodeHeader:
+        """The header as it is stored, which for a deleted volume still has its snapshot id and its parent."""
+        return (await read_pending(self.objects, vid))[0]
+
     async def complete_header(self, vid: int) -> InodeHeader | None:
         """As ``header``; ``None`` while the volume is not complete."""
         try:
@@ -314,7 +318,7 @@ class Vdis:
                 if wanted.base_vdi_id != working and tag is not None:
                     # The client set the tag when its base was the working volume, which it means: what was written
                     # since another client's snapshot belongs to the volume, too.
-                    wanted = replace(wanted, base_vdi_id=working)
+                    wanted = replace(wanted, base_vdi_id=working, copies=now.nr_copies, copy_policy=now.copy_policy)
                     snapshot = working
                 if wanted.base_vdi_id == working:
                     # It may have grown since the client looked.

@@ -5,8 +5,8 @@ of some volumes are away, nobody would know of these, and their names and number
 sheep keeps what the table says. It brings that in when it founds the cluster, and tells a cluster that it joins of
 volumes that are not known there.
 
-The file is a row of pieces, each with its length and checksum; a later one wins. It says nothing that is not in inodes,
-and may be deleted while they are all there.
+The file is a row of pieces, each with its length and checksum; a later one wins. It may be deleted while all inodes are
+there and no volume is being moved.
 """
 
 from __future__ import annotations
@@ -100,6 +100,8 @@ class KnownVolumes:
         self._remembered_of = self._state.ctime
         data = await self._backend.executor.run(self._backend.storedir.read_known_volumes)
         self._remembered = unpack(data, self._remembered_of)
+        # The file learns of a new redundancy before the inode does, so every member brings these in.
+        self._state.vdis.merge(state for state in self._remembered.values() if state.revision)
 
     def remembered(self) -> list[VdiState]:
         """What an earlier process knew, once: to be brought in by whoever founds the cluster."""

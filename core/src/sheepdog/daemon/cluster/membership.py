@@ -479,7 +479,8 @@ class Membership(SessionKeeper):
         last_member = any(node.id == member.node.id for node in self.epoch_nodes)
         if greeting.ctime == state.ctime and (last_member or not state.flags & ClusterFlag.RECYCLE_VID):
             # With recycling, volumes that only an outsider knows may be ones that were reclaimed in its absence.
-            state.vdis.merge(member.inventory)
+            # A running cluster knows every switch of redundancy that counts. Any other one never took effect.
+            state.vdis.merge(member.inventory, revisions=state.status is not ClusterStatus.OK)
             self.merge_unfinished(greeting.unfinished)
         if greeting.ctime == state.ctime:
             if greeting.flags & ClusterFlag.THIN:
@@ -613,8 +614,11 @@ class Membership(SessionKeeper):
     def _install_ring(self) -> None:
         self.state.install(members=tuple(member.node for member in self.members()), ring=self._ring())
 
-    async def lift(self) -> None:
-        """A new epoch of the present members stands, the cluster runs, and recovery from the previous epoch began."""
+    async def lift(self, change: Callable[[], None] = lambda: None) -> None:
+        """A new epoch of the present members stands, the cluster runs, and recovery from the previous epoch began.
+
+        :param change: changes the state in the same instant as the epoch.
+        """
         state = self.state
         before = self.epoch_nodes
         old_ring = state.ring if state.status is ClusterStatus.OK else Ring(before, self.classes)
@@ -623,6 +627,7 @@ class Membership(SessionKeeper):
         epoch = state.epoch + 1
         self.epoch_nodes = ring.nodes
         await self.log.write(epoch, ring.nodes, int(self._clock.time()), self.classes)
+        change()
         state.install(
             status=ClusterStatus.OK, epoch=epoch, members=tuple(member.node for member in self.members()), ring=ring
         )

@@ -153,7 +153,7 @@ def pack_state(state: VdiState) -> list[Any]:
         state.copy_policy,
         state.block_size_shift,
         state.parent_vid,
-        int(state.snapshot) | int(state.deleted) << 1 | state.anchor << 8,
+        int(state.snapshot) | int(state.deleted) << 1 | state.anchor << 8 | state.revision << 32,
     ]
     if state.lock_state is not LockState.UNLOCKED:
         fields.append(state.pack())
@@ -180,7 +180,9 @@ def unpack_state(fields: Any) -> VdiState:
         raise ProtocolError(f"the name of vid={vid:x} is malformed")
     disk_class = fields[9] if len(fields) > 9 and isinstance(fields[9], str) else ""
     if len(fields) > 6 and isinstance(fields[6], bytes):
-        return replace(VdiState.unpack(fields[6]), name=name, snap_id=snap_id, disk_class=disk_class)
+        return replace(
+            VdiState.unpack(fields[6]), name=name, snap_id=snap_id, disk_class=disk_class, revision=bits >> 32
+        )
     return VdiState(
         vid=vid,
         copies=copies,
@@ -193,6 +195,7 @@ def unpack_state(fields: Any) -> VdiState:
         name=name,
         snap_id=snap_id,
         disk_class=disk_class,
+        revision=bits >> 32,
     )
 
 
@@ -318,7 +321,7 @@ def inventory_chunks(states: Sequence[VdiState]) -> list[tuple[VdiState, ...]]:
     size = 0
     for state in states:
         length = (1500 if state.lock_state is not LockState.UNLOCKED else 32) + len(state.name) + 8
-        length += len(state.disk_class)
+        length += len(state.disk_class) + 4 * bool(state.revision)
         if size + length > INVENTORY_BYTES_MAX:
             chunks.append([])
             size = 0

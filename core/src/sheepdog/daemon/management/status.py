@@ -55,6 +55,7 @@ class Status:
     async def jobs(self, fields: Fields) -> Fields:
         """The command ``jobs``."""
         await anyio.sleep(_wait_s(fields, 0))
+        await self._vdis.settings.complete()  # they record some of the jobs
         return {"jobs": _fitting([{"id": key, **job._asdict()} for key, job in (await self._overview.jobs()).items()])}
 
     async def wait(self, fields: Fields) -> Fields:

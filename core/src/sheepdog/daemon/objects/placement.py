@@ -12,7 +12,7 @@ from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.vdi_table import VdiTable
-from sheepdog.model.ids import TYPE_BITS, VID_MASK, VID_SHIFT, always_replicated, object_bytes
+from sheepdog.model.ids import TYPE_BITS, VID_MASK, VID_SHIFT, always_replicated, object_bytes, vid_of
 from sheepdog.model.node import NodeId
 from sheepdog.model.placement import Placing
 from sheepdog.model.ring import Ring
@@ -152,6 +152,11 @@ class Placer:
         if known.ring is not state.ring or known.edition is not state.vdis.edition:
             known = self._plain = PlainObjects(self, state.ring, state.vdis)
         return known
+
+    def has_form(self, key: ShardKey) -> bool:
+        """Whether the key is that of a replica for a replicated object, or of a shard for an erasure-coded one."""
+        known = self._state.vdis.schemes.get(vid_of(key.oid))
+        return known is None or always_replicated(key.oid) or (key.index == REPLICA) == (not known[1])
 
     def writable(self, oid: int) -> bool:
         """Data objects of snapshots are read-only."""

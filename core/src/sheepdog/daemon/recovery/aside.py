@@ -67,6 +67,7 @@ class Aside:
         self._index = index
         self._ring = ring
         self._in_lanes = in_lanes
+        self.staged: Callable[[ShardKey], bool] = lambda key: False  # such a shard stays (``staging``)
         self._rings: list[_Unchecked] = []  # not checked yet
         self._final: frozenset[ShardKey] = frozenset()  # inodes of deleted volumes that stayed when all else left
         self._final_epoch = 0  # then
@@ -134,7 +135,7 @@ class Aside:
             same_epoch = len(rings) == 1 and not lifted
 
             def last_valid(key: ShardKey, rings: list[_Unchecked] = rings, same_epoch: bool = same_epoch) -> int | None:
-                for epoch, ring, lowered in rings:
+                for epoch, ring, lowered in () if self.staged(key) else rings:
                     assert ring is not None
                     if not self._belongs(key, ring, lowered):
                         return epoch if same_epoch else max(epoch - 1, 1)

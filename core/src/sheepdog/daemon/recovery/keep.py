@@ -102,7 +102,14 @@ class Keeper:
         return await self.in_lane(key, work)
 
     async def finish(
-        self, key: ShardKey, incoming: Incoming, *, vouched: bool, content: Buffer = b"", sums: array[int] | None = None
+        self,
+        key: ShardKey,
+        incoming: Incoming,
+        *,
+        vouched: bool,
+        content: Buffer = b"",
+        sums: array[int] | None = None,
+        replace: bool = False,
     ) -> int:
         """As ``store``, past any journal, for what was received into the store already, or is all in ``content``.
 
@@ -112,7 +119,7 @@ class Keeper:
         store, durable = shards.store, shards.durable
 
         def work() -> None:
-            if store.exists(key):
+            if not replace and store.exists(key):
                 incoming.discard()
                 return
             try:

@@ -47,8 +47,12 @@ class Purger:
         self._standing = standing
 
     async def purge(self, generation: int) -> None:
-        """What was set aside goes, unless another change has begun since: it sets aside what must not go yet."""
-        await self._executor.run(lambda: self._index.purge(lambda: self._standing.generation == generation))
+        """What was set aside goes, unless another change has begun since: it sets aside what must not go yet.
+
+        Recovery does not look at shards of a former redundancy, so its end does not prove that they have a successor.
+        """
+        keys = await self._executor.run(self._index.keys) if self._state.thin else ()
+        await self._purge_if_whole({key.oid for key in keys if not self._placer.has_form(key)}, generation)
 
     async def purge_unneeded(self, generation: int) -> None:
         """As ``purge``, if every object that somebody wants is live at all its holders.
@@ -56,7 +60,10 @@ class Purger:
         If not, or if one of them does not answer, everything is kept until this is called again, at the latest at the
         end of the next epoch's recovery.
         """
-        for oid in sorted(await self._executor.run(self._index.oids)):
+        await self._purge_if_whole(await self._executor.run(self._index.oids), generation)
+
+    async def _purge_if_whole(self, oids: set[int], generation: int) -> None:
+        for oid in sorted(oids):
             if self._standing.generation != generation:
                 return
             try:
@@ -68,7 +75,7 @@ class Purger:
                 return
             logger.info("keeping the stale objects: node=%s does not have oid=%016x", lacking.text, oid)
             return
-        await self.purge(generation)
+        await self._executor.run(lambda: self._index.purge(lambda: generation == self._standing.generation))
 
     async def make_room(self) -> bool:
         """Nothing is kept of objects that nobody wants, or that all their holders have; says whether there was any.

@@ -26,9 +26,9 @@ import anyio
 
 from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, ObjectStore, ShardKey
-from sheepdog.daemon.interfaces import Awaited, RecoveryStatus
+from sheepdog.daemon.interfaces import Awaited, Objects, PeerCaller, RecoveryStatus
 from sheepdog.daemon.objects.gateway import Gateway
-from sheepdog.daemon.objects.placement import Placer
+from sheepdog.daemon.objects.placement import Placer, SchemeOf
 from sheepdog.daemon.recovery.aside import Aside
 from sheepdog.daemon.recovery.deferral import Deferral
 from sheepdog.daemon.recovery.fetch import Finder, RingOf
@@ -40,6 +40,7 @@ from sheepdog.daemon.recovery.pace import Pace
 from sheepdog.daemon.recovery.purge import Purger
 from sheepdog.daemon.recovery.serve import VersionServer
 from sheepdog.daemon.recovery.settle import Mender
+from sheepdog.daemon.recovery.staging import Staging
 from sheepdog.daemon.recovery.standing import Standing
 from sheepdog.daemon.recovery.sweep import Sweeper
 from sheepdog.daemon.recovery.versions import StaleIndex, VersionReader
@@ -159,6 +160,17 @@ class Recovery:
         self._relocated: set[ShardKey] = set()  # the misplaced shards that this recovery has listed
         self._stranded: set[ShardKey] = set()  # those of them that are still misplaced
         self._complete: dict[int, set[NodeId]] = {}
+
+    def make_staging(self, scheme_of: SchemeOf, objects: Callable[[], Objects], peers: PeerCaller) -> Staging | None:
+        """Returns what stages shards here, and keeps those from being marked stale. A gateway has none."""
+        if self._aside is None:
+            return None
+        staging = Staging(
+            self._state, self._placer, scheme_of, self._keep, objects, peers, self._executor, self.pace, self._spawn,
+            lambda: self.standing.generation if self.whole() else None,
+        )  # fmt: skip
+        self._aside.staged = staging.keeps
+        return staging
 
     def _store(self) -> ObjectStore:
         assert self._shards is not None, "only a sheep with a store holds objects"

@@ -37,12 +37,12 @@ AUDITED = frozenset(
 _QUERIES = (
     "users", "wait", "attributes", "find-attributes", "objects", "job", "settings", "status", "hosts", "describe",
     "list", "changes", "defaults", "health", "nodes", "jobs", "nvme-target", "node-states", "capacity",
-    "classes", "versions",
+    "classes", "versions", "stage", "staged", "stage-shard",
 )  # fmt: skip
 _FIELDS = (
     "then", "name", "names", "new", "tag", "id", "force", "policy", "plugin", "step", "keys", "mode", "group", "host",
     "shared", "all", "volumes", "snapshot", "size", "seconds", "disk", "cancel", "lost", "dry_run", "identity",
-    "trash", "class",
+    "trash", "redundancy", "class",
 )  # fmt: skip
 
 

@@ -2,21 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Container, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 
-from sheepdog.contracts.services import VolumeInfo, completed
+import anyio
+
+from sheepdog.contracts.services import Done, VolumeInfo, completed
 from sheepdog.daemon.catalog.interface import ListedVdi, VolumeContents
+from sheepdog.daemon.state import CLUSTER_ITSELF
+from sheepdog.daemon.volume_io.block_device import BlockDevice
 from sheepdog.daemon.volume_io.comparisons import GatewayChangedBlocks
 from sheepdog.daemon.volume_io.encryption import PlainVolumes
-from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes, OpenVolume
+from sheepdog.daemon.volume_io.object_io import read_object
+from sheepdog.daemon.volume_io.object_requests import Unshare
+from sheepdog.daemon.volume_io.open_volumes import BACKGROUND, GatewayVolumes, OpenVolume, VolumeClient
 from sheepdog.encryption.luks import Header
 from sheepdog.errors import VdiExists
+from sheepdog.model.ids import data_oid
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.snapshot_diff import ChangedRange
 from sheepdog.toolkit.volume_info import decode_name
 
 USER = "a management command"
+HEAD_BYTES = 512  # a copy is a write of the object's own first bytes, because one without data would reserve its space
+REST_S_MAX = 0.1  # after each object, so that guests get on
 
 
 class GatewayContents(VolumeContents):
@@ -43,12 +53,31 @@ class GatewayContents(VolumeContents):
         new, old = await self._plain.seen(snapshot), await self._plain.seen(base)
         return await self._changed_blocks.ranges(new, old, offset, user=USER)
 
+    async def unshare(self, header: InodeHeader, own: Container[int], report: Callable[[int, int], None]) -> bool:
+        async with self._opened(header, read_only=True, user=BACKGROUND) as volume:
+            device = volume.shared.device
+            client = VolumeClient(device)
+            client.host = CLUSTER_ITSELF
+            owners = [one for one in device.map.allocated(0, header.objects) if one[1] not in own]
+            for done, (index, owner) in enumerate(owners):
+                report(done, len(owners))
+                began = anyio.current_time()
+                if device.map.owners[index] == owner:
+                    head = await read_object(device.io, data_oid(owner, index), 0, HEAD_BYTES)
+                    await completed(partial(_unshare, device, index, owner, bytes(head), client))
+                await anyio.sleep(min(anyio.current_time() - began, REST_S_MAX))
+            return bool(owners)
+
     @asynccontextmanager
-    async def _opened(self, header: InodeHeader, *, read_only: bool) -> AsyncIterator[OpenVolume]:
-        volume = await self._volumes.open(decode_name(header.name), read_only=read_only, user=USER)
+    async def _opened(self, header: InodeHeader, *, read_only: bool, user: str = USER) -> AsyncIterator[OpenVolume]:
+        volume = await self._volumes.open(decode_name(header.name), read_only=read_only, user=user)
         try:
             if volume.info.vid != header.vdi_id:
                 raise VdiExists("another command has changed the volume meanwhile")
             yield volume
         finally:
             await volume.aclose()
+
+
+def _unshare(device: BlockDevice, index: int, owner: int, head: bytes, client: VolumeClient, done: Done) -> None:
+    Unshare(device, index, owner, head, done, client).start()

@@ -298,6 +298,28 @@ class Write(Part):
             self.done(None, None)
 
 
+class Unshare(Write):
+    """The volume gets its own copy of an object of ``source``, unless it no longer refers to that object."""
+
+    __slots__ = ("source",)
+
+    def __init__(self, device: Device, index: int, source: int, head: Buffer, done: Done, client: Client) -> None:
+        """:param head: the first bytes of the object."""
+        super().__init__(device, index, 0, head, done, client)
+        self.source = source
+
+    def start(self) -> None:
+        device = self.device
+        if self.index in device.busy:
+            self.wait_in(device.busy[self.index])
+        elif not device.exact:
+            device.wait_for_lease(self)
+        elif device.owners[self.index] == self.source:
+            super().start()
+        else:
+            self.done(None, None)
+
+
 class Zero(Write):
     """Bytes of one object read as zeros; a hole may stay one."""
 

@@ -35,6 +35,7 @@ logger = logging.getLogger(__name__)
 WORKING_S = 0.02  # between checks whether a closed device is still working
 CLEANUP_S = 5.0
 AT_ONCE = 256  # volumes that are listed without a break: 2 ms
+BACKGROUND = "(background work)"  # the user of an open that keeps nobody from deleting the volume
 UNNAMED = "a front end"  # the user of an open that names none
 LOCK_RETRY_S = 0.1
 LOCK_PATIENCE_S = 30.0  # of a write to a volume that another sheep has locked: a live migration ends long before
@@ -54,6 +55,10 @@ class SharedVolume:
         self.users: list[OpenVolume] = []
         self.block_locks = CipherBlockLocks()  # for volumes that are encrypted
         self.claimed = False  # another sheep has the lock, and we are waiting for it
+
+    def clients(self) -> Iterator[OpenVolume]:
+        """The opens that count as a use of the volume."""
+        return (user for user in self.users if user.user is not BACKGROUND)
 
 
 class GatewayVolumes(VolumeListener):
@@ -332,11 +337,11 @@ class GatewayVolumes(VolumeListener):
 
     def users(self, vid: int) -> tuple[str, ...]:
         """Who has that volume or snapshot open through this sheep, in the order in which they came."""
-        return tuple(user.user for opened in self._opens_of(vid) for user in opened.users)
+        return tuple(user.user for opened in self._opens_of(vid) for user in opened.clients())
 
     def hosts(self) -> Sequence[tuple[int, str]]:
         working = (opened for opened in self._opened.values() if not opened.device.snapshot)
-        return [(opened.device.coming, user.host) for opened in working for user in opened.users]
+        return [(opened.device.coming, user.host) for opened in working for user in opened.clients()]
 
     @asynccontextmanager
     async def _serialized(self, key: bytes | int) -> AsyncIterator[None]:

@@ -27,6 +27,7 @@ from sheepdog_frontend_rest.routes.common import (
 )
 
 routes = Routes("volumes")
+Redundancy = Annotated[str, Field(pattern=r"^([0-9]{1,2}(:[0-9]{1,2})?)?$")]
 Host = Annotated[str, Path(description="The IP address of the host, or its NQN for NVMe.")]
 
 
@@ -35,7 +36,7 @@ class NewVolume(Body):
 
     name: Name
     size_bytes: Size
-    redundancy: Annotated[str, Field(pattern=r"^([0-9]{1,2}(:[0-9]{1,2})?)?$")] = ""
+    redundancy: Redundancy = ""
     """`3` for three replicas, `4:2` for an erasure code; by default that of the cluster."""
     labels: dict[str, str] = Field(default_factory=dict)
     write_back: bool = False
@@ -52,8 +53,10 @@ class NewVolume(Body):
 class Destination(Body):
     """Where a volume is moved."""
 
-    disk_class: DiskClass
-    """Empty or `any` for all disks."""
+    disk_class: DiskClass | None = None
+    """Empty or `any` for all disks. By default the class stays."""
+    redundancy: Redundancy = ""
+    """`3` for three replicas, `4:2` for an erasure code. By default the redundancy stays."""
 
 
 class NewSize(Body):
@@ -145,6 +148,12 @@ async def resize_volume(api: Api, volume: VolumeInPath, new: NewSize) -> Volume:
 async def move_volume(api: Api, volume: VolumeInPath, destination: Destination) -> Job:
     """Starts to move a volume and its snapshots while it is in use, and returns the job."""
     return await api.move_volume(volume_ref(volume), **destination.model_dump())
+
+
+@routes("POST", "/volumes/{volume}/flatten", 202)
+async def flatten_volume(api: Api, volume: VolumeInPath) -> Job:
+    """Starts to copy all objects that a clone shares with its parent, and returns the job."""
+    return await api.flatten_volume(volume_ref(volume))
 
 
 @routes("POST", "/volumes/{volume}/rename")

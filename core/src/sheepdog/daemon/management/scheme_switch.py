@@ -1,0 +1,160 @@
+"""Gives read-only vids another redundancy in place (docs/internals/recovery.md#changing-the-redundancy).
+
+An object has the redundancy of the vid in its id, so block maps, references and open volumes are not touched. The
+members first stage the new shards beside the old ones (``recovery.staging``). One broadcast then changes the volume
+table and starts an epoch, provided that the epoch of the staging still stands. Recovery marks the old shards stale, and
+removes them when the epoch is clean.
+
+The number of that epoch is the *revision* of the vid. After a total outage the highest revision wins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import replace
+from itertools import count
+
+import anyio
+
+from sheepdog.daemon.catalog.deleted_inode import leave_header
+from sheepdog.daemon.catalog.vdi import CHANGED, Vdis
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.interfaces import Backend, PeerCaller
+from sheepdog.daemon.recovery.staging import ROOM_BYTES, Staging, order_to
+from sheepdog.daemon.vdi_table import VdiTable
+from sheepdog.errors import RequestError
+from sheepdog.model.anchors import RECORD_END, with_record
+from sheepdog.model.clusterinfo import ClusterStatus
+from sheepdog.model.ids import inode_oid
+from sheepdog.model.inode import COPY_POLICY_OFFSET, InodeHeader
+from sheepdog.model.node import NodeId
+from sheepdog.model.policy import CopyPolicy, parity_strips
+from sheepdog.model.reshaping import Pass
+from sheepdog.wire.results import Result
+
+SWITCH = "vdi.switched"
+POLL_S = 0.1
+VIDS_MAX = 4000  # in one broadcast
+
+Report = Callable[[int, int], None]  # objects done, of how many; it raises if the work is no longer wanted
+
+
+class SchemeSwitch:
+    """The leader's side, and the step on every member."""
+
+    def __init__(self, vdis: Vdis, staging: Staging | None, backend: Backend, peers: PeerCaller) -> None:
+        """:param staging: ``None`` on a gateway."""
+        self._vdis = vdis
+        self._state = vdis.state
+        self._staging = staging
+        self._backend = backend
+        self._peers = peers
+        self._turn = anyio.Lock()  # each switch starts an epoch, which would void the passes of another one
+        self._passes = count()
+        self._recorded: dict[int, int] = {}  # vid -> the revision that its inode is known to have
+        vdis.sections.register(SWITCH, self._apply)
+
+    def retain(self, tokens: Collection[str]) -> None:
+        """Only these moves go on. What the others have staged here is removed."""
+        if self._staging is not None and self._staging.retain(frozenset(tokens)) and self._state.serving:
+            self._backend.recovery.membership_changed(self._state.ring, False)
+
+    async def step(self, token: str, vids: Collection[int], wanted: CopyPolicy, report: Report) -> bool:
+        """Brings some of the vids closer to that redundancy. Returns False if all have it, and recovery has finished.
+
+        :raises SheepdogError: that is not possible now.
+        """
+        table = self._state.vdis
+        await self._record(vids)
+        others = sorted(vid for vid in vids if _redundancy(table, vid) != wanted)
+        # Two erasure codes would use the same keys for different shards, so the way leads through replicas.
+        coded = [vid for vid in others if wanted.policy and _redundancy(table, vid).policy]
+        parity = max(map(parity_strips, [wanted.policy, *(_redundancy(table, vid).policy for vid in coded)]))
+        between = CopyPolicy(min(parity + 1, wanted.copies))
+        async with self._turn:
+            for some, target in ((coded, between), (sorted(set(others) - set(coded)), wanted)):
+                for start in range(0, max(len(some), 1), VIDS_MAX):  # an empty pass waits for recovery
+                    if await self._switch(token, some[start : start + VIDS_MAX], target, report):
+                        return True
+        return False
+
+    async def _switch(self, token: str, vids: Sequence[int], target: CopyPolicy, report: Report) -> bool:
+        """Returns False if these are only deleted vids that have no objects left."""
+        state = self._state
+        order = {"token": token, "epoch": state.epoch, "copies": target.copies, "policy": target.policy, "vids": vids}
+        nodes = [node.id for node in state.ring.with_disks]
+        await self._pass(nodes, order, Pass.PRIMARIES, report)
+        checked = await self._pass(nodes, order, Pass.ALL, lambda _, total: report(total, total))
+        if not any(answer["found"] for answer in checked) and all(vid in state.vdis.deleted for vid in vids):
+            return False
+        async with self._vdis.sections.exclusive() as section:
+            last = await self._pass(nodes, order, Pass.ATTRIBUTES, lambda _, total: report(total, total))
+            if [answer["calm"] for answer in last] != [answer["calm"] for answer in checked]:
+                raise RequestError("the cluster is recovering", result=Result.NODE_IN_RECOVERY)
+            stored = {vid for answer in last for vid in answer["found"]}
+            order["vids"] = [vid for vid in vids if vid in stored or vid not in state.vdis.deleted]
+            await section.change(SWITCH, **order)
+            await self._vdis.barrier.wait()
+        return True
+
+    async def _pass(self, nodes: Sequence[NodeId], order: Fields, kind: Pass, report: Report) -> list[Fields]:
+        """Returns the last answer of each node, when all have finished."""
+        fields = {**order, "pass": int(kind), "number": f"{self._state.me.id.text} {next(self._passes)}"}
+        while True:
+            answers = [await self._ask(node)(fields) for node in nodes]
+            shares = max(min(len(nodes), self._width(order["vids"])), 1)
+            report(sum(one["done"] for one in answers) // shares, sum(one["total"] for one in answers) // shares)
+            if all(answer["finished"] for answer in answers):
+                return answers
+            await anyio.sleep(POLL_S)
+
+    def _width(self, vids: Sequence[int]) -> int:
+        """How many members count each object."""
+        return _redundancy(self._state.vdis, vids[0]).copies if vids else 1
+
+    def _ask(self, node: NodeId) -> Callable[[Fields], Awaitable[Fields]]:
+        if node == self._state.me.id and self._staging is not None:
+            return self._staging.handlers["stage"]
+        return lambda fields: order_to(self._peers, node, "stage", fields, ROOM_BYTES + 5 * len(fields["vids"]))
+
+    async def _apply(self, fields: Fields, sender: NodeId) -> None:
+        state, copies, policy = self._state, messages.integer(fields, "copies"), messages.integer(fields, "policy")
+        if state.status is not ClusterStatus.OK or messages.integer(fields, "epoch") != state.epoch:
+            raise RequestError("the members are changing", result=Result.AGAIN)
+        vids, revision = messages.sequence(fields, "vids"), state.epoch + 1
+
+        def switch() -> None:
+            for known in filter(None, map(state.vdis.get, vids)):
+                state.vdis.put(replace(known, copies=copies, copy_policy=policy, revision=revision))
+            if self._staging is not None:
+                self._staging.switched(messages.text(fields, "token"))
+
+        await self._vdis.membership.lift(switch)
+        await self._vdis.membership.known.save()  # before this member can learn that the old shards may go
+
+    async def _record(self, vids: Collection[int]) -> None:
+        """Makes the inodes say what the table says."""
+        state, objects = self._state, self._vdis.objects
+        for vid in vids:
+            known = state.vdis.get(vid)
+            if known is None or known.revision == self._recorded.get(vid, 0):
+                continue
+            async with self._vdis.sections.exclusive() as section:
+                stored = bytes(await objects.read(inode_oid(vid), 0, RECORD_END))
+                header = replace(InodeHeader.unpack(stored), nr_copies=known.copies, copy_policy=known.copy_policy)
+                packed, record = header.pack(), state.anchor_record(vid)
+                fields = packed[COPY_POLICY_OFFSET : COPY_POLICY_OFFSET + 3]
+                data = with_record(fields + stored[COPY_POLICY_OFFSET + 3 :], COPY_POLICY_OFFSET, record)
+                if data != stored[COPY_POLICY_OFFSET:]:
+                    if header.is_deleted and not header.vdi_size:
+                        await leave_header(objects, vid, header, record)
+                    else:
+                        await objects.write(inode_oid(vid), COPY_POLICY_OFFSET, data)
+                    await section.finish(CHANGED, vid=vid)
+            self._recorded[vid] = known.revision
+
+
+def _redundancy(table: VdiTable, vid: int) -> CopyPolicy:
+    copies, policy, _ = table.schemes[vid]
+    return CopyPolicy(copies, policy)

@@ -1,0 +1,55 @@
+"""What the cluster records about a volume that gets another redundancy, or is flattened (docs/move.md)."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import NamedTuple
+
+from sheepdog.errors import ConfigError
+from sheepdog.model.policy import CopyPolicy
+
+OBJECT_BYTES_MAX = 16 << 20  # of a volume that is moved to or from erasure coding; an object is encoded in memory
+
+
+class Pass(IntEnum):
+    """Which of its objects a member stages."""
+
+    PRIMARIES = 1  # those of which it is the primary, which does the work once
+    ALL = 2  # all that it stores, so that an object which its primary lacks is not left behind
+    ATTRIBUTES = 3  # these can change, so they are staged last, under the cluster-wide lock
+
+
+class Intent(NamedTuple):
+    """The work that a volume waits for.
+
+    :param token: random; it tells this work from earlier and later work on the same volume.
+    :param redundancy: the one that the volume and its snapshots are to have; ``None`` if it is only flattened.
+    """
+
+    token: str
+    redundancy: CopyPolicy | None
+
+    def pack(self) -> str:
+        """Returns the text of the setting."""
+        return self.token if self.redundancy is None else f"{self.token} {self.redundancy}"
+
+    @classmethod
+    def unpack(cls, text: str | None) -> Intent | None:
+        """Parses the text of a setting; ``None`` if there is none, or it is invalid."""
+        token, _, redundancy = (text or "").partition(" ")
+        try:
+            return cls(token, CopyPolicy.parse(redundancy) if redundancy else None) if token else None
+        except ConfigError:
+            return None
+
+    @property
+    def job_id(self) -> str:
+        """As ``dog cluster jobs`` shows it."""
+        return f"{'flatten' if self.redundancy is None else 'move'}-{self.token}"
+
+    def job_text(self, name: bytes) -> str:
+        """What the job is called."""
+        shown = name.decode(errors="replace")
+        return (
+            f"flattening of {shown}" if self.redundancy is None else f"move of {shown} to redundancy {self.redundancy}"
+        )
