@@ -111,6 +111,24 @@ class EpochLog:
         self._times[epoch] = time
         self.own_epoch = epoch
 
+    async def catch_up(self, before: tuple[Node, ...], epoch: int, *, gateway: bool) -> None:
+        """Makes the directory one of the running cluster. What it holds of a missed epoch or another cluster goes.
+
+        :param before: the members of the epoch whose data is valid.
+        :param epoch: the newest epoch of the cluster.
+        """
+        state, backend = self._state, self._backend
+        if self.own_ctime == state.ctime:
+            if self.own_epoch and all(node.id != state.me.id for node in before):
+                # We missed an epoch: whatever we hold may be outdated, but others may need it.
+                await backend.recovery.retire_all(self.own_epoch)
+            await self.forget(epoch)
+        else:
+            await self.forget(0)
+            if not gateway:
+                await backend.switch(state.store_name)  # and whatever was on the disks is gone
+        await self.write_config()
+
     async def forget(self, after: int) -> None:
         """No epoch above ``after`` is logged."""
         storedir = self._backend.storedir

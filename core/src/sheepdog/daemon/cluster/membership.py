@@ -674,20 +674,10 @@ class Membership(SessionKeeper):
         """
         if self._serving:
             return
-        state, backend = self.state, self._backend
         if reason := await self.guard.prepare(before, epoch - lifted):
             self._refusal = reason  # ends the session also where the error is caught
             raise JoinRefused(reason)
-        if self.log.own_ctime == state.ctime:
-            if self.log.own_epoch and all(node.id != state.me.id for node in before):
-                # We missed an epoch: whatever we hold may be outdated, but others may need it.
-                await backend.recovery.retire_all(self.log.own_epoch)
-            await self.log.forget(epoch)
-        else:
-            await self.log.forget(0)
-            if not self.gateway:
-                await backend.switch(state.store_name)  # and whatever was on the disks is gone
-        await self.log.write_config()
+        await self.log.catch_up(before, epoch, gateway=self.gateway)
         await self.guard.serving()
         self._serving = True
 
