@@ -61,6 +61,20 @@ def test_what_sheep_reads(tmp_path, directory) -> None:
     assert files.read(path) == (settings, "join")
 
 
+def test_disk_classes(host) -> None:
+    """They reach the sheep through the configuration, and a directory that is none of the disks is refused."""
+    disks, values = [str(host / "one"), str(host / "two")], {"address": HERE, "directory": str(host / "data")}
+    for text, why in ((f"{host}/on=ssd", "but the disks are"), ("a b", "is not a disk class"), ("/x=", "is missing")):
+        with pytest.raises(ConfigError, match=why):
+            choices.choose(Given(values, disks, set(), [text]), Questions(False))
+    settings = choices.choose(Given(values, disks, set(), ["HDD", f"{disks[0]}/=ssd"]), Questions(False))
+    path, settings = str(host / "etc" / "sheep.toml"), replace(settings, cluster="local")
+    textfiles.write_text(path, settings.text())
+
+    assert parse(["sheep", "--config", path])[0].disk_classes == (("/", "hdd"), (disks[0], "ssd"))
+    assert files.read(path) == (settings, "")
+
+
 def test_several_sheep(host) -> None:
     """A sheep for each disk, as the command line and the file say it."""
     with pytest.raises(ConfigError, match="--processes is for a host with several disks"):

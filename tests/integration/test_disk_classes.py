@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from sheepdog.client.nbd import NbdClient
 from sheepdog.model.ids import is_data
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
@@ -25,7 +26,7 @@ def cluster(tmp_path: Path) -> Iterator[SheepCluster]:
     for kind in ("ssd", "hdd"):
         (tmp_path / kind).mkdir()
     options = ["--disk-class", f"{tmp_path}/ssd=SSD", "--disk-class", f"{tmp_path}/hdd=hdd"]
-    with SheepCluster(3, disks=disks, options=options, base=tmp_path, thin=True, redundancy="3") as made:
+    with SheepCluster(3, disks=disks, options=options, base=tmp_path, thin=True, nbd=True, redundancy="3") as made:
         made.format()
         made.dog("vdi", "create", "-z", "20", "--class", "ssd", "fast", str(SIZE))
         made.dog("vdi", "write", "fast", input=DATA)
@@ -82,6 +83,8 @@ def test_replace_a_disk_of_a_class(cluster: SheepCluster) -> None:
     cluster.restart(0)
     cluster.wait_recovered()
     assert (objects(cluster, "new/0"), objects(cluster, "hdd")) == (8, 0)
+    disks = json.loads(cluster.dog("node", "md", "info", "--json", node=0).stdout)
+    assert {disk["path"]: disk["class"] for disk in disks}[str(new)] == "ssd"
 
     cluster.dog("node", "md", "unplug", "-f", str(new))
     wait_until(lambda: objects(cluster, "hdd/0") == 8, "the other disk to stand in", timeout_s=120)
@@ -107,3 +110,38 @@ def test_tools_know_the_placement(cluster: SheepCluster) -> None:
         assert max(tracked["epochs"], key=lambda one: one["epoch"])["nodes"] == [cluster.address(1)]
     assert cluster.dog("cluster", "df").stdout.decode().splitlines()[-2].split()[:2] == ["rare", "1"]
     assert "its classes are: hdd, rare, ssd" in refusal(cluster, "cluster", "df", "--class", "tape")
+
+
+@pytest.mark.slow
+def test_a_move_between_the_disks_of_a_host_under_load(cluster: SheepCluster) -> None:
+    """A guest writes over a snapshot, and a host is killed. Nothing stays behind, and shared blocks stay shared."""
+    cluster.dog("vdi", "snapshot", "-s", "first", "fast")
+    cluster.dog("node", "recovery", "set-throttle", "1", "700")
+    content, chance = bytearray(DATA), random.Random(2)
+
+    def write() -> None:
+        at = chance.randrange(SIZE // 4096) * 4096
+        content[at : at + 4096] = chance.randbytes(4096)
+        client.write(at, bytes(content[at : at + 4096]))
+
+    def has_finished() -> bool:
+        write()
+        return b"move of fast" not in cluster.dog("cluster", "jobs", check=False).stdout
+
+    with NbdClient.connect(f"{cluster.sheep[0].host}:{cluster.sheep[0].nbd_port}", timeout_s=120) as client:
+        client.go("fast")
+        cluster.dog("vdi", "move", "fast", "--class", "hdd", "--no-wait")
+        for _ in range(6):
+            write()
+        cluster.kill(1)
+        write()
+        cluster.restart(1)
+        wait_until(has_finished, "the move", timeout_s=240)
+        cluster.wait_recovered()
+
+        assert client.read(0, SIZE) == content and objects(cluster, "ssd") == 0
+    assert cluster.dog("vdi", "read", "-s", "first", "fast").stdout == DATA
+    layouts = [shard.layout for shard in cluster.packed(0) if shard.live and is_data(shard.name.oid)]
+    blocks = {(layout.slots[layer], at) for layout in layouts for at, layer in enumerate(layout.layers)}
+    changed = sum(content[at : at + 4096] != DATA[at : at + 4096] for at in range(0, SIZE, 4096))
+    assert len(blocks) - changed < 1.25 * SIZE / 4096

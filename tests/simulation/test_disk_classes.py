@@ -219,6 +219,30 @@ def test_a_clone_moves_the_data_of_a_deleted_parent():
 
 
 @pytest.mark.slow
+def test_the_trash_and_a_reused_name():
+    """A restored volume goes on with its anchor and class. A clone that takes over a name moves without its parent."""
+
+    async def scenario(simulation):
+        site = await ClassSite(simulation).build()
+        api, table = site.api, site.nodes[0].sheep.state.vdis
+        await api.set_trash_retention(3600)
+        snapshot = await api.take_snapshot("fast", "first")
+        volume = await api.get_volume("fast")
+        await api.delete_volume(volume)
+        restored = await api.restore_volume(volume)
+        assert restored.disk_class == "ssd" and table.anchors[restored.vid] == site.vid
+        await api.create_volume("other", 1 << 20)
+        await api.take_snapshot("other", "left")
+        await api.wait(await api.delete_volume("other", permanent=True))
+        await api.clone_snapshot(snapshot, "other")
+        await api.wait(await api.move_volume("other", disk_class="hdd"))
+
+        await site.check_in(SSD)
+
+    run(scenario)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds())
 @pytest.mark.parametrize("policy", [0, POLICY_2_1])
 def test_moves_under_load(policy, seed):

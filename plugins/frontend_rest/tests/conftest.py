@@ -64,7 +64,7 @@ def site(tmp_path_factory):
         str(directory / "server.pem"), authority.issue(Identity(Role.NODE, "server"), hosts=["127.0.0.1"]), mode=0o600
     )
     rest = f"127.0.0.1:0,tls-cert={directory}/server.pem,tls-ca={directory}/ca.pem"
-    with SheepCluster(2, options=("--rest", rest), copies=2, setup="init") as cluster:
+    with SheepCluster(2, options=("--rest", rest, "--disk-class", "ssd"), copies=2, setup="init") as cluster:
         cluster.format()
         yield Site(cluster, directory, authority)
         assert "Traceback" not in "".join(sheep.log_since(0).decode(errors="replace") for sheep in cluster.sheep)

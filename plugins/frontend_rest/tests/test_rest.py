@@ -73,6 +73,22 @@ def test_trash(site, admin):
     admin("PUT", "/trash-retention", {"seconds": 0})
 
 
+def test_disk_classes_and_versions(site, admin):
+    """A volume is created in a class and moved out of it, and an unknown class is the caller's mistake."""
+    new = {"name": "classed", "size_bytes": MiB}
+    assert admin("POST", "/volumes", new | {"disk_class": "tape"})[0] == 422
+    assert admin("POST", "/volumes", new | {"disk_class": "ssd"})[1]["disk_class"] == "ssd"
+    assert admin("GET", "/capacity")[1]["classes"]["ssd"]["provisioned_bytes"] == MiB
+
+    status, job = admin("POST", "/volumes/classed/move", {"disk_class": "any"})
+
+    assert (status, job["what"]) == (202, "move of classed to class any")
+    assert admin("GET", "/volumes/classed")[1]["disk_class"] == ""
+    assert "disk-classes" in admin("GET", "/versions")[1]["on"]
+    site.cluster.wait_recovered()
+    admin("DELETE", "/volumes/classed")
+
+
 def test_pages_and_odd_names(site, admin):
     """Pages cover each volume once, also one whose name is not UTF-8."""
     names = ["page-a", "page-ü <b>", os.fsdecode(b"page-\xff")]

@@ -277,10 +277,12 @@ class VdiTable:
                 if revisions and theirs.revision > ours.revision:
                     self.put(ours := _with_scheme(ours, theirs))
                 self.learn(vid, theirs.name, theirs.snap_id)
-                placed = (theirs.anchor and not ours.anchor) or (theirs.disk_class and not ours.disk_class)
+                # A state with a name has its class. Theirs may be of an interrupted creation with the same vid.
+                disk_class = ours.disk_class or ("" if ours.name else theirs.disk_class)
+                placed = (theirs.anchor and not ours.anchor) or disk_class != ours.disk_class
                 if placed or (theirs.snapshot and not ours.snapshot):
                     snapshot = ours.snapshot or theirs.snapshot
-                    self.put(replace(ours, snapshot=snapshot, anchor=theirs.anchor, disk_class=theirs.disk_class))
+                    self.put(replace(ours, snapshot=snapshot, anchor=theirs.anchor, disk_class=disk_class))
             if theirs.deleted:
                 self.mark_deleted(vid)
 

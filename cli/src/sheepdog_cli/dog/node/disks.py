@@ -41,11 +41,14 @@ def info(session: Session, every: AllNodes = False, raw: Raw = False, as_json: J
         if every and not (raw or as_json):
             out(f"Node {number}:\n")
         where = session.address if node is None else node.id.text
-        for disk in _disks(session, node):
+        disks = _disks(session, node)
+        classes = health(session, node).get("disk_classes", {}) if as_json else {}
+        for disk in disks:
             path = name_text(disk.path)
             if as_json:
                 sizes = {"size": disk.size, "used": disk.used, "free": disk.free}
                 documents.append({"node": where, "id": disk.number, **sizes, "path": path})
+                documents[-1].update({"class": classes[path]} if path in classes else {})
             elif raw:
                 share = percent(disk.used, disk.size)
                 out(f"{where} {disk.number} {disk.size} {disk.used} {disk.free} {share}% {path}\n")

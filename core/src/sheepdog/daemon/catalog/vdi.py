@@ -334,6 +334,7 @@ class Vdis:
                     + (", though no node that stores it is present" if result.unreadable else "")
                 )
             elif wanted.base_vdi_id:
+                disk_class = self.children.clone_class(wanted.base_vdi_id, name, disk_class)
                 header = await self._new_child(section, wanted, name, result, 0, disk_class=disk_class)
             else:
                 if result.vid and self.state.flags & ClusterFlag.RECYCLE_VID:

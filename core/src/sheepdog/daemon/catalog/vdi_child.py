@@ -147,14 +147,22 @@ class ChildMaker:
     def state_of(self, header: InodeHeader, disk_class: str | None = None) -> VdiState:
         """Of a new child. One that continues its parent's name inherits the anchor, and a clone is its own.
 
-        :param disk_class: of a clone; by default the present one of its parent.
+        :param disk_class: as ``clone_class`` returns it.
         """
         state, parent = self._state, header.parent_vdi_id
-        known = state.vdis.get(parent)
-        if state.thin and header.snap_id > 1 and (known is None or known.name in (b"", header.name)):
+        if state.thin and header.snap_id > 1 and disk_class is None:
             anchor = state.vdis.anchors.get(parent, parent)
             return state_of(header.vdi_id, header, anchor, state.vdis.placing.first_class(parent))
         return state_of(header.vdi_id, header, 0, state.class_of(parent) if disk_class is None else disk_class)
+
+    def clone_class(self, base: int, name: bytes, wanted: str | None) -> str | None:
+        """The class of a clone; ``None`` if it only continues its parent, as after a rollback by a classic client.
+
+        A clone of another volume must not share that one's anchor even if its name has snapshots: both would be moved.
+        """
+        known, inherited = self._state.vdis.get(base), self._state.class_of(base)
+        continues = (known is None or known.name in (b"", name)) and wanted in (None, inherited)
+        return None if continues else inherited if wanted is None else wanted
 
     async def create_volume(self, header: InodeHeader, disk_class: str = "") -> None:
         """The inode of a volume without parent exists.
