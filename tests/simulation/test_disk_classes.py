@@ -143,8 +143,10 @@ def test_refusals():
         await simulation.start(1)
         for number in HDD:
             site.nodes[number].medium.capacity_bytes = site.nodes[number].open_store().usage().used_bytes + 100_000
-        with pytest.raises(Unsafe, match=r"the disks of class hdd on .* would be \d+ % full"):
-            await site.api.move_volume("fast", disk_class="hdd")
+        for _ in ("during the recovery", "after it"):
+            with pytest.raises(Unsafe, match=r"the disks of class hdd on .* would be \d+ % full"):
+                await site.api.move_volume("fast", disk_class="hdd")
+            await trio.sleep(10)
 
         assert [(volume.name, volume.disk_class) for volume in await site.api.list_volumes()] == [("fast", "ssd")]
         classes = (await site.api.capacity()).classes

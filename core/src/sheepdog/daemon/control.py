@@ -162,7 +162,7 @@ class Control:
             spawn,
         )  # fmt: skip
         maps = ClassMaps(state, self.membership, self.settings, backend, spawn)
-        self.classes = DiskClasses(self.vdis, maps, surveyor, backend, self.space.figures)
+        self.classes = DiskClasses(self.vdis, maps, surveyor, backend, self.space.figures, self.headers)
         for name, handler in (self.hosts.handlers | self.classes.handlers | self.features.handlers).items():
             self.commands.add(name, handler, any_status=name == "versions")
         sources = replace(

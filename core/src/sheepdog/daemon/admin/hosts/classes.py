@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import replace
 
 from sheepdog.contracts.overview import VolumeSpace
+from sheepdog.daemon.admin.headers import VolumeHeaders
 from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, unsafe
 from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
 from sheepdog.daemon.cluster import messages
@@ -40,13 +41,22 @@ Measure = Callable[[float], Awaitable[Mapping[int, VolumeSpace]]]
 class DiskClasses:
     """Serves ``move`` and ``classes``, and checks the class of new volumes."""
 
-    def __init__(self, vdis: Vdis, maps: ClassMaps, surveyor: Surveyor, backend: Backend, measure: Measure) -> None:
+    def __init__(
+        self,
+        vdis: Vdis,
+        maps: ClassMaps,
+        surveyor: Surveyor,
+        backend: Backend,
+        measure: Measure,
+        headers: VolumeHeaders,
+    ) -> None:
         self._vdis = vdis
         self._state = vdis.state
         self._maps = maps
         self._surveyor = surveyor
         self._backend = backend
         self._measure = measure
+        self._headers = headers
         vdis.use_class = self._use
         self.handlers: dict[str, Callable[[Fields], Awaitable[Fields]]] = {"move": self._move, "classes": self._list}
 
@@ -103,7 +113,9 @@ class DiskClasses:
 
             async def moved(survey: Survey) -> ClassMap:
                 classes = await self._with_class(survey, name, max(known.copies for known in family))
-                await self._check_room(survey, self._state.class_of(vid), name, _stored_bytes(family, figures))
+                guessed = await self._upper_bounds([known.vid for known in family if known.vid not in figures])
+                stored = _stored_bytes(family, {**figures, **guessed})
+                await self._check_room(survey, self._state.class_of(vid), name, stored, exact=not guessed)
                 return self._with_move(classes, anchors, Move(name, survey.epoch + 1), survey.clean_epoch)
 
             if any(self._state.class_of(anchor) != name for anchor in anchors):
@@ -112,6 +124,12 @@ class DiskClasses:
         moves = self._state.ring.classes.moved
         epoch = max((moves[anchor].epoch for anchor in anchors if anchor in moves), default=0)
         return {"epoch": epoch, "finished": epoch <= self._backend.recovery.clean_epoch}
+
+    async def _upper_bounds(self, vids: list[int]) -> dict[int, VolumeSpace]:
+        """Counts whole objects, for volumes whose blocks cannot be measured, as during a recovery."""
+        listed = await self._headers.read(vids) if vids else {}
+        sizes = {vid: (one.own or 0) << one.header.block_size_shift for vid, one in listed.items()}
+        return {vid: VolumeSpace("", 0, size, size) for vid, size in sizes.items()}
 
     def _anchors(self, family: list[VdiState]) -> Iterator[int]:
         """Of a volume and its snapshots, and of deleted ancestors whose data no other volume can use."""
@@ -183,8 +201,11 @@ class DiskClasses:
                 "disks on more hosts, or choose less redundancy"
             )
 
-    async def _check_room(self, survey: Survey, source: str, target: str, stored: float) -> None:
+    async def _check_room(self, survey: Survey, source: str, target: str, stored: float, *, exact: bool) -> None:
         """The disks of the target can take so many more bytes. What is on them already needs no room."""
+        advice = (
+            "add disks or hosts first" if exact else "that counts whole objects; add disks, or retry after recovery"
+        )
         before, later, width = survey.of_class(source), survey.of_class(target), self._state.copies
         _ = before.ring.places, later.ring.places  # computed here, so that the worker thread only reads the rings
         had, has = await self._backend.executor.run(lambda: (shares(before.ring, width), shares(later.ring, width)))
@@ -199,7 +220,7 @@ class DiskClasses:
             if more > 0 and (fill := (space.used + more) / max(space.size, 1)) > FULL:
                 raise unsafe(
                     f"the disks of class {target or ANY} on {node.text} would be {fill * 100:.0f} % full, and the "
-                    f"limit is {FULL * 100:.0f} %; add disks or hosts first"
+                    f"limit is {FULL * 100:.0f} %; {advice}"
                 )
 
     def _with_move(self, classes: ClassMap, anchors: set[int], move: Move, clean_epoch: int) -> ClassMap:
@@ -220,7 +241,7 @@ class DiskClasses:
 
 
 def _stored_bytes(family: list[VdiState], figures: Mapping[int, VolumeSpace]) -> float:
-    """At least so much space do a volume and its snapshots take with their redundancy."""
+    """The space that a volume and its snapshots take with their redundancy, as far as the figures tell."""
     spaces = [figures[known.vid] for known in family if known.vid in figures]
     size = sum(space.exclusive_bytes or 0 for space in spaces)
     if not any(known.parent_vid and not known.anchor for known in family):  # else the data may be another volume's
