@@ -202,7 +202,7 @@ def test_xfs_clone_beside_its_source(kubelet, driver):
     kubelet.release(source)
 
 
-def test_data_is_never_formatted(kubelet, driver, admin, disk):
+def test_data_is_never_formatted(kubelet, driver, admin, disk, tmp_path):
     """A volume without a signature keeps its data. Only the remains of the driver's own mkfs are discarded."""
     made = driver.create("precious", 64 * MiB)
     disk(made, 40 * MiB, b"precious")
@@ -211,7 +211,10 @@ def test_data_is_never_formatted(kubelet, driver, admin, disk):
     assert made not in kubelet.guest.run("ls /run/sheepdog-map")
     assert (disk(made, 40 * MiB)[:8], disk(made, 0)) == (b"precious", bytes(4096))
 
-    # This is the state after an interrupted mkfs.
+    # This is the state after an interrupted mkfs.xfs, whose superblock says that it is in progress.
+    subprocess.run(["mkfs.xfs", "-q", "-d", f"file,name={tmp_path}/xfs,size=300m"], check=True)
+    with (tmp_path / "xfs").open("rb") as file:
+        disk(made, 0, file.read(126) + b"\1" + file.read(4096)[1:])
     interrupted = {"csi-formatting": str(admin.get_volume("precious").vid)}
     admin.set_labels("precious", interrupted)
     kubelet.use(made, mounted())
