@@ -57,6 +57,7 @@ nav:
           - Use write-back caching: write-back.md
           - Use libvirt: libvirt.md
           - Use Kubernetes: kubernetes.md
+          - Use Proxmox VE: proxmox.md
           - Use OpenStack: openstack.md
           - Mount volumes as files: mount.md
           - Back up volumes: backup.md

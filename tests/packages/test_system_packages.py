@@ -61,7 +61,7 @@ def built() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="packages-") as directory, ThreadPoolExecutor() as threads:
         place = Path(directory)
         place.chmod(0o755)  # apt downloads as a user of its own
-        wanted = "--include=systemd-sysv,python3.11,ca-certificates,rpm"
+        wanted = "--include=systemd-sysv,python3.11,ca-certificates,rpm,perl"
         debian = threads.submit(run, PACKAGING / "debian-root", place / "debian", wanted)
         run(PACKAGING / "stage", place / "staged")
         for revision in "12":
@@ -123,11 +123,35 @@ def test_life_of_a_host(built: Path, kind: str) -> None:
         host.wait_for(READ)
 
 
+def test_proxmox_package(built: Path) -> None:
+    """Installed with the main package, the plugin needs no option to allocate a volume. It has Proxmox VE reload."""
+    root = built / "proxmox"
+    run("cp", "-a", built / "debian", root)
+    stand_in = root / "root" / "stand-in"
+    shutil.copytree(PACKAGING.parent / "integrations/proxmox/tests/stand_ins", stand_in / "usr/share/perl5")
+    (stand_in / "DEBIAN").mkdir()
+    fields = "Package: libpve-storage-perl", "Version: 9.0", "Architecture: all", "Maintainer: -", "Description: -", ""
+    (stand_in / "DEBIAN/control").write_text("\n".join(fields))
+    (stand_in / "DEBIAN/triggers").write_text("interest-noawait pve-api-updates\n")
+    (stand_in / "DEBIAN/postinst").write_text('#!/bin/sh\n[ "$1" != triggered ] || touch /root/reloaded\n')
+    (stand_in / "DEBIAN/postinst").chmod(0o755)
+    plugin = "PVE::Storage::Custom::SheepdogPlugin"
+    calls = f'{plugin}->activate_storage("sd", {{}}); print {plugin}->alloc_image("sd", {{}}, 100, "raw", "", 1024)'
+    with booted(root, built / "dist") as host:
+        host.run("dpkg-deb --build /root/stand-in && dpkg --install /root/stand-in.deb")
+        host.run("apt-get install -y /packages/sheepdog*-1_*.deb; [ -e /root/reloaded ]")
+        host.run(INIT)
+
+        assert host.run(f"perl -T -M{plugin} -e '{calls}'") == "vm-100-disk-0"
+        host.run("apt-get purge -y sheepdog-proxmox")
+        assert "sd.vm-100-disk-0" in host.run("dog vdi list")
+
+
 def test_image(built: Path) -> None:
     """In a container of the image, ``sheep init`` makes a node, and the image's own command serves its data later."""
     if not shutil.which("buildah"):
         missing_service("buildah is not installed (package buildah)")
-    (package,) = (built / "dist").glob("*-1_*.deb")
+    (package,) = (built / "dist").glob("sheepdog_*-1_*.deb")
     archive = built / "image.tar"
     run(PACKAGING / "make-image", package, archive)
     buildah = ("buildah", "--root", built / "store", "--runroot", built / "run", "--storage-driver", "vfs")
@@ -145,7 +169,9 @@ def test_image(built: Path) -> None:
         loopback = ("sh", "-c", 'ip link set lo up && "$@"', "sh")
         return run(*alone, *loopback, *buildah, "run", "--isolation=chroot", *volumes, "node", "bash", "-ec", script)
 
-    inside("type mkfs.ext4 e2fsck resize2fs mkfs.xfs xfs_repair xfs_growfs mount umount blkid blockdev modprobe")
+    inside("type mkfs.ext4 e2fsck resize2fs mkfs.xfs xfs_repair xfs_growfs")
+    inside("type mount umount blkid blkdiscard blockdev losetup modprobe")
+    inside("sheepdog-csi --help && /usr/lib/sheepdog/bin/python -c 'import sheepdog_csi.server'")
     inside(f"{INIT}; {WRITE}")
     command = " ".join([*config["Entrypoint"], *config["Cmd"]])
     inside(f"{command} & until {READ}; do kill -0 $!; sleep 1; done; kill $!; wait $!")

@@ -1,0 +1,229 @@
+"""The operations that the Perl module asks for. Names are those of the cluster, with the storage's prefix."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
+from fractions import Fraction
+
+from sheepdog.client.management import Client, Volume
+from sheepdog.client.mapping.host import Mappings
+from sheepdog.client.mapping.records import Endpoint, MappingError, NotMapped, default_name
+from sheepdog.errors import InvalidParameters, VdiLocked, VdiNotFound
+from sheepdog_proxmox import streams
+from sheepdog_proxmox.local_node import LocalNode
+from sheepdog_proxmox.qemu import Guest
+
+BASE_TAG = "__base__"  # the snapshot from which a template is cloned; no snapshot of Proxmox VE starts with "_"
+CLOSE_S = 5.0  # a node notices a little later that a client has ended
+GROW_S = 60.0
+MAP_ENTRIES = 1 << 20  # the objects of a volume
+OBJECT_BYTES = 4 << 20  # the default
+
+
+class Storage:
+    """The cluster as one host of Proxmox VE uses it. Each public method is an operation, and returns what JSON holds.
+
+    All attachments are shared ones, so that a migration never has to change a mode. The host that owns a guest fences
+    the others by detaching them.
+    """
+
+    def __init__(self, cluster: Client, node: LocalNode, mappings: Mappings) -> None:
+        self._cluster = cluster
+        self._node = node
+        self._mappings = mappings
+
+    # ---- queries
+
+    def status(self, redundancy: str, disk_class: str) -> dict[str, int]:
+        """The bytes that guests could store on the empty disks of the class, and can still store."""
+        space = self._cluster.capacity()
+        if disk_class:
+            if disk_class not in space.classes:
+                raise InvalidParameters(f"no disk has the class {disk_class}; 'dog cluster df' lists the classes")
+            space = space.classes[disk_class]
+        scale = _overhead(space.redundancy) / _overhead(redundancy or space.redundancy)
+        return {"total": int(space.usable_bytes * scale), "available": int(space.available_bytes * scale)}
+
+    def volumes(self, prefix: str) -> list[dict[str, object]]:
+        """Describes the volumes whose names have the prefix."""
+        return [_described(volume) for volume in self._cluster.list_volumes(prefix=prefix)]
+
+    def describe(self, name: str) -> dict[str, object]:
+        """Describes one volume."""
+        return _described(self._cluster.get_volume(name))
+
+    def snapshots(self, name: str) -> dict[str, object]:
+        """The id and the time of each snapshot by its tag; none for a volume that does not exist."""
+        with suppress(VdiNotFound):
+            found = [one for one in self._cluster.list_snapshots(name) if one.tag not in ("", BASE_TAG)]
+            return {one.tag: {"id": one.id, "timestamp": int(one.taken)} for one in found}
+        return {}
+
+    # ---- volumes
+
+    def create(self, name: str, size_bytes: int, redundancy: str, disk_class: str) -> None:
+        """Creates a volume, with larger objects if its size needs them. An existing volume is an error."""
+        needed = 1 << ((size_bytes - 1) // MAP_ENTRIES).bit_length()
+        object_bytes = needed if needed > OBJECT_BYTES else 0
+        self._cluster.create_volume(
+            name, size_bytes, redundancy=redundancy, disk_class=disk_class, object_bytes=object_bytes, exclusive=True
+        )
+
+    def delete(self, name: str, permanent: bool) -> None:
+        """Deletes a volume with its snapshots, unless it is in use. The cluster frees the space afterwards.
+
+        :param permanent: the volume bypasses the trash.
+        """
+        with suppress(VdiNotFound):
+            volume = self._unused(name)
+            for snapshot in self._cluster.list_snapshots(volume):  # first, so that the call can be repeated
+                self.unmap(name, snapshot.tag)
+                self._cluster.delete_snapshot(snapshot)
+            self._cluster.delete_volume(volume, permanent=permanent)
+
+    def rename(self, name: str, target: str) -> None:
+        """Renames a volume, unless it is in use: QEMU would reconnect by the old name."""
+        self._cluster.rename_volume(self._unused(name), target)
+
+    def resize(self, name: str, size_bytes: int, monitor: str) -> None:
+        """Grows a volume, and returns when this host's device and QEMU have the new size.
+
+        :param monitor: the QMP socket of the virtual machine that uses the volume; empty if none runs.
+        """
+        with ExitStack() as stack:
+            guest = stack.enter_context(closing(Guest(monitor, name))) if monitor else None
+            self._cluster.resize_volume(name, size_bytes)
+            if guest is not None:
+                guest.reconnect()
+        if not _becomes_true(lambda: self._device_has(name, size_bytes), GROW_S):
+            raise MappingError("the volume has grown, but its device has not; see 'dog vdi mapped'")
+
+    # ---- snapshots and templates
+
+    def take_snapshot(self, name: str, tag: str) -> None:
+        """Takes a snapshot. A tag that is in use is an error."""
+        self._cluster.take_snapshot(name, tag, exclusive=True)
+
+    def delete_snapshot(self, name: str, tag: str) -> None:
+        """Deletes a snapshot, if it exists."""
+        self.unmap(name, tag)
+        self._cluster.delete_snapshot((name, tag))
+
+    def roll_back(self, name: str, tag: str) -> None:
+        """Rolls a volume back, unless it is in use."""
+        snapshot = self._cluster.get_snapshot((name, tag))
+        self._cluster.roll_back(snapshot, vid=self._unused(name).vid)
+
+    def make_template(self, name: str, target: str) -> None:
+        """Gives the volume the name ``target``. No host can write to it afterwards."""
+        volume = self._unused(name)
+        if volume.attachments is None:  # only a volume that has been attached can be detached
+            self._cluster.attach(volume, self._node.host, shared=True)
+            self._cluster.detach(volume, None)
+        self._cluster.rename_volume(volume, target)
+
+    def clone(self, name: str, tag: str, target: str) -> None:
+        """Creates a volume that shares its data with a snapshot, or without a tag with a template."""
+        # A template never changes, so its first clone can take the snapshot that the later ones get too.
+        snapshot = self._cluster.get_snapshot((name, tag)) if tag else self._cluster.take_snapshot(name, BASE_TAG)
+        self._cluster.clone_snapshot(snapshot, target, exclusive=True)
+
+    # ---- access from this host
+
+    def activate(self, name: str, fence: bool) -> None:
+        """Lets this host write. With ``fence``, no write of another host can be applied any more."""
+        volume = self._cluster.get_volume(name)
+        for host in _attached(volume) if fence else ():
+            if host != self._node.host:
+                self._cluster.detach(volume, host)
+        # Also if it is attached already, because this call completes a fence that was interrupted.
+        self._cluster.attach(volume, self._node.host, shared=True)
+
+    def deactivate(self, name: str) -> None:
+        """Removes this host's device, and its access too unless a client on this host still has the volume open."""
+        self.unmap(name, "")
+        with suppress(VdiNotFound):
+            volume, host = self._cluster.get_volume(name), self._node.host
+            if host in _attached(volume) and _becomes_true(lambda: host not in self._users(volume), CLOSE_S):
+                self._cluster.detach(volume, host)
+
+    def map(self, name: str, tag: str, read_only: bool, nbd_socket: str) -> str:
+        """Returns the path of a block device for the volume, or for its snapshot if there is a tag."""
+        endpoint = Endpoint(self._node.socket, (f"unix:{nbd_socket}",))
+        return self._mappings.map(endpoint, name, tag or None, read_only=read_only).link
+
+    def unmap(self, name: str, tag: str) -> None:
+        """Removes that device, if there is one. A device that is in use is an error."""
+        with suppress(NotMapped):
+            self._mappings.unmap(default_name(name, tag))
+
+    # ---- streams
+
+    def export_stream(self, name: str, tag: str, descriptor: int) -> None:
+        """Writes the volume or its snapshot to the file descriptor, in the format ``raw+size``."""
+        opened = self._cluster.open_volume(name, snapshot=tag or None, read_only=True, user="an export of Proxmox VE")
+        with closing(opened) as volume, open(descriptor, "wb") as stream:
+            streams.send(volume, stream)
+
+    def import_stream(self, name: str, redundancy: str, disk_class: str, descriptor: int) -> None:
+        """Creates a volume from a stream in the format ``raw+size``. A failure leaves no volume."""
+        with open(descriptor, "rb", buffering=0) as stream:
+            self.create(name, streams.read_size(stream), redundancy, disk_class)
+            try:
+                with closing(self._cluster.open_volume(name, user="an import of Proxmox VE")) as volume:
+                    streams.receive(stream, volume)
+            except BaseException:
+                self._cluster.delete_volume(name, force=True, permanent=True)
+                raise
+
+    # ---- helpers
+
+    def _users(self, volume: Volume) -> list[str]:
+        return self._cluster.usage().hosts.get(volume.vid, [])
+
+    def _unused(self, name: str) -> Volume:
+        """Returns the volume when no host has it open or attached, so that no later step needs force.
+
+        :raises VdiLocked: a client has it open. Its attachments are unchanged.
+        """
+        self.unmap(name, "")
+        volume = self._cluster.get_volume(name)
+        if not _becomes_true(lambda: not self._users(volume), CLOSE_S) and (hosts := self._users(volume)):
+            raise VdiLocked(f"it is in use on {', '.join(hosts)}; stop its guest, or run 'dog vdi unmap {name}' there")
+        if _attached(volume):
+            self._cluster.detach(volume, None)
+        return volume
+
+    def _device_has(self, name: str, size_bytes: int) -> bool:
+        """Whether this host's device of the volume has that size, or there is no device."""
+        try:
+            device = self._mappings.get(default_name(name)).device
+        except NotMapped:
+            return True
+        return device is None or device.size_bytes >= size_bytes
+
+
+def _described(volume: Volume) -> dict[str, object]:
+    used_bytes = min(volume.size_bytes, (volume.allocated_bytes or 0) + (volume.shared_bytes or 0))
+    return {"name": volume.name, "size": volume.size_bytes, "used": used_bytes, "ctime": int(volume.since)}
+
+
+def _attached(volume: Volume) -> tuple[str, ...]:
+    return volume.attachments.hosts if volume.attachments else ()
+
+
+def _overhead(redundancy: str) -> Fraction:
+    """The stored bytes for each byte of a guest."""
+    first, _, parity = redundancy.partition(":")
+    return Fraction(int(first) + int(parity), int(first)) if parity else Fraction(int(first))
+
+
+def _becomes_true(condition: Callable[[], bool], timeout_s: float) -> bool:
+    deadline = time.monotonic() + timeout_s
+    while not condition():
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(0.2)
+    return True
