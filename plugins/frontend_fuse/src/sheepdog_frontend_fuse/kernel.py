@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import functools
 import itertools
 import logging
 import os
 import stat
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import mfusepy
 
@@ -30,7 +31,38 @@ BLOCK_BYTES = 4096
 PIECE_BYTES = 1 << 20  # programs read and write so much at once where they have no size of their own
 THREADS_MAX = 10
 
+_Class = TypeVar("_Class")
 
+
+def _raising_errno(operation: Callable[..., object]) -> Callable[..., object]:
+    @functools.wraps(operation)
+    def call(*args: object, **kwargs: object) -> object:
+        try:
+            return operation(*args, **kwargs)
+        except SheepdogError as error:
+            number = errno_of(error)
+            logger.log(
+                logging.DEBUG if number == errno.ENOENT else logging.WARNING, "%s: %s", operation.__name__, error
+            )
+        except OSError as error:
+            number = error.errno or errno.EIO
+        except Exception:
+            logger.exception("%s failed unexpectedly", operation.__name__)
+            number = errno.EIO
+        raise mfusepy.FuseOSError(number)
+
+    return call
+
+
+def _with_errnos(operations: type[_Class]) -> type[_Class]:
+    """Makes the public methods raise only ``OSError``. For any other error, mfusepy would answer ``EINVAL``."""
+    for name, member in list(vars(operations).items()):
+        if callable(member) and not name.startswith("_"):
+            setattr(operations, name, _raising_errno(member))
+    return operations
+
+
+@_with_errnos
 class _Operations:
     """What libfuse asks, by path or by the number of an open file."""
 
@@ -145,23 +177,9 @@ class _Operations:
 
 
 class _Fuse(mfusepy.FUSE):  # type: ignore[misc]  # mfusepy publishes no types
-    """mfusepy's side of libfuse, with our errors and without copies."""
+    """mfusepy's side of libfuse, without copies."""
 
     operations: _Operations
-
-    def _wrapper(self, func: Callable[..., int], *args: Any, **kwargs: Any) -> int:  # Any: what libfuse hands over
-        try:
-            return func(*args, **kwargs) or 0
-        except SheepdogError as error:
-            number = errno_of(error)
-            level = logging.DEBUG if number == errno.ENOENT else logging.WARNING
-            logger.log(level, "%s: %s", func.__name__.partition("_")[0], error)
-            return -number
-        except OSError as error:
-            return -(error.errno or errno.EIO)
-        except Exception:
-            logger.exception("%s failed unexpectedly", func.__name__)
-            return -errno.EIO
 
     def read(self, path: bytes, buf: Any, size: int, offset: int, fip: Any) -> int:  # Any: pointers
         return self.operations.read("", _memory(buf, size), offset, fip.contents)
