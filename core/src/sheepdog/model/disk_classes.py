@@ -13,8 +13,6 @@ from dataclasses import dataclass, field
 from struct import Struct, error
 from typing import NamedTuple
 
-import cbor2
-
 from sheepdog.errors import InvalidParameters, ProtocolError
 
 ANY = "any"  # how operators spell the absence of a class, which is the empty name in the code
@@ -64,6 +62,8 @@ class ClassMap:
 
     def pack(self) -> bytes:
         """CBOR; no bytes for an empty map."""
+        import cbor2  # not at the top: sheepdog.api imports this module, and no library
+
         moved: dict[str, bytearray] = {}
         for anchor, move in sorted(self.moved.items()):
             moved.setdefault(move.disk_class, bytearray()).extend(_MOVE.pack(anchor, move.epoch))
@@ -72,6 +72,8 @@ class ClassMap:
     @classmethod
     def unpack(cls, data: bytes) -> ClassMap:
         """:raises ProtocolError: ``pack`` did not make this."""
+        import cbor2
+
         if not data:
             return NO_CLASSES
         try:

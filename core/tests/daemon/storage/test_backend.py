@@ -60,7 +60,7 @@ async def backend(medium):
     told = Told()
     async with ThreadExecutor(1) as executor:
         backend = LocalBackend(
-            state=None,
+            state=SheepState(Node(NodeId.of("10.0.0.1", 7000))),
             storedir=None,
             executor=executor,
             stats=None,
