@@ -216,12 +216,18 @@ class VdiTable:
         if state is not None and not state.deleted:
             self.put(replace(state, deleted=True, name=b"", snap_id=0))
 
-    def learn(self, vid: int, name: bytes, snap_id: int) -> None:
-        """The volume is called so, says its inode. What was known already stays."""
+    def learn(self, vid: int, name: bytes, snap_id: int, *, snapshot: bool = False) -> None:
+        """Records the name that the volume's inode has. What was known already stays.
+
+        :param snapshot: the inode is that of a snapshot. A client that loads snapshots announces neither fact.
+        """
         state = self._states.get(vid)
         if state is not None and name and not state.name and not state.deleted:
             self._families.put(replace(state, name=name, snap_id=snap_id))
             self.touched.add(vid)
+            # A snapshot that is being taken may still be undone.
+            if snapshot and all(vid != frozen for _, frozen in self.half_done.values()):
+                self.put(replace(self._states[vid], snapshot=True))
 
     def forget(self, vid: int) -> None:
         """Nothing is known of ``vid`` and its number is free again."""

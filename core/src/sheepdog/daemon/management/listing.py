@@ -77,7 +77,7 @@ class Listing:
     async def page(self, fields: Fields) -> Fields:
         """The command ``list``."""
         await self._settings.complete()
-        await self._learn_names()
+        await self._learn_names([known.vid for known in self._state.vdis.states() if not known.name])
         limit = min(messages.integer(fields, "limit", 1) or 1, ROWS_MAX)
         if self._vdis.half_done.known:  # a volume is between two vids, and the table shows neither as working
             async with self._vdis.sections.exclusive() as section:
@@ -106,6 +106,7 @@ class Listing:
 
         :raises TagNotFound: there is none in the scope.
         """
+        await self._learn_names([vid_in(identity)])
         known = self._live(vid_in(identity))
         header = await self._header(known) if known is not None and known.snapshot else None
         known = self._live(vid_in(identity))  # during a rename, only the table's name has the labels
@@ -170,12 +171,12 @@ class Listing:
                 if key > after and self.contains(labelled, known.name):
                     yield key, known.vid
 
-    async def _learn_names(self) -> None:
-        """The table has the names of volumes that a sheep of the original has made."""
+    async def _learn_names(self, vids: Sequence[int]) -> None:
+        """Completes the table for those among these that a client has loaded, or a sheep of the original has made."""
         table = self._state.vdis
-        unnamed = [known.vid for known in table.states() if not known.name and self._live(known.vid)]
+        unnamed = [vid for vid in vids if (known := self._live(vid)) is not None and not known.name]
         for vdi in await self.read(unnamed):
-            table.learn(vdi.vid, vdi.header.name, vdi.header.snap_id)
+            table.learn(vdi.vid, vdi.header.name, vdi.header.snap_id, snapshot=vdi.header.is_snapshot)
 
     # ---- rows
 
@@ -242,7 +243,7 @@ class Listing:
         return [row for row in rows if row["snapshot"] or IDENTITY in row["settings"]]
 
     def _is_current(self, header: InodeHeader) -> bool:
-        self._state.vdis.learn(header.vdi_id, header.name, header.snap_id)
+        self._state.vdis.learn(header.vdi_id, header.name, header.snap_id, snapshot=header.is_snapshot)
         known = self._live(header.vdi_id)
         return known is not None and (known.name, known.snapshot) == (header.name, header.is_snapshot)
 
