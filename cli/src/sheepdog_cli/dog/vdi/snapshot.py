@@ -105,6 +105,8 @@ def _of_one(session: Session, shown: str, selector: Selector, *, if_changed: boo
         except SheepTooOld:
             vid, frozen = old_sheep.snapshot(session, inode, selector.tag)
     except SheepdogError as error:
+        if isinstance(error.__cause__, volume.ObjectWriteError):  # of the tag; the classic output is this line alone
+            fail(str(error.__cause__))
         complain_object(error)
         fail(f"Failed to create snapshot for {shown}: {classic_words(error)}")
     if verbose:
