@@ -21,8 +21,8 @@ NODES = 7
 
 @pytest.fixture(scope="module")
 def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
-    """Seven nodes, 3 copies, objects of 1 MiB."""
-    cluster = start_cluster(NODES, store="plain", redundancy="3")
+    """Seven nodes, 3 copies, objects of 1 MiB. The scrub is off, or it would repair the damage after a minute."""
+    cluster = start_cluster(NODES, store="plain", redundancy="3", options=("--scrub", "interval=0"))
     cluster.format("-z", "20")
     return cluster
 
