@@ -10,6 +10,7 @@ from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from sheepdog.model.families import Families
+from sheepdog.model.inode import InodeHeader
 from sheepdog.model.limits import BLOCK_SIZE_SHIFT_MAX
 from sheepdog.model.node import NodeId
 from sheepdog.model.placement import Placing
@@ -216,18 +217,25 @@ class VdiTable:
         if state is not None and not state.deleted:
             self.put(replace(state, deleted=True, name=b"", snap_id=0))
 
-    def learn(self, vid: int, name: bytes, snap_id: int, *, snapshot: bool = False) -> None:
-        """Records the name that the volume's inode has. What was known already stays.
+    def learn(self, vid: int, header: InodeHeader) -> None:
+        """Completes a state without a name from the volume's inode.
 
-        :param snapshot: the inode is that of a snapshot. A client that loads snapshots announces neither fact.
+        A client that loads snapshots announces neither their names nor that they are snapshots.
         """
+        if not self._name(vid, header.name, header.snap_id):
+            return
+        # A snapshot that is being taken may still be undone.
+        if header.is_snapshot and all(vid != frozen for _, frozen in self.half_done.values()):
+            self.put(replace(self._states[vid], snapshot=True))
+
+    def _name(self, vid: int, name: bytes, snap_id: int) -> bool:
+        """Gives the volume this name unless it has one, and returns whether it did."""
         state = self._states.get(vid)
         if state is not None and name and not state.name and not state.deleted:
             self._families.put(replace(state, name=name, snap_id=snap_id))
             self.touched.add(vid)
-            # A snapshot that is being taken may still be undone.
-            if snapshot and all(vid != frozen for _, frozen in self.half_done.values()):
-                self.put(replace(self._states[vid], snapshot=True))
+            return True
+        return False
 
     def forget(self, vid: int) -> None:
         """Nothing is known of ``vid`` and its number is free again."""
@@ -282,7 +290,7 @@ class VdiTable:
             else:
                 if revisions and theirs.revision > ours.revision:
                     self.put(ours := _with_scheme(ours, theirs))
-                self.learn(vid, theirs.name, theirs.snap_id)
+                self._name(vid, theirs.name, theirs.snap_id)
                 # A state with a name has its class. Theirs may be of an interrupted creation with the same vid.
                 disk_class = ours.disk_class or ("" if ours.name else theirs.disk_class)
                 placed = (theirs.anchor and not ours.anchor) or disk_class != ours.disk_class

@@ -71,7 +71,7 @@ async def find_volume(
             if known.name == name:
                 unread[vid] = error
             return presumed(known)
-        vdis.learn(vid, found.name, found.snap_id, snapshot=found.is_snapshot)
+        vdis.learn(vid, found)
         return found
 
     steps = lookup(

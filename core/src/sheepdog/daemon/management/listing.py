@@ -176,7 +176,7 @@ class Listing:
         table = self._state.vdis
         unnamed = [vid for vid in vids if (known := self._live(vid)) is not None and not known.name]
         for vdi in await self.read(unnamed):
-            table.learn(vdi.vid, vdi.header.name, vdi.header.snap_id, snapshot=vdi.header.is_snapshot)
+            table.learn(vdi.vid, vdi.header)
 
     # ---- rows
 
@@ -243,7 +243,7 @@ class Listing:
         return [row for row in rows if row["snapshot"] or IDENTITY in row["settings"]]
 
     def _is_current(self, header: InodeHeader) -> bool:
-        self._state.vdis.learn(header.vdi_id, header.name, header.snap_id, snapshot=header.is_snapshot)
+        self._state.vdis.learn(header.vdi_id, header)
         known = self._live(header.vdi_id)
         return known is not None and (known.name, known.snapshot) == (header.name, header.is_snapshot)
 
