@@ -75,6 +75,12 @@ class Capacity:
     silent: tuple[str, ...]
     classes: Mapping[str, Capacity] = field(default_factory=dict)
 
+    def with_redundancy(self, guest_bytes: int, redundancy: str) -> int:
+        """Converts usable or available bytes to another redundancy, such as ``4:2``; empty for the default one."""
+        data, stored = _parts(self.redundancy)
+        other_data, other_stored = _parts(redundancy or self.redundancy)
+        return guest_bytes * stored * other_data // (data * other_stored)
+
     @property
     def zones(self) -> int:
         """The number of zones that store objects."""
@@ -185,3 +191,9 @@ def balanced_weights(nodes: Sequence[Node], sizes: Mapping[NodeId, int], width: 
         scale = total / sum(weights.values())
         weights = {node: weight * scale for node, weight in weights.items()}
     return best_weights
+
+
+def _parts(redundancy: str) -> tuple[int, int]:
+    """How many shards hold a guest's data once, and how many are stored."""
+    first, _, parity = redundancy.partition(":")
+    return (int(first), int(first) + int(parity)) if parity else (1, int(first))

@@ -145,8 +145,7 @@ class Controller:
         space = whole.classes.get(wanted.disk_class) if wanted.disk_class else whole
         if space is None:
             return {"available_capacity": 0}
-        ratio = _overhead(space.redundancy) / _overhead(wanted.redundancy or space.redundancy)
-        return {"available_capacity": int(space.available_bytes * ratio)}
+        return {"available_capacity": space.with_redundancy(space.available_bytes, wanted.redundancy)}
 
 
 def page_for(request: Message, fetch: Callable[[str | None, int], Page[T]]) -> Page[T]:
@@ -177,12 +176,6 @@ def _host(node_id: str) -> str | None:
         return canonical_host(node_id)
     except InvalidParameters:
         return None
-
-
-def _overhead(redundancy: str) -> float:
-    """The bytes on disks for each byte of a volume."""
-    data, _, parity = redundancy.partition(":")
-    return 1 + int(parity) / int(data) if parity else int(data)
 
 
 def _volume(volume: Volume) -> Reply:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
-from fractions import Fraction
 
 from sheepdog.client.management import Client, Volume
 from sheepdog.client.mapping.host import Mappings
@@ -43,8 +42,10 @@ class Storage:
             if disk_class not in space.classes:
                 raise InvalidParameters(f"no disk has the class {disk_class}; 'dog cluster df' lists the classes")
             space = space.classes[disk_class]
-        scale = _overhead(space.redundancy) / _overhead(redundancy or space.redundancy)
-        return {"total": int(space.usable_bytes * scale), "available": int(space.available_bytes * scale)}
+        return {
+            "total": space.with_redundancy(space.usable_bytes, redundancy),
+            "available": space.with_redundancy(space.available_bytes, redundancy),
+        }
 
     def volumes(self, prefix: str) -> list[dict[str, object]]:
         """Describes the volumes whose names have the prefix."""
@@ -212,12 +213,6 @@ def _described(volume: Volume) -> dict[str, object]:
 
 def _attached(volume: Volume) -> tuple[str, ...]:
     return volume.attachments.hosts if volume.attachments else ()
-
-
-def _overhead(redundancy: str) -> Fraction:
-    """The stored bytes for each byte of a guest."""
-    first, _, parity = redundancy.partition(":")
-    return Fraction(int(first) + int(parity), int(first)) if parity else Fraction(int(first))
 
 
 def _becomes_true(condition: Callable[[], bool], timeout_s: float) -> bool:
