@@ -64,6 +64,12 @@ def ensure_demo() -> Path:
     return python
 
 
+def discard_demo() -> None:
+    """Removes ``.venv`` if ``./demo`` has made it, because tox refuses a directory that is not its own."""
+    if (VENV / "packages.stamp").exists() and not (VENV / ".tox-info.json").exists():
+        shutil.rmtree(VENV)
+
+
 def tox(*words: str) -> int:
     """Runs tox, which is installed first if need be; returns its exit code."""
     config = configparser.ConfigParser(interpolation=None)

@@ -5,6 +5,7 @@ import itertools
 import re
 import runpy
 import shlex
+import sys
 import tomllib
 from pathlib import Path
 
@@ -136,6 +137,27 @@ def test_options_of_check(words, static, tests, monkeypatch):
     monkeypatch.setattr(venv, "tox", lambda *arguments: calls.append(" ".join(arguments)) or 1)
     monkeypatch.setattr("sys.argv", ["check", *words.split()])
     monkeypatch.setenv("SHEEPDOG_SOAK_MINUTES", "1")  # so that it is restored
+    monkeypatch.setattr(venv, "discard_demo", lambda: None)
 
     assert runpy.run_path(str(CHECKOUT / "check"))["main"]() == 1
     assert calls == ["run-parallel --parallel-no-spinner -m static"] * static + [f"run -e {tests}"]
+
+
+@pytest.mark.parametrize(
+    ("files", "stays"),
+    [(["packages.stamp"], False), (["packages.stamp", ".tox-info.json"], True), (["pyvenv.cfg"], True)],
+    ids=["of the demo", "of tox", "of the user"],
+)
+def test_check_replaces_only_the_environment_of_the_demo(tmp_path, monkeypatch, files, stays):
+    """./check works after ./demo, although tox refuses an environment that it has not made."""
+    place, seen = tmp_path / ".venv", []
+    place.mkdir()
+    for name in files:
+        (place / name).touch()
+    monkeypatch.setattr(venv, "VENV", place)
+    monkeypatch.setattr(venv, "prepare_process", lambda: None)
+    monkeypatch.setattr(venv, "tox", lambda *_: seen.append(place.exists()) or 0)
+    monkeypatch.setattr(sys, "argv", ["check", "--tests-only"])
+
+    assert runpy.run_path(str(CHECKOUT / "check"))["main"]() == 0
+    assert seen == [stays]
