@@ -152,6 +152,77 @@ static PyObject *write_cached(PyObject *module, PyObject *const *arguments, Py_s
     return transfer(arguments, count, 0);
 }
 
+struct part {
+    struct ticket *file;
+    long long offset;
+    Py_ssize_t begin, end; /* in the buffer */
+};
+
+static int read_part(const struct part *part, char *buffer, int flags)
+{
+    struct iovec target = {buffer + part->begin, (size_t)(part->end - part->begin)};
+    return preadv2(part->file->fd, &target, 1, part->offset, flags) == (ssize_t)target.iov_len;
+}
+
+/* All parts in order, so that a later one may cover an earlier one. */
+static int read_in_order(const struct part *parts, Py_ssize_t count, char *buffer, int waits)
+{
+    int complete = 1;
+    for (Py_ssize_t i = 0; i < count; i++) {
+        if (!has_its_name(parts[i].file, NULL))
+            return 0;
+        if (complete && read_part(&parts[i], buffer, RWF_NOWAIT))
+            continue;
+        if (!waits)
+            return 0;
+        /* The disk works on all missing parts at once. Unlike a read, this fetches no more than the part. */
+        complete = 0;
+        if (i)
+            posix_fadvise(parts[i].file->fd, parts[i].offset, parts[i].end - parts[i].begin, POSIX_FADV_WILLNEED);
+    }
+    for (Py_ssize_t i = 0; i < count && !complete; i++)
+        if (!read_part(&parts[i], buffer, 0))
+            return 0;
+    return 1;
+}
+
+static PyObject *read_parts(PyObject *module, PyObject *arguments)
+{
+    (void)module;
+    PyObject *given, *result = NULL;
+    Py_buffer view;
+    int waits, complete;
+    /* A tuple of tuples keeps its tickets, and so their files, while other threads run. */
+    if (!PyArg_ParseTuple(arguments, "O!w*p", &PyTuple_Type, &given, &view, &waits))
+        return NULL;
+    Py_ssize_t count = PyTuple_Size(given);
+    struct part *parts = PyMem_Calloc(count + 1, sizeof *parts);
+    if (parts == NULL) {
+        PyErr_NoMemory();
+        goto done;
+    }
+    for (Py_ssize_t i = 0; i < count; i++) {
+        struct part *part = &parts[i];
+        PyObject *ticket;
+        if (!PyArg_ParseTuple(PyTuple_GetItem(given, i), "YLnn", &ticket, &part->offset, &part->begin, &part->end))
+            goto done;
+        if (PyByteArray_Size(ticket) <= (Py_ssize_t)sizeof(struct ticket) || part->begin < 0 ||
+            part->begin > part->end || part->end > view.len) {
+            PyErr_SetString(PyExc_ValueError, "each part needs a ticket, and must lie inside the buffer");
+            goto done;
+        }
+        part->file = (struct ticket *)PyByteArray_AsString(ticket);
+    }
+    Py_BEGIN_ALLOW_THREADS
+    complete = read_in_order(parts, count, view.buf, waits);
+    Py_END_ALLOW_THREADS
+    result = PyBool_FromLong(complete);
+done:
+    PyMem_Free(parts);
+    PyBuffer_Release(&view);
+    return result;
+}
+
 /* Coming back to the interpreter after each piece, and waiting there for other threads, is a tenth of a large write. */
 static PyObject *write_pieces(PyObject *module, PyObject *arguments)
 {
@@ -178,6 +249,7 @@ static PyMethodDef functions[] = {
     {"identify", identify, METH_O, "What a ticket for the open file begins with; None where there can be none."},
     {"read_cached", (PyCFunction)(void (*)(void))read_cached, METH_FASTCALL, "Whether the page cache filled the buffer; None: the disk has to."},
     {"write_cached", (PyCFunction)(void (*)(void))write_cached, METH_FASTCALL, "Whether all was written."},
+    {"read_parts", read_parts, METH_VARARGS, "Whether each (ticket, offset, begin, end) has filled that range of the buffer."},
     {"write_pieces", write_pieces, METH_VARARGS, "How much was written, in calls for a piece each."},
     {NULL, NULL, 0, NULL},
 };

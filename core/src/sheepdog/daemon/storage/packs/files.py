@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import os
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 from sheepdog.daemon.storage.block_sums import INSIDE
@@ -221,6 +221,26 @@ class PackFiles:
             if error.errno in _NO_NOWAIT:
                 self._nowait = False
             return False
+
+    def read_parts(self, parts: Sequence[tuple[int, int, int]], buffer: memoryview, *, wait: bool) -> bool:
+        """Fills ranges of the buffer, in order. Returns false only without ``wait``, if the page cache lacks something.
+
+        :param parts: an address, and the begin and end of its range.
+        """
+        opened = self._open.get
+        native_parts = tuple(
+            [(opened(at >> 32) or self.ticket(at >> 32), at & OFFSET_MASK, begin, end) for at, begin, end in parts]
+        )
+        if self._nowait and all(part[0] for part in native_parts):
+            if native.read_parts(native_parts, buffer, wait):
+                return True
+            if not wait:
+                return False
+        elif not wait:
+            return all(self.read_cached(at, buffer[begin:end]) for at, begin, end in parts)
+        for at, begin, end in parts:
+            self.read(at, buffer[begin:end])
+        return True
 
     # ---- flushes
 

@@ -151,6 +151,16 @@ def layer_runs(layers: bytes | bytearray) -> list[tuple[int, int, int]]:
     return [(run.start(), run.end(), layers[run.start()]) for run in _RUN.finditer(layers)]
 
 
+def runs_without(layers: bytearray, layer: int) -> list[tuple[int, int, int]]:
+    """As ``layer_runs``, for all layers but one."""
+    return [(*run.span(), run[0][0]) for run in _runs_without(layer).finditer(bytes(layers))]
+
+
+@cache
+def _runs_without(layer: int) -> re.Pattern[bytes]:
+    return re.compile(rb"([^\x%02x])\1*" % layer)
+
+
 def marked_runs(marks: bytes | bytearray) -> Iterator[tuple[int, int]]:
     """The runs (first, end) of bytes that are not zero."""
     return (run.span() for run in _NONZERO.finditer(marks))

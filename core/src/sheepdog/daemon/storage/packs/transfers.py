@@ -6,8 +6,7 @@ from collections import Counter
 
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE, block_count
 from sheepdog.daemon.storage.packs.disk import PackDisk, lock_number
-from sheepdog.daemon.storage.packs.files import PackFiles
-from sheepdog.daemon.storage.packs.layout import HOLE, LAYERS_MAX, Layout, Name, layer_runs, marked_runs
+from sheepdog.daemon.storage.packs.layout import HOLE, LAYERS_MAX, Layout, Name, layer_runs, marked_runs, runs_without
 from sheepdog.errors import StoreError
 
 _ZEROS = memoryview(bytes(1 << 20))
@@ -24,41 +23,40 @@ def read(disk: PackDisk, layout: Layout, buffer: memoryview, offset: int, *, wai
     if count <= 0:
         return 0
     first, end, files = offset >> 12, offset + count, disk.files
-    runs = layer_runs(layout.layers[first : block_count(end)])
-    if len(runs) == 1:
-        return count if _read_part(files, layout.slots[runs[0][2]], offset, buffer[:count], wait) else None
-    parts = []
-    for begin, stop, layer in _largest_layer_first(runs):
-        at = max((first + begin) << 12, offset)
-        parts.append((layout.slots[layer], at, buffer[at - offset : min((first + stop) << 12, end) - offset]))
-    if not wait:
-        return count if all(_read_part(files, *part, wait=False) for part in parts) else None
-    # Each miss starts a read ahead, so the disk works on all parts at once.
-    if sum(_read_part(files, *part, wait=False) for part in parts) < len(parts):
-        for part in parts:
-            _read_part(files, *part, wait=True)
+    layers, slots = layout.layers[first : block_count(end)], layout.slots
+    if layers.count(layers[0]) == len(layers):
+        if layers[0] == HOLE:
+            _zero(buffer[:count])
+        elif wait:
+            files.read(slots[layers[0]] + offset, buffer[:count])
+        elif not files.read_cached(slots[layers[0]] + offset, buffer[:count]):
+            return None
+        return count
+    parts, holes, skipped = [], [], offset & INSIDE
+    for begin, stop, layer in _largest_layer_first(layers):
+        begin, stop = (begin << 12) - skipped if begin else 0, min((stop << 12) - skipped, count)
+        if layer != HOLE:
+            parts.append((slots[layer] + offset + begin, begin, stop))
+        elif parts:
+            holes.append(buffer[begin:stop])
+        else:
+            _zero(buffer[begin:stop])
+    if not files.read_parts(parts, buffer, wait=wait):
+        return None
+    for hole in holes:
+        _zero(hole)
     return count
 
 
-def _read_part(files: PackFiles, slot: int, offset: int, buffer: memoryview, wait: bool) -> bool:
-    if not slot:
-        for at in range(0, len(buffer), len(_ZEROS)):
-            buffer[at : at + len(_ZEROS)] = _ZEROS[: len(buffer) - at]
-    elif wait:
-        files.read(slot + offset, buffer)
-    else:
-        return files.read_cached(slot + offset, buffer)
-    return True
+def _zero(buffer: memoryview) -> None:
+    for at in range(0, len(buffer), len(_ZEROS)):
+        buffer[at : at + len(_ZEROS)] = _ZEROS[: len(buffer) - at]
 
 
-def _largest_layer_first(runs: list[tuple[int, int, int]]) -> list[tuple[int, int, int]]:
+def _largest_layer_first(layers: bytearray) -> list[tuple[int, int, int]]:
     """One transfer spans all blocks of the layer that has most, and the other runs then overwrite its gaps."""
-    sizes: dict[int, int] = {}
-    for begin, stop, layer in runs:
-        sizes[layer] = sizes.get(layer, 0) + stop - begin
-    largest = max(sizes, key=sizes.__getitem__)
-    own = [run for run in runs if run[2] == largest]
-    return [(own[0][0], own[-1][1], largest), *(run for run in runs if run[2] != largest)]
+    largest = max(set(layers), key=layers.count)
+    return [(layers.index(largest), layers.rindex(largest) + 1, largest), *runs_without(layers, largest)]
 
 
 def write_in_place(disk: PackDisk, layout: Layout, data: memoryview, offset: int) -> bool:
