@@ -1,8 +1,10 @@
-/* Stripes become strips: part 0 of every stripe in a row, then part 1 of every stripe, and so on. And back. */
+/* Stripes become strips: part 0 of every stripe in a row, then part 1 of every stripe, and so on. And back.
+   Also the fingerprints of the blocks of a shard (daemon/recovery/fingerprints.py). */
 
 #define Py_LIMITED_API 0x030b0000 /* one file serves every CPython from 3.11 on */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
+#include <stdint.h>
 #include <string.h>
 
 #define RUN_BYTES 128          /* go to one row at a time: the processor follows only a few rows that grow in turn */
@@ -95,7 +97,72 @@ static PyObject *scatter(PyObject *module, PyObject *arguments)
     return ended(&target, &source, possible);
 }
 
+#define BLOCK_BYTES 4096
+#define DEGREE 16
+#define LANES 4 /* blocks at a time, because each step of one has to wait for a lookup */
+
+/* The coefficients of a polynomial over GF(2^8), the lowest first. The machine is little-endian. */
+struct polynomial {
+    uint64_t low, high;
+};
+
+static void multiples_of(const uint8_t *divisor, uint8_t field, struct polynomial table[256])
+{
+    uint8_t power[DEGREE];
+    memcpy(power, divisor, DEGREE);
+    table[0] = (struct polynomial){0, 0};
+    for (int bit = 1; bit < 256; bit <<= 1) {
+        memcpy(&table[bit], power, DEGREE);
+        for (int rest = 1; rest < bit; rest++)
+            table[bit + rest] = (struct polynomial){table[bit].low ^ table[rest].low, table[bit].high ^ table[rest].high};
+        for (int i = 0; i < DEGREE; i++)
+            power[i] = (uint8_t)(power[i] << 1 ^ (power[i] & 0x80 ? field : 0));
+    }
+}
+
+static void divide(const uint8_t *blocks, Py_ssize_t count, const struct polynomial table[256], char *results)
+{
+    for (Py_ssize_t first = 0; first < count; first += LANES) {
+        struct polynomial rest[LANES] = {{0, 0}};
+        const uint8_t *block[LANES];
+        for (int lane = 0; lane < LANES; lane++)
+            block[lane] = blocks + Py_MIN(first + lane, count - 1) * BLOCK_BYTES;
+        for (int at = 0; at < BLOCK_BYTES; at++)
+            for (int lane = 0; lane < LANES; lane++) {
+                struct polynomial old = rest[lane], multiple = table[old.high >> 56];
+                rest[lane].high = (old.high << 8 | old.low >> 56) ^ multiple.high;
+                rest[lane].low = (old.low << 8 | block[lane][at]) ^ multiple.low;
+            }
+        memcpy(results + first * DEGREE, rest, Py_MIN(LANES, count - first) * DEGREE);
+    }
+}
+
+static PyObject *remainders(PyObject *module, PyObject *arguments)
+{
+    (void)module;
+    Py_buffer blocks;
+    const char *divisor;
+    Py_ssize_t length;
+    unsigned char field;
+    if (!PyArg_ParseTuple(arguments, "y*y#b", &blocks, &divisor, &length, &field))
+        return NULL;
+    Py_ssize_t count = blocks.len / BLOCK_BYTES;
+    PyObject *result = length == DEGREE ? PyBytes_FromStringAndSize(NULL, count * DEGREE)
+                                        : PyErr_Format(PyExc_ValueError, "the divisor needs %d bytes", DEGREE);
+    if (result != NULL) {
+        char *results = PyBytes_AsString(result);
+        struct polynomial table[256];
+        Py_BEGIN_ALLOW_THREADS
+        multiples_of((const uint8_t *)divisor, field, table);
+        divide(blocks.buf, count, table, results);
+        Py_END_ALLOW_THREADS
+    }
+    PyBuffer_Release(&blocks);
+    return result;
+}
+
 static PyMethodDef functions[] = {
+    {"remainders", remainders, METH_VARARGS, "Of each whole block, by x^16 plus the divisor, in the field x^8 + field."},
     {"gather", gather, METH_VARARGS, "The target begins with the strips of the source."},
     {"scatter", scatter, METH_VARARGS, "One row of strips is at its places in the target."},
     {NULL, NULL, 0, NULL},

@@ -23,6 +23,7 @@ collect_ignore = (
         "objects/test_striped_order.py",
         "objects/test_write_batches.py",
         "recovery/test_inodes.py",
+        "recovery/test_patching.py",
         "recovery/test_recovery.py",
         "recovery/test_recovery_purge.py",
         "recovery/test_recovery_settle.py",

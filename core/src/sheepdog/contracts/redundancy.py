@@ -87,6 +87,15 @@ class RedundancyScheme(ABC):
     def rebuild(self, index: int, parts: Mapping[int, Buffer]) -> Buffer:
         """Computes the whole shard ``index`` from ``shards_to_read`` other whole shards."""
 
+    @property
+    def field_polynomial(self) -> int:
+        """The polynomial of GF(2^8) over which the code is linear, such as 0x11D, or else 0 (since API 1.2).
+
+        Linear means that byte ``n`` of every shard is a fixed linear combination of byte ``n`` of any sufficient
+        others, and that ``rebuild`` accepts parts of any common length. Recovery can then resync shards by block.
+        """
+        return 0
+
     def verify(self, parts: Mapping[int, Buffer]) -> bool:
         """Whether whole shards agree with each other (all shards given)."""
         return len({bytes(part) for part in parts.values()}) <= 1

@@ -96,12 +96,16 @@ ASKER_COMPARES = 0x2000
 
 # Flag of READ_PEER for recovery, never with the two above: the answer lists the hashes of all blocks
 # (daemon/recovery/differences.py), and the last u32 of its variant is 1. Releases up to 1.1.0 send data instead.
+# For an erasure-coded shard it lists fingerprints (daemon/recovery/fingerprints.py), and the offset names their field.
 BLOCK_HASHES = 0x4000
 # With that flag: of what is on the disk, even if it is corrupt.
 AS_STORED = 0x8000
 
 # flag of CREATE_AND_WRITE_PEER: the shard gets all its space, although the cluster is thin
 RESERVES = 0x1000
+# Flag of CREATE_AND_WRITE_PEER: the shard is its stale version of tgt_epoch with the extents of the body
+# (wire/without_zeros.py). Only for a node that has answered with fingerprints.
+PATCHES = 0x2000
 
 # first byte of the variant of a REPAIR_REPLICA answer: the copy was right by the time it was looked at
 REPAIR_NEEDLESS = 1

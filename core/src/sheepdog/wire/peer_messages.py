@@ -259,13 +259,14 @@ class ShardChange(Message):
     sender_start: int = 0  # with erasure coding: a count that grows with each start of the sender
     discards: bool = False  # the data is zeros that need no space
     reserves: bool = False  # of a creation: the shard gets all its space, even in a thin cluster
+    base: int = 0  # of a creation: the epoch of the stale version to which ``data`` is a patch
 
     def header(self, epoch: int, id_: int) -> bytes:
-        flags = own.DISCARDS if self.discards else own.RESERVES if self.reserves else 0
+        flags = own.DISCARDS if self.discards else own.RESERVES if self.reserves else own.PATCHES if self.base else 0
         return _header(
             self.opcode, epoch, id_, self.oid, data=self.data, offset=self.offset, copies=self.copies,
             policy=self.policy, index=self.index, cow_oid=self.sequence, tail=self.low_water,
-            tgt_epoch=self.sender_start, flags=flags,
+            tgt_epoch=self.base or self.sender_start, flags=flags,
         )  # fmt: skip
 
     @classmethod
@@ -273,7 +274,7 @@ class ShardChange(Message):
         return cls(
             request.opcode, request.oid, request.offset, request.body, request.copies, request.copy_policy,
             request.ec_index, request.cow_oid, request.tail, request.tgt_epoch, bool(request.flags & own.DISCARDS),
-            bool(request.flags & own.RESERVES),
+            bool(request.flags & own.RESERVES), request.tgt_epoch if request.flags & own.PATCHES else 0,
         )  # fmt: skip
 
 

@@ -48,6 +48,7 @@ async def content_after(monkeypatch, reached, *absences):
 
         with monkeypatch.context() as patch:
             patch.setattr(Mender, "push_strip", too_slow)
+            patch.setattr(Mender, "push_patch", too_slow)
             for absent in absences:
                 await made.change(*(member for member in range(4) if member not in absent))
                 plane = made.sheep[3]

@@ -22,7 +22,7 @@ from sheepdog.api import (
     scatter_strip,
 )
 from sheepdog_redundancy_ec.coders import Coder, fastest_coder
-from sheepdog_redundancy_ec.galois import make_code
+from sheepdog_redundancy_ec.galois import POLYNOMIAL, make_code
 
 STRIPE_BYTES = 512
 PART_BYTES = 256 << 10  # are encoded as soon as they are cut, while the processor still has them in its cache
@@ -73,6 +73,10 @@ class ErasureScheme(RedundancyScheme):
     @property
     def identical(self) -> bool:
         return False
+
+    @property
+    def field_polynomial(self) -> int:
+        return POLYNOMIAL
 
     def shard_bytes(self, object_bytes: int) -> int:
         return -(-object_bytes // STRIPE_BYTES) * self._strip_bytes

@@ -49,5 +49,8 @@ class Recovery(Protocol):
     def serve(self, key: ShardKey, request: Request, answer: Callable[[int, Any, bytes], None]) -> None:
         """Another sheep recovers: ``answer(result, content, variant)`` tells what we have of the shard."""
 
+    def patch(self, key: ShardKey, base: int, patch: Buffer, done: Callable[[int, Any], None]) -> None:
+        """The live shard is its stale version of epoch ``base`` with the packed extents of ``patch``."""
+
     def point(self, request: Request) -> tuple[int, bytes, bytes]:
         """Result, variant and body of the answer to another sheep that asks how far recovery came here."""

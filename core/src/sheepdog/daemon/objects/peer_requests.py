@@ -256,6 +256,9 @@ class PeerRequests:
         self._unsettled.applied(connection.applied, change.sequence, change.oid, change.low_water)
         size = max(placement.shard_bytes if change.policy else placement.object_bytes, change.offset + len(change.data))
         self._undo.forget(change.oid)
+        if change.base:
+            self._recovery.patch(key, change.base, change.data, respond)
+            return
         sparse = self._state.sparse(change.oid, reserve=change.reserves)
         self._shards.create(key, change.offset, change.data, size, sparse, respond)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from array import array
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias
@@ -16,7 +16,7 @@ from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
-from sheepdog.daemon.recovery import differences
+from sheepdog.daemon.recovery import differences, fingerprints
 from sheepdog.daemon.recovery.keep import PieceWriter
 from sheepdog.daemon.recovery.pace import PIECE_BYTES, PIECE_BYTES_MIN, Pace
 from sheepdog.daemon.recovery.standing import Standing
@@ -45,6 +45,10 @@ Receive: TypeAlias = Callable[[bool], Incoming]
 """``receive(reserved)`` starts the shard in the store."""
 Base: TypeAlias = Callable[[], bytearray | None]
 """Reads a local content that probably has most blocks of the wanted one. It runs on a worker thread."""
+
+
+class NotUnderstood(SheepdogError):
+    """A node cannot list fingerprints: its release is too old, or it has no C extension."""
 
 
 @dataclass(slots=True)
@@ -127,6 +131,46 @@ class Asker:
         how = BLOCK_HASHES | (AS_STORED if as_stored else 0)
         return await self._ask_piece(node, key, placement, older, 0, differences.list_bytes_max(size), how=how)
 
+    def fingerprinter(self, oid: int, placement: Placement) -> fingerprints.Fingerprinter:
+        return fingerprints.Fingerprinter(oid, self._state.ctime, placement.scheme.field_polynomial)
+
+    async def ask_fingerprints(self, node: NodeId, key: ShardKey, placement: Placement, older: int) -> Answer:
+        """As ``ask``, for the fingerprints of an erasure-coded shard.
+
+        :raises NotUnderstood: besides the errors of ``ask``.
+        """
+        printer, length = self.fingerprinter(key.oid, placement), fingerprints.length_for(placement.shard_bytes)
+        if node == self._state.me.id:
+            answer = await self._from_own(key, lambda reader: reader.read_fingerprints(key, older, printer))
+            answer.encoded = True
+        else:
+            answer = await self._ask_piece(node, key, placement, older, printer.field, length, how=BLOCK_HASHES)
+        if answer.content is not None and not (answer.encoded and len(answer.content) == length):
+            raise NotUnderstood(f"node {node.text} has no fingerprints of oid={key.oid:016x}")
+        return answer
+
+    async def ask_ranges(
+        self, node: NodeId, key: ShardKey, placement: Placement, version: int, runs: Sequence[tuple[int, int]]
+    ) -> Buffer | None:
+        """The ranges (begin, end) of that version, one after the other; ``None`` if it cannot be read any more."""
+        epoch, pace, left = self._state.epoch, self._pace, deque(runs)
+        data = bytearray()
+        while left:
+            counted, room = await pace.breath(key.oid), pace.piece_bytes(key.oid)
+            try:
+                for begin, end in _take(left, room):
+                    self._still(epoch)
+                    if node == self._state.me.id:
+                        answer = await self._ask_own(key, version, end - begin, begin)
+                    else:
+                        answer = await self._ask_piece(node, key, placement, version, begin, end - begin)
+                    if answer.content is None or answer.version != version or len(answer.content) != end - begin:
+                        return None
+                    data += answer.content
+            finally:
+                pace.over(counted)
+        return data
+
     async def _ask_differences(
         self, node: NodeId, key: ShardKey, placement: Placement, older: int, length: int, base: Base
     ) -> Answer | None:
@@ -155,12 +199,7 @@ class Asker:
         while runs:
             counted, room = await pace.breath(key.oid), pace.piece_bytes(key.oid)
             try:
-                while runs and room > 0:
-                    begin, end = runs.popleft()
-                    if end - begin > room:
-                        runs.appendleft((begin + room, end))
-                        end = begin + room
-                    room -= end - begin
+                for begin, end in _take(runs, room):
                     self._still(epoch)
                     answer = await self._ask_into(node, key, placement, older, begin, whole[begin:end])
                     if answer.corrupt:
@@ -335,17 +374,25 @@ class Asker:
         if self._state.epoch != epoch:
             raise RequestError("the epoch changed", result=Result.OLD_NODE_VER)
 
-    async def _ask_own(self, key: ShardKey, older: int, length: int) -> Answer:
+    async def _ask_own(self, key: ShardKey, older: int, length: int, offset: int = 0) -> Answer:
+        def read(reader: VersionReader) -> tuple[Buffer | None, int]:
+            buffer = memoryview(bytearray(length))
+            count, version = reader.read(key, older, buffer, offset)
+            return None if count < 0 else buffer[:count], version
+
+        return await self._from_own(key, read)
+
+    async def _from_own(self, key: ShardKey, read: Callable[[VersionReader], tuple[Buffer | None, int]]) -> Answer:
+        """:param read: gives the content and its version, on a worker thread."""
         reader = self._reader
         assert reader is not None, "only a sheep with a store holds objects"
 
         def work() -> Answer:
-            buffer = memoryview(bytearray(length))
-            count, version = reader.read(key, older, buffer, 0)
-            if count < 0:
+            content, version = read(reader)
+            if content is None:
                 return Answer(None, version, self._lossy())
-            vouched, reserved = reader.vouched(key, version, 0, count), reader.reserved(key, version)
-            return Answer(buffer[:count], version, self._lossy(), vouched=vouched, reserved=reserved)
+            vouched, reserved = reader.vouched(key, version, 0, len(content)), reader.reserved(key, version)
+            return Answer(content, version, self._lossy(), vouched=vouched, reserved=reserved)
 
         try:
             return await self._executor.run(work)
@@ -420,6 +467,17 @@ class Asker:
     async def send(self, node: NodeId, request: Request) -> Response:
         """The answer to any other request; NETWORK_ERROR when there is none."""
         return await self._peers.answer_to(lambda done: self._peers.link(node).send(request, done))
+
+
+def _take(runs: deque[tuple[int, int]], room: int) -> Iterator[tuple[int, int]]:
+    """Removes ranges of at most ``room`` bytes in all from the front."""
+    while runs and room > 0:
+        begin, end = runs.popleft()
+        if end - begin > room:
+            runs.appendleft((begin + room, end))
+            end = begin + room
+        room -= end - begin
+        yield begin, end
 
 
 def _told(response: Response) -> tuple[int, ...]:

@@ -86,12 +86,13 @@ def plan(content: Buffer, listed: Buffer, *, towards_listed: bool) -> Plan | Non
         return None
     ours = dict(_hashes((begin, view[begin:end]) for begin, end in nonzero_runs(view, 0)))
     wanted, present = (theirs, ours) if towards_listed else (ours, theirs)
-    runs = _runs((block for block, digest in wanted.items() if present.get(block) != digest), size)
-    zeros = _runs(present.keys() - wanted.keys(), size)
+    runs = runs_of((block for block, digest in wanted.items() if present.get(block) != digest), size)
+    zeros = runs_of(present.keys() - wanted.keys(), size)
     return Plan(runs, zeros) if len(runs) + (0 if towards_listed else len(zeros)) <= RUNS_MAX else None
 
 
-def _runs(blocks: Iterable[int], size: int) -> list[tuple[int, int]]:
+def runs_of(blocks: Iterable[int], size: int) -> list[tuple[int, int]]:
+    """The ranges (begin, end) in bytes that these blocks of a shard of ``size`` bytes cover."""
     runs: list[tuple[int, int]] = []
     for block in sorted(blocks):
         begin = runs.pop()[0] if runs and runs[-1][1] == block << 12 else block << 12

@@ -45,6 +45,7 @@ logger = logging.getLogger(__name__)
 RINGS_MAX = 4096
 
 RingOf: TypeAlias = Callable[[int], Awaitable[Ring | None]]  # of an epoch; None when nobody knows it
+Ask: TypeAlias = Callable[[NodeId, ShardKey, Placement, int], Awaitable[Answer]]
 
 
 @dataclass(slots=True)
@@ -52,6 +53,7 @@ class Found:
     """What a search came to.
 
     :param parts: strip index (``REPLICA`` for a whole copy) -> content.
+    :param sources: strip index -> the node that has given the part, and the epoch of its version.
     :param version: epoch of the oldest version among the parts, ``LIVE`` when all are live at present holders.
     :param doubtful: holders that may have the object are absent; or they do not answer now (``trouble``); or what they
         have is corrupt.
@@ -78,6 +80,16 @@ class Found:
     sums: array[int] | None = None
     reserved: bool = False
     passed_over: bool = False
+    sources: dict[int, tuple[NodeId, int]] = field(default_factory=dict)
+
+    def add(self, index: int, node: NodeId, answer: Answer) -> None:
+        """The answer of ``node`` has a part."""
+        assert answer.content is not None, "an answer without content is no part"
+        self.parts[index], self.sources[index] = answer.content, (node, answer.version)
+        self.incoming, self.sums = answer.incoming, answer.sums if index == REPLICA else None
+        self.vouched = self.vouched and answer.vouched
+        self.reserved = self.reserved or answer.reserved
+        self.version = min(self.version, answer.version)
 
 
 class Finder(Asker):
@@ -125,6 +137,7 @@ class Finder(Asker):
         live_only: bool = False,
         receive: Receive | None = None,
         base: Base | None = None,
+        ask: Ask | None = None,
     ) -> Found:
         """The newest ``need`` shards of the object (1 whole copy, or so many strips).
 
@@ -132,11 +145,12 @@ class Finder(Asker):
         :param skip_own: our live shard is known to be missing.
         :param live_only: only what the present holders have.
         :param receive: how a large copy gets into the store while it is received. The caller finishes or drops it.
-        :param base: as for ``ask``.
+        :param base: as for ``Asker.ask``.
+        :param ask: gets something else than the content of a shard, which then stands for it.
         :raises TransportError: a holder that matters does not answer now.
         :raises RequestError: OLD_NODE_VER, the epoch moved on.
         """
-        ask = partial(self.ask, receive=receive, base=base)
+        ask = ask or partial(self.ask, receive=receive, base=base)
         walk = partial(self._walk, oid, placement, need, gathered, skip_own, live_only, ask)
         epoch = self._state.epoch
         found = await walk(returned=placement.identical)
@@ -153,7 +167,7 @@ class Finder(Asker):
         gathered: int,
         skip_own: bool,
         live_only: bool,
-        ask: Callable[[NodeId, ShardKey, Placement, int], Awaitable[Answer]],
+        ask: Ask,
         *,
         returned: bool,
     ) -> Found:
@@ -211,11 +225,7 @@ class Finder(Asker):
                     self.drop(answer.incoming)
                     return Found(removed=True)
                 if answer.content is not None:
-                    found.parts[index] = answer.content
-                    found.incoming, found.sums = answer.incoming, answer.sums if replica else None
-                    found.vouched = found.vouched and answer.vouched
-                    found.reserved = found.reserved or answer.reserved
-                    found.version = min(found.version, answer.version)
+                    found.add(index, node, answer)
                     if len(found.parts) >= need:
                         return found
                     del newest[node, index]

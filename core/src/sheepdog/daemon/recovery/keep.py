@@ -14,9 +14,11 @@ from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.outbox import Outbox
-from sheepdog.daemon.storage.shards import Shards
+from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.shards import Done, Shards
 from sheepdog.daemon.storage.summed_incoming import write_whole
-from sheepdog.errors import RequestError, StoreDeviceError
+from sheepdog.errors import InvalidParameters, RequestError, StoreDeviceError
+from sheepdog.wire.without_zeros import unpack
 
 
 class PieceWriter:
@@ -81,7 +83,8 @@ class PieceWriter:
 class Keeper:
     """Of one sheep."""
 
-    def __init__(self, shards: Shards | None, outbox: Outbox) -> None:
+    def __init__(self, state: SheepState, shards: Shards | None, outbox: Outbox) -> None:
+        self._state = state
         self._shards = shards
         self._outbox = outbox
 
@@ -133,6 +136,23 @@ class Keeper:
                 store.doubt(key)
 
         return await self.in_lane(key, work)
+
+    def patch(self, key: ShardKey, base: int, patch: Buffer, done: Done) -> None:
+        """The live shard is its stale version of epoch ``base`` with the packed extents of ``patch``."""
+        shards, sparse = self.shards, self._state.sparse(key.oid)
+        store = shards.store
+
+        def content() -> Buffer:
+            extents, size = unpack(patch), store.stale_size(key, base)
+            if extents.size != size:
+                raise InvalidParameters(f"a patch for {extents.size} bytes does not fit oid={key.oid:016x}")
+            whole = memoryview(bytearray(size))
+            store.read_stale_into(key, base, whole, offset_bytes=0)
+            for offset, data in extents.pieces:
+                whole[offset : offset + len(data)] = data
+            return whole
+
+        shards.create_from(key, content, sparse, done)
 
     async def revive(self, key: ShardKey, epoch: int) -> int:
         """Makes a stale version live, and moves it to where a new shard would be stored.

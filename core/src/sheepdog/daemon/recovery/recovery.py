@@ -108,7 +108,7 @@ class Recovery:
         self._parallel = PARALLEL_PER_DISK * max(1, disks)
         self._deferral = Deferral(state, placer, clock, delay_s)
         self.standing = standing = Standing(state, notes if notes is not None else Notes(), wildcard=wildcard)
-        self._keep = Keeper(shards, outbox)
+        self._keep = Keeper(state, shards, outbox)
         self._index = StaleIndex(self._store)
         reader = VersionReader(self._store, self._index) if shards is not None else None
         answers = VersionServer(state, shards, reader, standing, lambda: self.pace.busy_here())
@@ -124,7 +124,7 @@ class Recovery:
         self._wake = anyio.Event()
         missing.all_tried = lambda: self._wake.set()
         self.fetch, self.fetched, self.has_no_room = missing.fetch, missing.fetched, missing.has_no_room
-        self.look = missing.look
+        self.look, self.patch = missing.look, self._keep.patch
         self.mend, self.must_mend = missing.mend, standing.must_mend
         self._lister = Lister(
             state, peers, placer, self.finder, executor, lambda *who: gateway().primary.former.met(*who)

@@ -8,8 +8,10 @@ from typing import Any, TypeAlias
 
 import cbor2
 
-from sheepdog.contracts.store import ShardKey
+from sheepdog.contracts.store import REPLICA, ShardKey
+from sheepdog.daemon.recovery import fingerprints
 from sheepdog.daemon.recovery.differences import SIZE_BYTES_MAX
+from sheepdog.daemon.recovery.fingerprints import Fingerprinter
 from sheepdog.daemon.recovery.standing import Standing
 from sheepdog.daemon.recovery.versions import LIVE, VERSION, VersionReader
 from sheepdog.daemon.state import SheepState
@@ -62,7 +64,9 @@ class VersionServer:
             return
         epoch = 1 if request.flags & Flag.WILDCARD else request.tgt_epoch
         offset, length = request.offset, request.data_length
-        if request.flags & BLOCK_HASHES:
+        if request.flags & BLOCK_HASHES and key.index != REPLICA:
+            self._serve_fingerprints(key, epoch, offset, length, answer)
+        elif request.flags & BLOCK_HASHES:
             self._serve_hashes(key, epoch, length, not request.flags & AS_STORED, answer)
         elif request.flags & WITHOUT_ZEROS and length >= ROOM_BYTES_MIN:
             self._serve_held(key, epoch, offset, length, answer)
@@ -141,6 +145,14 @@ class VersionServer:
             return body, version, verified and body is not None and reader.vouched(key, version, 0, SIZE_BYTES_MAX)
 
         self._serve_encoded(key, work, length, answer)
+
+    def _serve_fingerprints(self, key: ShardKey, epoch: int, field: int, length: int, answer: Answer) -> None:
+        reader, printer = self._reader, Fingerprinter(key.oid, self._state.ctime, field)
+        assert reader is not None, "asked of a sheep with a store"
+        if fingerprints.AVAILABLE:
+            self._serve_encoded(key, lambda: (*reader.read_fingerprints(key, epoch, printer), True), length, answer)
+        else:
+            self._serve_read(key, epoch, 0, 0, answer)
 
     def _serve_encoded(
         self, key: ShardKey, work: Callable[[], tuple[bytes | None, int, bool]], length: int, answer: Answer

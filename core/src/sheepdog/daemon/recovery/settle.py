@@ -3,7 +3,7 @@
 Replicated objects: the primary's copy is compared with the others by digest and the blocks that differ are copied
 to them. Erasure-coded objects: missing strips are computed from enough others; of an object that may be unsettled all
 strips are read, and parity that does not belong to the data is computed anew. The data strips as they are count: what
-was acknowledged is in all of them.
+was acknowledged is in all of them. Whole strips are read only if ``patching`` cannot do with single blocks.
 
 Strips are mended here and nowhere else. If each holder computed its own from what the others have at the moment, it
 would mix strips from before and after a change.
@@ -17,9 +17,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TypeAlias
-
-import anyio
+from typing import TypeAlias, TypeVar
 
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
@@ -31,9 +29,11 @@ from sheepdog.daemon.recovery.elsewhere import search_elsewhere
 from sheepdog.daemon.recovery.fetch import Finder
 from sheepdog.daemon.recovery.keep import Keeper
 from sheepdog.daemon.recovery.missing import Missing
+from sheepdog.daemon.recovery.patching import Patcher, each, shard_from
 from sheepdog.daemon.recovery.standing import Standing
 from sheepdog.daemon.recovery.versions import LIVE
 from sheepdog.daemon.recovery.wanted import Wanted
+from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.held import digest
@@ -43,12 +43,13 @@ from sheepdog.model.ids import is_sparse
 from sheepdog.model.node import NodeId
 from sheepdog.toolkit.filestore.io import nonzero_runs
 from sheepdog.wire.opcodes import Op
-from sheepdog.wire.payloads import HashResponse
 from sheepdog.wire.peer_messages import ShardChange
 from sheepdog.wire.results import Result
+from sheepdog.wire.without_zeros import Held, pack
 
 logger = logging.getLogger(__name__)
 
+K = TypeVar("K")
 Done: TypeAlias = Callable[[int], None]
 Looks: TypeAlias = Callable[[int, Placement], Awaitable[Mapping[NodeId, Look]]]
 
@@ -84,6 +85,7 @@ class Mender:
         self._executor = executor
         self._outbox = outbox
         self._spawn = spawn
+        self._patcher = Patcher(finder, standing, wanted, executor)
         self.looks: Looks | None = None  # how copies are compared by their checksums
 
     def settle(self, oid: int, done: Done) -> None:
@@ -136,14 +138,7 @@ class Mender:
                 return result
         if not placement.others:
             return 0
-        digests: dict[NodeId, HashResponse | None] = {}
-
-        async def ask(node: NodeId) -> None:
-            digests[node] = await self._finder.digest(node, oid)
-
-        async with anyio.create_task_group() as tasks:
-            for node in placement.others:
-                tasks.start_soon(ask, node)
+        digests = await each({node: partial(self._finder.digest, node, oid) for node in placement.others})
 
         def compare() -> list[NodeId]:
             """Who has another content than we, or none."""
@@ -177,15 +172,8 @@ class Mender:
             content, reserved = await self._executor.run(lambda: (read(), store.reserved(key)))
         except ObjectNotFound:
             return Result.NETWORK_ERROR  # a disk went just now: again
-        results: list[int] = []
-
-        async def bring(node: NodeId) -> None:
-            results.append(await self.push_copy(node, key, content, placement, reserved=reserved))
-
-        async with anyio.create_task_group() as tasks:
-            for node in others:
-                tasks.start_soon(bring, node)
-        return next((result for result in results if result), 0)
+        push = partial(self.push_copy, key=key, content=content, placement=placement, reserved=reserved)
+        return _first_error(await each({node: partial(push, node) for node in others}))
 
     async def _better(self, oid: int, placement: Placement) -> tuple[NodeId, ...]:
         """Holders of a more trustworthy copy than ours, if ours has no checksums.
@@ -274,12 +262,14 @@ class Mender:
         placement: Placement,
         *,
         reserved: bool = False,
+        base: int = 0,
     ) -> int:
         if placement.ring is not self._state.ring:
             return Result.OLD_NODE_VER
         change = ShardChange(
             opcode, key.oid, offset, data, placement.copies, placement.policy, max(key.index, 0),
             low_water=self._standing.unsettled.low_water, reserves=reserved and opcode == Op.CREATE_AND_WRITE_PEER,
+            base=base,
         )  # fmt: skip
         return (await self._finder.request(node, change)).result
 
@@ -287,15 +277,27 @@ class Mender:
 
     async def _settle_strips(self, oid: int, placement: Placement) -> int:
         marked = oid in self._standing.unsettled.oids
-        if not marked and await self._all_there(oid, placement):
+        there = await self._ask_holders(oid, placement, length=1)
+        if not marked and sum(answer.content is not None for answer in there.values()) == len(placement.holders):
             return 0
         # Shards from before and after a change that died half-way do not fit together.
         result = await self._wanted.gateway().striped.undo.resolved(oid, placement.scheme.shards_to_read)
         if result:
             return result
+        patches = await self._patcher.plan(oid, placement, there)
+        if patches is not None:
+            pushes = {
+                at: partial(self.push_patch, oid, at, there[at].version, patches[at], placement) for at in patches
+            }
+            result = _first_error(await each(pushes))
+            if result not in (Result.NO_OBJ, Result.EIO):  # otherwise a stale version has gone, or is corrupt
+                return result
+        return await self._rebuild_strips(oid, placement, marked=marked)
+
+    async def _rebuild_strips(self, oid: int, placement: Placement, *, marked: bool) -> int:
         scheme = placement.scheme
         need = scheme.shards_to_read
-        answers = await self._live_strips(oid, placement)
+        answers = await self._ask_holders(oid, placement)
         parts = {index: answer.content for index, answer in answers.items() if answer.content is not None}
         live, reserved = set(parts), any(answer.reserved for answer in answers.values())
         if len(parts) < need:
@@ -319,59 +321,38 @@ class Mender:
 
         def compute() -> dict[int, Buffer]:
             """The strips that are missing or wrong."""
-            known = {index: parts[index] for index in sorted(parts)[:need]}
-            data = {index: parts[index] if index in parts else scheme.rebuild(index, known) for index in range(need)}
             wanted: dict[int, Buffer] = {}
             for index in range(len(placement.holders)):
                 if index in live and not marked:
                     continue
-                strip = data[index] if index < need else scheme.rebuild(index, data)
+                strip = shard_from(scheme, parts, index)
                 if index not in live or bytes(strip) != bytes(parts[index]):
                     wanted[index] = strip
             return wanted
 
         wanted = await self._executor.run(compute)
-        results: list[int] = []
+        push = partial(self.push_strip, oid, placement=placement, reserved=reserved)
+        return _first_error(await each({index: partial(push, index, strip) for index, strip in wanted.items()}))
 
-        async def bring(index: int, strip: Buffer) -> None:
-            results.append(await self.push_strip(oid, index, strip, placement, reserved=reserved))
-
-        async with anyio.create_task_group() as tasks:
-            for index, strip in wanted.items():
-                tasks.start_soon(bring, index, strip)
-        return next((result for result in results if result), 0)
-
-    async def _all_there(self, oid: int, placement: Placement) -> bool:
-        """Every holder has its strip. Says nothing about what is in it."""
-        found = await self._live_strips(oid, placement, length=1)
-        return len(found) == len(placement.holders)
-
-    async def _live_strips(self, oid: int, placement: Placement, *, length: int | None = None) -> dict[int, Answer]:
-        """What the present holders have, by strip index. A corrupt strip is none.
+    async def _ask_holders(self, oid: int, placement: Placement, *, length: int | None = None) -> dict[int, Answer]:
+        """What the present holders say of their live strips, by strip index.
 
         :raises TransportError: one does not answer.
         """
-        parts: dict[int, Answer] = {}
-        trouble: list[SheepdogError] = []
-        present = {node.id for node in self._state.ring.storage}
-        epoch = self._state.epoch
+        present, ask = {node.id for node in self._state.ring.storage}, partial(self._finder.ask, length=length)
+        holders = ((index, node) for index, node in enumerate(placement.holders) if node in present)
+        return await each(
+            {at: partial(ask, node, ShardKey(oid, at), placement, self._state.epoch) for at, node in holders}
+        )
 
-        async def read(index: int, node: NodeId) -> None:
-            try:
-                answer = await self._finder.ask(node, ShardKey(oid, index), placement, epoch, length=length)
-            except SheepdogError as error:
-                trouble.append(error)
-                return
-            if answer.content is not None:
-                parts[index] = answer
-
-        async with anyio.create_task_group() as tasks:
-            for index, node in enumerate(placement.holders):
-                if node in present:
-                    tasks.start_soon(read, index, node)
-        if trouble:
-            raise trouble[0]
-        return parts
+    async def push_patch(self, oid: int, index: int, base: int, patch: Held, placement: Placement) -> int:
+        """The node of that shard has it, made of its stale version of epoch ``base``."""
+        key, node, data = ShardKey(oid, index), placement.holders[index], pack(patch)
+        if node != self._state.me.id:
+            return await self._change(Op.CREATE_AND_WRITE_PEER, node, key, 0, data, placement, base=base)
+        if placement.ring is not self._state.ring:
+            return Result.OLD_NODE_VER
+        return await result_of(self._outbox, partial(self._keep.patch, key, base, data))
 
     async def push_strip(self, oid: int, index: int, strip: Buffer, placement: Placement, *, reserved: bool) -> int:
         """The holder of that strip has it."""
@@ -395,6 +376,10 @@ class Mender:
             result = await self._change(Op.WRITE_PEER, node, key, offset, piece, placement)
             offset += len(piece)
         return result
+
+
+def _first_error(results: Mapping[K, int]) -> int:
+    return next((result for result in results.values() if result), 0)
 
 
 def _pieces(oid: int, content: memoryview, placement: Placement) -> Iterator[tuple[int, int]]:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from functools import partial
 from struct import Struct
 from typing import TypeVar
 
 from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
 from sheepdog.daemon.recovery import differences
+from sheepdog.daemon.recovery.fingerprints import Fingerprinter
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.held import held, size_of
 from sheepdog.errors import ObjectNotFound, StoreBusy
@@ -126,6 +128,10 @@ class VersionReader:
         """As ``read``, but gives the list of ``differences.list_blocks``."""
         store = self._store() if verified else differences.as_stored(self._store())
         return self._of_version(key, epoch, lambda version: differences.list_blocks(store, key, version))
+
+    def read_fingerprints(self, key: ShardKey, epoch: int, printer: Fingerprinter) -> tuple[bytes | None, int]:
+        """As ``read``, but gives the fingerprints of all blocks."""
+        return self._of_version(key, epoch, partial(printer.of_shard, self._store(), key))
 
     def reserved(self, key: ShardKey, version: int) -> bool:
         """Whether the version has all its space in a thin store."""

@@ -228,6 +228,24 @@ class RedundancyKit:
                     if index not in parts and (scheme.shards <= 8 or index % 3 == number % 3):
                         assert bytes(scheme.rebuild(index, parts)) == stored.shards[index], (index, available)
 
+    def test_linear(self, factory: RedundancyFactory) -> None:
+        """A scheme that names a field rebuilds any linear combination of places in its shards like a shard."""
+        for scheme in self._schemes(factory):
+            if not (field := scheme.field_polynomial):
+                continue
+            assert field >> 8 == 1
+            stored = StoredObject(scheme)
+            stored.fill(seed=6)
+            doubled = bytes(byte << 1 ^ (field if byte & 0x80 else 0) for byte in range(256))
+            mixed = [
+                bytes(a ^ b for a, b in zip(shard[:48].translate(doubled), shard[-49:-1], strict=True))
+                for shard in stored.shards
+            ]
+            for available in self._sets(scheme, seed=7, most=4):
+                parts = {index: mixed[index] for index in available}
+                for index in set(range(scheme.shards)) - parts.keys():
+                    assert bytes(scheme.rebuild(index, parts)) == mixed[index], (index, available)
+
     def test_verify(self, factory: RedundancyFactory) -> None:
         """Shards of one object agree; with a single bit turned in any of them they do not."""
         for scheme in self._schemes(factory):
