@@ -280,7 +280,7 @@ class ShardChange(Message):
 
 @dataclass(slots=True)
 class ShardCopy(Message):
-    """A replica or shard is created as a copy of that of ``source``."""
+    """A replica or shard is created as a copy of that of ``source``. In a thin cluster, a write may follow in it."""
 
     opcode = own.COPY_SHARD
     numbered = True
@@ -293,18 +293,29 @@ class ShardCopy(Message):
     index: int
     sequence: int
     low_water: int = 0
+    data: Buffer = b""  # from ``pack_write``
+
+    @staticmethod
+    def pack_write(offset: int, data: Buffer) -> bytes:
+        """Empty for no data."""
+        return offset.to_bytes(4, "little") + data if len(data) else b""
+
+    @staticmethod
+    def unpack_write(body: Buffer) -> tuple[int, Buffer]:
+        """The offset and the data."""
+        return int.from_bytes(body[:4], "little"), memoryview(body)[4:]
 
     def header(self, epoch: int, id_: int) -> bytes:
         return _header(
             self.opcode, epoch, id_, self.oid, cow_oid=self.source, offset=self.summary, copies=self.copies,
-            policy=self.policy, index=self.index, tgt_epoch=self.sequence, tail=self.low_water,
+            policy=self.policy, index=self.index, tgt_epoch=self.sequence, tail=self.low_water, data=self.data or None,
         )  # fmt: skip
 
     @classmethod
     def of(cls, request: Request) -> Self:
         return cls(
             request.oid, request.cow_oid, request.offset, request.copies, request.copy_policy, request.ec_index,
-            request.tgt_epoch, request.tail,
+            request.tgt_epoch, request.tail, request.body,
         )  # fmt: skip
 
 

@@ -13,6 +13,7 @@ from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.errors import ObjectNotFound, ShardCorrupt
+from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import data_oid
 from sheepdog.wire.extensions import COPY_SHARD
 from sheepdog.wire.opcodes import Op
@@ -282,3 +283,22 @@ async def repaired(sheep, oid):
         while not results:
             await anyio.sleep(0.005)
     assert results == [0]
+
+
+@pytest.mark.parametrize("nodes", [3, 5], ids=["own source", "fetched source"])
+@pytest.mark.parametrize(
+    ("thin", "length", "writes"), [(True, 4096, 0), (True, 100, 0), (True, MiB, 2), (False, 4096, 2)]
+)
+async def test_a_small_write_travels_with_the_copy(make_summed, nodes, thin, length, writes):
+    """In a thin cluster it needs no round trip of its own. A classic cluster may have nodes that would ignore it."""
+    async with planes(nodes, make_summed, sheepdog_transport, copies=3, durable=True) as sheep:
+        for plane in sheep:
+            plane.state.flags |= ClusterFlag.THIN if thin else 0
+        source, target, data = await store_source(sheep, 0), data_oid(CHILD, 0), random_bytes(6, length)
+        before = served(sheep, Op.WRITE_PEER)
+
+        await sheep[1].objects.create(target, 8200, data, cow_oid=source)
+
+        whole = OLD + OLD[:MiB]
+        assert served(sheep, Op.WRITE_PEER) - before == writes
+        assert copies_of(sheep, target) == {whole[:8200] + data + whole[8200 + length :]}

@@ -85,16 +85,17 @@ class Changes:
     ) -> None:
         """Each node makes its shard by itself (``copying``)."""
         write_now = self._primary.write_now if placement.identical else self._striped.write_now
+        carried = self._copying.carries(data, placement)
 
         def copied(result: int) -> None:
             if result == Result.EIO:
                 self._read_then_create(oid, offset, data, source, placement, finish)
-            elif result or not len(data):
+            elif result or carried or not len(data):
                 finish(result)
             else:
                 write_now(oid, offset, data, placement, finish)
 
-        self._copying.create_now(oid, source, placement, copied)
+        self._copying.create_now(oid, source, placement, copied, offset, data if carried else b"")
 
     def _read_then_create(
         self, oid: int, offset: int, data: Buffer, source: int, placement: Placement, finish: Done

@@ -1,9 +1,9 @@
 """Copy-on-write: an object begins as that of a snapshot, and is then written to.
 
 Each holder makes its own shard, out of what it has itself or in pieces from another sheep. So nobody has the object in
-memory, however large it is, and where the file system can share blocks nothing is copied at all. Then the bytes that
-the client wrote go the way of any other write. Until its map names the new object nobody reads it, so a copy without
-them does no harm when all of this stops in the middle.
+memory, however large it is, and where the file system can share blocks nothing is copied at all. In a thin cluster, the
+request for a replica carries a small write along. Other writes follow as usual when all copies are made. Nobody reads
+the new object until its map names it, so a copy without the write does no harm when all of this stops in the middle.
 
 All shards must come to the same content. The objects of a snapshot do not change, but a write that died half-way before
 the snapshot was made may have reached some of their shards only. Therefore:
@@ -35,7 +35,7 @@ from sheepdog.daemon.objects.striped import Striped
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.storage.shards import Shards
+from sheepdog.daemon.storage.shards import INLINE_BYTES_MAX, Shards
 from sheepdog.errors import ObjectNotFound, RequestError, ShardCorrupt
 from sheepdog.model.ids import is_data
 from sheepdog.model.node import NodeId
@@ -84,24 +84,32 @@ class Copying:
             and (placement.identical or len(of_source.holders) == len(placement.holders) == placement.scheme.shards)
         )
 
-    def create_now(self, oid: int, source: int, placement: Placement, done: Done) -> None:
+    def carries(self, data: Buffer, placement: Placement) -> bool:
+        """Whether a write can share the round trip and the flush of the copy. Releases up to 1.1.0 would ignore it."""
+        return self._state.thin and placement.identical and len(data) <= INLINE_BYTES_MAX
+
+    def create_now(
+        self, oid: int, source: int, placement: Placement, done: Done, offset: int = 0, data: Buffer = b""
+    ) -> None:
         """The object exists at every holder with the bytes of ``source``. For a caller alone in the object's lane.
 
         EIO: there is no whole source, or it cannot be had in this way.
+
+        :param data: a write that the copy ``carries``.
         """
         if not placement.identical:
             self._settle_strips(source, partial(self._settled, oid, source, placement, done))
             return
         shards = self._primary.shards
-        key = ShardKey(source, REPLICA)
+        key, write = ShardKey(source, REPLICA), ShardCopy.pack_write(offset, data)
         sure = self._placer.placement(source).local and source not in self._primary.unsettled.oids
         if not sure or (shards.gate is not None and shards.gate(key)):
-            self._send(oid, source, 0, placement, done)
+            self._send(oid, source, 0, placement, done, write)
             return
         store = shards.store
         shards.submit(
             lambda: store.summary(key),
-            lambda result, summary: self._send(oid, source, 0 if result else summary, placement, done),
+            lambda result, summary: self._send(oid, source, 0 if result else summary, placement, done, write),
         )
 
     def _settle_strips(self, source: int, done: Done) -> None:
@@ -126,7 +134,7 @@ class Copying:
         else:
             self._send(oid, source, 0, placement, done)
 
-    def _send(self, oid: int, source: int, summary: int, placement: Placement, done: Done) -> None:
+    def _send(self, oid: int, source: int, summary: int, placement: Placement, done: Done, write: Buffer = b"") -> None:
         fan = self._primary.fan_out(oid, placement, done)
         if fan is None:
             return
@@ -134,11 +142,11 @@ class Copying:
             if node != self._state.me.id:
                 message = ShardCopy(
                     oid, source, summary, placement.copies, placement.policy, index, fan.sequence,
-                    self._primary.unsettled.low_water,
+                    self._primary.unsettled.low_water, write,
                 )  # fmt: skip
                 answered = partial(self._answered, node, fan)
                 self._peers.link(node).request(message, self._state.epoch, answered, patient=True)
-        self._make(oid, source, placement.index, summary, self._state.me.id, placement, lambda: True, fan.stored)
+        self._make(oid, source, placement.index, summary, write, self._state.me.id, placement, lambda: True, fan.stored)
 
     def _answered(self, node: NodeId, fan: FanOut, response: Response) -> None:
         if response.result == Result.INVALID_PARMS:
@@ -156,7 +164,7 @@ class Copying:
             answer(Result.NETWORK_ERROR, None)  # the two sheep disagree on the volume for a moment
             return
         self._make(
-            copy.oid, copy.source, copy.index, copy.summary, placement.primary, placement,
+            copy.oid, copy.source, copy.index, copy.summary, copy.data, placement.primary, placement,
             lambda: connection.open, answer,
         )  # fmt: skip
 
@@ -166,6 +174,7 @@ class Copying:
         source: int,
         index: int,
         summary: int,
+        write: Buffer,
         primary: NodeId,
         placement: Placement,
         wanted: Callable[[], bool],
@@ -173,9 +182,14 @@ class Copying:
     ) -> None:
         """Our shard of ``oid`` is a copy of that of ``source``.
 
+        :param write: as in ``ShardCopy``.
         :param wanted: whether whoever asked still waits; later changes of the object may have come another way since.
         """
         shards = self._primary.shards
+        offset, data = ShardCopy.unpack_write(write)
+        if offset + len(data) > placement.shard_bytes:
+            done(Result.INVALID_PARMS, None)
+            return
         self._striped.undo.forget(oid)
         of_source = self._placer.placement(source, placement.copies, placement.policy)
         if placement.identical:
@@ -191,7 +205,7 @@ class Copying:
         copy = _Copy(
             shards, key, source_key, placement.shard_bytes, summary, node == self._state.me.id,
             partial(self._read, node, source_key, of_source), lambda: wanted() and self._state.epoch == epoch,
-            sparse=self._state.sparse(oid),
+            sparse=self._state.sparse(oid), write=(offset, data),
             shares=shards.creates_in_groups and placement.placed_as == of_source.placed_as,
         )  # fmt: skip
         shards.created(key)
@@ -238,10 +252,12 @@ class _Copy:
         wanted: Callable[[], bool],
         *,
         sparse: bool,
+        write: tuple[int, Buffer],
         shares: bool,
     ) -> None:
         """
         :param summary: that a shard of ours must have to be taken; 0: ``ours`` says whether it is the one that counts.
+        :param write: an offset, and data that is written there after the copy.
         :param shares: a copy of our shard shares its blocks, which is quick.
         """
         self._shards = shards
@@ -253,6 +269,7 @@ class _Copy:
         self._read = read
         self._wanted = wanted
         self._sparse = sparse
+        self._write = write
         self._shares = shares
         self._incoming: Incoming | None = None
         self._asked = 0  # up to here
@@ -296,6 +313,9 @@ class _Copy:
         incoming.finish(durable=durable)
         if self._summary and store.summary(self._key) != self._summary:
             raise RequestError(f"oid={self._source.oid:016x} changed while it was copied", result=Result.EIO)
+        offset, data = self._write
+        if len(data):
+            store.write(self._key, data, offset_bytes=offset, durable=durable)
 
     def _taken(self, result: int, made: Any) -> None:  # Any: what _take returns, on success
         if result or made:
