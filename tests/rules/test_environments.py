@@ -7,6 +7,7 @@ import runpy
 import shlex
 import sys
 import tomllib
+from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
@@ -60,6 +61,15 @@ def test_every_test_has_an_environment():
     for folder in sorted(folders):
         chosen = set().union(*(markers for words, markers in commands if looks_into(words, folder)))
         assert chosen == COMBINATIONS, folder
+
+
+def test_the_parts_of_slow_processes_share_all_files():
+    """Each file of tests/integration is in exactly one part."""
+    parts = [pytest_words(environment.name) for environment in SLOW if environment.name.startswith("slow-processes")]
+    ignored = [words[words.index("--ignore-glob") + 1] for words in parts]
+
+    for path in CHECKOUT.glob("tests/integration/test_*.py"):
+        assert sum(not fnmatch(str(path.relative_to(CHECKOUT)), pattern) for pattern in ignored) == 1, path
 
 
 def test_all_means_all():
