@@ -5,7 +5,8 @@ application is what its ``submit`` returns. Appliers are deterministic: they see
 
 An *exclusive section* is a turn in a queue that all members keep alike: claims queue in the order of delivery, the head
 acts, and its last broadcast (or its ``Left``) ends its turn. A change that belongs to a section counts only while its
-claim is the head, so nothing of a holder that lost its turn is ever applied.
+claim is the head, so nothing of a holder that lost its turn is ever applied. The same goes for its changes of
+objects (``LOCK_STANDS``): its task may still be running after the sheep has joined again, beside the next holder.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import Any, TypeAlias
 import anyio
 
 from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.requests.client import LOCK_STANDS
 from sheepdog.errors import ClusterUnavailable, ProtocolError, RequestError, SessionLost
 from sheepdog.model.node import NodeId
 
@@ -82,6 +84,7 @@ class Sections:
         self._waiters: dict[int, _Waiter] = {}
         self._turns: dict[int, _Waiter] = {}
         self._next_token = 1
+        self._sessions_ended = 0
         self._broadcast: Broadcast | None = None
         self.claims: list[Claim] = []
 
@@ -99,6 +102,7 @@ class Sections:
     def detach(self) -> None:
         """The session is over: everybody who waits gets ``SessionLost`` and the queue is forgotten."""
         self._broadcast = None
+        self._sessions_ended += 1
         self.claims = []
         waiters = [*self._waiters.values(), *self._turns.values()]
         self._waiters.clear()
@@ -154,7 +158,7 @@ class Sections:
         payload = messages.message(messages.CLAIM, token)
         section = Section(self, token)
         turn = self._turns[token] = _Waiter()
-        sent = False
+        sent, sessions = False, self._sessions_ended
         try:
             sent = True  # cancelled inside the broadcast, the claim may stand
             try:
@@ -165,7 +169,14 @@ class Sections:
             await turn.event.wait()
             if turn.error is not None:
                 raise turn.error
-            yield section
+            # Tasks that the holder starts inherit this, and are free again when the section has ended.
+            running = True
+            outer = LOCK_STANDS.set(lambda: not running or section.finished or sessions == self._sessions_ended)
+            try:
+                yield section
+            finally:
+                running = False
+                LOCK_STANDS.reset(outer)
         finally:
             self._turns.pop(token, None)
             if sent and not section.finished and self._broadcast is not None:

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import anyio
 
 from sheepdog.contracts.store import Buffer
 from sheepdog.daemon.objects.gateway import Gateway
-from sheepdog.daemon.requests.client import Client
+from sheepdog.daemon.requests.client import LOCK_STANDS, Client
 from sheepdog.daemon.runtime.outbox import Outbox
-from sheepdog.errors import SheepdogError
+from sheepdog.errors import SessionLost, SheepdogError
 from sheepdog.model.node import NodeId
 from sheepdog.wire.results import error_for
 
@@ -49,6 +50,21 @@ class ObjectAccess:
             raise error_for(result, f"oid={oid:016x}")
         return data
 
+    async def _change(self, oid: int, submit: Callable[..., None]) -> None:
+        """Awaits ``submit(done, wanted=...)``.
+
+        :raises SessionLost: the task has lost the cluster-wide lock, and another one may have undone its work.
+        """
+        stands = LOCK_STANDS.get()
+        try:
+            if stands is None or stands():
+                await self._done(oid, partial(submit, wanted=stands))
+                return
+        except SheepdogError:
+            if stands is None or stands():
+                raise
+        raise SessionLost(f"the cluster-wide lock was lost during a change of oid={oid:016x}")
+
     async def read(self, oid: int, offset: int, length: int) -> Buffer:
         """``length`` bytes; what lies behind the stored size reads as zeros."""
         data: Buffer = await self._done(oid, lambda done: self._gateway.submit_read(oid, offset, length, done))
@@ -57,12 +73,8 @@ class ObjectAccess:
     async def write(self, oid: int, offset: int, data: Buffer, *, host: str | None = None) -> None:
         """Every current holder has the data. Inside an inode's map, references that are replaced are dropped."""
         try:
-            await self._done(
-                oid,
-                lambda done: self._gateway.submit_write(
-                    oid, offset, data, done, checked=False, client=self._client(host)
-                ),
-            )
+            submit = partial(self._gateway.submit_write, oid, offset, data, checked=False, client=self._client(host))
+            await self._change(oid, submit)
         except SheepdogError as error:
             error.unwritten = oid
             raise
@@ -71,16 +83,10 @@ class ObjectAccess:
         self, oid: int, offset: int, data: Buffer, cow_oid: int = 0, copies: int = 0, policy: int = 0
     ) -> None:
         """The object exists at full size with ``data`` at ``offset`` and zeros (or ``cow_oid``'s bytes) elsewhere."""
-        await self._done(
-            oid,
-            lambda done: self._gateway.submit_create(
-                oid, offset, data, done, cow_oid=cow_oid, copies=copies, policy=policy, checked=False
-            ),
-        )
+        create = partial(self._gateway.submit_create, cow_oid=cow_oid, copies=copies, policy=policy, checked=False)
+        await self._change(oid, partial(create, oid, offset, data))
 
     async def remove(self, oid: int, *, host: str | None = None) -> None:
         """No holder has the object."""
-        await self._done(
-            oid,
-            lambda done: self._gateway.submit_remove(oid, lambda result: done(result, None), client=self._client(host)),
-        )
+        remove = partial(self._gateway.submit_remove, oid, client=self._client(host))
+        await self._change(oid, lambda done, wanted: remove(lambda result: done(result, None), wanted=wanted))

@@ -40,8 +40,8 @@ class Inodes(Protocol):
     def submit_read(self, oid: int, offset: int, length: int, done: Callable[[int, Any], None]) -> None:
         """``done(SUCCESS, bytes)``."""
 
-    def submit_write_while(
-        self, oid: int, offset: int, data: Buffer, done: Callable[[int, Any], None], wanted: Callable[[], bool]
+    def submit_write(
+        self, oid: int, offset: int, data: Buffer, done: Callable[[int, Any], None], *, wanted: Callable[[], bool]
     ) -> None:
         """Bytes are replaced at every holder, references dropped. An attempt is repeated only while ``wanted()``."""
 
@@ -164,7 +164,7 @@ class _Discard:
             elif not current():
                 self._end(Result.OLD_NODE_VER)
             elif owner == vid_of(self._oid):
-                inodes.submit_write_while(self._inode, at, bytes(MAP_ENTRY_BYTES), cleared, current)
+                inodes.submit_write(self._inode, at, bytes(MAP_ENTRY_BYTES), cleared, wanted=current)
             else:
                 self._end(Result.NO_OBJ)  # whoever asked goes by a map that is out of date
 

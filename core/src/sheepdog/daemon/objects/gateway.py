@@ -117,6 +117,7 @@ class Gateway:
         checked: bool = True,
         client: Client | None = None,
         cacheable: bool = False,
+        wanted: Callable[[], bool] | None = None,
     ) -> None:
         """Bytes of an existing object are replaced.
 
@@ -124,16 +125,12 @@ class Gateway:
         :param client: ``None`` for this sheep itself. When a client has gone, its changes that have not left are
             dropped, and none is applied after a change of a client that came later (see ``fencing``).
         :param cacheable: the client sends flushes, so on a write-back volume the write need not be durable yet.
+        :param wanted: whether a change that has had to wait, or must be tried again, is still right.
         """
         change = _Change(self, FORWARD_WRITE, oid, offset, data, done, copies, policy, checked, client)
+        change.condition = wanted
         if cacheable and self.state.cached_volumes:
             change.cacheable = True
-        self.attempt(change)
-
-    def submit_write_while(self, oid: int, offset: int, data: Buffer, done: Done, wanted: Callable[[], bool]) -> None:
-        """As ``submit_write`` for this sheep itself, of a change that is right only while ``wanted()``."""
-        change = _Change(self, FORWARD_WRITE, oid, offset, data, done, 0, 0, True, None)
-        change.condition = wanted
         self.attempt(change)
 
     def submit_create(
@@ -148,10 +145,11 @@ class Gateway:
         policy: int = 0,
         checked: bool = True,
         client: Client | None = None,
+        wanted: Callable[[], bool] | None = None,
     ) -> None:
         """The object exists: ``data``, and around it the bytes of ``cow_oid`` or zeros."""
         change = _Change(self, FORWARD_CREATE, oid, offset, data, done, copies, policy, checked, client)
-        change.source = cow_oid
+        change.source, change.condition = cow_oid, wanted
         self.attempt(change)
 
     def submit_remove(
@@ -363,7 +361,7 @@ class _Change(Operation):
     length = 0
     cacheable = cached = False  # the client allows it; the present attempt does it
     view: View | None = None  # under which the present attempt is cached
-    condition: Callable[[], bool] | None = None  # for another attempt of a change without a client
+    condition: Callable[[], bool] | None = None  # for another attempt
 
     def __init__(
         self,
@@ -396,9 +394,7 @@ class _Change(Operation):
         self.gateway.attempt(self)
 
     def wanted(self) -> bool:
-        if self.client is not None:
-            return self.client.may_wait()
-        return self.condition is None or self.condition()
+        return (self.client is None or self.client.may_wait()) and (self.condition is None or self.condition())
 
     def is_there(self) -> bool:
         return self.client is None or self.client.is_there()

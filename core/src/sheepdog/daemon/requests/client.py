@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 
 from sheepdog.model.node import NodeId
@@ -11,6 +11,8 @@ ASKED_OVER: ContextVar[int] = ContextVar("asked_over", default=0)
 """In the task that answers a request: the number of its connection."""
 ASKED_FROM: ContextVar[str] = ContextVar("asked_from", default="")
 """In the task that answers a request: ``Client.host`` of its connection."""
+LOCK_STANDS: ContextVar[Callable[[], bool] | None] = ContextVar("lock_stands", default=None)
+"""In a task that has taken the cluster-wide lock: whether it may still change objects (``cluster.sections``)."""
 
 
 class Client:
