@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
-
-import anyio
 
 from sheepdog.daemon.catalog.pending_children import CREATED, PREPARE
 from sheepdog.daemon.catalog.vdi import Vdis, child_of
 from sheepdog.daemon.catalog.vdi_child import PendingChild
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.sections import Section
+from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.errors import InvalidParameters, RequestError, SheepdogError, VdiExists
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.vdi_lookup import Outcome
@@ -131,18 +131,4 @@ async def _each(twins: Iterable[Twin], work: Callable[[Twin], Awaitable[object]]
 
     :raises SheepdogError: the first that failed; the others have ended, too.
     """
-    places = anyio.Semaphore(AT_ONCE)
-    errors: list[SheepdogError] = []
-
-    async def one(twin: Twin) -> None:
-        async with places:
-            try:
-                await work(twin)
-            except SheepdogError as error:
-                errors.append(error)
-
-    async with anyio.create_task_group() as tasks:
-        for twin in twins:
-            tasks.start_soon(one, twin)
-    if errors:
-        raise errors[0]
+    await each({number: partial(work, twin) for number, twin in enumerate(twins)}, at_once=AT_ONCE)

@@ -7,11 +7,9 @@ blocks in which that version is wrong. Whatever does not fit this scheme is left
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
-from typing import TypeAlias, TypeVar
-
-import anyio
+from typing import TypeAlias
 
 from sheepdog.contracts.redundancy import RedundancyScheme
 from sheepdog.contracts.services import Executor
@@ -23,37 +21,12 @@ from sheepdog.daemon.recovery.differences import RUNS_MAX, runs_of, worth_compar
 from sheepdog.daemon.recovery.fetch import Finder, Found
 from sheepdog.daemon.recovery.standing import Standing
 from sheepdog.daemon.recovery.wanted import Wanted
+from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE
-from sheepdog.errors import SheepdogError
 from sheepdog.wire.without_zeros import Held
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 Patches: TypeAlias = dict[int, Held]
 """By shard index: the blocks that turn the stale version into the right shard."""
-
-
-async def each(calls: Mapping[K, Callable[[], Awaitable[V]]]) -> dict[K, V]:
-    """The results of all calls, which run at the same time.
-
-    :raises SheepdogError: the first one that a call has raised, after all have ended.
-    """
-    results: dict[K, V] = {}
-    trouble: list[SheepdogError] = []
-
-    async def run(key: K) -> None:
-        try:
-            results[key] = await calls[key]()
-        except SheepdogError as error:
-            trouble.append(error)
-
-    async with anyio.create_task_group() as tasks:
-        for key in calls:
-            tasks.start_soon(run, key)
-    if trouble:
-        raise trouble[0]
-    return results
 
 
 def shard_from(scheme: RedundancyScheme, parts: Mapping[int, Buffer], index: int) -> Buffer:
@@ -80,16 +53,19 @@ class Patcher:
         size = placement.shard_bytes
         if not (fingerprints.AVAILABLE and placement.scheme.field_polynomial and worth_comparing(size)):
             return None
-        stale = {index: answer.version for index, answer in there.items() if answer.content is None}
-        if size & INSIDE or not all(stale.values()) or any(one.corrupt or one.reserved for one in there.values()):
+        versions = {index: answer.version for index, answer in there.items()}
+        stale = [index for index, answer in there.items() if answer.content is None]
+        if size & INSIDE or not all(versions[index] for index in stale):
+            return None
+        if any(one.corrupt or one.reserved for one in there.values()):
             return None
         try:
-            return await self._plan(oid, placement, {index: answer.version for index, answer in there.items()}, stale)
+            return await self._plan(oid, placement, versions, stale)
         except NotUnderstood:
             return None
 
     async def _plan(
-        self, oid: int, placement: Placement, versions: Mapping[int, int], stale: Mapping[int, int]
+        self, oid: int, placement: Placement, versions: Mapping[int, int], stale: list[int]
     ) -> Patches | None:
         scheme, ask = placement.scheme, self._finder.ask_fingerprints
         asked = {
@@ -101,7 +77,7 @@ class Patcher:
         if any(index not in have or answers[index].version != versions[index] for index in versions):
             return None
         found = Found()
-        for index in sorted(have.keys() - stale.keys()):
+        for index in sorted(have.keys() - stale):
             found.add(index, placement.holders[index], answers[index])
         if len(found.parts) < scheme.shards_to_read:
             gathered, skip_own = self._standing.progress.gathered, placement.index in stale

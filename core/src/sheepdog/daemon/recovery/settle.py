@@ -29,11 +29,11 @@ from sheepdog.daemon.recovery.elsewhere import search_elsewhere
 from sheepdog.daemon.recovery.fetch import Finder
 from sheepdog.daemon.recovery.keep import Keeper
 from sheepdog.daemon.recovery.missing import Missing
-from sheepdog.daemon.recovery.patching import Patcher, each, shard_from
+from sheepdog.daemon.recovery.patching import Patcher, shard_from
 from sheepdog.daemon.recovery.standing import Standing
 from sheepdog.daemon.recovery.versions import LIVE
 from sheepdog.daemon.recovery.wanted import Wanted
-from sheepdog.daemon.runtime.awaiting import result_of
+from sheepdog.daemon.runtime.awaiting import each, result_of
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.held import digest
