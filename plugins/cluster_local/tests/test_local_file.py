@@ -208,6 +208,23 @@ async def test_killed_writer(file, spawn, length):
     assert late.seen[0] == Joined(kit_node(2), b"", (kit_node(0), kit_node(1), kit_node(2)))
 
 
+@pytest.mark.parametrize("missing", [1, 2, 7])
+async def test_next_record_completes_a_stump(file, spawn, missing):
+    """A record that was cut short is skipped even if the next record begins with the bytes that it lacks."""
+    members = [await spawn(i) for i in range(2)]
+    with open(file, "rb") as stream:
+        token = HEADER.unpack(stream.read(HEADER.size))[2]
+    body = b"b" * 100 + token[:missing]
+    with open(file, "ab") as stream:
+        stream.write((FRAME.pack(token, len(body), zlib.crc32(body)) + body)[:-missing])
+
+    await settle(members, b"after")
+    await settle(members, body)
+    await settle(members, b"last")
+
+    assert payloads(members[1]) == [b"after", body, b"last"]
+
+
 async def test_no_space(file, spawn):
     """Without space a broadcast fails cleanly, the others see nothing of it, and with space it works again."""
     members = [await spawn(i) for i in range(2)]

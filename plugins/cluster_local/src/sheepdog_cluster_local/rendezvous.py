@@ -291,13 +291,22 @@ class Cursor:
                 length = body_bytes if token == self._rendezvous.token else -1
                 if 0 <= length <= BODY_BYTES_MAX:
                     body = self._bytes(FRAME.size + length)[FRAME.size :]
-                    if len(body) == length and zlib.crc32(body) == checksum:
+                    if len(body) == length and zlib.crc32(body) == checksum and not self._overlaps(length):
                         self.position += FRAME.size + length
                         return body
             stump = self._stump(length)
             if stump is None:
                 return None
             self.position += stump
+
+    def _overlaps(self, length: int) -> bool:
+        """Whether the next record begins within the last bytes of this one, which has ``length`` bytes of body.
+
+        A record that lacks only its last byte has the right checksum if the token happens to begin with that byte.
+        """
+        token, end = self._rendezvous.token, FRAME.size + length
+        tail = end - TOKEN_BYTES + 1
+        return token[0] in self._bytes(end)[tail:] and token in self._bytes(end + TOKEN_BYTES - 1)[tail:]
 
     def _stump(self, length: int) -> int | None:
         """Bytes to skip to the next record; None if there is no next record yet.
