@@ -142,7 +142,7 @@ async def _run_sheep(
     if not config.gateway:
         stores = LocalStores(
             config, storedir, disk_config, store_name, identity, int(SystemClock().time() * 1e9),
-            plugins.make_object_store,
+            plugins.make_object_store, notes.mark_durably,
         )  # fmt: skip
         store = stores.first
         space = (disk_config.space if disk_config is not None else 0) or store.usage().weight_bytes

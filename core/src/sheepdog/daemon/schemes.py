@@ -43,6 +43,7 @@ class Schemes:
         self._factories = factories
         self._recorded = recorded
         self._chosen = chosen
+        self._of_copies = next((one for one in self.installed if one.plugin == COPIES), None)
         self._made: dict[tuple[int, int, Coding], RedundancyScheme] = {}
 
     def __call__(self, policy: int, shards: int) -> RedundancyScheme:
@@ -50,7 +51,7 @@ class Schemes:
 
         :raises ConfigError: as ``coding``, or the byte and the number do not belong together.
         """
-        coding = self._recorded.get(policy) or self.coding(policy)
+        coding = self._recorded.get(policy) or (None if policy else self._of_copies) or self.coding(policy)
         scheme = self._made.get((policy, shards, coding))
         if scheme is None:
             if coding not in self.installed:

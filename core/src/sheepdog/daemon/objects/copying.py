@@ -106,10 +106,8 @@ class Copying:
         if not sure or (shards.gate is not None and shards.gate(key)):
             self._send(oid, source, 0, placement, done, write)
             return
-        store = shards.store
-        shards.submit(
-            lambda: store.summary(key),
-            lambda result, summary: self._send(oid, source, 0 if result else summary, placement, done, write),
+        shards.summary(
+            key, lambda result, found: self._send(oid, source, 0 if result else found, placement, done, write)
         )
 
     def _settle_strips(self, source: int, done: Done) -> None:
@@ -201,14 +199,20 @@ class Copying:
         if node is None or (shards.gate is not None and shards.gate(key)):
             done(Result.NETWORK_ERROR, None)
             return
-        epoch = self._state.epoch
-        copy = _Copy(
-            shards, key, source_key, placement.shard_bytes, summary, node == self._state.me.id,
-            partial(self._read, node, source_key, of_source), lambda: wanted() and self._state.epoch == epoch,
-            sparse=self._state.sparse(oid), write=(offset, data),
-            shares=shards.creates_in_groups and placement.placed_as == of_source.placed_as,
-        )  # fmt: skip
+        epoch, ours = self._state.epoch, node == self._state.me.id
+        shares = shards.creates_in_groups and placement.placed_as == of_source.placed_as
         shards.created(key)
+        if shares and (summary or ours) and shards.try_share(key, source_key, placement.shard_bytes, summary):
+            if len(data):
+                shards.write(key, offset, data, done)
+            else:
+                shards.commit(key, done)
+            return
+        copy = _Copy(
+            shards, key, source_key, placement.shard_bytes, summary, ours,
+            partial(self._read, node, source_key, of_source), lambda: wanted() and self._state.epoch == epoch,
+            sparse=self._state.sparse(oid), write=(offset, data), shares=shares,
+        )  # fmt: skip
         shards.occupy(key, copy.start, done)
 
     def _read(self, node: NodeId, key: ShardKey, placement: Placement, offset: int, length: int, done: Answer) -> None:

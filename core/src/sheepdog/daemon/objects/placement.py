@@ -6,14 +6,15 @@ Kept per object for as long as a ring stands, because it is asked on every reque
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from sheepdog.contracts.redundancy import RedundancyScheme
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.requests.peers import PeerPool
+from sheepdog.daemon.requests.peers import PeerLink, PeerPool
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.model.ids import TYPE_BITS, VID_MASK, VID_SHIFT, always_replicated, object_bytes, vid_of
-from sheepdog.model.node import NodeId
+from sheepdog.model.node import Node, NodeId
 from sheepdog.model.placement import Placing
 from sheepdog.model.ring import Ring
 
@@ -22,10 +23,28 @@ CACHE_MAX = 1 << 16
 SchemeOf = Callable[[int, int], RedundancyScheme]  # policy byte, number of shards
 
 
+class Holders(NamedTuple):
+    """An ordered set of nodes as this sheep sees it. Many objects share one, because comparing node ids is slow."""
+
+    nodes: tuple[Node, ...]
+    ids: tuple[NodeId, ...]
+    position: int  # of this sheep, or -1
+    others: tuple[NodeId, ...]
+    links: tuple[PeerLink, ...]
+    replica_set: frozenset[PeerLink]  # equal for the same other nodes, in whatever order
+
+    @classmethod
+    def of(cls, nodes: tuple[Node, ...], me: NodeId, peers: PeerPool) -> Holders:
+        ids = tuple(node.id for node in nodes)
+        others = tuple(node for node in ids if node != me)
+        links = tuple(map(peers.link, others))
+        return cls(nodes, ids, ids.index(me) if me in ids else -1, others, links, frozenset(links))
+
+
 class Placement:
     """The holders of one object under one ring.
 
-    What every request asks is worked out once: comparing node ids costs more than all else in here.
+    What every request asks is worked out once.
     """
 
     __slots__ = (
@@ -39,31 +58,26 @@ class Placement:
         oid: int,
         placing: Placing,
         ring: Ring,
-        me: NodeId,
+        holders: Holders,
         scheme: RedundancyScheme,
         bytes_: int,
         striped_bytes: int,
-        peers: PeerPool,
     ) -> None:
         self.ring = ring  # what this is valid for
         self.replica = ShardKey(oid, REPLICA)  # names a whole copy
         self.placing = placing
         self.placed_as = placing.placement_oid(oid)  # equal for objects that are always placed together
-        self.holders = self.holders_in(ring, scheme.shards)
+        _, self.holders, self.index, self.others, self.links, self.replica_set = holders
         self.scheme = scheme
         self.policy = scheme.policy
         self.copies = scheme.shards
         self.object_bytes = bytes_
         self.shard_bytes = bytes_ if scheme.identical else scheme.shard_bytes(striped_bytes)  # of each shard's file
-        self.index = next((i for i, node in enumerate(self.holders) if node == me), -1)
         self.local = self.index >= 0  # a shard belongs here
         self.primary = self.holders[0] if self.holders else None
         self.here = self.index == 0  # we are the primary
-        self.others = tuple(node for node in self.holders if node != me)
-        self.links = tuple(peers.link(node) for node in self.others)
         self.primary_link = self.links[0] if self.links and not self.here else None
         self.identical = scheme.identical
-        self.replica_set = frozenset(self.links)  # equal for objects with the same other nodes, in whatever order
         self.short = len(self.holders) < scheme.shards  # fewer zones than copies
         self.writes_well = False  # the last small write to our copy succeeded; no promise for the next one
 
@@ -112,6 +126,7 @@ class Placer:
         self._scheme_of = scheme_of
         self._ring: Ring | None = None
         self._cache: dict[int, tuple[Placement, tuple[int, ...]]] = {}
+        self._holders: dict[tuple[int, ...], Holders] = {}  # by the identities of the nodes, which the value keeps
         self._plain = PlainObjects(self, state.ring, state.vdis)
 
     def placement(self, oid: int, copies: int = 0, policy: int = 0) -> Placement:
@@ -122,7 +137,7 @@ class Placer:
         state = self._state
         ring = state.ring
         if ring is not self._ring or len(self._cache) > CACHE_MAX:
-            self._cache = {}
+            self._cache, self._holders = {}, {}
             self._ring = ring
         known = state.vdis.schemes.get(oid >> VID_SHIFT & VID_MASK)
         entry, placing = self._cache.get(oid), state.vdis.placing
@@ -140,8 +155,12 @@ class Placer:
         if always_replicated(oid):
             policy = 0
         scheme = self._scheme_of(policy, copies)
+        nodes = placing.nodes_of(ring, oid, scheme.shards)
+        holders = self._holders.get(identities := tuple(map(id, nodes)))
+        if holders is None:
+            holders = self._holders[identities] = Holders.of(nodes, state.me.id, self._peers)
         # Every strip has the size of a data object's, also the strips of attributes, which are smaller.
-        made = Placement(oid, placing, ring, state.me.id, scheme, object_bytes(oid, shift), 1 << shift, self._peers)
+        made = Placement(oid, placing, ring, holders, scheme, object_bytes(oid, shift), 1 << shift)
         self._cache[oid] = (made, asked)
         return made
 

@@ -349,4 +349,7 @@ class References:
             else:
                 ledger_gone()
 
-        shards.submit(load, first_loaded)
+        if shards.lacks(key):
+            first_loaded(0, None)
+        else:
+            shards.submit(load, first_loaded)

@@ -3,7 +3,8 @@
 ``recovery.state`` says how far recovery came (see ``Progress``). ``recovery.active`` lists the objects that may differ
 between their holders because changes of them were under way, so that after a crash of all holders at once exactly
 those are compared. Marking an object is a write into the page cache, which a killed process leaves behind.
-Only where answers mean durable data it is flushed, before the data is (``Shards.before_flush``).
+Only where answers mean durable data it is flushed, before the data is (``Shards.before_flush``). In a thin cluster the
+end of the small-write log stands in for the newest marks (``storage.small_writes``).
 
 Marks lie in two halves. While one takes new marks, the other keeps those of the period before; when a period is over,
 the older half is rewritten with the objects of which changes are still under way, and takes the new marks from then on.
@@ -121,6 +122,15 @@ class Notes(Marks):
     def flush(self) -> None:
         """All marks and removals so far survive power loss. May block, called from worker threads."""
 
+    def flush_but_marks(self) -> None:
+        """As ``flush``, but calls of ``mark`` alone are no reason for one."""
+
+    def mark_durably(self, oids: Iterable[int]) -> None:
+        """Marks objects at the start, before ``recall``. May block."""
+        for oid in oids:
+            self.mark(oid)
+        self.flush()
+
     def read_intents(self) -> bytes:
         """See ``IntentFile``."""
         return self._intents
@@ -142,6 +152,7 @@ class FileNotes(Notes):
         self._path = os.path.join(base, STATE_FILE)
         self._saving = threading.Lock()
         self._counts = [0, 0]
+        self._turns = self._flushed_turns = 0
         with suppress(FileNotFoundError):
             self._load()
         self._reserve = Reserve(base)
@@ -225,6 +236,7 @@ class FileNotes(Notes):
         self._active.write(at + 8, b"".join(map(_WORD.pack, oids)))
         self._active.write(at, _WORD.pack(len(oids)))
         self._counts[half] = len(oids)
+        self._turns += 1
 
     def note_removal(self, oid: int, epoch: int) -> None:
         super().note_removal(oid, epoch)
@@ -262,8 +274,16 @@ class FileNotes(Notes):
         self._removed.write(0, _WORD.pack(self._removals))
 
     def flush(self) -> None:
+        turns = self._turns
         self._active.flush()
+        self._flushed_turns = turns
         self._removed.flush()
+
+    def flush_but_marks(self) -> None:
+        if self._turns == self._flushed_turns:
+            self._removed.flush()
+        else:
+            self.flush()
 
     def read_intents(self) -> bytes:
         return b"" if self._intent_file is None else self._intent_file.read(0, INTENTS_BYTES)

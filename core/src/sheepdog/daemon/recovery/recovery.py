@@ -143,7 +143,7 @@ class Recovery:
             self.sweeper = Sweeper(self.whole, wanted, self.finder, state, placer, shards, executor, outbox, spawn)
             shards.removed = self._shard_removed
             shards.created = self._shard_created
-            shards.before_flush = standing.notes.flush
+            shards.before_flush, shards.before_log = standing.notes.flush, standing.notes.flush_but_marks
         self._announce = announce
         self._started = False  # membership was given once
         self._fresh = False  # everything here was set aside when we joined

@@ -253,6 +253,11 @@ class CheckedReads(StoreWrapper):
         sums = self._table.load(key).sums
         return 0 if sums is None else summary_of(sums)
 
+    def try_summary(self, key: ShardKey) -> int | None:
+        """As ``summary``; ``None`` if the sums are not in memory."""
+        state = self._states.get(key)
+        return None if state is None else 0 if state.sums is None else summary_of(state.sums)
+
     def known(self, key: ShardKey) -> bool:
         state = self._states.get(key)
         return self._table.saved(key) is not None if state is None else state.sums is not None

@@ -220,6 +220,12 @@ class ChecksumFiles:
             found = _read(former, key, self._former_generation)
         return found
 
+    def lacks(self, key: ShardKey) -> bool:
+        """Whether the live shard has no file, and none that a power loss could bring back."""
+        if self._unflushed or self._flushing.locked() or self._former.path(key, None) is not None:
+            return False
+        return not os.access(self._path(key, None), os.F_OK)
+
     def save(self, key: ShardKey, what: Saved, epoch: int | None = None) -> bool:
         """Says whether it worked: without room for checksums there are none."""
         head = _HEAD.pack(_MAGIC, self.generation, key[0], key[1], what.size_bytes, what.modified_ns)

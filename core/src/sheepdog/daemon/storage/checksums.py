@@ -35,6 +35,7 @@ from sheepdog.daemon.storage.block_sums import (
     MASK,
     block_count,
     sum_of,
+    summary_of,
     sums_of,
     sums_of_new,
     touched_blocks,
@@ -42,6 +43,7 @@ from sheepdog.daemon.storage.block_sums import (
 from sheepdog.daemon.storage.checked_reads import MEMORY_BYTES_MAX, CheckedReads
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles, Saved
 from sheepdog.daemon.storage.known_sums import KnownSums
+from sheepdog.daemon.storage.packs.store import PackedStore
 from sheepdog.daemon.storage.summed_incoming import SummedIncoming
 from sheepdog.errors import StoreDeviceError, StoreError
 from sheepdog.toolkit.filestore.open_files import Look, native
@@ -55,6 +57,7 @@ class ChecksummedStore(CheckedReads):
     def __init__(self, inner: ObjectStore, files: ChecksumFiles, *, memory_bytes_max: int = MEMORY_BYTES_MAX) -> None:
         super().__init__(inner, files, memory_bytes_max=memory_bytes_max)
         self._try_write_inner = inner.try_write
+        self._packs = inner if isinstance(inner, PackedStore) else None
         self._staged: dict[tuple[ShardKey, int], array[int]] = {}  # sums of contents that are not live yet
 
     @property
@@ -284,6 +287,42 @@ class ChecksummedStore(CheckedReads):
     def receive(self, key: ShardKey, size_bytes: int, *, sparse: bool) -> Incoming:
         inner = self.inner.receive(key, size_bytes, sparse=sparse)
         return SummedIncoming(inner, size_bytes, self._table.load, partial(self._make_anew, key, size_bytes))
+
+    def try_create(self, key: ShardKey, data: Buffer, offset: int, size: int) -> bool:
+        """As ``PackedStore.try_create``."""
+        if self._packs is None or not self._begin_new(key):
+            return False
+        try:
+            if made := self._packs.try_create(key, data, offset, size):
+                self._table.replace(key, size, sums_of_new(memoryview(data), offset, size))
+            return made
+        finally:
+            self._table.lock.release()
+
+    def try_share(self, key: ShardKey, source: ShardKey, size: int, summary: int) -> bool:
+        """As ``PackedStore.try_share``, if the source has that size and, unless it is 0, that summary."""
+        state = self._states.get(source)
+        if self._packs is None or state is None or state.size != size:
+            return False
+        changes, sums = state.changes, None if state.sums is None else state.sums[:]
+        if (summary and (sums is None or summary_of(sums) != summary)) or not self._begin_new(key):
+            return False
+        try:
+            steady = not changes & 1 and state.changes == changes and self._states.get(source) is state
+            if made := steady and self._packs.try_share(key, source):
+                self._table.replace(key, size, sums)
+            return made
+        finally:
+            self._table.lock.release()
+
+    def _begin_new(self, key: ShardKey) -> bool:
+        """Takes the table's lock, if it is free and the shard has no sums that would have to go first."""
+        if not self._table.lock.acquire(blocking=False):
+            return False
+        if key not in self._states and self._files.lacks(key):
+            return True
+        self._table.lock.release()
+        return False
 
     def _make_anew(
         self, key: ShardKey, size: int, durable: bool, make: Callable[[], None], sums: Callable[[], array[int] | None]

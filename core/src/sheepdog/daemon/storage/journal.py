@@ -32,7 +32,7 @@ from dataclasses import replace
 from itertools import chain
 
 from sheepdog.contracts.store import Buffer, ShardKey
-from sheepdog.daemon.storage.journal_files import JOURNAL, JournalFile, Left, file_paths
+from sheepdog.daemon.storage.journal_files import JOURNAL, TAIL_ENTRIES, JournalFile, Left, file_paths
 from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemory, pack_known
 from sheepdog.errors import ConfigError, StoreDeviceError, StoreError
 from sheepdog.model.journal_entry import JournalEntry, JournalKind, entry_bytes
@@ -52,13 +52,21 @@ class Journal:
     """Two files and the entries on their way to them. Thread-safe; ``add`` never waits for a disk."""
 
     def __init__(
-        self, directory: str, size_bytes: int, *, name: str = JOURNAL, synced: bool = True, left: Left | None = None
+        self,
+        directory: str,
+        size_bytes: int,
+        *,
+        name: str = JOURNAL,
+        synced: bool = True,
+        left: Left | None = None,
+        flush_marks: Callable[[], None] = lambda: None,
     ) -> None:
         """Both files exist and are empty, but for what ``left`` says of strips.
 
         :param name: of the files.
         :param synced: entries survive power loss, otherwise the end of the process.
         :param left: from the replay of the same files.
+        :param flush_marks: see ``small_writes``.
         :raises ConfigError: the directory is missing, or has no space for them.
         """
         if not os.path.isdir(directory):
@@ -84,6 +92,8 @@ class Journal:
         self._io = threading.RLock()  # held by who writes; taken before ``_lock``
         self._durable = 0  # entries up to this number are on stable storage
         self._flush_store: Callable[[Iterable[ShardKey]], None] = lambda _: None
+        self._flush_marks = flush_marks
+        self._marked = left.number  # the marks of the entries up to this one are flushed
         paths = file_paths(directory, name)
         zeroed = name == JOURNAL  # what the original may replay
         self._files = [JournalFile(paths[left.first], size_bytes // 2, synced=synced, zeroed=zeroed)]
@@ -225,10 +235,11 @@ class Journal:
     def mentions(self, key: ShardKey) -> bool:
         """Whether a replay would touch the shard."""
         with self._lock:
-            return any(key in file.keys for file in self._files) or any(
-                (entry.oid, entry.index) == key and entry.kind in _CHANGES
-                for entry in chain(self._writing, self._pending)
-            )
+            oid, index = key
+            for entry in chain(self._writing, self._pending):
+                if entry.oid == oid and entry.index == index and entry.kind in _CHANGES:
+                    return True
+            return key in self._files[0].keys or key in self._files[1].keys
 
     @property
     def pending(self) -> int:
@@ -263,6 +274,7 @@ class Journal:
                 try:
                     if self._broken is not None:
                         raise self._broken
+                    self._limit_tail(batch)
                     if self._write(batch):
                         return True
                 except OSError as error:
@@ -290,6 +302,17 @@ class Journal:
                 return usable and self._files[self._active].room_for(length)
         finally:
             self._io.release()
+
+    def _limit_tail(self, batch: list[JournalEntry]) -> None:
+        """At most the last ``TAIL_ENTRIES`` entries stand in for marks that are not flushed."""
+        if batch and batch[-1].number - self._marked > TAIL_ENTRIES:
+            try:
+                self._flush_marks()
+            except StoreError:
+                with self._lock:
+                    self._pending[:0] = (replace(entry, data=bytes(entry.data)) for entry in batch)
+                raise
+            self._marked = batch[-1].number
 
     def _write(self, batch: list[JournalEntry]) -> bool:
         """The entries are on stable storage; False when some are pending again because both files are full."""

@@ -44,6 +44,7 @@ FILE_MODE = 0o644
 VECTOR_MAX = 1024  # buffers of one writev, IOV_MAX
 ZEROS = bytes(1 << 20)
 AHEAD_BYTES = len(ZEROS)
+TAIL_ENTRIES = 128  # at the end of the small-write log, which stand in for their objects' marks
 HEADER_PART_BYTES = 572  # of an inode, as much as names its block size
 
 
@@ -67,10 +68,12 @@ class Left:
 
     :param first: number of the file to be overwritten first, because the other one says all that it says of strips.
     :param number: of the last entry.
+    :param tail: the objects of the last ``TAIL_ENTRIES`` entries that change a replica.
     """
 
     first: int = 0
     number: int = 0
+    tail: set[int] = field(default_factory=set)
     strips: StripMemory = field(default_factory=StripMemory)
 
 
@@ -282,6 +285,7 @@ def _replay_entries(entries: list[JournalEntry], store: ObjectStore, block_size_
         left.number = max(left.number, *(entry.number for entry in entries), 0)
         for entry in entries:
             left.strips.take(entry)
+        left.tail |= {one.oid for one in entries[-TAIL_ENTRIES:] if one.kind in _REPLAYED and one.index == REPLICA}
         left.strips.drop_complete_exchanges()  # their files may have got other contents since
     records = left.strips.records.values() if left is not None else ()
     kept = [(record.key, record.exchange.old) for record in records if record.exchange is not None]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from typing import TypeAlias
 
@@ -47,11 +47,13 @@ class LocalStores:
         me: NodeId,
         started_ns: int,
         open_plugin: OpenPlugin,
+        mark: Callable[[Iterable[int]], None] = lambda _: None,
     ) -> None:
         """The store of that name is open in ``first`` and has what a crash left.
 
         :param disk_config: what ``storedir`` has, ``None`` before the first format.
         :param started_ns: since 1970. Object files that changed before without our doing lose their checksums.
+        :param mark: durably marks objects whose replicas may differ after a crash (``recovery.notes``).
         :raises ConfigError: the disks cannot be used, or what was left cannot be read.
         """
         logger.debug("checksums of multiple blocks are computed %s", "in C" if IN_C else "by xxhash")
@@ -80,6 +82,8 @@ class LocalStores:
         inner.distrust = True
         with inner.inner.replaying() if isinstance(inner.inner, PackedStore) else nullcontext():
             small_writes.replay(inner, block_size_shift=shift)
+            if isinstance(inner.inner, PackedStore) and inner.inner.thin:
+                mark(sorted(small_writes.left.tail))
             left = Left(strips=small_writes.left.strips)
             self._journal = start_journal(config, inner, block_size_shift=shift, left=left, leaving=small_writes.begin)
         inner.distrust = False

@@ -25,7 +25,7 @@ from sheepdog.daemon.storage.gathering import Gathering
 from sheepdog.daemon.storage.journaled_store import JournaledStore
 from sheepdog.daemon.storage.packs.disks import Lineage
 from sheepdog.daemon.storage.packs.store import PackedStore
-from sheepdog.daemon.storage.small_writes import direct_way, files_to_flush
+from sheepdog.daemon.storage.small_writes import SmallWriteStore, direct_way, files_to_flush
 from sheepdog.daemon.storage.store_wrapper import layer_of
 from sheepdog.daemon.storage.strip_memory import StripChange
 from sheepdog.errors import ShardCorrupt, SheepdogError, StoreDeviceError, StoreError
@@ -74,11 +74,11 @@ class Shards:
         :param device_failed: told of each disk error; says whether the sheep still has a disk: a retry can help then.
         """
         self._lineage = lineage
+        self.durable = durable
         self.replace(store)
         self._executor = executor
         self._ring = executor.ring if isinstance(executor, ThreadExecutor) else None
         self._outbox = outbox
-        self.durable = durable
         self._direct = direct
         self._device_failed = device_failed
         self._lanes: dict[ShardKey, deque[Callable[[], None]]] = {}
@@ -98,6 +98,8 @@ class Shards:
         self.removed: Callable[[ShardKey], None] = _ignore
         self.created: Callable[[ShardKey], None] = _ignore
         self.before_flush: Callable[[], None] = _nothing
+        self.before_log: Callable[[], None] = _nothing
+        """As ``before_flush``, without the marks for which the small-write log stands in."""
         self.corrupt: Callable[[ShardCorrupt], None] = _note
         """Told of every shard that was read and is not what was stored, also by those who read past this class."""
 
@@ -110,6 +112,9 @@ class Shards:
         self._write_copy = direct_way(store)
         self._checked = checked_reads_of(store)
         self._journaled = store if isinstance(store, JournaledStore) else None
+        self._logged = store if self.durable and isinstance(store, SmallWriteStore) else None
+        if self._logged is not None:
+            self._logged.flush_marks_with(lambda: self.before_flush())
 
     def busy(self, key: ShardKey) -> bool:
         """A worker is changing this shard."""
@@ -274,8 +279,17 @@ class Shards:
         """The shard exists with ``size`` bytes, zeros but for ``data``."""
         if self.gate is not None and self._gated(key, done):
             return
-        store, durable, before_flush = self.store, self.durable, self.before_flush
         self.created(key)
+        if sparse and self._logged is not None and key not in self._lanes:
+            try:
+                made = self._logged.try_create(key, data, offset, size)
+            except Exception as error:
+                done(self._failed(error), None)
+                return
+            if made:
+                self.commit(key, done)
+                return
+        store, durable, before_flush = self.store, self.durable, self.before_flush
         create = partial(store.create, key, data, offset_bytes=offset, size_bytes=size, sparse=sparse)
 
         def work() -> None:
@@ -287,6 +301,30 @@ class Shards:
             self.occupy(key, partial(self.create_in_group, key, partial(create, durable=False)), done)
         else:
             self._change(key, work, done)
+
+    def try_share(self, key: ShardKey, source: ShardKey, size: int, summary: int) -> bool:
+        """Makes a new replica with the blocks of ``source``, if that waits for nothing. ``commit`` has to follow.
+
+        :param summary: that the source must have, or 0.
+        """
+        if self._logged is None or key in self._lanes or source in self._lanes:
+            return False
+        try:
+            return self._logged.try_share(key, source, size, summary)
+        except StoreError:
+            return False  # the worker thread meets it again
+
+    def summary(self, key: ShardKey, done: Done) -> None:
+        """``done(SUCCESS, summary)``, at once if the shard's checksums are in memory."""
+        found = None if self._checked is None else self._checked.try_summary(key)
+        if found is None:
+            self._submit(partial(self.store.summary, key), done)
+        else:
+            done(0, found)
+
+    def lacks(self, key: ShardKey) -> bool:
+        """True if there is certainly no such shard. Never waits; False proves nothing."""
+        return self._packs is not None and key not in self._lanes and self._packs.lacks(key)
 
     def create_from(self, key: ShardKey, content: Callable[[], Buffer], sparse: bool, done: Done) -> None:
         """As ``create``, with all the bytes that ``content()`` returns on a worker thread."""
@@ -580,7 +618,8 @@ class Shards:
         creations, self._creations = self._creations, []
         created: list[tuple[Exception | None, Any]] = []  # Any: whatever the work returns
         keys = tuple(written)
-        store, before_flush = self.store, self.before_flush
+        by_log = self._logged is not None and self.creates_in_groups and not creations
+        store, before_flush = self.store, self.before_log if by_log else self.before_flush
         # A few threads: their flushes of different files ride on the same commit of the file system.
         count = max(1, min(FLUSH_THREADS, (files_to_flush(store, keys) + 1) // 2))
         results: list[int] = []

@@ -14,6 +14,11 @@ log is told to forget them when the copy has them.
 snapshot is logged with the id of its source. Neither flushes a pack or commits the index. A replica that replaces
 one with logged changes is logged first, and made then.
 
+*Marks.* An object's mark (``recovery.notes``) must be durable before its change is, or the replicas could stay
+different after a power loss. In a thin cluster the last entries of the log stand in for marks, and the start marks
+their objects. So a commit of the log flushes the marks only once in ``TAIL_ENTRIES`` entries. A flush of the replicas
+themselves always does.
+
 The files (``strip_log0`` and ``strip_log1`` in the base directory, a name older than their second use) are made with
 the first such change, and gone after a clean end. Whatever else happens to a shard (it is made anew, removed, set
 aside) sees to it that nothing logged of it is replayed later.
@@ -68,6 +73,7 @@ class SmallWriteLog:
         self._given_up = False
         self._scarce: bool | None = None  # not looked at yet
         self._flush: Callable[[Iterable[ShardKey]], None] = _flush_nothing
+        self.flush_marks: Callable[[], None] = lambda: None
         self.left = Left()
 
     def replay(self, store: ObjectStore, *, block_size_shift: int) -> None:
@@ -104,7 +110,10 @@ class SmallWriteLog:
                 os.unlink(path)
 
     def _make(self) -> Journal:
-        made = Journal(self._directory, self._size_bytes, name=SMALL_WRITES, synced=self.synced, left=self.left)
+        made = Journal(
+            self._directory, self._size_bytes, name=SMALL_WRITES, synced=self.synced, left=self.left,
+            flush_marks=lambda: self.flush_marks(),
+        )  # fmt: skip
         made.serve(self._flush)
         return made
 
@@ -160,6 +169,15 @@ class SmallWriteStore(JournaledStore):
         """Whole copies changed past the log since they were flushed, with what tells one change from the next."""
         self._log = log
         self._packs = layer_of(inner, PackedStore)
+        self._checked = inner if isinstance(inner, ChecksummedStore) else None
+
+    def flush_marks_with(self, flush_marks: Callable[[], None]) -> None:
+        """``sync`` calls this whenever the log cannot stand in for the marks."""
+        self._log.flush_marks = flush_marks
+
+    def _flush(self, keys: Iterable[ShardKey]) -> None:
+        self._log.flush_marks()  # the entries that stood in for them are about to go
+        super()._flush(keys)
 
     def _void(self, key: ShardKey, *, gone: bool = False) -> None:
         """Nothing journaled of the shard is replayed over what comes now.
@@ -207,6 +225,29 @@ class SmallWriteStore(JournaledStore):
         finally:
             journal.applied(entry)
         self._logged(key, entry, durable=durable)
+
+    def try_create(self, key: ShardKey, data: Buffer, offset: int, size: int) -> bool:
+        """As ``PackedStore.try_create``. The creation is logged."""
+        journal = self._journal_at_hand(key) if len(data) <= COPY_BYTES_MAX else None
+        if journal is None or self._checked is None or not self._checked.try_create(key, data, offset, size):
+            return False
+        if not journal.add(JournalKind.STORE, key, bytes(data), offset=offset, create=True, size_bytes=size):
+            self._note_past(key)
+        return True
+
+    def try_share(self, key: ShardKey, source: ShardKey, size: int, summary: int) -> bool:
+        """As ``ChecksummedStore.try_share``. The creation is logged."""
+        journal = None if source in self._past_log else self._journal_at_hand(key)
+        if journal is None or self._checked is None or not self._checked.try_share(key, source, size, summary):
+            return False
+        if not journal.add(JournalKind.SHARE, key, offset=source[0]):
+            self._note_past(key)
+        return True
+
+    def _journal_at_hand(self, key: ShardKey) -> Journal | None:
+        """The log, if it exists, takes replicas and has nothing of this one."""
+        journal = self._log.made if self._log.of_copies and key[1] == REPLICA else None
+        return None if journal is None or journal.mentions(key) else journal
 
     def _journal_for_new(self, key: ShardKey) -> Journal | None:
         """The log, if it can make the creation of this shard durable."""
@@ -339,6 +380,7 @@ class SmallWriteStore(JournaledStore):
     def sync(self, keys: Iterable[ShardKey]) -> None:
         log = self._log
         if not log.of_copies:
+            log.flush_marks()
             self.inner.sync(keys)
             return
         changes = {key: self._past_log.get(key) for key in keys}
@@ -347,6 +389,7 @@ class SmallWriteStore(JournaledStore):
         if journal is None or not journal.commit():
             past = list(changes)
         if past:
+            log.flush_marks()
             self.inner.sync(past)
             with self._past_lock:
                 for key in past:

@@ -8,6 +8,7 @@ import logging
 import os
 import random
 import shutil
+from collections import Counter
 from contextlib import nullcontext
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from sheepdog.daemon.storage.packs import building, disk, files, reclaim, transf
 from sheepdog.daemon.storage.packs.files import OFFSET_MASK, PackFiles
 from sheepdog.daemon.storage.packs.index import Index
 from sheepdog.daemon.storage.packs.layout import Name
+from sheepdog.daemon.storage.packs.oid_filter import OidFilter
 from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWriteStore
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreFull
 from sheepdog.testing.kits.store import get, get_stale
@@ -89,6 +91,7 @@ class World:
         monkeypatch.setattr(files, "PACK_BYTES", 48 * BLOCK)
         monkeypatch.setattr(files, "GROWTH_BYTES", 12 * BLOCK)
         monkeypatch.setattr(disk, "CACHE_BYTES", 5000)
+        monkeypatch.setattr(OidFilter, "crowded", True)  # so that removed shards become new ones again
         for module in (building, transfers):
             monkeypatch.setattr(module, "LAYERS_MAX", 4)
         self.chance = random.Random(seed)
@@ -98,6 +101,7 @@ class World:
         self._images = 0
         self._image = None
         self._armed = False
+        self.inline = Counter()  # of the creations that took the way without a worker thread
         self.lineage = OneLine(thin)
         self.cache = Cache(monkeypatch, self._moment)
         self.states = {(one, epoch): [None] for one in KEYS for epoch in (None, EPOCH)}  # the last one is current
@@ -105,6 +109,7 @@ class World:
         self.root.mkdir()
         self._logged = logged
         self._open()
+        self.packs.wipe()  # as a format does
 
     def _open(self):
         """With ``logged``, the store is behind checksums and the small-write log, as in a sheep."""
@@ -164,12 +169,12 @@ class World:
             for at in range(0, SIZE, BLOCK)
         )
 
-    def step(self):
-        operation = self.chance.choices(
-            [self.create, self.write, self.discard, self.snapshot, self.receive, self.remove, self.retire, self.revive,
-             self.purge, self.exchange, self.sync, self.upkeep, self.relocate],
-            [2, 14, 3, 6, 3, 2, 1, 1, 1, 1, 2, 2, 2],
-        )[0]  # fmt: skip
+    def step(self, operations=None, weights=(2, 14, 3, 6, 3, 2, 1, 1, 1, 1, 2, 2, 2)):
+        operations = operations or [
+            self.create, self.write, self.discard, self.snapshot, self.receive, self.remove, self.retire, self.revive,
+            self.purge, self.exchange, self.sync, self.upkeep, self.relocate,
+        ]  # fmt: skip
+        operation = self.chance.choices(operations, weights)[0]
         self._armed = True
         one, flush = self.chance.choice(KEYS), self.chance.random() < 0.3
         logger.warning("%s %x durable=%s", operation.__name__, one.oid, flush)  # shown when the test fails
@@ -201,8 +206,14 @@ class World:
         offset, length = self.span()
         data = self.chance.randbytes(length)
         self.becomes(one, (bytes(offset) + data).ljust(SIZE, b"\0"))
+        if self.log and self.store.try_create(one, data, offset, SIZE):
+            return self._made_inline("create", one, durable)
         create(self.store, one, data, SIZE, offset=offset, sparse=self.chance.random() < 0.8, durable=durable)
         return [(one, None)] * durable
+
+    def _made_inline(self, kind, one, durable):
+        self.inline[kind] += 1
+        return self.sync(one, durable) if durable else None
 
     def write(self, one, durable, zeros=False):
         if self.now(one) is None:
@@ -226,6 +237,8 @@ class World:
     def snapshot(self, one, durable):
         if source := self._sibling(one):
             self.becomes(one, self.now(source))
+            if self.log and self.store.try_share(one, source, SIZE, self.store.summary(source)):
+                return self._made_inline("share", one, durable)
             snapshot(self.store, source, one, durable=durable)
             return [(one, None)] * durable
         return None
@@ -349,6 +362,19 @@ def lose_power(tmp_path, monkeypatch, seed, steps=150):
 def test_power_loss(tmp_path, monkeypatch, seed):
     """Whatever was durable stays, and no block shows bytes that it never had. Each restart moves shards as well."""
     lose_power(tmp_path, monkeypatch, seed)
+
+
+@pytest.mark.parametrize("disks", [1, 2])
+def test_power_loss_with_new_replicas(tmp_path, monkeypatch, disks):
+    """The same holds where most creations are of new replicas, which the event loop makes by itself."""
+    world = World(tmp_path, monkeypatch, disks, disks=disks, loss_chance=0.02, logged=True)
+    for _ in range(8):
+        world.empty()
+        for _ in range(25):
+            world.step([world.create, world.snapshot, world.write, world.upkeep, world.remove], [4, 6, 4, 2, 1])
+    world.close()
+
+    assert world.inline["create"] > 5 and world.inline["share"] > 5
 
 
 @pytest.mark.soak

@@ -111,6 +111,25 @@ def build(
     builder.publish(former)
 
 
+def build_small(disk: PackDisk, name: Name, size: int, offset: int, data: memoryview) -> None:
+    """As ``build`` with one piece, no relatives and no former layout. Data within one block takes a shorter way."""
+    if (offset & INSIDE) + len(data) > BLOCK_BYTES or _ZERO_BLOCK.startswith(data):
+        build(disk, name, size, [(offset, data)], reserve=False)
+        return
+    disk.check_room(name, BLOCK_BYTES)
+    serial = disk.new_serial()
+    layout = Layout(size, serial, serial)
+    with disk.lock:  # no commit records the slot without the layout
+        layer = disk.new_slot(layout)
+        try:
+            disk.files.write(layout.slots[layer] + offset, data)
+        except BaseException:
+            disk.set_due(serial, lock_number(name.oid))  # frees the slot
+            raise
+        layout.layers[offset >> 12] = layer
+        disk.put(name, layout)
+
+
 class _Builder:
     def __init__(self, disk: PackDisk, name: Name, layout: Layout, relatives: Relatives) -> None:
         self._disk = disk

@@ -13,11 +13,13 @@ import os
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
 from typing import TypeVar
 
 from sheepdog.daemon.storage.packs.files import SUFFIX, PackFiles
 from sheepdog.daemon.storage.packs.index import Changes, Index, Slot
 from sheepdog.daemon.storage.packs.layout import LIVE, Layout, Name
+from sheepdog.daemon.storage.packs.oid_filter import OidFilter
 from sheepdog.errors import StoreFull
 from sheepdog.model.ids import INDEX_MASK, TYPE_BITS
 from sheepdog.toolkit.filestore import io
@@ -66,6 +68,7 @@ class PackDisk:
             end = self.index.end()
             self.files = PackFiles(disk, directory, end, direct=direct)
             self._remove_if_empty({end >> 32})
+            self._oids = None if self.index.count() else OidFilter(0)
         except BaseException:
             self.index.close()
             raise
@@ -87,6 +90,7 @@ class PackDisk:
         self._changed = self._committed = 0
         self._committing = threading.Lock()
         self._serial = 0
+        self._next_oids: OidFilter | None = None  # while it is being filled
 
     def lock_of(self, number: int) -> threading.Lock:
         """:param number: from ``lock_number``."""
@@ -108,12 +112,30 @@ class PackDisk:
             pending = self._shards.get(name)
             if pending is not None:
                 layout = pending[0]
-            elif (row := self.index.row(name)) is not None:
+            elif not self.lacks(name.oid) and (row := self.index.row(name)) is not None:
                 layout = Layout.of(row)
             if layout is not None:
                 with self.lock:
                     self._remember(name, layout)
         return layout
+
+    def lacks(self, oid: int) -> bool:
+        """True if the disk has no version of the object, committed or pending. Never waits; False proves nothing."""
+        return self._oids is not None and oid not in self._oids
+
+    def renew_filter(self) -> None:
+        """Reads all names if ``lacks`` has no filter yet, or a crowded one. One call at a time."""
+        if self._oids is not None and not self._oids.crowded:
+            return
+        self._next_oids = oids = OidFilter(self.index.count())
+        try:
+            for name in chain(self.pending(), self.index.names()):
+                with self.lock:
+                    oids.add(name.oid)
+            with self.lock:
+                self._oids = oids
+        finally:
+            self._next_oids = None
 
     def _remember(self, name: Name, layout: Layout | None) -> None:
         if self.cache.get(name) is layout:
@@ -177,9 +199,14 @@ class PackDisk:
         with self.lock:
             if layout is not None:
                 layout.changes += 1
+            if name not in self._shards:
+                for oids in (self._oids, self._next_oids):
+                    if oids is not None:
+                        oids.add(name.oid)
             self._shards[name] = (layout,)
             self._remember(name, layout)
-            self._packs.update(slot >> 32 for slot in flush)
+            for slot in flush:
+                self._packs.add(slot >> 32)
             self._changed += 1
 
     def note_slot(self, at: int, slot: Slot | None) -> None:

@@ -115,25 +115,27 @@ class PackFiles:
     def allocate(self, size: int) -> int:
         """The address of a new slot, which reads as zeros and takes no space. One call at a time."""
         size = (size + INSIDE) & ~INSIDE
+        if self._closed:
+            raise StoreBusy(f"{self._disk.path} is no longer in use")
+        if self.end & OFFSET_MASK and (self.end & OFFSET_MASK) + size > PACK_BYTES:
+            self.end, self._grown = ((self.end >> 32) + 1) << 32, 0
+        slot = self.end
+        if (slot & OFFSET_MASK) + size > self._grown:
+            self._grow(slot >> 32, (slot & OFFSET_MASK) + size)
+        self.end += size
+        return slot
+
+    def _grow(self, pack: int, needed: int) -> None:
         with self._errors("creating a pack"):
-            if self._closed:
-                raise StoreBusy(f"{self._disk.path} is no longer in use")
-            if self.end & OFFSET_MASK and (self.end & OFFSET_MASK) + size > PACK_BYTES:
-                self.end, self._grown = ((self.end >> 32) + 1) << 32, 0
-            slot, pack = self.end, self.end >> 32
-            needed = (slot & OFFSET_MASK) + size
-            if needed > self._grown:
-                if not self._grown:
-                    self._disk.check()
-                    os.close(os.open(self.path(pack), os.O_WRONLY | os.O_CREAT, FILE_MODE))
-                    self._named = pack
-                ticket = self._checked(pack)
-                grown = -(-needed // GROWTH_BYTES) * GROWTH_BYTES
-                os.ftruncate(ticket.fd, grown)
-                self._grown = grown
-                self._dirty.setdefault(pack, ticket)
-            self.end += size
-            return slot
+            if not self._grown:
+                self._disk.check()
+                os.close(os.open(self.path(pack), os.O_WRONLY | os.O_CREAT, FILE_MODE))
+                self._named = pack
+            ticket = self._checked(pack)
+            grown = -(-needed // GROWTH_BYTES) * GROWTH_BYTES
+            os.ftruncate(ticket.fd, grown)
+        self._grown = grown
+        self._dirty.setdefault(pack, ticket)
 
     def has_room(self, length: int) -> bool:
         """Whether so many new bytes leave room for what cannot be refused: the index, epochs and block maps."""

@@ -156,6 +156,9 @@ class Index:
         """No committed slot lies at or above this address."""
         return int(self._query("SELECT end FROM state")[0][0])
 
+    def count(self) -> int:
+        return int(self._query("SELECT count(*) FROM shards")[0][0])
+
     def row(self, name: Name) -> Row | None:
         sql = f"SELECT {_ROW} FROM shards WHERE low = ? AND shard = ? AND high = ? AND epoch = ?"
         return next(map(Row._make, self._query(sql, *_columns(name))), None)

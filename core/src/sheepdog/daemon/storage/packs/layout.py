@@ -118,7 +118,7 @@ class Layout:
 
     def compacted(self) -> Layout:
         """A copy without the layers that are neither private nor named by a block."""
-        kept = sorted({HOLE, *self.private, *self.layers})
+        kept = [n for n in range(len(self.slots)) if n == HOLE or n in self.private or n in self.layers]
         copy = Layout(self.size, self.family, self.serial)
         copy.slots = [self.slots[layer] for layer in kept]
         copy.layers = self.layers.translate(bytes.maketrans(bytes(kept), bytes(range(len(kept)))))

@@ -208,6 +208,34 @@ class PackedStore(StoreWrapper):
         """Whether there is no live shard, and none that a crash could bring back."""
         return not any(disk.is_pending(Name(*key)) for disk in self._disks.open) and not self.exists(key)
 
+    def lacks(self, key: ShardKey) -> bool:
+        """True if the shard is certainly new, as in ``is_new``. Never waits; False proves nothing."""
+        return not self._has_files and self._disks.lack(key[0])
+
+    def try_create(self, key: ShardKey, data: Buffer, offset: int, size: int) -> bool:
+        """As a sparse ``create`` that is not durable, if the store ``lacks`` the shard and nothing has to wait."""
+        disk = None if self._has_files else self._disks.home_for_new(key[0])
+        if disk is None or not (lock := disk.lock_of(lock_number(key[0]))).acquire(blocking=False):
+            return False
+        try:
+            building.build_small(disk, Name(*key), size, offset, memoryview(data))
+        finally:
+            lock.release()
+        return True
+
+    def try_share(self, key: ShardKey, source: ShardKey) -> bool:
+        """As ``try_create``, for a shard that shares all blocks of ``source``."""
+        disk, number = None if self._has_files else self._disks.home_for_new(key[0]), lock_number(key[0])
+        if disk is None or number != lock_number(source[0]) or not disk.lock_of(number).acquire(blocking=False):
+            return False
+        try:
+            name = Name(*source)
+            if (layout := disk.cache.get(name)) is not None:
+                building.share(disk, Name(*key), name, layout, None)
+            return layout is not None
+        finally:
+            disk.lock_of(number).release()
+
     def _create(self, key: ShardKey, size: int, pieces: Pieces, durable: bool, *, reserve: bool, compare: bool) -> None:
         name, disk = Name(*key), self._disks.home(key.oid)
         self._commit_elsewhere(name, disk)
@@ -574,6 +602,7 @@ class PackedStore(StoreWrapper):
             self._disks.reclaimer(disk).run_due()
             disk.files.close_idle()
             disk.index.reserve.fill()
+            disk.renew_filter()
         self.inner.upkeep()
 
     def close(self) -> None:
