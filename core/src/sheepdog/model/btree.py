@@ -90,7 +90,7 @@ class BtreeNode:
 
     def index_at(self, slot: int) -> int:
         """The index of entry ``slot``."""
-        return int.from_bytes(self.entries[slot * self._entry.size :][:4], "little")
+        return int.from_bytes(self.entries[slot * self._entry.size : slot * self._entry.size + 4], "little")
 
     def value_at(self, slot: int) -> int:
         """The vid, or the leaf's oid, of entry ``slot``."""
@@ -115,9 +115,9 @@ class BtreeNode:
         rest = at + size if replace else at
         return BtreeNode(self.depth, self.entries[:at] + self._entry.pack(index, value) + self.entries[rest:])
 
-    def split(self) -> tuple[BtreeNode, BtreeNode]:
-        """The first floor(n/2) entries and the others."""
-        at = len(self) // 2 * self._entry.size
+    def split(self, count: int | None = None) -> tuple[BtreeNode, BtreeNode]:
+        """The first ``count`` entries, by default floor(n/2), and the others."""
+        at = (len(self) // 2 if count is None else count) * self._entry.size
         return BtreeNode(self.depth, self.entries[:at]), BtreeNode(self.depth, self.entries[at:])
 
 

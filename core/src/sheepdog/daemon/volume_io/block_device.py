@@ -29,7 +29,7 @@ from sheepdog.daemon.requests.client import Client, Clients
 from sheepdog.daemon.requests.failures import FailureLog
 from sheepdog.daemon.requests.retries import Retries
 from sheepdog.daemon.state import always
-from sheepdog.daemon.volume_io.block_map import FlatMap, Owners, TreeMap, load_map
+from sheepdog.daemon.volume_io.block_map import FlatMap, Owners
 from sheepdog.daemon.volume_io.discards import Discard, PunchHole, replay_discards
 from sheepdog.daemon.volume_io.object_io import ObjectIO, error_of, read_object
 from sheepdog.daemon.volume_io.object_requests import (
@@ -45,6 +45,7 @@ from sheepdog.daemon.volume_io.object_requests import (
     ZeroAllocated,
 )
 from sheepdog.daemon.volume_io.shared_discards import SharedDiscards
+from sheepdog.daemon.volume_io.tree_map import TreeMap, load_map
 from sheepdog.errors import InvalidParameters, ReadOnlyObject, SheepdogError, VdiLocked, VdiNotFound
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import FIELDS_BYTES, MAP_ENTRIES, MAP_ENTRY_BYTES, InodeHeader, map_offset

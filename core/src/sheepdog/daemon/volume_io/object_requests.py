@@ -26,9 +26,10 @@ from typing import Any, Protocol, TypeAlias
 from sheepdog.contracts.services import Buffer, Done
 from sheepdog.daemon.requests.client import Client
 from sheepdog.daemon.requests.retries import RETRYABLE, Retries
-from sheepdog.daemon.volume_io.block_map import FlatMap, Owners, TreeMap
+from sheepdog.daemon.volume_io.block_map import FlatMap, Owners
 from sheepdog.daemon.volume_io.object_io import ObjectIO
 from sheepdog.daemon.volume_io.shared_discards import SharedDiscards
+from sheepdog.daemon.volume_io.tree_map import TreeMap
 from sheepdog.errors import TransportError
 from sheepdog.wire.results import Result, error_for
 
