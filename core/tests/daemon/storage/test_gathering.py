@@ -111,6 +111,27 @@ async def test_waits_in_vain_once():
     assert hands.flushes == [4, 1, 1]
 
 
+async def test_a_lone_client_with_dependent_changes():
+    """Two changes together and then a third one: the third soon stops waiting, until a wait pays again."""
+    hands, waits = Hands(), 0
+    for _ in range(100):
+        with hands.outbox:
+            hands.add(2)
+        hands.end(0.01)
+        hands.add()
+        if hands.waiting:
+            waits += 1
+            hands.now += WAIT_MAX_S
+            await hands.tasks.pop()()
+        hands.end(0.01)
+    assert waits < 10
+
+    for _ in range(gathering.HURRIED_MAX + 3):
+        hands.add(4)
+        hands.end(0.01)
+    assert hands.flushes[-1] >= 4
+
+
 async def test_quick_flushes():
     """Where a flush takes next to nothing, nobody waits to share it."""
     hands = Hands()

@@ -6,7 +6,8 @@ change takes to come round again (answer, client, next change), most groups woul
 miss the flush that begins at that moment. So a group waits until as many changes are in it as are known to be under
 way: those that the last flush answered and those that came meanwhile. It waits ``FLUSHES_WAITED`` times as long as the
 last flush took at most, and never longer than ``WAIT_MAX_S``; whoever waited in vain corrects the expectation. One
-change at a time never waits.
+change at a time never waits. A client that sends two changes together and then one that depends on them would wait
+each time, so after a wait that brought nothing a growing number of groups do not wait.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ FLUSHES_WAITED = 4
 WAIT_MAX_S = 0.004
 WAIT_MIN_S = 0.0005  # below, the loop's timers are not exact enough to be worth one
 TICK_S = 0.001  # of the loop's timers; for less than half of it uvloop does not sleep at all
+HURRIED_MAX = 63  # groups that begin without waiting, after several waits in a row have brought nothing
 IDLE_MAX = 8  # times that the timer looks in vain
 
 
@@ -54,6 +56,8 @@ class Gathering:
         self._waiting = 0
         self._group = 0  # in the flush that runs
         self._expected = 1
+        self._waiting_before = 0  # when the wait began
+        self._backoff = self._hurried = 0  # groups that do not wait: after the next vain wait, and from now on
         self._started = 0.0
         self._took = 0.0  # the last flush
 
@@ -79,8 +83,11 @@ class Gathering:
             return
         if self._waits and self._waiting < self._expected:
             wait = min(self._took * FLUSHES_WAITED, WAIT_MAX_S)
-            if wait >= WAIT_MIN_S:
+            if self._hurried:
+                self._hurried -= 1
+            elif wait >= WAIT_MIN_S:
                 if not self._deadline:
+                    self._waiting_before = self._waiting
                     self._deadline = self._clock.monotonic() + wait
                     if not self._timed:
                         self._timed = True
@@ -102,6 +109,10 @@ class Gathering:
         self._timed = False
 
     def _begin(self) -> None:
+        if self._deadline and self._waiting == self._waiting_before:
+            self._hurried, self._backoff = self._backoff, min(2 * self._backoff + 1, HURRIED_MAX)
+        elif self._deadline:
+            self._backoff = 0
         self._deadline = 0.0
         self._running = True
         self._started = self._clock.monotonic()
