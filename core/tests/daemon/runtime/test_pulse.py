@@ -54,4 +54,4 @@ def test_request_outside_a_pass():
 
 def test_something_happens():
     """What begins while nothing else happens is looked at as soon as at any other time."""
-    assert beats(4.6, passes_at=(2.5, 2.52, 2.57)) == [2.0, 2.55, 2.62]
+    assert beats(4.6, passes_at=(2.5, 2.52, 2.57, 3.0)) == [2.0, 2.55, 2.6, 2.65, 3.05]

@@ -192,9 +192,9 @@ class Container:
         with anyio.fail_after(FIND_S):
             return (await self._search(name, FIRST_READ_BYTES))[0]
 
-    async def _search(self, name: bytes, read_bytes: int) -> tuple[Found | None, Look]:
+    async def _search(self, name: bytes, read_bytes: int, map_: HeldMap | None = None) -> tuple[Found | None, Look]:
         while True:
-            look = await self.directory.look(name, read_bytes)
+            look = await self.directory.look(name, read_bytes, map_)
             if look.found is None:
                 return None, look
             slot, data = look.found
@@ -276,10 +276,11 @@ class Container:
         """
         required = [*sources, *needs]
         async with self._exclusive(name, *(one.onode.name for one in required)) as map_:
-            old, look = await self._search(name, ONODE_BYTES)
+            old, look = await self._search(name, ONODE_BYTES, map_)
             if whole and old is not None:
                 old = await self.whole(old)
-            await for_each(required, self._check)
+            if required:
+                await for_each(required, self._check)
             new = decide(old)
             if new is None and old is None:
                 return None
@@ -356,8 +357,10 @@ class Container:
         self._page.pending[record.change] = record
         if record.simple:
             self._page.note(record.slot)  # for sheep of 1.1.0, whose listings go by the log alone
-        steps = [partial(self._save_page, map_), *([partial(map_.add, reserved)] if reserved else [])]
-        await for_each(steps, lambda step: step())
+        if reserved:
+            await for_each([partial(self._save_page, map_), partial(map_.add, reserved)], lambda step: step())
+        else:
+            await self._save_page(map_)
 
     def _garbage(self, extents: tuple[Extent, ...], number: int, old: Found | None) -> Onode:
         about: dict[str, object] = {"of": version(old.onode)} if old else {}
@@ -370,8 +373,8 @@ class Container:
 
     async def _remove_sources(self, slots: Sequence[int], map_: HeldMap) -> None:
         """The first goes last: after a crash it alone says which parts share their blocks with the new object."""
-        await for_each(slots[1:], partial(self.directory.remove, map_=map_))
         if slots:
+            await for_each(slots[1:], partial(self.directory.remove, map_=map_))
             await self.directory.remove(slots[0], map_)
 
     def _note(self, slot: int, onode: Onode | None) -> None:

@@ -38,18 +38,23 @@ class Directory:
         self._changes = 0  # of what lies where
         self._changed: dict[int, int] = {}  # by which of them a block was changed last, in their order
         self._before: dict[int, set[int]] = {}  # blocks that a new record has to wait for before it can be found
-        self._news = anyio.Event()
+        self._news: anyio.Event | None = None  # while a task waits
 
     async def find(self, name: bytes) -> tuple[int, Buffer] | None:
         """(block, its beginning) of the record; ``None``: there is none of that name."""
         return (await self.look(name)).found
 
-    async def look(self, name: bytes, read_bytes: int = 0) -> Look:
-        """What the search for a name meets. :param read_bytes: of each block, if fewer than usual are needed."""
+    async def look(self, name: bytes, read_bytes: int = 0, map_: HeldMap | None = None) -> Look:
+        """What the search for a name meets.
+
+        :param read_bytes: of each block, if fewer than usual are needed.
+        :param map_: saves asking every node for a block that does not exist. A block is in the map before it exists.
+        """
         look = Look(self._changes)
         slot = slot_of(name)
         while True:
-            data = await self.volume.read(slot, 0, read_bytes or self._read_bytes)
+            absent = map_ is not None and not map_.has(slot)
+            data = None if absent else await self.volume.read(slot, 0, read_bytes or self._read_bytes)
             look.passed.append(slot)
             if data is None:
                 look.end = slot
@@ -76,7 +81,7 @@ class Directory:
                     look.passed.append(end)
             chosen = end if empty is None else empty
             if self._pinned.intersection(look.passed):
-                await self._news.wait()
+                await self._next_change()
             elif chosen not in self._reserved and all(self._changed.get(at, 0) <= look.began for at in look.passed):
                 # No await since this was looked up: the way to the block is as it was.
                 start = slot_of(name)
@@ -106,14 +111,19 @@ class Directory:
         self._tell()
 
     def _tell(self) -> None:
-        news, self._news = self._news, anyio.Event()
-        news.set()
+        if self._news is not None:
+            self._news.set()
+            self._news = None
+
+    async def _next_change(self) -> None:
+        self._news = self._news or anyio.Event()
+        await self._news.wait()
 
     async def reachable(self, slot: int) -> None:
         """A new record is found by its name: those that it had to make way for are there as well."""
         before = self._before.pop(slot, set())
         while not before.isdisjoint(self._reserved):
-            await self._news.wait()
+            await self._next_change()
 
     def reset(self) -> None:
         """Another sheep has changed the directory since."""

@@ -148,15 +148,20 @@ class Answer:
             encoded.append((b"connection", b"close"))
         self.started = True
         self.status = status
-        await self._pass({"type": "http.response.start", "status": status, "headers": encoded})
+        await self._send({"type": "http.response.start", "status": status, "headers": encoded})
 
     async def write(self, data: Buffer) -> None:
         """More of the body. It is lent until the call returns."""
-        await self._pass({"type": "http.response.body", "body": bytes(data), "more_body": True})
+        try:
+            # The server disconnects a client that does not read. This also stops the reading of the object for it.
+            with anyio.fail_after(SILENCE_S):
+                await self._send({"type": "http.response.body", "body": bytes(data), "more_body": True})
+        except TimeoutError:
+            raise ClientGone("timed out waiting for the client to read") from None
 
     async def end(self) -> None:
         """Nothing more comes."""
-        await self._pass({"type": "http.response.body", "body": b"", "more_body": False})
+        await self._send({"type": "http.response.body", "body": b"", "more_body": False})
 
     async def whole(
         self, status: int, body: bytes = b"", headers: Iterable[tuple[str, str]] = (), content_type: str = "text/plain"
@@ -165,14 +170,7 @@ class Answer:
         more = [("Content-Type", content_type)] if body else []
         await self.start(status, [*more, *headers], length=len(body))
         sent = b"" if self._method == "HEAD" or status in (204, 304) else body
-        await self._pass({"type": "http.response.body", "body": sent, "more_body": False})
-
-    async def _pass(self, message: Message) -> None:
-        try:
-            with anyio.fail_after(SILENCE_S):
-                await self._send(message)
-        except TimeoutError:
-            raise ClientGone("timed out waiting for the client to read") from None
+        await self._send({"type": "http.response.body", "body": sent, "more_body": False})
 
 
 def header_bytes(value: str) -> bytes:

@@ -45,8 +45,9 @@ async def for_each(items: Collection[T], work: Callable[[T], Awaitable[object]],
         await worker()
     else:
         async with anyio.create_task_group() as tasks:
-            for _ in range(min(at_once, len(items))):
+            for _ in range(min(at_once, len(items)) - 1):
                 tasks.start_soon(worker)
+            await worker()
     if errors:
         raise errors[0]
 

@@ -21,17 +21,24 @@ class Pulse:
 
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
+        self._active = False  # a pass began while the last beat was awaited
 
     async def beat(self, *, busy: bool) -> None:
         """It is time to look again. Called in turn with the looks, from one task.
 
         :param busy: something waits for time to pass, whether or not there are more passes.
         """
-        if not busy:
+        active, self._active = self._active, False
+        if not (busy or active):
             entered = anyio.Event()
             self._outbox.entered = entered.set
             with anyio.move_on_after(REST_S) as scope:
                 await entered.wait()
             if scope.cancelled_caught:
                 return
+        self._outbox.entered = self._note_pass
         await anyio.sleep(BEAT_S)
+        self._outbox.entered = None
+
+    def _note_pass(self) -> None:
+        self._active = True
