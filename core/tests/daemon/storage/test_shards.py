@@ -7,7 +7,8 @@ import pytest
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.runtime.outbox import Outbox
-from sheepdog.daemon.storage.shards import FLUSH_THREADS, Shards
+from sheepdog.daemon.storage.group_commits import FLUSH_THREADS
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.small_writes import COPY_BYTES_MAX, SmallWriteLog, SmallWriteStore
 from sheepdog.testing.kits.store_tools import put
 

@@ -1,4 +1,4 @@
-"""Decodes runs of small reads and writes straight from a receive buffer.
+"""Decodes runs of small reads, writes and creations straight from a receive buffer.
 
 A ``Request`` object and its way through the dispatcher cost about as much as a small cached read itself. So the
 frequent requests are taken from the received bytes, and go to the same methods that ``client_requests`` and
@@ -24,13 +24,14 @@ from sheepdog.daemon.requests.stats import Stats
 from sheepdog.daemon.storage.shards import INLINE_BYTES_MAX
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import TYPE_BITS, vid_of
-from sheepdog.wire.extensions import FORWARD_WRITE
+from sheepdog.wire.extensions import FORWARD_CREATE, FORWARD_WRITE
 from sheepdog.wire.header import FLAG_WRITE, HEADER_BYTES, RESPONSE, head_of, request_fields
 from sheepdog.wire.opcodes import PROTO_VER, SHEEP_PROTO_VER, Flag, Op
 from sheepdog.wire.peer_messages import READ_PEER, WRITE_PEER, unpack_small_write
 
 READ_OBJ = int(Op.READ_OBJ)
 WRITE_OBJ = int(Op.WRITE_OBJ)
+CREATE_PEER = int(Op.CREATE_AND_WRITE_PEER)
 OPCODE_AT, FLAGS_AT = 1, 2  # in a header
 WIDE_BYTES_MIN = 16 << 10  # of writes that are often cut by the end of the usual receive buffer
 
@@ -42,6 +43,9 @@ _CLIENT_WRITE = head_of(0, WRITE_OBJ, FLAG_WRITE)
 _PEER_READ = head_of(SHEEP_PROTO_VER, READ_PEER)
 _PEER_WRITE = head_of(SHEEP_PROTO_VER, WRITE_PEER, FLAG_WRITE)
 _FORWARDED_WRITE = head_of(SHEEP_PROTO_VER, FORWARD_WRITE, FLAG_WRITE)
+_PEER_CREATE = head_of(SHEEP_PROTO_VER, CREATE_PEER, FLAG_WRITE)
+_FORWARDED_CREATE = head_of(SHEEP_PROTO_VER, FORWARD_CREATE, FLAG_WRITE)
+_FORWARDED_COPY = _FORWARDED_CREATE | head_of(0, 0, Flag.COW)
 
 
 class BatchDecoder:
@@ -59,6 +63,8 @@ class BatchDecoder:
             WRITE_OBJ: self._client_writes,
             WRITE_PEER: self._peer_writes,
             FORWARD_WRITE: self._peer_writes,
+            CREATE_PEER: self._peer_creations,
+            FORWARD_CREATE: self._peer_creations,
         }
 
     def decode(self, connection: ClientConnection, view: memoryview, start: int, end: int) -> int:
@@ -195,16 +201,55 @@ class BatchDecoder:
             start = stop
         if start == first or self._replica is None:
             return first
-        stats, count = self._stats.peer, len(replicated) + len(forwarded)
-        stats.active += count
-        stats.by_opcode[opcode] += count
-        stats.rx_bytes += start - first - count * HEADER_BYTES
-        connection.serve_sheep()
+        self._began(connection, opcode, len(replicated) + len(forwarded), start - first)
         if replicated:
             self._replica.write(connection, replicated, respond, lent=True, cached=cached)
         else:
             self._gateway.changes.apply(forwarded)
         return start
+
+    def _peer_creations(self, connection: ClientConnection, view: memoryview, start: int, end: int) -> int:
+        """As ``_peer_writes``, for new objects of one size in a thin cluster."""
+        if self._replica is None or not self._state.thin:
+            return start
+        opcode, epoch, plain = view[start + OPCODE_AT], self._state.epoch, self._gateway.placer.plain()
+        respond, first, size = partial(self._respond, connection, opcode, epoch), start, 0
+        replicated: list[Incoming] = []
+        forwarded: list[PlainChange] = []
+        while (body := start + HEADER_BYTES) <= end:
+            head, asked_in, id_, length, oid, reused, offset, low_water = unpack_small_write(view, start)
+            if head >> 8 & 0xFF != opcode or asked_in != epoch or (stop := body + length) > end:
+                break
+            placement = plain[oid]
+            if placement is None or not (placement.identical and placement.local):
+                break
+            size = size or placement.object_bytes
+            if size != placement.object_bytes or offset + length > size:
+                break
+            if head == _PEER_CREATE:
+                self._gateway.striped.undo.forget(oid)
+                replicated.append((id_, placement.replica, offset, view[body:stop], reused, low_water))
+            elif head in (_FORWARDED_CREATE, _FORWARDED_COPY) and placement.here:
+                data, done = bytes(view[body:stop]), partial(respond, (id_,))
+                source = reused if head == _FORWARDED_COPY else 0
+                forwarded.append(PlainChange(oid, offset, data, placement, done, FORWARD_CREATE, source))
+            else:
+                break
+            start = stop
+        if start > first:
+            self._began(connection, opcode, len(replicated) + len(forwarded), start - first)
+        if replicated:
+            self._replica.create(connection, replicated, size, respond)
+        elif forwarded:
+            self._gateway.changes.apply(forwarded)
+        return start
+
+    def _began(self, connection: ClientConnection, opcode: int, count: int, total_bytes: int) -> None:
+        stats = self._stats.peer
+        stats.active += count
+        stats.by_opcode[opcode] += count
+        stats.rx_bytes += total_bytes - count * HEADER_BYTES
+        connection.serve_sheep()
 
     def _respond(
         self, connection: ClientConnection, opcode: int, epoch: int, ids: Sequence[int], result: int, _: object = None

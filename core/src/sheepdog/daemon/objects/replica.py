@@ -90,6 +90,25 @@ class Replica:
         elif made:
             respond(made, 0, None)
 
+    def create(self, connection: ClientConnection, batch: Sequence[Incoming], size: int, respond: Respond) -> None:
+        """Sparse replicas of ``size`` bytes are created. As ``write`` with lent data."""
+        shards = self._shards
+        numbered = [(sequence, key[0]) for _, key, _, _, sequence, _ in batch if sequence]
+        self._unsettled.applied_all(connection.applied, numbered, low_water=batch[-1][-1])
+        made: list[int] = []
+        keys: list[ShardKey] = []
+        for id_, key, offset, data, _, _ in batch:
+            result = shards.try_create(key, offset, data, size, True)
+            if result is None:
+                shards.create_waiting(key, offset, bytes(data), size, True, partial(respond, (id_,)))
+            elif result:
+                respond((id_,), result, None)
+            else:
+                made.append(id_)
+                keys.append(key)
+        if keys:
+            shards.commit_all(keys, partial(respond, made))
+
     def discard(self, connection: ClientConnection, discard: ReplicaDiscard, done: Done) -> None:
         """Bytes of a replica become zeros. For a replica that is still to come, that is a write of zeros."""
         self._unsettled.applied(connection.applied, discard.sequence, discard.oid, discard.low_water)

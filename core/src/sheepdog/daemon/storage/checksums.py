@@ -290,39 +290,45 @@ class ChecksummedStore(CheckedReads):
 
     def try_create(self, key: ShardKey, data: Buffer, offset: int, size: int) -> bool:
         """As ``PackedStore.try_create``."""
-        if self._packs is None or not self._begin_new(key):
-            return False
-        try:
-            if made := self._packs.try_create(key, data, offset, size):
-                self._table.replace(key, size, sums_of_new(memoryview(data), offset, size))
-            return made
-        finally:
-            self._table.lock.release()
+        packs = self._packs
+        return packs is not None and self._try_anew(
+            key, size, sums_of_new(memoryview(data), offset, size), lambda: packs.try_create(key, data, offset, size)
+        )
 
     def try_share(self, key: ShardKey, source: ShardKey, size: int, summary: int) -> bool:
-        """As ``PackedStore.try_share``, if the source has that size and, unless it is 0, that summary."""
-        state = self._states.get(source)
-        if self._packs is None or state is None or state.size != size:
+        """As ``PackedStore.try_share``, if the source has that size and, unless it is 0, that summary.
+
+        No worker may be changing the source.
+        """
+        packs, state = self._packs, self._states.get(source)
+        if packs is None or state is None or state.size != size:
             return False
-        changes, sums = state.changes, None if state.sums is None else state.sums[:]
-        if (summary and (sums is None or summary_of(sums) != summary)) or not self._begin_new(key):
+        sums = None if state.sums is None else state.sums[:]
+        if summary and (sums is None or summary_of(sums) != summary):
+            return False
+        return self._try_anew(key, size, sums, lambda: packs.try_share(key, source))
+
+    def _try_anew(self, key: ShardKey, size: int, sums: array[int] | None, make: Callable[[], bool]) -> bool:
+        """As ``_make_anew``, if the table's lock is free, no saved sums have to go first, and ``make()`` agrees."""
+        if not self._table.lock.acquire(blocking=False):
             return False
         try:
-            steady = not changes & 1 and state.changes == changes and self._states.get(source) is state
-            if made := steady and self._packs.try_share(key, source):
-                self._table.replace(key, size, sums)
+            old = self._states.get(key)
+            if (old is not None and old.saved) or not self._files.lacks(key):
+                return False
+            made = False
+            if old is not None:
+                old.begin_change()
+            try:
+                made = make()
+            finally:
+                if made:
+                    self._table.replace(key, size, sums)
+                elif old is not None:
+                    old.end_change()
             return made
         finally:
             self._table.lock.release()
-
-    def _begin_new(self, key: ShardKey) -> bool:
-        """Takes the table's lock, if it is free and the shard has no sums that would have to go first."""
-        if not self._table.lock.acquire(blocking=False):
-            return False
-        if key not in self._states and self._files.lacks(key):
-            return True
-        self._table.lock.release()
-        return False
 
     def _make_anew(
         self, key: ShardKey, size: int, durable: bool, make: Callable[[], None], sums: Callable[[], array[int] | None]

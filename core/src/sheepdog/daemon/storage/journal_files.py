@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 
 from sheepdog.contracts.store import ObjectStore, ShardKey, Staged
+from sheepdog.daemon.storage.direct_appends import PAGE_BYTES, DirectAppender
 from sheepdog.daemon.storage.packs.store import PackedStore
 from sheepdog.daemon.storage.store_wrapper import layer_of
 from sheepdog.daemon.storage.strip_memory import StripChange, StripMemory
@@ -118,6 +119,7 @@ class JournalFile:
             raise ConfigError(
                 f"cannot reserve {size_bytes} bytes for the journal file {path} ({error.strerror})"
             ) from error
+        self._direct = DirectAppender.of(self._fd) if synced and not zeroed and not size_bytes % PAGE_BYTES else None
 
     def room_for(self, length: int) -> bool:
         """Whether so many bytes fit behind what is there."""
@@ -139,11 +141,17 @@ class JournalFile:
 
         :raises OSError: they may be there in part.
         """
-        at = self.end
-        end = at + length
+        end = self.end + length
         ahead = self._ahead(end)
-        if ahead:
-            buffers = (*buffers, memoryview(ZEROS)[:ahead])
+        if self._direct is None:
+            self._write_buffered((*buffers, memoryview(ZEROS)[:ahead]) if ahead else buffers)
+        else:
+            self._direct.append(self.end, (*buffers, memoryview(ZEROS)[:ahead]), keep=length)
+        self.end = end
+        self._allocated = max(self._allocated, end + ahead)
+
+    def _write_buffered(self, buffers: Sequence[bytes | bytearray | memoryview]) -> None:
+        at = self.end
         for first in range(0, len(buffers), VECTOR_MAX):
             part = buffers[first : first + VECTOR_MAX]
             left = sum(map(len, part))
@@ -153,9 +161,6 @@ class JournalFile:
                 left -= written
                 if left:
                     part = [memoryview(b"".join(part))[written:]]
-        assert at == end + ahead, f"{at - self.end} bytes of journal instead of {length}"
-        self.end = end
-        self._allocated = max(self._allocated, at)
 
     def _ahead(self, end: int) -> int:
         """How many zeros go with an append up to ``end``.

@@ -3,7 +3,7 @@
 What the page cache can answer runs inline on the event loop: reads that ``try_read_into`` answers, but for the largest,
 and writes of up to ``INLINE_BYTES_MAX``. Everything else goes to worker threads. A shard that a worker is changing has
 a *lane*: later changes to it wait there in order, so the store sees one mutator per shard. Durable writes are put into
-the page cache at once, and a flush follows, which is shared by all that arrive in time (group commit, ``gathering``).
+the page cache at once, and a flush follows, which is shared by all that arrive in time (``group_commits``).
 """
 
 from __future__ import annotations
@@ -22,10 +22,11 @@ from sheepdog.daemon.runtime.spawner import AsyncFunction
 from sheepdog.daemon.runtime.unexpected import failure_result
 from sheepdog.daemon.storage.checked_reads import checked_reads_of
 from sheepdog.daemon.storage.gathering import Gathering
+from sheepdog.daemon.storage.group_commits import GroupCommits
 from sheepdog.daemon.storage.journaled_store import JournaledStore
 from sheepdog.daemon.storage.packs.disks import Lineage
 from sheepdog.daemon.storage.packs.store import PackedStore
-from sheepdog.daemon.storage.small_writes import SmallWriteStore, direct_way, files_to_flush
+from sheepdog.daemon.storage.small_writes import SmallWriteStore, direct_way
 from sheepdog.daemon.storage.store_wrapper import layer_of
 from sheepdog.daemon.storage.strip_memory import StripChange
 from sheepdog.errors import ShardCorrupt, SheepdogError, StoreDeviceError, StoreError
@@ -39,7 +40,6 @@ logger = logging.getLogger(__name__)
 
 INLINE_BYTES_MAX = 64 * 1024
 ASIDE_BYTES_MIN = 2 << 20  # of a read that is worth another core, while the loop sends the one before
-FLUSH_THREADS = 4  # for the files of one group commit
 # Of strips being changed at a time, small ones and large ones: the journal has room for more than all of them, so that
 # nobody who has an entry in one of its files waits for that file to be emptied.
 SMALL_BYTES_MAX = 2 << 20
@@ -82,12 +82,10 @@ class Shards:
         self._direct = direct
         self._device_failed = device_failed
         self._lanes: dict[ShardKey, deque[Callable[[], None]]] = {}
-        self._written: dict[ShardKey, None] = {}  # what the next flush is for
-        self._written_for: list[Done] = []  # who waits for it
-        self._written_count = 0
-        self._creations: list[tuple[_Work, Done]] = []  # that the thread of the next flush makes first
-        self._uncommitted: set[ShardKey] = set()  # between ``try_write`` and the call that has to follow it
-        self._commits = Gathering(self._start_commit, outbox, clock, spawn)
+        self._commits = GroupCommits(
+            lambda: self.store, self._before_commit, self._failed, executor, outbox, clock, spawn
+        )
+        self._reclaiming = False
         self._strips: deque[tuple[StripChange, Done]] = deque()
         self._large_strips: deque[tuple[StripChange, Done]] = deque()
         self._large_bytes = 0  # that are being written
@@ -229,7 +227,7 @@ class Shards:
             if not (written or self.store.try_write(key, data, offset_bytes=offset)):
                 return None
             if self.durable:
-                self._uncommitted.add(key)
+                self._commits.expected.add(key)
             return 0
         except Exception as error:
             return self._failed(error)
@@ -277,18 +275,35 @@ class Shards:
 
     def create(self, key: ShardKey, offset: int, data: Buffer, size: int, sparse: bool, done: Done) -> None:
         """The shard exists with ``size`` bytes, zeros but for ``data``."""
-        if self.gate is not None and self._gated(key, done):
-            return
+        result = self.try_create(key, offset, data, size, sparse)
+        if result is None:
+            self.create_waiting(key, offset, data, size, sparse, done)
+        elif result:
+            done(result, None)
+        else:
+            self.commit(key, done)
+
+    def try_create(self, key: ShardKey, offset: int, data: Buffer, size: int, sparse: bool) -> int | None:
+        """As ``try_write``, for a creation. ``commit`` follows a success, and ``create_waiting`` follows ``None``."""
+        if self.gate is not None and self.gate(key):
+            return Result.NETWORK_ERROR
         self.created(key)
-        if sparse and self._logged is not None and key not in self._lanes:
-            try:
-                made = self._logged.try_create(key, data, offset, size)
-            except Exception as error:
-                done(self._failed(error), None)
-                return
-            if made:
-                self.commit(key, done)
-                return
+        if not sparse or self._logged is None or key in self._lanes:
+            return None
+        try:
+            made = self._logged.try_create(key, data, offset, size)
+        except Exception as error:
+            return self._failed(error)
+        if self._packs is not None and self._packs.reclaim_wanted and not self._reclaiming:
+            self._reclaiming = True
+            self._submit(self._packs.reclaim, self._reclaimed)
+        return 0 if made else None
+
+    def _reclaimed(self, result: int, _: object) -> None:
+        self._reclaiming = False
+
+    def create_waiting(self, key: ShardKey, offset: int, data: Buffer, size: int, sparse: bool, done: Done) -> None:
+        """The part of ``create`` that needs a worker thread."""
         store, durable, before_flush = self.store, self.durable, self.before_flush
         create = partial(store.create, key, data, offset_bytes=offset, size_bytes=size, sparse=sparse)
 
@@ -351,10 +366,7 @@ class Shards:
 
         The caller has the shard's lane.
         """
-        self._creations.append((work, done))
-        self._written[key] = None
-        self._written_count += 1
-        self._commits.add()
+        self._commits.add_creation(key, work, done)
 
     def remove(self, key: ShardKey, done: Done) -> None:
         """The shard is gone; NO_OBJ if there was none."""
@@ -593,77 +605,22 @@ class Shards:
 
     def commit(self, key: ShardKey, done: Done) -> None:
         """``done(result, None)`` when what was written to the shard is durable; flushes are shared."""
-        self._uncommitted.discard(key)
-        self._written[key] = None
-        self._written_for.append(done)
-        self._written_count += 1
-        self._commits.add()
+        self._commits.add((key,), done)
 
     def commit_all(self, keys: Sequence[ShardKey], done: Done) -> None:
         """As ``commit`` for several writes, one to each shard of ``keys``. ``done`` is called once."""
-        self._uncommitted.difference_update(keys)
-        self._written.update(dict.fromkeys(keys))
-        self._written_for.append(done)
-        self._written_count += len(keys)
-        self._commits.add(len(keys))
+        self._commits.add(keys, done)
 
     def commit_later(self, key: ShardKey) -> None:
         """Stands for ``commit`` after a write that the write cache flushes itself."""
-        self._uncommitted.discard(key)
+        self._commits.expected.discard(key)
 
-    def _start_commit(self) -> int:
-        written, self._written = self._written, {}
-        waiting, self._written_for = self._written_for, []
-        group, self._written_count = self._written_count, 0
-        creations, self._creations = self._creations, []
-        created: list[tuple[Exception | None, Any]] = []  # Any: whatever the work returns
-        keys = tuple(written)
-        by_log = self._logged is not None and self.creates_in_groups and not creations
-        store, before_flush = self.store, self.before_log if by_log else self.before_flush
-        # A few threads: their flushes of different files ride on the same commit of the file system.
-        count = max(1, min(FLUSH_THREADS, (files_to_flush(store, keys) + 1) // 2))
-        results: list[int] = []
-
-        def finished(error: Exception | None, _: object) -> None:
-            with self._outbox:
-                results.append(0 if error is None else self._failed(error))
-                if len(results) < count:
-                    return
-                self._commits.ended()
-                result = next((result for result in results if result), 0)
-                for done in waiting:
-                    done(result, None)
-                created.extend([(None, None)] * (len(creations) - len(created)))  # not begun: ``result`` says why
-                for (_, done), (failure, value) in zip(creations, created, strict=True):
-                    done(result if failure is None else self._failed(failure), value)
-            forgotten, self._uncommitted = self._uncommitted, set()
-            assert not forgotten, f"no commit has followed try_write of {sorted(forgotten)}"
-
-        def prepare() -> None:
-            before_flush()  # a creation may flush, too
-            for work, _ in creations:
-                try:
-                    created.append((None, work()))
-                except Exception as error:
-                    created.append((error, None))
-
-        def flush() -> None:
-            prepare()
-            store.sync(keys)
-
-        def prepared(error: Exception | None, _: object) -> None:
-            for first in range(count):
-                part = keys[first::count]
-                if error is not None:
-                    finished(error, None)
-                else:
-                    self._executor.submit(partial(store.sync, part), finished)
-
-        if count == 1:
-            self._executor.submit(flush, finished)
+    def _before_commit(self, creates: bool) -> None:
+        """On the thread of a group commit. :param creates: the thread makes shards first, which may flush."""
+        if creates or self._logged is None or not self.creates_in_groups:
+            self.before_flush()
         else:
-            self._executor.submit(prepare, prepared)
-        return group
+            self.before_log()
 
     def _failed(self, error: Exception) -> int:
         if isinstance(error, StoreDeviceError):

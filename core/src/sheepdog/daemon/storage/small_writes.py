@@ -12,7 +12,7 @@ log is told to forget them when the copy has them.
 
 *New replicas in a thin cluster.* One with little data is logged like a write, and one that shares the blocks of a
 snapshot is logged with the id of its source. Neither flushes a pack or commits the index. A replica that replaces
-one with logged changes is logged first, and made then.
+one with logged writes is logged first, and made then.
 
 *Marks.* An object's mark (``recovery.notes``) must be durable before its change is, or the replicas could stay
 different after a power loss. In a thin cluster the last entries of the log stand in for marks, and the start marks
@@ -209,7 +209,7 @@ class SmallWriteStore(JournaledStore):
         add = partial(
             journal.add, JournalKind.STORE, key, bytes(data), offset=offset_bytes, create=True, size_bytes=size_bytes
         )
-        if not journal.mentions(key):
+        if not journal.patches(key):
             make(durable=False)
             self._logged(key, add(), durable=durable)
             return
@@ -238,16 +238,18 @@ class SmallWriteStore(JournaledStore):
     def try_share(self, key: ShardKey, source: ShardKey, size: int, summary: int) -> bool:
         """As ``ChecksummedStore.try_share``. The creation is logged."""
         journal = None if source in self._past_log else self._journal_at_hand(key)
-        if journal is None or self._checked is None or not self._checked.try_share(key, source, size, summary):
+        if journal is None or journal.mentions(key):
+            return False
+        if self._checked is None or not self._checked.try_share(key, source, size, summary):
             return False
         if not journal.add(JournalKind.SHARE, key, offset=source[0]):
             self._note_past(key)
         return True
 
     def _journal_at_hand(self, key: ShardKey) -> Journal | None:
-        """The log, if it exists, takes replicas and has nothing of this one."""
+        """The log, if it exists and takes replicas, and no replay could mix a new one with its predecessor."""
         journal = self._log.made if self._log.of_copies and key[1] == REPLICA else None
-        return None if journal is None or journal.mentions(key) else journal
+        return None if journal is None or journal.patches(key) else journal
 
     def _journal_for_new(self, key: ShardKey) -> Journal | None:
         """The log, if it can make the creation of this shard durable."""

@@ -15,6 +15,7 @@ from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.packs import oid_filter
 from sheepdog.daemon.storage.packs.files import PackFiles
 from sheepdog.daemon.storage.packs.index import Index
+from sheepdog.daemon.storage.packs.reclaim import SOON_MAX
 from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWriteStore
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.errors import StoreDeviceError, StoreFull
@@ -68,6 +69,24 @@ def test_a_new_replica_needs_no_query_and_no_flush(node, monkeypatch):
         assert node.store.try_share(key(2), key(1), SIZE, node.store.summary(key(1)))
 
     assert get(node.store, key(1)) == get(node.store, key(2)) == (bytes(BLOCK + 5) + b"abc").ljust(SIZE, b"\0")
+
+
+def test_replacements_are_freed_in_batches(node):
+    """Small replicas are replaced inline, and ask for a reclaim. Without one, the inline way closes."""
+    assert all(node.store.try_create(key(1), DATA, 0, SIZE) for _ in range(4 * SOON_MAX + 1))
+    assert node.packs.reclaim_wanted and not node.store.try_create(key(1), DATA, 0, SIZE)
+
+    node.packs.reclaim()
+
+    assert stored_blocks(node.disk) == 2 and not node.packs.reclaim_wanted
+
+
+def test_a_replica_with_logged_writes_is_not_replaced_inline(node):
+    """A replay could otherwise apply those writes to its successor."""
+    assert node.store.try_create(key(1), DATA, 0, SIZE)
+    node.store.write(key(1), b"x", offset_bytes=0, durable=True)
+
+    assert not node.store.try_create(key(1), DATA, 0, SIZE)
 
 
 def test_what_exists_is_not_new_after_a_restart(tmp_path):

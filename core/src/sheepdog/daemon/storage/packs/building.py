@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeAlias
 
-from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE
+from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE, block_count
 from sheepdog.daemon.storage.packs import transfers
 from sheepdog.daemon.storage.packs.disk import PackDisk, lock_number
 from sheepdog.daemon.storage.packs.files import BlocksLost
@@ -111,12 +111,14 @@ def build(
     builder.publish(former)
 
 
-def build_small(disk: PackDisk, name: Name, size: int, offset: int, data: memoryview) -> None:
-    """As ``build`` with one piece, no relatives and no former layout. Data within one block takes a shorter way."""
-    if (offset & INSIDE) + len(data) > BLOCK_BYTES or _ZERO_BLOCK.startswith(data):
-        build(disk, name, size, [(offset, data)], reserve=False)
-        return
-    disk.check_room(name, BLOCK_BYTES)
+def build_small(disk: PackDisk, name: Name, size: int, offset: int, data: memoryview, former: Layout | None) -> None:
+    """As ``build`` with one piece and no relatives. Unless a block is all zeros, it takes a shorter way."""
+    first, end = offset >> 12, block_count(offset + len(data))
+    for at in range((first << 12) - offset, max(len(data), 1), BLOCK_BYTES):
+        if _ZERO_BLOCK.startswith(data[max(at, 0) : at + BLOCK_BYTES]):
+            build(disk, name, size, [(offset, data)], reserve=False, former=former)
+            return
+    disk.check_room(name, (end - first) << 12)
     serial = disk.new_serial()
     layout = Layout(size, serial, serial)
     with disk.lock:  # no commit records the slot without the layout
@@ -126,8 +128,8 @@ def build_small(disk: PackDisk, name: Name, size: int, offset: int, data: memory
         except BaseException:
             disk.set_due(serial, lock_number(name.oid))  # frees the slot
             raise
-        layout.layers[offset >> 12] = layer
-        disk.put(name, layout)
+        layout.layers[first:end] = bytes([layer]) * (end - first)
+        replace(disk, name, layout, former)
 
 
 class _Builder:

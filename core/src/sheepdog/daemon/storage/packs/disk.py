@@ -162,6 +162,11 @@ class PackDisk:
         with self.lock:
             return {at: slot for at, (slot,) in self._slots.items() if slot is None or slot.family == family}
 
+    def families_with_new_slots(self) -> set[int]:
+        """Those of which a slot is not committed as it is now."""
+        with self.lock:
+            return {slot.family for (slot,) in self._slots.values() if slot is not None}
+
     def names(self, *, live: bool) -> Iterator[Name]:
         """The live shards, or all other versions."""
         pending = self.pending()

@@ -141,24 +141,23 @@ class PackDisks:
             found = next((opened for opened in self.open if opened.disk is disk), None)
             return found or self._add(PackDisk(disk, durable=self._durable, direct=self._direct))
 
-    def home_for_new(self, oid: int) -> PackDisk | None:
-        """The disk for an object that no disk has, unless a change there could have to wait."""
-        if self._direct or not self._durable or not self.lack(oid):
+    def ready_home(self, oid: int) -> PackDisk | None:
+        """The disk for a new shard, if no other one has the object and a change there has to wait for nothing."""
+        if self._direct or not self._durable:
             return None
-        home = self.home_disk(oid)
+        home, found = self.home_disk(oid), None
         for disk in self.open:
-            if disk.disk is home and not (disk.backlog or disk.files.punching):
-                return disk
-        return None
+            if disk.disk is home:
+                found = disk
+            elif not disk.lacks(oid):
+                return None
+        return None if found is None or found.backlog or found.files.punching else found
 
     # ---- where it is
 
     def lack(self, oid: int) -> bool:
         """As ``PackDisk.lacks``, for all disks."""
-        for disk in self.open:  # noqa: SIM110  a generator would cost more than the test
-            if not disk.lacks(oid):
-                return False
-        return True
+        return all(disk.lacks(oid) for disk in self.open)
 
     def cached(self, name: tuple[int, int, int]) -> tuple[PackDisk, Layout] | None:
         """Never waits. ``None`` proves nothing."""

@@ -11,7 +11,7 @@ import errno
 import os
 import sqlite3
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
@@ -202,6 +202,19 @@ class Index:
     def slots(self, family: int) -> dict[int, Slot]:
         rows = self._query("SELECT slot, size, reserved, held FROM slots WHERE family = ?", family)
         return {slot: Slot(family, size, bool(reserved), held) for slot, size, reserved, held in rows}
+
+    def _numbers(self, columns: str, table: str, families: Collection[int]) -> Iterator[int]:
+        """These columns of the families' rows, in one row, for the reason in the module's docstring."""
+        sql = f"SELECT group_concat({columns}, ' ') FROM {table} WHERE family IN ({','.join('?' * len(families))})"
+        return map(int, (self._query(sql, *families)[0][0] or "").split())
+
+    def families_with_members(self, among: Collection[int]) -> set[int]:
+        return set(self._numbers("family", "shards", among))
+
+    def slot_sizes(self, families: Collection[int]) -> dict[int, int]:
+        """By address."""
+        numbers = self._numbers("slot || ' ' || size", "slots", families)
+        return dict(zip(numbers, numbers, strict=True))
 
     def pack_in_use(self, pack: int) -> bool:
         return bool(self._query("SELECT 1 FROM slots WHERE slot >= ? AND slot < ? LIMIT 1", pack << 32, pack + 1 << 32))

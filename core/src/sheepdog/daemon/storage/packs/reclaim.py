@@ -5,6 +5,8 @@ from them which blocks are in use. It counts both the committed layouts and thos
 that a crash could bring back into use. The same pass finds the slots that have become private again, and counts each
 shard's shared blocks.
 
+A family without members needs no such pass: all its slots are freed, together with those of others like it.
+
 A removal is followed by its pass at once. The passes after small replacements share a commit (``run_soon``). A family
 whose shards have only dropped single blocks waits for ``run_due``.
 """
@@ -44,14 +46,56 @@ class Reclaimer:
     def run(self, families: Iterable[tuple[int, int]]) -> None:
         """Commits, and then makes a pass over each family, which is given with the number of its lock."""
         self._disk.commit()
-        for family, lock in families:
-            self._pass(family, lock)
+        locks = dict(families)
+        extinct = self._free_extinct(set(locks))
+        for family, lock in locks.items():
+            if family not in extinct:
+                self._pass(family, lock)
+
+    def _free_extinct(self, families: set[int]) -> set[int]:
+        """Frees the slots of those that have no member left, and returns them.
+
+        That needs no lock, because only a member can give a family another one.
+        """
+        disk = self._disk
+        extinct = families - {layout.family for layout in disk.pending().values() if layout is not None}
+        extinct -= disk.families_with_new_slots()
+        extinct -= disk.index.families_with_members(extinct)
+        slots = disk.index.slot_sizes(extinct)
+        ranges: dict[int, int] = {}  # the begin by the end, so that neighbours are freed together
+        for at, size in sorted(slots.items()):
+            ranges[at + size] = ranges.pop(at, at)
+        disk.reclaims += 1
+        for end, begin in ranges.items():
+            disk.files.punch(begin, end - begin)
+        with disk.lock:
+            for at in slots:
+                disk.note_slot(at, None)
+            for family in extinct:
+                disk.set_due(family, None)
+        return extinct
+
+    def try_defer(self, family: int, lock: int) -> bool:
+        """As ``run_soon``, but leaves the run to ``run_collected``. False if that has fallen too far behind."""
+        with self._disk.lock:
+            if room := len(self._soon) < 4 * SOON_MAX:
+                self._soon.append((family, lock))
+            return room
 
     def run_soon(self, family: int, lock: int) -> None:
         """As ``run``, when enough families have collected. The family is due, so ``run_due`` may reach it first."""
         with self._disk.lock:
             self._soon.append((family, lock))
-            if len(self._soon) < SOON_MAX:
+        self.run_collected()
+
+    @property
+    def enough_collected(self) -> bool:
+        return len(self._soon) >= SOON_MAX
+
+    def run_collected(self) -> None:
+        """Runs the families that have collected, if they are enough."""
+        with self._disk.lock:
+            if not self.enough_collected:
                 return
             families, self._soon = self._soon, []
         self.run(families)

@@ -56,6 +56,8 @@ class PackedStore(StoreWrapper):
         super().__init__(inner)
         self._disks = PackDisks(inner, durable=durable, direct=direct)
         self._exchanges = Exchanges(self._disks)
+        self.reclaim_wanted = False
+        """It is time for ``reclaim``."""
         self._has_files = not self._disks.open or any(chain(inner.keys(), inner.stale_keys()))
         if self._disks.open and self._has_files:
             for key in inner.keys():  # noqa: SIM118  a store is no mapping
@@ -213,20 +215,40 @@ class PackedStore(StoreWrapper):
         return not self._has_files and self._disks.lack(key[0])
 
     def try_create(self, key: ShardKey, data: Buffer, offset: int, size: int) -> bool:
-        """As a sparse ``create`` that is not durable, if the store ``lacks`` the shard and nothing has to wait."""
-        disk = None if self._has_files else self._disks.home_for_new(key[0])
-        if disk is None or not (lock := disk.lock_of(lock_number(key[0]))).acquire(blocking=False):
+        """As a sparse ``create`` that is not durable, if nothing has to wait.
+
+        That is so if the store ``lacks`` the shard, or has a small one whose layout is cached.
+        """
+        disk, number = None if self._has_files else self._disks.ready_home(key[0]), lock_number(key[0])
+        if disk is None or not (lock := disk.lock_of(number)).acquire(blocking=False):
             return False
         try:
-            building.build_small(disk, Name(*key), size, offset, memoryview(data))
+            name = Name(*key)
+            former = disk.cache.get(name)
+            if former is None:
+                ready = disk.lacks(key[0])
+            else:
+                reclaimer = self._disks.reclaimer(disk)
+                ready = _is_small(former) and reclaimer.try_defer(former.family, number)
+                self.reclaim_wanted |= reclaimer.enough_collected
+            if ready:
+                building.build_small(disk, name, size, offset, memoryview(data), former)
+            return ready
         finally:
             lock.release()
-        return True
+
+    def reclaim(self) -> None:
+        """Frees the space of the shards that ``try_create`` has replaced."""
+        self.reclaim_wanted = False
+        for disk in self._disks.open:
+            self._disks.reclaimer(disk).run_collected()
 
     def try_share(self, key: ShardKey, source: ShardKey) -> bool:
-        """As ``try_create``, for a shard that shares all blocks of ``source``."""
-        disk, number = None if self._has_files else self._disks.home_for_new(key[0]), lock_number(key[0])
-        if disk is None or number != lock_number(source[0]) or not disk.lock_of(number).acquire(blocking=False):
+        """As ``try_create``, for a shard that the store lacks, and that shares all blocks of ``source``."""
+        disk, number = None if self._has_files else self._disks.ready_home(key[0]), lock_number(key[0])
+        if disk is None or number != lock_number(source[0]) or not disk.lacks(key[0]):
+            return False
+        if not disk.lock_of(number).acquire(blocking=False):
             return False
         try:
             name = Name(*source)
@@ -268,7 +290,7 @@ class PackedStore(StoreWrapper):
 
     def _created(self, disk: PackDisk, name: Name, former: Layout | None, durable: bool) -> None:
         """Removes what the new shard replaces."""
-        if former is not None and former.used <= SMALL_BLOCKS and not former.reserved:
+        if former is not None and _is_small(former):
             self._disks.reclaimer(disk).run_soon(former.family, lock_number(name.oid))
         elif former is not None:
             self._disks.reclaimer(disk).run([(former.family, lock_number(name.oid))])
@@ -613,6 +635,10 @@ class PackedStore(StoreWrapper):
                 logger.error("%s", error)
         self._disks.close()
         self.inner.close()
+
+
+def _is_small(layout: Layout) -> bool:
+    return layout.used <= SMALL_BLOCKS and not layout.reserved
 
 
 def _name(key: ShardKey, epoch: int | None) -> Name:

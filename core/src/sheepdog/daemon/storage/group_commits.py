@@ -1,0 +1,112 @@
+"""Makes written shards durable on a worker thread, with one flush for all that arrive in time (``gathering``)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, TypeAlias
+
+from sheepdog.contracts.services import Clock, Executor
+from sheepdog.contracts.store import ObjectStore, ShardKey
+from sheepdog.daemon.runtime.outbox import Outbox
+from sheepdog.daemon.runtime.spawner import AsyncFunction
+from sheepdog.daemon.storage.gathering import Gathering
+from sheepdog.daemon.storage.small_writes import files_to_flush
+
+FLUSH_THREADS = 4  # for the files of one group commit
+
+Done: TypeAlias = Callable[[int, Any], None]  # Any: the result of the work, here and below
+Work: TypeAlias = Callable[[], Any]
+
+
+class GroupCommits:
+    """Of one sheep's store. All methods are called on the event loop."""
+
+    def __init__(
+        self,
+        store: Callable[[], ObjectStore],
+        before: Callable[[bool], None],
+        failed: Callable[[Exception], int],
+        executor: Executor,
+        outbox: Outbox,
+        clock: Clock,
+        spawn: Callable[[AsyncFunction], None],
+    ) -> None:
+        """
+        :param before: runs first on the thread of each commit, and is told whether that has creations.
+        :param failed: handles an error of the store, and gives its result code.
+        """
+        self._store = store
+        self._before = before
+        self._failed = failed
+        self._executor = executor
+        self._outbox = outbox
+        self._gathering = Gathering(self._start, outbox, clock, spawn)
+        self._written: list[ShardKey] = []  # what the next flush is for, once for each change
+        self._waiting: list[Done] = []
+        self._creations: list[tuple[Work, Done]] = []
+        self.expected: set[ShardKey] = set()
+        """Shards that were written, and for which ``add`` has to follow."""
+
+    def add(self, keys: Sequence[ShardKey], done: Done) -> None:
+        """``done(result, None)`` when what was written to the shards is durable."""
+        self.expected.difference_update(keys)
+        self._written += keys
+        self._waiting.append(done)
+        self._gathering.add(len(keys))
+
+    def add_creation(self, key: ShardKey, work: Work, done: Done) -> None:
+        """The thread of the next commit first runs ``work()``, which creates the shard."""
+        self._creations.append((work, done))
+        self._written.append(key)
+        self._gathering.add()
+
+    def _start(self) -> int:
+        written, self._written = self._written, []
+        waiting, self._waiting = self._waiting, []
+        creations, self._creations = self._creations, []
+        created: list[tuple[Exception | None, Any]] = []
+        keys, store = tuple(dict.fromkeys(written)), self._store()
+        # A few threads: their flushes of different files ride on the same commit of the file system.
+        count = 1 if len(keys) < 3 else max(1, min(FLUSH_THREADS, (files_to_flush(store, keys) + 1) // 2))
+        results: list[int] = []
+
+        def finished(error: Exception | None, _: object) -> None:
+            with self._outbox:
+                results.append(0 if error is None else self._failed(error))
+                if len(results) < count:
+                    return
+                self._gathering.ended()
+                result = next(filter(None, results), 0)
+                for done in waiting:
+                    done(result, None)
+                created.extend([(None, None)] * (len(creations) - len(created)))  # not begun: ``result`` says why
+                for (_, done), (failure, value) in zip(creations, created, strict=True):
+                    done(result if failure is None else self._failed(failure), value)
+            forgotten, self.expected = self.expected, set()
+            assert not forgotten, f"no commit has followed try_write of {sorted(forgotten)}"
+
+        def prepare() -> None:
+            self._before(bool(creations))
+            for work, _ in creations:
+                try:
+                    created.append((None, work()))
+                except Exception as error:
+                    created.append((error, None))
+
+        def flush() -> None:
+            prepare()
+            store.sync(keys)
+
+        def prepared(error: Exception | None, _: object) -> None:
+            for first in range(count):
+                if error is not None:
+                    finished(error, None)
+                else:
+                    self._executor.submit(partial(store.sync, keys[first::count]), finished)
+
+        if count == 1:
+            self._executor.submit(flush, finished)
+        else:
+            self._executor.submit(prepare, prepared)
+        return len(written)
