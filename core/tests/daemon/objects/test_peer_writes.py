@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from functools import partial
 
 import anyio
 import pytest
@@ -15,7 +16,7 @@ from sheepdog.daemon.requests.client import Client
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.storage.store_wrapper import StoreWrapper
 from sheepdog.errors import StoreDeviceError, StoreFull
-from sheepdog.model.clusterinfo import ClusterStatus
+from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.ids import data_oid
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.testing.kits.transport import until
@@ -105,6 +106,33 @@ def copies(sheep):
         plane.store.read_into(ShardKey(OID), memoryview(buffer), offset_bytes=0)
         found.append(buffer)
     return found
+
+
+async def test_creations(make_store, monkeypatch):
+    """In a thin cluster the decoder takes new objects too, with or without a source, unless they are too long."""
+    taken, decode = [], BatchDecoder._peer_creations
+
+    def counted(decoder, connection, view, start, end):
+        stop = decode(decoder, connection, view, start, end)
+        taken.append(stop - start)
+        return stop
+
+    monkeypatch.setattr(BatchDecoder, "_peer_creations", counted)
+    async with planes(3, make_store, sheepdog_transport) as sheep:
+        know(sheep, copies=3)
+        for plane in sheep:
+            plane.state.flags |= ClusterFlag.THIN
+        gateway, source = away_from(sheep), data_oid(VID + 1, 3)
+
+        def create(oid, offset, data, **options):
+            return result_of(gateway.outbox, partial(gateway.gateway.submit_create, oid, offset, data, **options))
+
+        assert await create(source, 0, b"source") == 0
+        assert await create(OID, 5, b"new") == 0
+        assert sum(taken) == 3 * (48 + 3) and copies(sheep) == [b"\0\0\0\0\0new".ljust(4 << 20, b"\0")] * 3
+        assert await create(OID, 5, b"new", cow_oid=source) == 0
+        assert copies(sheep) == [b"sourcnew".ljust(4 << 20, b"\0")] * 3
+        assert await create(OID, (4 << 20) - 1, b"long") == Result.INVALID_PARMS
 
 
 async def test_any_length_and_place(make_store, served):

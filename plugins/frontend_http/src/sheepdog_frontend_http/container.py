@@ -264,6 +264,7 @@ class Container:
         sources: Sequence[Found] = (),
         needs: Sequence[Found] = (),
         whole: bool = False,
+        puts: bool = False,
     ) -> Found | None:
         """What ``decide`` says has taken the place of the object, at once for all sheep; returns the new version.
 
@@ -271,12 +272,13 @@ class Container:
             If there are several, the first is a multipart upload and the others are its parts.
         :param needs: hidden onodes that must still exist, and stay.
         :param whole: ``decide`` gets all data of an inline object.
+        :param puts: ``decide`` makes a new version, so the map alone may tell that there is no old one.
         :raises Changed: one of ``sources`` or ``needs`` is not there any more.
         :raises SheepdogError: the object is the old or the new version, whole in both cases.
         """
         required = [*sources, *needs]
         async with self._exclusive(name, *(one.onode.name for one in required)) as map_:
-            old, look = await self._search(name, ONODE_BYTES, map_)
+            old, look = await self._search(name, ONODE_BYTES, map_ if puts else None)
             if whole and old is not None:
                 old = await self.whole(old)
             if required:

@@ -114,7 +114,7 @@ async def commit(call: Call, container: Container, content: Content, metadata: M
         check_write(call.headers, old)
         return made, content.data
 
-    await container.change(call.key, decide, sources=content.sources)
+    await container.change(call.key, decide, sources=content.sources, puts=True)
     return made
 
 

@@ -397,7 +397,7 @@ async def _put(request: Request, container: Container, name: bytes) -> Onode:
                 raise Refused(412, "There is an object of that name")
             return made, content.data
 
-        await container.change(name, decide, sources=content.sources)
+        await container.change(name, decide, sources=content.sources, puts=True)
     return made
 
 
