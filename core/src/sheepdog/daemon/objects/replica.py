@@ -65,8 +65,7 @@ class Replica:
         :param cached: the writes may be acknowledged before they are durable.
         """
         shards, held = self._shards, self._held
-        numbered = [(sequence, key[0]) for _, key, _, _, sequence, _ in batch if sequence]
-        self._unsettled.applied_all(connection.applied, numbered, low_water=batch[-1][-1])
+        self._note(connection, batch)
         look = new_look() if len(batch) > 1 else None
         made: list[int] = []
         keys: list[ShardKey] = []  # of the writes that wait for a flush
@@ -93,8 +92,7 @@ class Replica:
     def create(self, connection: ClientConnection, batch: Sequence[Incoming], size: int, respond: Respond) -> None:
         """Sparse replicas of ``size`` bytes are created. As ``write`` with lent data."""
         shards = self._shards
-        numbered = [(sequence, key[0]) for _, key, _, _, sequence, _ in batch if sequence]
-        self._unsettled.applied_all(connection.applied, numbered, low_water=batch[-1][-1])
+        self._note(connection, batch)
         made: list[int] = []
         keys: list[ShardKey] = []
         for id_, key, offset, data, _, _ in batch:
@@ -108,6 +106,10 @@ class Replica:
                 keys.append(key)
         if keys:
             shards.commit_all(keys, partial(respond, made))
+
+    def _note(self, connection: ClientConnection, batch: Sequence[Incoming]) -> None:
+        numbered = [(sequence, key[0]) for _, key, _, _, sequence, _ in batch if sequence]
+        self._unsettled.applied_all(connection.applied, numbered, low_water=batch[-1][-1])
 
     def discard(self, connection: ClientConnection, discard: ReplicaDiscard, done: Done) -> None:
         """Bytes of a replica become zeros. For a replica that is still to come, that is a write of zeros."""

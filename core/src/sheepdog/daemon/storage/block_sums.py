@@ -87,7 +87,7 @@ def sums_of_new(data: memoryview, offset: int, size: int) -> array[int]:
 
 def summary_of(sums: array[int]) -> int:
     """One number for all of them; 0 unless all are known."""
-    known = bytes(4) not in sums.tobytes() or all(sums)  # the search is 20 times as fast, and nearly always decides
+    known = bytes(4) not in sums.tobytes() or all(sums)  # the search makes no integers, and nearly always decides
     return xxh3_64_intdigest(sums, len(sums)) & MASK if known else 0
 
 

@@ -15,7 +15,7 @@ from sheepdog.daemon.storage.small_writes import files_to_flush
 
 FLUSH_THREADS = 4  # for the files of one group commit
 
-Done: TypeAlias = Callable[[int, Any], None]  # Any: the result of the work, here and below
+Done: TypeAlias = Callable[[int, Any], None]  # Any: the bytes read, or the result of the work; also below
 Work: TypeAlias = Callable[[], Any]
 
 

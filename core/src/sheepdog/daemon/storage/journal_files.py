@@ -143,10 +143,13 @@ class JournalFile:
         """
         end = self.end + length
         ahead = self._ahead(end)
+        assert sum(map(len, buffers)) == length, f"{sum(map(len, buffers))} bytes of journal instead of {length}"
+        if ahead:
+            buffers = (*buffers, memoryview(ZEROS)[:ahead])
         if self._direct is None:
-            self._write_buffered((*buffers, memoryview(ZEROS)[:ahead]) if ahead else buffers)
+            self._write_buffered(buffers)
         else:
-            self._direct.append(self.end, (*buffers, memoryview(ZEROS)[:ahead]), keep=length)
+            self._direct.append(self.end, buffers, keep=length)
         self.end = end
         self._allocated = max(self._allocated, end + ahead)
 

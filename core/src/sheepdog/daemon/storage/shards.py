@@ -12,7 +12,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ObjectStore, ShardKey, Staged
@@ -22,7 +22,8 @@ from sheepdog.daemon.runtime.spawner import AsyncFunction
 from sheepdog.daemon.runtime.unexpected import failure_result
 from sheepdog.daemon.storage.checked_reads import checked_reads_of
 from sheepdog.daemon.storage.gathering import Gathering
-from sheepdog.daemon.storage.group_commits import GroupCommits
+from sheepdog.daemon.storage.group_commits import Done as Done
+from sheepdog.daemon.storage.group_commits import GroupCommits, Work
 from sheepdog.daemon.storage.journaled_store import JournaledStore
 from sheepdog.daemon.storage.packs.disks import Lineage
 from sheepdog.daemon.storage.packs.store import PackedStore
@@ -45,10 +46,6 @@ ASIDE_BYTES_MIN = 2 << 20  # of a read that is worth another core, while the loo
 SMALL_BYTES_MAX = 2 << 20
 SMALL_COUNT_MAX = 256
 LARGE_BYTES_MAX = 8 << 20
-
-# result code, and the bytes read (or the result of the work) on success
-Done: TypeAlias = Callable[[int, Any], None]
-_Work: TypeAlias = Callable[[], Any]
 
 
 class Shards:
@@ -361,7 +358,7 @@ class Shards:
         """Whether ``create_in_group`` may be used: a new shard is atomic even before it is flushed."""
         return self.durable and self._packs is not None and self._packs.thin
 
-    def create_in_group(self, key: ShardKey, work: _Work, done: Done) -> None:
+    def create_in_group(self, key: ShardKey, work: Work, done: Done) -> None:
         """``work()`` creates the shard, quickly and without a flush. It shares the next group commit and its thread.
 
         The caller has the shard's lane.
@@ -382,7 +379,7 @@ class Shards:
 
         self._change(key, work, done)
 
-    def run(self, key: ShardKey, work: _Work, done: Done) -> None:
+    def run(self, key: ShardKey, work: Work, done: Done) -> None:
         """``work()`` runs on a worker thread as a change of this shard."""
         self._change(key, work, done)
 
@@ -444,13 +441,13 @@ class Shards:
 
         self._executor.submit(work_on_all, finished)
 
-    def submit(self, work: _Work, done: Done) -> None:
+    def submit(self, work: Work, done: Done) -> None:
         """``work()`` runs on a worker thread, in no order."""
         self._submit(work, done)
 
     # ---- inside
 
-    def _change(self, key: ShardKey, work: _Work, done: Done) -> None:
+    def _change(self, key: ShardKey, work: Work, done: Done) -> None:
         lane = self._lanes.get(key)
         if lane is not None:
             lane.append(lambda: self._start_change(key, work, done))
@@ -458,7 +455,7 @@ class Shards:
         self._lanes[key] = deque()
         self._start_change(key, work, done)
 
-    def _start_change(self, key: ShardKey, work: _Work, done: Done) -> None:
+    def _start_change(self, key: ShardKey, work: Work, done: Done) -> None:
         def finished(error: Exception | None, value: Any) -> None:  # Any: whatever the work returns
             with self._outbox:
                 self._leave_lane(key)
@@ -596,7 +593,7 @@ class Shards:
                 self._leave_lane(change.record.key)
                 done(self._failed(failure) if failure else 0, None)
 
-    def _submit(self, work: _Work, done: Done) -> None:
+    def _submit(self, work: Work, done: Done) -> None:
         def finished(error: Exception | None, value: Any) -> None:  # Any: whatever the work returns
             with self._outbox:
                 done(0 if error is None else self._failed(error), value)

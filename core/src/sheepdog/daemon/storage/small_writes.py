@@ -228,8 +228,10 @@ class SmallWriteStore(JournaledStore):
 
     def try_create(self, key: ShardKey, data: Buffer, offset: int, size: int) -> bool:
         """As ``PackedStore.try_create``. The creation is logged."""
-        journal = self._journal_at_hand(key) if len(data) <= COPY_BYTES_MAX else None
-        if journal is None or self._checked is None or not self._checked.try_create(key, data, offset, size):
+        journal = self._log.made if len(data) <= COPY_BYTES_MAX and self._logs_new(key) else None
+        if journal is None or journal.patches(key):
+            return False
+        if self._checked is None or not self._checked.try_create(key, data, offset, size):
             return False
         if not journal.add(JournalKind.STORE, key, bytes(data), offset=offset, create=True, size_bytes=size):
             self._note_past(key)
@@ -237,7 +239,7 @@ class SmallWriteStore(JournaledStore):
 
     def try_share(self, key: ShardKey, source: ShardKey, size: int, summary: int) -> bool:
         """As ``ChecksummedStore.try_share``. The creation is logged."""
-        journal = None if source in self._past_log else self._journal_at_hand(key)
+        journal = self._log.made if source not in self._past_log and self._logs_new(key) else None
         if journal is None or journal.mentions(key):
             return False
         if self._checked is None or not self._checked.try_share(key, source, size, summary):
@@ -246,14 +248,12 @@ class SmallWriteStore(JournaledStore):
             self._note_past(key)
         return True
 
-    def _journal_at_hand(self, key: ShardKey) -> Journal | None:
-        """The log, if it exists and takes replicas, and no replay could mix a new one with its predecessor."""
-        journal = self._log.made if self._log.of_copies and key[1] == REPLICA else None
-        return None if journal is None or journal.patches(key) else journal
+    def _logs_new(self, key: ShardKey) -> bool:
+        return self._thin and self._log.of_copies and key.index == REPLICA
 
     def _journal_for_new(self, key: ShardKey) -> Journal | None:
         """The log, if it can make the creation of this shard durable."""
-        return self._log.get(for_copies=True) if self._thin and self._log.of_copies and key.index == REPLICA else None
+        return self._log.get(for_copies=True) if self._logs_new(key) else None
 
     @property
     def _thin(self) -> bool:

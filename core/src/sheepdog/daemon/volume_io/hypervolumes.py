@@ -12,10 +12,8 @@ from contextlib import asynccontextmanager
 from itertools import count
 from typing import Any, Protocol
 
-import anyio
-
 from sheepdog.contracts.hypervolumes import BLOCKS_MAX
-from sheepdog.contracts.services import Buffer, Done
+from sheepdog.contracts.services import Buffer, Done, completed
 from sheepdog.daemon.volume_io.block_device import BlockDevice
 from sheepdog.daemon.volume_io.object_io import ObjectIO, error_of
 from sheepdog.daemon.volume_io.object_requests import Waiting
@@ -44,39 +42,29 @@ class _Waits:
     """The calls that wait for the cluster. Front ends shield some of them, so cancellation alone does not end them."""
 
     def __init__(self) -> None:
-        self._waiting: dict[anyio.Event, None] = {}
+        self._waiting: dict[Callable[[Done], None], Done] = {}
         self._stopped = False
 
     async def completed(self, start: Callable[[Done], None]) -> Any:  # Any: whatever the operation hands to done
         """As ``contracts.services.completed``, until ``stop``."""
-        outcome: list[tuple[Exception | None, Any]] = []
-        event: anyio.Event | None = None  # most reads end at once, and need none
 
-        def done(error: Exception | None, data: Any) -> None:
-            outcome.append((error, data))
-            if event is not None:
-                event.set()
+        def begin(done: Done) -> None:
+            self._waiting[begin] = done
+            (_refuse if self._stopped else start)(done)
 
-        if not self._stopped:
-            start(done)
-        if not (outcome or self._stopped):
-            event = anyio.Event()
-            self._waiting[event] = None
-            try:
-                await event.wait()
-            finally:
-                del self._waiting[event]
-        if not outcome:
-            raise SheepdogError("this sheep is stopping")  # not retryable: the caller must not try again here
-        error, data = outcome[0]
-        if error is not None:
-            raise error
-        return data
+        try:
+            return await completed(begin)
+        finally:
+            del self._waiting[begin]
 
     def stop(self) -> None:
         self._stopped = True
-        for event in self._waiting:
-            event.set()
+        for done in self._waiting.values():
+            _refuse(done)
+
+
+def _refuse(done: Done) -> None:
+    done(SheepdogError("this sheep is stopping"), None)  # not retryable: the caller must not try again here
 
 
 class GatewayHypervolumes:

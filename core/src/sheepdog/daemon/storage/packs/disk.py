@@ -68,7 +68,7 @@ class PackDisk:
             end = self.index.end()
             self.files = PackFiles(disk, directory, end, direct=direct)
             self._remove_if_empty({end >> 32})
-            self._oids = None if self.index.count() else OidFilter(0)
+            self._oids = OidFilter(0) if self.index.is_empty() else None
         except BaseException:
             self.index.close()
             raise

@@ -121,6 +121,9 @@ class PackDisks:
             raise StoreBusy(f"{disk.disk.path} is no longer in use")
         return found
 
+    def reclaimers(self) -> list[Reclaimer]:
+        return list(self._reclaimers.values())
+
     # ---- where a shard belongs
 
     def home_disk(self, oid: int) -> Disk:

@@ -156,6 +156,9 @@ class Index:
         """No committed slot lies at or above this address."""
         return int(self._query("SELECT end FROM state")[0][0])
 
+    def is_empty(self) -> bool:
+        return not self._query("SELECT 1 FROM shards LIMIT 1")
+
     def count(self) -> int:
         return int(self._query("SELECT count(*) FROM shards")[0][0])
 

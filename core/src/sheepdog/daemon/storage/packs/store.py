@@ -56,8 +56,6 @@ class PackedStore(StoreWrapper):
         super().__init__(inner)
         self._disks = PackDisks(inner, durable=durable, direct=direct)
         self._exchanges = Exchanges(self._disks)
-        self.reclaim_wanted = False
-        """It is time for ``reclaim``."""
         self._has_files = not self._disks.open or any(chain(inner.keys(), inner.stale_keys()))
         if self._disks.open and self._has_files:
             for key in inner.keys():  # noqa: SIM118  a store is no mapping
@@ -228,20 +226,22 @@ class PackedStore(StoreWrapper):
             if former is None:
                 ready = disk.lacks(key[0])
             else:
-                reclaimer = self._disks.reclaimer(disk)
-                ready = _is_small(former) and reclaimer.try_defer(former.family, number)
-                self.reclaim_wanted |= reclaimer.enough_collected
+                ready = _is_small(former) and self._disks.reclaimer(disk).try_defer(former.family, number)
             if ready:
                 building.build_small(disk, name, size, offset, memoryview(data), former)
             return ready
         finally:
             lock.release()
 
+    @property
+    def reclaim_wanted(self) -> bool:
+        """It is time for ``reclaim``."""
+        return any(reclaimer.enough_collected for reclaimer in self._disks.reclaimers())
+
     def reclaim(self) -> None:
         """Frees the space of the shards that ``try_create`` has replaced."""
-        self.reclaim_wanted = False
-        for disk in self._disks.open:
-            self._disks.reclaimer(disk).run_collected()
+        for reclaimer in self._disks.reclaimers():
+            reclaimer.run_collected()
 
     def try_share(self, key: ShardKey, source: ShardKey) -> bool:
         """As ``try_create``, for a shard that the store lacks, and that shares all blocks of ``source``."""
