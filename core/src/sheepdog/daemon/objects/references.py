@@ -152,7 +152,7 @@ class References:
             if result:
                 done(result)
             else:
-                shards.submit(lambda: read(False), have)
+                self._write_map(oid, offset, data, placement, done)
 
         def have(result: int, _: Any) -> None:  # Any: read() says True here
             if result == Result.NO_OBJ:

@@ -15,9 +15,9 @@ A gateway that holds the object's write lease (``leases``) makes the rounds in p
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import pairwise
+from itertools import pairwise, starmap
 from struct import Struct
 from typing import Any, NamedTuple, TypeAlias
 
@@ -149,15 +149,10 @@ class Striped:
         end = offset + len(data)
         view = memoryview(data)
 
-        def part(at: int, result: int) -> None:
-            if result or at == end:
-                done(result)
-                return
-            stop = min(end, at + ROUND_BYTES_MAX - at % ROUND_BYTES_MAX)
-            write = Write(at, view[at - offset : stop - offset], placement, done)
-            self._write_now(oid, [write], placement, partial(part, stop))
+        def part(at: int, stop: int) -> Write:
+            return Write(at, view[at - offset : stop - offset], placement, done)
 
-        part(offset, 0)
+        self._write_in_turn(oid, starmap(part, pairwise(_cuts(offset, end))), done, 0)
 
     def discard_now(self, oid: int, offset: int, length: int, placement: Placement, done: Done) -> None:
         """Bytes of an existing object are zeros that need no space. For a caller alone in the lane.
@@ -168,23 +163,24 @@ class Striped:
         widen = placement.scheme.widen
         first, last = sum(widen(offset - 1, 1)) if offset else 0, widen(end, 1)[0]  # whole stripes lie between
 
-        def part(at: int, result: int) -> None:
-            if result or at == end:
-                done(result)
-                return
-            stop = min(end, at + ROUND_BYTES_MAX - at % ROUND_BYTES_MAX)
-            stop = next((edge for edge in (first, last) if at < edge < stop), stop)
-            write = Write(at, bytes(stop - at), placement, done, discards=True)
-            self._write_now(oid, [write], placement, partial(part, stop))
+        def part(at: int, stop: int) -> Write:
+            return Write(at, bytes(stop - at), placement, done, discards=True)
 
-        part(offset, 0)
+        self._write_in_turn(oid, starmap(part, pairwise(_cuts(offset, end, first, last))), done, 0)
+
+    def _write_in_turn(self, oid: int, writes: Iterator[Write], done: Done, result: int) -> None:
+        write = None if result else next(writes, None)
+        if write is None:
+            done(result)
+        else:
+            self._write_now(oid, [write], write.placement, partial(self._write_in_turn, oid, writes, done))
 
     def _write_in_parts(self, oid: int, offset: int, data: memoryview, placement: Placement, done: Done) -> None:
         """What is too much for one round, in several."""
-        cuts = [0, *range(ROUND_BYTES_MAX - offset % ROUND_BYTES_MAX, len(data), ROUND_BYTES_MAX), len(data)]
+        cuts = _cuts(offset, offset + len(data))
         one = collect(len(cuts) - 1, done)
-        for start, end in pairwise(cuts):
-            self.write(oid, offset + start, data[start:end], placement, one)
+        for at, stop in pairwise(cuts):
+            self.write(oid, at, data[at - offset : stop - offset], placement, one)
 
     def _write_now(self, oid: int, round_: list[Write], placement: Placement, done: Done) -> None:
         primary = self._primary
@@ -512,3 +508,9 @@ class _StripedRead:
             {part: self._parts[part] for part in plan}, offset_bytes=self._offset, length_bytes=self._length
         )
         self._done(0, joined)
+
+
+def _cuts(offset: int, end: int, *edges: int) -> list[int]:
+    """Where the rounds for a range begin, and its end. No round crosses one of ``edges``."""
+    limits = range(offset - offset % ROUND_BYTES_MAX + ROUND_BYTES_MAX, end, ROUND_BYTES_MAX)
+    return sorted({offset, end, *limits, *(edge for edge in edges if offset < edge < end)})

@@ -322,7 +322,7 @@ class Asker:
                 if ended or trouble or under_way > ahead:
                     break
                 if under_way < ahead and asked < length:
-                    start()
+                    start()  # noqa: F821  deleted only after all tasks have ended
             under_way -= 1
 
         def start() -> None:
@@ -343,6 +343,7 @@ class Asker:
             return answer
         finally:
             self.drop(incoming)
+            del start  # it forms a reference cycle with ``fetch``, which would keep the object's bytes
 
     async def _ask_into(
         self, node: NodeId, key: ShardKey, placement: Placement, older: int, offset: int, view: memoryview

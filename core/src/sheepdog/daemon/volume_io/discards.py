@@ -12,7 +12,7 @@ only: losing them costs space, not data.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -135,16 +135,16 @@ class _ReplayedDiscard(PunchHole):
 
 def replay_discards(part: Write, spans: Sequence[tuple[int, int]]) -> None:
     """The copy that ``part`` has made is without these bytes, then the part has ended. Errors only cost space."""
-    device, index = part.device, part.index
     pieces = iter(
         [(at, ZEROS[: min(len(ZEROS), stop - at)]) for begin, stop in spans for at in range(begin, stop, len(ZEROS))]
     )
+    _replay_next(part, pieces, None, None)
 
-    def after(error: Exception | None, _: object) -> None:
-        piece = next(pieces, None) if error is None and device.owners[index] == device.vid == part.vid else None
-        if piece is None:
-            part.ended(0)
-        else:
-            _ReplayedDiscard(device, index, *piece, after, part.client).start()
 
-    after(None, None)
+def _replay_next(part: Write, pieces: Iterator[tuple[int, memoryview]], error: Exception | None, _: object) -> None:
+    device, index = part.device, part.index
+    piece = next(pieces, None) if error is None and device.owners[index] == device.vid == part.vid else None
+    if piece is None:
+        part.ended(0)
+    else:
+        _ReplayedDiscard(device, index, *piece, partial(_replay_next, part, pieces), part.client).start()

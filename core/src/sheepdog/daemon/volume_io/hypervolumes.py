@@ -42,20 +42,21 @@ class _Waits:
     """The calls that wait for the cluster. Front ends shield some of them, so cancellation alone does not end them."""
 
     def __init__(self) -> None:
-        self._waiting: dict[Callable[[Done], None], Done] = {}
+        self._waiting: dict[object, Done] = {}
         self._stopped = False
 
     async def completed(self, start: Callable[[Done], None]) -> Any:  # Any: whatever the operation hands to done
         """As ``contracts.services.completed``, until ``stop``."""
+        call = object()
 
         def begin(done: Done) -> None:
-            self._waiting[begin] = done
+            self._waiting[call] = done
             (_refuse if self._stopped else start)(done)
 
         try:
             return await completed(begin)
         finally:
-            del self._waiting[begin]
+            del self._waiting[call]
 
     def stop(self) -> None:
         self._stopped = True

@@ -93,21 +93,21 @@ class TreeMap:
 
     def store(self, changes: Mapping[int, int], done: Stored, client: Client | None = None) -> None:
         """The tree names the new owners. One call at a time."""
-        writes = self._writes(changes)
+        self._write_next(self._writes(changes), lambda result: done(dict.fromkeys(changes, result)), client, 0)
 
-        def step(result: int, _: object = None) -> None:
-            try:
-                write = None if result else next(writes, None)
-            except SheepdogError as error:
-                write, result = None, int(error.result)
-            except KeyError:
-                write, result = None, int(Result.EIO)
-            if write is None:
-                done(dict.fromkeys(changes, result))
-            else:
-                write(done=step, copies=self._copies, client=client)
-
-        step(0)
+    def _write_next(
+        self, writes: _Writes, done: Callable[[int], None], client: Client | None, result: int, _: object = None
+    ) -> None:
+        try:
+            write = None if result else next(writes, None)
+        except SheepdogError as error:
+            write, result = None, int(error.result)
+        except KeyError:
+            write, result = None, int(Result.EIO)
+        if write is None:
+            done(result)
+        else:
+            write(done=partial(self._write_next, writes, done, client), copies=self._copies, client=client)
 
     def _writes(self, changes: Mapping[int, int]) -> _Writes:
         for index, owner in changes.items():
