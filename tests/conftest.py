@@ -24,8 +24,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items[:] = kept
 
 
+def pytest_collection() -> None:
+    """Collecting makes many objects and little garbage, so the garbage collector waits until it has ended."""
+    gc.disable()
+
+
 def pytest_collection_finish() -> None:
     """The garbage collector ignores the thousands of collected tests. Looking through them stops a test for a large
     part of a second, again and again."""
     gc.collect()
     gc.freeze()
+    gc.enable()

@@ -38,6 +38,7 @@ def hosts():
         missing_service(reason)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_classic_checkouts(tmp_path):
     """Two checkouts get rate, p99, CPU and a ratio, and --update replaces nothing but the table."""

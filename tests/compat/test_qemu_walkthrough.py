@@ -161,6 +161,7 @@ def test_vm_state(cluster: SheepCluster) -> None:
     assert cluster.dog("vdi", "read", "-s", "running", "machine").stdout == saved
 
 
+@pytest.mark.slow
 def test_large_image_read_elsewhere(cluster: SheepCluster) -> None:
     """300 MB written in order through one node are read through another, by both kinds of socket."""
     server = tcp(cluster, 0)

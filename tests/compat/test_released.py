@@ -15,11 +15,11 @@ NEEDS_ROOT = 77
 RELEASED = Path(__file__).parent / "released"
 ARCHIVES = sorted(f"{path.parent.name}/{path.stem}" for path in RELEASED.glob("*/*.json"))
 # Each of these combines formats that ./check opens in other archives.
-SLOW = {"0.1.0/raft", "0.1.0/two-disks", "1.1.0/features-strips-killed"}
+QUICK = {"0.1.0/plain-copies-killed", "1.1.0/features-killed"}
 
 
 @pytest.mark.parametrize(
-    "archive", [pytest.param(name, marks=[pytest.mark.slow] if name in SLOW else []) for name in ARCHIVES]
+    "archive", [pytest.param(name, marks=[] if name in QUICK else [pytest.mark.slow]) for name in ARCHIVES]
 )
 def test_released_stores_open(archive: str) -> None:
     """Every volume and snapshot has its content, in clusters that were shut down and in those that were killed."""

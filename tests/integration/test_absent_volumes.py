@@ -14,7 +14,7 @@ from scenes import read_all, rows, vid_of_name, write
 from sheepdog.model.ids import inode_oid
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 Start = Callable[..., SheepCluster]
 
@@ -88,7 +88,6 @@ def test_a_dead_node(fresh_cluster: Start) -> None:
     same_everywhere(cluster, contents)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("redundancy", ["1", "2"])
 def test_new_addresses(fresh_cluster: Start, redundancy: str) -> None:
     """All nodes get new addresses: ``cluster recover force`` leads to a running cluster with all volumes, also if it
@@ -117,7 +116,6 @@ def test_new_addresses(fresh_cluster: Start, redundancy: str) -> None:
         same_everywhere(cluster, contents)
 
 
-@pytest.mark.slow
 def test_one_new_address(fresh_cluster: Start) -> None:
     """A node that comes back under another address, while the others run, brings back what only it has."""
     cluster = fresh_cluster(2, redundancy="1")

@@ -159,6 +159,7 @@ def test_lost_cluster(cluster, start_cluster, tmp_path):
     assert read(new, "now", 0, MiB) == pattern(9, MiB)
 
 
+@pytest.mark.slow
 def test_damage_and_retention(cluster, tmp_path):
     """A damaged piece is named with what it costs, the rest comes back; old backups go, and their space."""
     place = tmp_path / "backups"

@@ -13,7 +13,7 @@ from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.wire.opcodes import Op
 from sheepdog_backup import Restoration, Saving, compare, find, open_place, open_vault, snapshot_of
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 PAGE = 4096
 OBJECT = 4 * MiB
@@ -116,7 +116,6 @@ def test_every_node_tells_the_ranges(cluster, states, redundancy, unit):
     assert all(any(0 <= offset - OBJECT - at <= length - PAGE for at, length in joined) for offset in many)
 
 
-@pytest.mark.slow
 @SCHEMES
 def test_backups(cluster, states, tmp_path, redundancy, unit):
     """An increment reads and stores what was written, and every backup restores to the right bytes."""
@@ -142,7 +141,6 @@ def test_backups(cluster, states, tmp_path, redundancy, unit):
     assert compare(vault, states, backup, snapshot_of(vault, backup, states.listed()[0])) == []
 
 
-@pytest.mark.slow
 @SCHEMES
 def test_mirrors(cluster, second, states, redundancy, unit):
     """A run reads and sends what was written, and the mirror has the right bytes after each run."""
@@ -165,7 +163,6 @@ def test_mirrors(cluster, second, states, redundancy, unit):
         mirror()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("redundancy", ["2", "2:1"])
 def test_a_lost_node(fresh_cluster, redundancy):
     """The answer covers the changes during and after recovery."""
@@ -194,7 +191,6 @@ def test_a_lost_node(fresh_cluster, redundancy):
             assert covered()
 
 
-@pytest.mark.slow
 def test_encrypted_volume_and_repository(cluster, second, tmp_path):
     """The commands move only the changed ciphertext, and also restore snapshots from patches."""
     (tmp_path / "key").write_text("secret")

@@ -79,6 +79,7 @@ def test_main_job(place, image, tmp_path, with_qemu):
     assert processes_below(place) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["ctrl-c", "sigterm"])
 def test_interrupted(place, image, number):
     """Stopped in the middle, the program ends with 130 and takes its sheep and files with it."""

@@ -85,6 +85,7 @@ def rewrite(cluster: SheepCluster, contents: dict[str, bytes], seed: int, node: 
         write(cluster, name, 0, contents[name], node=node)
 
 
+@pytest.mark.slow
 def test_plug_and_unplug(cluster: SheepCluster) -> None:
     """Plugged directories are emptied and take their share, unplugged ones give it back; neither makes an epoch; wrong
     paths change nothing; slashes at the end do not matter."""
@@ -240,6 +241,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "-l", str(place)], check=False)
 
 
+@pytest.mark.slow
 def test_full_disk(fresh_cluster: Start, small_disk: Path) -> None:
     """A full disk refuses new objects with a clear message; the node stays, data stays readable, and after space is
     freed writes succeed."""
@@ -329,6 +331,7 @@ def test_bigger_disk_lost_with_strips(fresh_cluster: Start) -> None:
     assert [path for (oid, _), path in shards(cluster, 1).items() if is_data(oid)]
 
 
+@pytest.mark.slow
 def test_more_disks_than_the_protocol_can_list(fresh_cluster: Start) -> None:
     """``md info`` shows all of them, though the classic answer has room for 64."""
 

@@ -281,6 +281,7 @@ def test_plugins(cluster: SheepCluster) -> None:
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 def test_questions(cluster: SheepCluster) -> None:
     """Only a line that begins with yes goes ahead; everything else ends with 0 and changes nothing."""
     before = (out(cluster, "vdi", "list", "-r"), out(cluster, "cluster", "info", "-r"))
@@ -313,6 +314,7 @@ def test_unknown_store(cluster: SheepCluster) -> None:
     assert out(cluster, "vdi", "list", "-r") == before
 
 
+@pytest.mark.slow
 def test_a_waiting_cluster(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """While nodes are missing after a shutdown every command says so, with its own words and code, and force
     recovery makes the cluster run."""
@@ -403,6 +405,7 @@ def test_a_halted_cluster(fresh_cluster: Callable[..., SheepCluster]) -> None:
     assert read(cluster, "v", 0, 512) == b"x" * 512
 
 
+@pytest.mark.slow
 def test_progress_on_a_terminal(cluster: SheepCluster) -> None:
     """What moves much data shows a bar that ends at 100 %: on the terminal that stdout is, and on that of stderr where
     stdout takes the data. A pipe gets nothing but the data."""

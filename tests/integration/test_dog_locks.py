@@ -139,6 +139,7 @@ def guest(cluster: SheepCluster, node: int, name: str) -> Iterator[NbdClient]:
         disk.close()
 
 
+@pytest.mark.slow
 def test_guest_that_ends(cluster: SheepCluster) -> None:
     """The lock of a guest ends with the guest, however it ends, and with its sheep, stopped in order or killed: who
     opens the volume next gets it, through the sheep that was started again too."""
@@ -165,6 +166,7 @@ def test_guest_that_ends(cluster: SheepCluster) -> None:
         wait_until(lambda: listed(cluster) == "", "the lock of the third guest to go")
 
 
+@pytest.mark.slow
 def test_shared(cluster: SheepCluster) -> None:
     """The first is "modified", the next "invalidated" until it has read the inode again; until then all it asks
     for with the flag of a target fails with 0x1d; then both are "shared", and whoever comes then is "shared", too. A
@@ -211,6 +213,7 @@ def test_shared(cluster: SheepCluster) -> None:
     assert lock(cluster, 1, "mp") == 0
 
 
+@pytest.mark.slow
 def test_unlock_messages(cluster: SheepCluster) -> None:
     """What is not locked or does not exist; exit 1, nothing on stdout."""
     cluster.dog("vdi", "create", "v", "2M")

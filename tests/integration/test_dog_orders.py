@@ -22,7 +22,7 @@ from sheepdog.testing.processes.cluster import SheepCluster, run_python, wait_un
 from sheepdog.wire.extensions import VOLUME_ORDER
 from sheepdog.wire.opcodes import Op
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 USED = "it is in use by nbd "
 
@@ -165,7 +165,6 @@ def test_alter_copy_during_a_snapshot(cluster: SheepCluster) -> None:
     assert [(row[0], row[8], row[9]) for row in rows(cluster, "copied")] == [("s", "2", "daily"), ("=", "2", "")]
 
 
-@pytest.mark.slow
 def test_an_interrupted_deletion(start_cluster: Callable[..., SheepCluster]) -> None:
     """Ctrl-C, and the death of the sheep that was asked, end no deletion: the volume is gone, and so is its data."""
     cluster = start_cluster(3, store="plain", redundancy="2")

@@ -12,7 +12,7 @@ from scenes import KiB, pattern, read, write
 
 from sheepdog.testing.processes.cluster import SheepCluster
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from scenes import MiB, pattern, read, rows, stderr_on_terminal, write
 from sheepdog.client import volume
 from sheepdog.testing.processes.cluster import SheepCluster, run_python
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

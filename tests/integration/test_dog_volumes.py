@@ -28,7 +28,7 @@ from sheepdog.model.ids import data_oid, inode_oid, is_btree, is_inode, is_ledge
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 OBJECT_FILES = True
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 PiB = 1 << 50
 
@@ -54,7 +54,6 @@ def refused(cluster: SheepCluster, code: int, stderr: str, *words: str, stdout: 
 # ---- numbers
 
 
-@pytest.mark.slow
 def test_recycling_after_a_restart(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """What was deleted before a restart of everybody still counts as deleted: the rest of the family takes its
     inodes along, the numbers come back, and all sheep agree on what is used and deleted."""
@@ -173,7 +172,6 @@ def test_alter_copies_refused(cluster: SheepCluster) -> None:
     assert [row[8] for row in rows(cluster, "free")] == ["3"]
 
 
-@pytest.mark.slow
 def test_alter_copies_of_the_cluster(start_cluster: Callable[..., SheepCluster]) -> None:
     """The default changes for later vdis only; the same value, an erasure code and a declined question change
     nothing."""
@@ -220,7 +218,6 @@ def test_object_sizes(cluster: SheepCluster) -> None:
         assert [int(row[4]) for row in rows(cluster, name)] == [3 * size]
 
 
-@pytest.mark.slow
 def test_tracking(start_cluster: Callable[..., SheepCluster]) -> None:
     """Location, track, listings and the disks agree after the oldest node left and three others came."""
     cluster = start_cluster(5, setup="classic", store="plain", redundancy="2")
@@ -278,7 +275,6 @@ def test_tracking(start_cluster: Callable[..., SheepCluster]) -> None:
 # ---- hyper volumes
 
 
-@pytest.mark.slow
 def test_hyper_volume(start_cluster: Callable[..., SheepCluster]) -> None:
     """16 PB are listed, ten places up to the end read what was written, holes are zeros; the
     same with a node gone, after its return and after a restart of everybody, and so for snapshots, a clone and strips;
@@ -336,7 +332,6 @@ def test_hyper_volume(start_cluster: Callable[..., SheepCluster]) -> None:
     assert rows(cluster) == []
 
 
-@pytest.mark.slow
 def test_hyper_volume_index(cluster: SheepCluster) -> None:
     """Many objects in a row, backwards and at random places keep the index in order; all of it can be deleted."""
     from sheepdog.client.volume import Volume, open_vdi

@@ -103,6 +103,7 @@ def test_guests_see_what_disks_do_not(cluster, tmp_path, secret):
     assert image.read_bytes()[: 48 * MiB] == plain
 
 
+@pytest.mark.slow
 def test_images_without_a_key(cluster, tmp_path, secret):
     """The volume as it is stored can be saved and written back by somebody who has no key; zeros stay holes. What the
     manual says makes a plain disk of it without Sheepdog."""
@@ -129,6 +130,7 @@ def test_images_without_a_key(cluster, tmp_path, secret):
         assert client.read(12 * MiB, 9) == b"some data"
 
 
+@pytest.mark.slow
 def test_disks_of_cryptsetup(cluster, tmp_path, secret):
     """A disk that cryptsetup made is served once it is marked."""
     image = tmp_path / "disk"
@@ -149,6 +151,7 @@ def test_disks_of_cryptsetup(cluster, tmp_path, secret):
     assert image.read_bytes()[1000 : 1000 + len(PATTERN)] == PATTERN
 
 
+@pytest.mark.slow
 def test_snapshots_and_sizes(cluster, tmp_path, secret):
     """Snapshots, clones, rollback, backups, growth and saved clusters of an encrypted volume need no key."""
     dog = cluster.dog

@@ -76,14 +76,14 @@ def test_strips_on_disk(cluster, policy):
         assert read(cluster, name, 100, 5 * MiB, node=node) == pattern(1, 5 * MiB)
 
 
-@pytest.mark.parametrize("policy", ["3:1", "4:0", "16:16", "0:2", "4:", "5:3"])
-def test_invalid_forms(cluster, policy):
+def test_invalid_forms(cluster):
     """Other forms are refused, with the explanation, and nothing is created."""
-    refused = cluster.dog("vdi", "create", "-c", policy, "never", "16M", check=False)
+    for policy in ("3:1", "4:0", "16:16", "0:2", "4:", "5:3"):
+        refused = cluster.dog("vdi", "create", "-c", policy, "never", "16M", check=False)
 
-    assert refused.returncode != 0
-    text = (refused.stdout + refused.stderr).decode()
-    assert "x:y" in text and len(text.strip().splitlines()) >= 6, text
+        assert refused.returncode != 0, policy
+        text = (refused.stdout + refused.stderr).decode()
+        assert "x:y" in text and len(text.strip().splitlines()) >= 6, text
     assert b"never" not in cluster.dog("vdi", "list", "-r").stdout
 
 
@@ -138,6 +138,7 @@ def test_check_rebuilds(cluster):
         assert path.read_bytes() == before
 
 
+@pytest.mark.slow
 def test_check_reports(cluster):
     """A byte that flips behind a sheep is put right by its checksum; more than P missing strips are a failure.
 
@@ -169,6 +170,7 @@ def test_check_reports(cluster):
 # ---- everything else that volumes do
 
 
+@pytest.mark.slow
 def test_snapshots_and_clones(cluster):
     """Snapshots, clones, rollback, backup and restore of an erasure-coded vdi keep every byte."""
     cluster.dog("vdi", "create", "family", "12M")

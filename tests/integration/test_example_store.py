@@ -6,7 +6,7 @@ import pytest
 
 from sheepdog.testing.processes.services import missing_service
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 def test_sheep_on_the_sqlite_store(sheep_cluster):

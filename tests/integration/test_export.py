@@ -99,6 +99,7 @@ def test_formats_of_qemu(cluster, tmp_path, ending, kind):
     assert path.stat().st_blocks * 512 <= 16 * MiB
 
 
+@pytest.mark.slow
 def test_encrypted(cluster, tmp_path):
     """The image has what is in the vdi."""
     secret = tmp_path / "secret"
@@ -210,6 +211,7 @@ def test_devices(cluster, tmp_path):
     assert cluster.dog("vdi", "export", "from-device", "-").stdout == image.read_bytes()
 
 
+@pytest.mark.slow
 def test_interrupted(cluster, tmp_path):
     """Ctrl-C leaves neither a file nor a snapshot."""
     cluster.dog("vdi", "import", "-", "large", input=pattern(1, 64 * MiB))
@@ -223,6 +225,7 @@ def test_interrupted(cluster, tmp_path):
     dog.communicate()
 
 
+@pytest.mark.slow
 def test_killed(cluster, tmp_path, monkeypatch):
     """What a killed dog left is cleared away by the next export."""
     cluster.dog("vdi", "import", "-", "k", input=pattern(1, 64 * MiB))

@@ -136,7 +136,7 @@ def test_written_here_read_everywhere(cluster: SheepCluster) -> None:
 
 
 @pytest.mark.covering
-@pytest.mark.parametrize("victim", [0, 2])
+@pytest.mark.parametrize("victim", [0, pytest.param(2, marks=pytest.mark.slow)])
 def test_kill_while_writing(cluster: SheepCluster, victim: int) -> None:
     """The oldest member, and then one that is not the oldest, is killed while one client writes through it and one
     through another; both go on, the epoch rises by one for the death and one for the return, nothing is lost."""
@@ -166,6 +166,7 @@ def test_kill_while_writing(cluster: SheepCluster, victim: int) -> None:
         one.close()
 
 
+@pytest.mark.slow
 def test_orderly_stop_while_writing(cluster: SheepCluster) -> None:
     """The same with SIGTERM, down to as few sheep as serve; each ends with 0."""
     leaving = (2, 1)[: 3 - cluster.fewest]

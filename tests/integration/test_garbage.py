@@ -30,7 +30,7 @@ from sheepdog.model.inode import map_offset
 from sheepdog.testing.processes.cluster import HOST, SheepCluster, run_python, wait_until
 from sheepdog.wire.opcodes import Op
 
-pytestmark = [pytest.mark.processes, pytest.mark.matrix]
+pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.slow]
 
 COPIES = 2  # of the volumes that are not made as the matrix has it: requests made by hand name their copies
 
@@ -78,7 +78,6 @@ ORDERS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("order", ORDERS)
 def test_a_chain_of_snapshots_leaves_nothing(cluster: SheepCluster, order: str) -> None:
     """Whatever the order of deletion, after each step exactly the objects that nobody can see any
@@ -253,7 +252,6 @@ def test_discard_of_a_shared_object(cluster: SheepCluster) -> None:
     wait_stored(cluster, {})
 
 
-@pytest.mark.slow
 def test_restart_in_the_middle_of_a_deletion(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """When every sheep is killed while a volume is deleted in batches, dog fails, and the deletion is completed
     after the restart; there is nothing to delete again."""

@@ -143,6 +143,7 @@ def test_pipes(cluster, raw):
     assert read_all(cluster, "file") == DISK
 
 
+@pytest.mark.slow
 def test_options_of_new_vdis(cluster, raw, tmp_path):
     """Labels, copies, object size and encryption are those of ``vdi create``, also where the size shows at the end."""
     secret = tmp_path / "secret"
@@ -162,6 +163,7 @@ def test_options_of_new_vdis(cluster, raw, tmp_path):
     assert len(in_use(cluster, "sealed")) == len(IN_USE) + 1
 
 
+@pytest.mark.slow
 def test_what_is_no_image(cluster, raw, tmp_path):
     """Each is refused with its reason, and nothing is made."""
     archive = io.BytesIO()
@@ -232,6 +234,7 @@ def test_names_that_are_taken(cluster, raw):
     assert in_use(cluster, "taken") == []
 
 
+@pytest.mark.slow
 def test_downloads(cluster):
     """They go on after a broken connection, and say what the server says."""
     with ImageServer(DISK, breaks_after=7 * MiB) as server:
@@ -293,6 +296,7 @@ def test_parts_of_downloads():
     assert server.begins == [0, 12 * MiB]
 
 
+@pytest.mark.slow
 def test_interrupted(cluster):
     """Ctrl-C leaves nothing. While it runs, the work is listed, no guest gets the vdi, and nobody else the name."""
     dog = start(cluster, "vdi", "import", "-", "x")
@@ -314,6 +318,7 @@ def test_interrupted(cluster):
     assert "x" not in names(cluster)
 
 
+@pytest.mark.slow
 def test_killed(cluster, raw):
     """The same image goes on with what is missing; for another one what there is has to be given up in words."""
     content = pattern(5, 40 * MiB)

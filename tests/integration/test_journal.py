@@ -21,7 +21,7 @@ from sheepdog.testing.processes.cluster import SheepCluster, reserve_port, run_p
 from sheepdog.testing.vectors import store_facts, unpack_store
 
 OBJECT_FILES = True
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 JOURNAL = ("-j", "size=64M")
 
@@ -99,7 +99,6 @@ def test_clean_stop_and_skip(one):
     assert read(one, "alpha", 0, 5000) == bytes(5000)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("one", [()], indirect=True)
 def test_small_writes_without_a_journal(one):
     """Without ``-j`` a small write is in a log, and comes back when the object's file has lost it.
@@ -125,7 +124,6 @@ def test_small_writes_without_a_journal(one):
     assert path.read_bytes()[8000:12096] == pattern(4, 4096)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("one", [()], indirect=True)
 def test_another_program_after_a_crash(one):
     """What an original sheep, which ignores our log, stored after a crash is not undone: the log is kept aside."""
@@ -148,7 +146,6 @@ def test_another_program_after_a_crash(one):
     assert "another program has used" in one.sheep[0].log_tail()
 
 
-@pytest.mark.slow
 def test_switches(one):
     """More than the journal holds, both halves in turn; a kill right after loses nothing acknowledged."""
     one.dog("vdi", "create", "alpha", "64M")
@@ -173,7 +170,6 @@ def test_switches(one):
         ), index
 
 
-@pytest.mark.slow
 def test_directory(fresh_cluster, tmp_path):
     """The journal lies in ``dir=``; a missing directory, and a size below the minimum, fail the start."""
     elsewhere = tmp_path / "elsewhere"
@@ -257,7 +253,6 @@ def test_torn_record(one):
     assert read(one, "alpha", 0, 65536) == pattern(1, 65536)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("store", "redundancy"), [("plain", "3"), ("tree", "2:1")])
 def test_three_nodes(fresh_cluster, store, redundancy):
     """Three sheep with journals are killed at once, one loses what it had not flushed: acknowledged data is there.
@@ -289,7 +284,6 @@ def test_three_nodes(fresh_cluster, store, redundancy):
         assert content == b"".join(pattern(index, 8192) for index in range(acknowledged))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["one-node-journal-killed", "one-node-journal-lost-writes"])
 def test_store_of_the_original(fresh_cluster, tmp_path, name):
     """A store that the original left with its journal serves the recorded volumes, byte for byte."""

@@ -66,6 +66,7 @@ def test_snapshots_of_one_moment(cluster):
     assert "Snapshots of several volumes require a tag: -s TAG" in refused(cluster, 64, "vdi", "snapshot", "a", "b")
 
 
+@pytest.mark.slow
 def test_jobs(cluster):
     """Work is listed with how far it is, also when its sheep dies, and is gone when it ends."""
     assert out(cluster, "cluster", "jobs") == "No jobs are running.\n"
@@ -97,6 +98,7 @@ def test_jobs(cluster):
     cluster.restart(2)  # a later test kills another sheep, and Raft needs two of three
 
 
+@pytest.mark.slow
 def test_limits(cluster):
     """A guest that writes as fast as it can is held to its limit, and the statistics say so."""
     for name in ("busy", "quiet"):

@@ -24,7 +24,7 @@ from scenes import most_may_die
 
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.matrix]
+pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.slow]
 
 Start = Callable[..., SheepCluster]
 
@@ -48,7 +48,6 @@ def shutdown(cluster: SheepCluster) -> None:
     assert [exited(cluster, index) for index in live] == [0] * len(live)
 
 
-@pytest.mark.slow
 def test_deaths_in_every_order(fresh_cluster: Start) -> None:
     """The oldest dies first, then the others; until the last survivor is back nothing is served; then all is as it
     was."""
@@ -80,7 +79,6 @@ def test_deaths_in_every_order(fresh_cluster: Start) -> None:
     in_place(cluster, 2)
 
 
-@pytest.mark.slow
 def test_rolling_replacement(fresh_cluster: Start) -> None:
     """Five times the oldest goes and a fresh one comes; then all seven start and know every epoch."""
     cluster = most_may_die(fresh_cluster)(7, setup="classic", redundancy="2")  # two at a time: too few for strips
@@ -108,7 +106,6 @@ def test_rolling_replacement(fresh_cluster: Start) -> None:
     in_place(cluster, 2)
 
 
-@pytest.mark.slow
 def test_simultaneous_joins(fresh_cluster: Start) -> None:
     """Several that join at once are all members soon, with at most one epoch each, and agree."""
     cluster = most_may_die(fresh_cluster)(6, setup="classic", gateways=2, redundancy="1")
@@ -126,7 +123,6 @@ def test_simultaneous_joins(fresh_cluster: Start) -> None:
     fill(cluster, "a", 3, size=4 * MiB, node=5)
 
 
-@pytest.mark.slow
 def test_foreign_stores(start_cluster: Start, tmp_path) -> None:
     """A store of another cluster is refused by a running and by a waiting cluster, however new its epochs are."""
     start_cluster = partial(most_may_die(start_cluster), setup="classic")
@@ -165,7 +161,6 @@ def test_foreign_stores(start_cluster: Start, tmp_path) -> None:
     same_everywhere(cluster, contents)
 
 
-@pytest.mark.slow
 def test_unformatted_nodes_first(fresh_cluster: Start) -> None:
     """Nodes that were never formatted and start first take the configuration of those that were."""
     cluster = most_may_die(fresh_cluster)(4, setup="classic", redundancy="2")
@@ -225,7 +220,6 @@ def test_restart_needs_everybody_or_force(fresh_cluster: Start) -> None:
     same_everywhere(cluster, contents)
 
 
-@pytest.mark.slow
 def test_crashes_of_all(fresh_cluster: Start) -> None:
     """Three times everybody is killed at once and started at once: same epochs everywhere, same bytes."""
     cluster = fresh_cluster(4, copies=3)
@@ -244,7 +238,6 @@ def test_crashes_of_all(fresh_cluster: Start) -> None:
     in_place(cluster, 3)
 
 
-@pytest.mark.slow
 def test_two_die_one_returns_another_dies(fresh_cluster: Start) -> None:
     """Deaths and returns that overlap end in one membership that the survivors agree on."""
     cluster = most_may_die(fresh_cluster)(3, redundancy="4")
@@ -267,7 +260,6 @@ def test_two_die_one_returns_another_dies(fresh_cluster: Start) -> None:
     in_place(cluster, 2)
 
 
-@pytest.mark.slow
 def test_random_history(fresh_cluster: Start) -> None:
     """Whatever order nodes go and come in, the last survivor's data is what all have in the end."""
     chance = random.Random(20)
@@ -291,7 +283,6 @@ def test_random_history(fresh_cluster: Start) -> None:
     in_place(cluster, 2)
 
 
-@pytest.mark.slow
 def test_format_race(fresh_cluster: Start) -> None:
     """A format that is tried again and again while six sheep start takes all of them in."""
     cluster = most_may_die(fresh_cluster)(6, setup="classic")
@@ -316,7 +307,6 @@ def test_format_race(fresh_cluster: Start) -> None:
     same_everywhere(cluster, {"a": fill(cluster, "a", 8, size=4 * MiB, node=5)})
 
 
-@pytest.mark.slow
 def test_identity_is_the_address(fresh_cluster: Start) -> None:
     """Stores that are started under another address wait for the nodes of the log; under their own they serve again."""
     own = ("-b", "0.0.0.0", "-y", "127.0.0.2")

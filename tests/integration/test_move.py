@@ -8,7 +8,7 @@ import pytest
 from sheepdog.model.ids import is_data
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 MiB = 1 << 20
 DATA = random.Random(1).randbytes(4 * MiB)
@@ -29,7 +29,6 @@ def used_bytes(cluster):
     return sum(path.stat().st_blocks * 512 for sheep in cluster.sheep for path in sheep.directory.rglob("packs/*.pack"))
 
 
-@pytest.mark.slow
 def test_to_erasure_coding_and_back(cluster, tmp_path):
     """Data, snapshots and attributes stay, the snapshots still share their blocks, and a backup goes on."""
     vdi(cluster, "create", "-z", 20, "a", "8M")
@@ -55,7 +54,6 @@ def test_to_erasure_coding_and_back(cluster, tmp_path):
     assert vdi(cluster, "read", "restored") == now
 
 
-@pytest.mark.slow
 def test_an_encrypted_clone_with_a_host_down(cluster, tmp_path):
     """After a flatten and a move it needs nothing of its parent, and survives the loss of a host and a restart."""
     (secret := tmp_path / "passphrase").write_text("open sesame")

@@ -127,6 +127,7 @@ def target(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
     return start_cluster(3, setup="classic", driver="local", store="plain", redundancy="1")
 
 
+@pytest.mark.slow
 def test_recorded_cluster_snapshots(target: SheepCluster, tmp_path: Path) -> None:
     """Every state that the original saved loads, by tag and by index, and gives what the original made of it. The
     directory is continued by us, and the original's entries in it stay byte for byte."""
@@ -147,6 +148,7 @@ def test_recorded_cluster_snapshots(target: SheepCluster, tmp_path: Path) -> Non
     assert len(records) == len(files[log]) + 296
 
 
+@pytest.mark.slow
 def test_recorded_backups(target: SheepCluster) -> None:
     """Every stream of the original, restored onto a volume of the base content, gives the recorded content as a
     new snapshot without tag; and our backup of these two snapshots is the same stream, byte for byte."""

@@ -217,6 +217,7 @@ def test_plugins_of_each_kind(acme: Site, tmp_path: Path, start: Callable[..., s
     assert "an observer of sheepdog_started failed" in (tmp_path / "log").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_released_store(acme: Site, sheep_cluster: Callable[..., SheepCluster]) -> None:
     """The example store of release 0.1.0 has everything again after a restart."""
@@ -310,6 +311,7 @@ def test_broken_commands_do_no_harm(site: Site) -> None:
         assert refused.stderr.startswith(f"'dog {name}' is not available: ") and reason in refused.stderr
 
 
+@pytest.mark.slow
 def test_a_new_command_passes_its_test(site: Site, tmp_path: Path) -> None:
     """What ``dog plugin new command`` writes runs against real sheep as it is."""
     project = tmp_path / "project"

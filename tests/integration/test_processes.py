@@ -8,7 +8,7 @@ import pytest
 from sheepdog.client.nbd import NbdClient
 from sheepdog.testing.processes.cluster import ClusterFailure
 
-pytestmark = [pytest.mark.processes, pytest.mark.matrix]
+pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.slow]
 
 MiB = 1 << 20
 
@@ -31,7 +31,6 @@ def read(cluster, name, size, node):
     return cluster.dog("vdi", "read", name, "0", str(size), node=node).stdout
 
 
-@pytest.mark.slow
 def test_every_gateway_reads_the_same(cluster, data):
     """What one gateway wrote every other one reads at once."""
     cluster.dog("vdi", "create", "a", "16M")
@@ -40,7 +39,6 @@ def test_every_gateway_reads_the_same(cluster, data):
     assert [read(cluster, "a", len(data), node) == data for node in range(3)] == [True] * 3
 
 
-@pytest.mark.slow
 def test_kill_one_and_bring_it_back(cluster, data):
     """A killed sheep costs nothing that was written; back again it has what it must have, also what it missed."""
     cluster.dog("vdi", "create", "a", "16M")
@@ -62,7 +60,6 @@ def test_kill_one_and_bring_it_back(cluster, data):
     assert oids and set(oids.values()) == {3}
 
 
-@pytest.mark.slow
 def test_whole_cluster_restarts(cluster, data):
     """All sheep stopped in order and started again: the same cluster, the same epoch, the same bytes."""
     cluster.dog("vdi", "create", "a", "16M")
@@ -80,7 +77,6 @@ def test_whole_cluster_restarts(cluster, data):
     assert read(cluster, "a", len(data), 2) == data
 
 
-@pytest.mark.slow
 def test_term_is_an_orderly_end(cluster):
     """SIGTERM ends a sheep with 0, removes its pid file, and the others see it leave."""
     assert cluster.sheep[2].pid_path.exists()
@@ -105,7 +101,6 @@ def test_paused_sheep_is_left_behind_and_returns(cluster, data):
     assert read(cluster, "a", len(data), 1) == data
 
 
-@pytest.mark.slow
 def test_nbd_and_dog_see_one_volume(cluster, data):
     """What is written through the NBD of one sheep is read by dog from another, and the other way round."""
     cluster.dog("vdi", "create", "a", "16M")
@@ -127,7 +122,6 @@ def test_fixture_tells_of_a_sheep_that_ends(sheep_cluster):
         sheep_cluster(1, options=["-b", "192.0.2.77"])
 
 
-@pytest.mark.slow
 def test_fixture_tells_where_a_sheep_hangs(sheep_cluster):
     """A sheep that does not end has its stacks in the failure."""
     sheep = sheep_cluster(1).sheep[0]

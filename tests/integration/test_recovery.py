@@ -252,6 +252,7 @@ def test_throttle(cluster: SheepCluster) -> None:
     in_place(cluster, 2)
 
 
+@pytest.mark.slow
 def test_short_absence(fresh_cluster: Start) -> None:
     """Sheep that are told to wait move nothing when a node leaves, but for what is written. The node, back soon, is
     sent just that: its other copies are taken up again as they are (``sheep --recovery-delay``)."""

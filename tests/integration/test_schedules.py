@@ -79,6 +79,7 @@ def test_how_it_is_typed(cluster):
     out(cluster, "vdi", "create", "web", str(MiB))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "code", "why"),
     [

@@ -176,6 +176,7 @@ def test_check_repairs(cluster: SheepCluster) -> None:
     assert read(cluster, "checked", 0, len(content)) == content
 
 
+@pytest.mark.slow
 def test_rate_and_stop(cluster: SheepCluster) -> None:
     """A pass keeps to its rate, can be stopped, and goes on where it was."""
     disk(cluster, "slow", 6, 12 * MiB)
@@ -197,6 +198,7 @@ def test_rate_and_stop(cluster: SheepCluster) -> None:
     assert (bad.returncode, b"Invalid rate" in bad.stderr) == (64, True)
 
 
+@pytest.mark.slow
 def test_recovery_takes_the_good_copy(cluster: SheepCluster) -> None:
     """A corrupt copy is no source: a node that gets the object anew gets the right bytes, whoever leads."""
     content, oids = disk(cluster, "moved", 7)

@@ -297,6 +297,7 @@ def as_another_user(*words):
     return subprocess.run(words, user=65534, group=65534, extra_groups=[], capture_output=True, check=False).returncode
 
 
+@pytest.mark.slow
 def test_hosts_with_sockets(hosts, qemu):
     """Hosts with local access by socket keep other users out, rotate both secrets under a guest while one of them is
     away, take that one back, and retire it."""

@@ -123,6 +123,7 @@ def test_nobody_is_left(family: Family) -> None:
     assert all(log.rstrip().endswith("shutdown") for log in family.logs())
 
 
+@pytest.mark.slow
 def test_first_host(tmp_path: Path) -> None:
     """``sheep init --processes`` has a sheep on each disk, and the first one votes for all."""
     with ports_in_a_row(2) as port, ports_in_a_row(1) as raft:
@@ -145,6 +146,7 @@ def test_first_host(tmp_path: Path) -> None:
             subprocess.run([*ask, "cluster", "shutdown"], capture_output=True, check=False, timeout=60)
 
 
+@pytest.mark.slow
 def test_one_that_cannot_start(tmp_path: Path) -> None:
     """The others serve, the terminal says why it does not, and it comes as soon as it can."""
     with ports_in_a_row(COUNT) as port, ports_in_a_row(1) as nbd_port:

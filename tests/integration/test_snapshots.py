@@ -143,6 +143,7 @@ def test_live_snapshots_under_scattered_writes(cluster: SheepCluster) -> None:
     assert read_all(cluster, "live", node=2) == content
 
 
+@pytest.mark.slow
 def test_live_snapshots_under_a_full_queue(cluster: SheepCluster) -> None:
     """The same while eight writers keep whole-object writes in flight: no error, no hang, and each snapshot
     holds for every object some version that was written before the snapshot was taken, not one from after it."""
@@ -292,6 +293,7 @@ def test_tree(fresh_cluster: Callable[..., SheepCluster]) -> None:
     assert re.search(r"^split---\(you are here\)$", text, re.MULTILINE), text
 
 
+@pytest.mark.slow
 def test_differential_backup(cluster: SheepCluster) -> None:
     """Streams 1-2, 1-3 and 2-3; restoring 1-2 onto 1 gives snapshot 2, 2-3 onto that or onto 2 gives 3, 1-3
     onto 1 gives 3; each restore adds an untagged snapshot; streams are as large as the changes."""

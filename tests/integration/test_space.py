@@ -19,7 +19,7 @@ from sheepdog.model.ids import is_data
 from sheepdog.testing.processes.cluster import SheepCluster, run_python, wait_until
 
 OBJECT_FILES = True
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 def used(path: Path) -> int:
@@ -53,7 +53,6 @@ def restart_all(cluster: SheepCluster) -> None:
         wait_serving(cluster, sheep.index)
 
 
-@pytest.mark.slow
 def test_deleted_snapshots_are_small(start_cluster: Callable[..., SheepCluster]) -> None:
     """Of a deleted snapshot of a large volume a header is left, and a new one takes what its map has to say."""
     cluster = start_cluster(1, store="plain", redundancy="1", disks=())
@@ -78,7 +77,6 @@ def test_deleted_snapshots_are_small(start_cluster: Callable[..., SheepCluster])
     assert [row[1] for row in rows(cluster)] == ["v"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("count", "redundancy", "store"), [(3, "2", "tree"), (6, "4:2", "plain")])
 def test_discards_in_pieces(
     start_cluster: Callable[..., SheepCluster], count: int, redundancy: str, store: str
@@ -165,7 +163,6 @@ def test_a_thin_copy(start_cluster: Callable[..., SheepCluster]) -> None:
     assert b"has no room for 33554432 bytes from 0 on: nothing was written" in refused.stderr
 
 
-@pytest.mark.slow
 def test_snapshots_share_blocks(start_cluster: Callable[..., SheepCluster], tmp_path: Path) -> None:
     """Where files can share blocks, the first write to an object after a snapshot takes the space of what it wrote."""
     # No failure in CI: what is special here is the file system alone, and the store's tests have all of its answers.

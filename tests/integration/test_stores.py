@@ -13,7 +13,7 @@ from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 OBJECT_FILES = True
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 def scene(cluster: SheepCluster) -> None:
@@ -52,7 +52,6 @@ def files(sheep_directory: Path) -> list[Path]:
     )
 
 
-@pytest.mark.slow
 def test_tree_does_what_plain_does(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """The same scene on both stores leaves the same census; files of tree lie in its sub-directories, also after
     a node died and returned and after a restart of all.

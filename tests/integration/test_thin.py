@@ -126,6 +126,7 @@ def test_a_preallocated_clone_has_all_its_space(cluster, words):
     check(cluster, f"{name}-clone", {"": content})
 
 
+@pytest.mark.slow
 def test_generations_stay_together_and_clones_spread(cluster):
     """This also holds for objects that are first written after all sheep have restarted."""
     cluster.dog("vdi", "create", "template", "128M")
@@ -195,6 +196,7 @@ def test_a_returning_host_fetches_only_the_changes(fresh_cluster):
     wait_until(lambda: taken(cluster, 2) < taken(cluster, 0) + SLACK, "the old replicas to be removed")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("redundancy", ["3", "2:1"])
 def test_a_replaced_disk_needs_no_more_space(fresh_cluster, redundancy):
     """The new disk shares the blocks of snapshots again, and keeps the space of a preallocated volume."""
@@ -218,6 +220,7 @@ def test_a_replaced_disk_needs_no_more_space(fresh_cluster, redundancy):
     check(cluster, "disk", contents, node=2)
 
 
+@pytest.mark.slow
 def test_sharing_survives_a_move_between_disks(fresh_cluster):
     """All generations of an object move to the same disk."""
     cluster = fresh_cluster(1, thin=True, disks=())
@@ -236,6 +239,7 @@ def test_sharing_survives_a_move_between_disks(fresh_cluster):
     wait_until(lambda: settled() + taken(cluster) < before + SLACK, "the moved blocks to be freed")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("redundancy", ["2", "2:1"])
 def test_conversion(fresh_cluster, redundancy):
     """Guests keep writing, and a host that is down during the conversion follows when it returns."""

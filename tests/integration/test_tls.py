@@ -101,6 +101,7 @@ def test_who_may_do_what(cluster: SheepCluster, shared_wires: network.Network, t
     assert "(client c) is refused op=" in log
 
 
+@pytest.mark.slow
 def test_who_may_join(cluster: SheepCluster, tmp_path: Path) -> None:
     """A sheep whose certificate is of another authority, or that has none, is sent away before it gets any data. One
     with a certificate that ran out, or that is not for sheep, does not start, and says what to do."""

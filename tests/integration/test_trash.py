@@ -52,6 +52,7 @@ def test_delete_restore_and_purge(cluster):
     assert (vdi("trash", "list"), vdi("list", "-r")) == ("The trash is empty.\n", "")
 
 
+@pytest.mark.slow
 def test_refusals(cluster):
     """Each refusal names the way out."""
     for text in ("7", "soon", "2y", "400d", "-1d"):

@@ -66,6 +66,7 @@ def test_life_of_a_volume(cluster: SheepCluster) -> None:
     assert not any(read_all(cluster, "life"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 1, 4095, 4 * MiB, 1 << 40])
 def test_sizes(cluster: SheepCluster, size: int) -> None:
     """Nothing, a byte, no whole sector, whole objects, the limit of the shift: listed as asked for, and the
@@ -210,6 +211,7 @@ def test_discard_by_the_server(cluster: SheepCluster) -> None:
     assert header_of(cluster, "olddiscard").vdi_size == 2 * MiB
 
 
+@pytest.mark.slow
 def test_copies_per_volume(cluster: SheepCluster) -> None:
     """The cluster's default unless the volume names its own; both kinds live side by side."""
     for words, shown, copies in (
@@ -257,6 +259,7 @@ def test_attributes(cluster: SheepCluster) -> None:
     assert (unknown.returncode, unknown.stderr) == (5, b"VDI not found\n")
 
 
+@pytest.mark.slow
 def test_exclusive_attribute(cluster: SheepCluster) -> None:
     """Of several that set one key exclusively at the same moment, through all nodes, exactly one succeeds; the
     others get exit 3; after its deletion it is the same again."""
@@ -283,6 +286,7 @@ def test_deleting_twice(cluster: SheepCluster) -> None:
     assert again.stderr == b"Failed to open VDI once (snapshot id: 0 snapshot tag: ): No VDI found\n"
 
 
+@pytest.mark.slow
 def test_deletion_in_batches(cluster: SheepCluster) -> None:
     """-B and -I lead to the same end; -m frees only so many entries and keeps the vdi."""
     cluster.dog("vdi", "create", "-P", "batch", "8M")

@@ -165,6 +165,7 @@ def test_second_sheep_on_a_directory(cluster: SheepCluster, port: str) -> None:
     assert f"locking directory: {base} failed" in text
 
 
+@pytest.mark.slow
 def test_store_of_another_cluster(cluster: SheepCluster, fresh_cluster: Callable[..., SheepCluster]) -> None:
     """A store of one cluster is refused by another: it ends with 1, members and epoch stay."""
     other = fresh_cluster(1, setup="classic", store="plain", redundancy="1")
@@ -458,6 +459,7 @@ def test_dog_without_a_sheep(port: str) -> None:
         assert f"failed to connect to 127.0.0.1:{port}: Connection refused" in done.stderr.decode()
 
 
+@pytest.mark.slow
 def test_dog_while_its_sheep_dies(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """dog ends, and not with 0, when its sheep dies in the middle of a command."""
     cluster = fresh_cluster(2, store="plain", redundancy="1")
@@ -484,6 +486,7 @@ def test_dog_while_its_sheep_dies(fresh_cluster: Callable[..., SheepCluster]) ->
     assert b"Failed to write" in text
 
 
+@pytest.mark.slow
 def test_unformatted_and_gateway_only(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """What a cluster that is not formatted, or has no storage, says."""
     cluster = fresh_cluster(1, gateways=1, store="plain", redundancy="1")

@@ -13,7 +13,7 @@ from sheepdog.model.ids import is_data
 from sheepdog.testing.processes.cluster import SheepCluster
 
 OBJECT_FILES = True
-pytestmark = [pytest.mark.processes, pytest.mark.matrix]
+pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.slow]
 
 Start = Callable[..., SheepCluster]
 
@@ -47,7 +47,6 @@ def test_gateways(fresh_cluster: Start) -> None:
     assert "only gateway nodes are remaining, exiting" in cluster.sheep[2].log_tail()
 
 
-@pytest.mark.slow
 def test_only_gateways(fresh_cluster: Start) -> None:
     """A cluster of gateways is formatted without a question, but stores nothing."""
     cluster = fresh_cluster(1, gateways=1)
@@ -60,7 +59,6 @@ def test_only_gateways(fresh_cluster: Start) -> None:
     assert b"Failed to create VDI x: Failed to write to requested VDI" in failed.stdout + failed.stderr
 
 
-@pytest.mark.slow
 def test_one_copy_per_zone(fresh_cluster: Start) -> None:
     """No two copies are in one zone, whatever the number of copies; a new zone takes its share."""
     cluster = fresh_cluster(4, zones=(7, 7, 8, 9), redundancy="2")
@@ -89,7 +87,6 @@ def test_one_copy_per_zone(fresh_cluster: Start) -> None:
     assert set(in_place_of_a.values()) == {2}
 
 
-@pytest.mark.slow
 def test_nodes_of_one_zone(fresh_cluster: Start) -> None:
     """Nodes of one zone hold a single copy together, and format asks before it promises more."""
     cluster = fresh_cluster(2, zones=(5, 5))

@@ -14,6 +14,7 @@ from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
+from .cases import slow_except
 from .guests import BLOCK, Guest, MiB, make_disk
 from .outages import POLICY_2_1, Scene
 
@@ -118,7 +119,7 @@ def revoke_during(fault, seed, *, policy=0, gateway=False):
     simulate(seed, scenario, redundancies=[sheepdog_redundancy()])
 
 
-@pytest.mark.parametrize("fault", [isolated, lagging, cut_from_one])
+@pytest.mark.parametrize("fault", slow_except([isolated, lagging, cut_from_one], lagging, cut_from_one))
 def test_revocation(fault):
     """The volume stays as it was when the revocation returned, and the host's writes fail."""
     revoke_during(fault, 1)

@@ -35,7 +35,9 @@ def cases():
         words = line.partition("#")[0].split()
         if words:
             name, seed, rate = words
-            chosen.append(case(next(faults for faults in FAULTS if faults.__name__ == name), int(seed), float(rate)))
+            chosen.append(
+                case(next(faults for faults in FAULTS if faults.__name__ == name), int(seed), float(rate), slow=True)
+            )
     return chosen
 
 
@@ -123,7 +125,8 @@ def test_acknowledged_writes_survive(faults, seed, rate):
     assert workload.requests > 20
 
 
-@pytest.mark.parametrize("seed", slow_except(seeds(), 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds())
 def test_few_are_asked(seed, monkeypatch):
     """As in clusters of many sheep, where each asks only those for lists of objects that can have some for it."""
     monkeypatch.setattr(recovery, "ASK_ALL_MAX", 0)
@@ -170,7 +173,7 @@ def test_order_that_is_lent(faults, seed):
 
 
 @pytest.mark.usefixtures("eager")
-@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("seed", slow_except(seeds(), 1))
 @pytest.mark.parametrize("faults", slow_except(FAULTS, mixed), ids=lambda faults: faults.__name__)
 def test_order_that_is_lent_to_gateways(faults, seed):
     """Also sheep that store nothing have it."""

@@ -8,6 +8,8 @@ from sheepdog.testing.simulation import simulate
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
 
+from .cases import slow_except
+
 COPIES = 2
 OLD, NEW = b"old" * 512, b"new" * 512
 
@@ -28,7 +30,7 @@ async def isolated(simulation, gateway, primary):
     simulation.isolate(gateway.number)
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", slow_except(range(2), 0))
 @pytest.mark.parametrize("through_primary", [False, True], ids=["gateway", "primary"])
 @pytest.mark.parametrize("lasting_s", [0.3, 4.0])
 @pytest.mark.parametrize("fault", [cut, cut_and_broken, isolated])

@@ -171,7 +171,11 @@ def sheep(count: int) -> Figures:
 
 
 @pytest.mark.parametrize(
-    ("count_work", "size", "constant_figures"), [(objects, 20, 0), (snapshots, 5, 2), (volumes, 5, 0), (sheep, 5, 1)]
+    ("count_work", "size", "constant_figures"),
+    [
+        (objects, 20, 0),
+        *(pytest.param(*case, marks=pytest.mark.slow) for case in [(snapshots, 5, 2), (volumes, 5, 0), (sheep, 5, 1)]),
+    ],
 )
 def test_growth(monkeypatch, count_work, size, constant_figures):
     """No work grows faster than the cluster; that of an idle sheep and of a new snapshot does not grow at all."""

@@ -12,14 +12,14 @@ from sheepdog.contracts.services import completed
 from sheepdog.testing.simulation import simulate
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
-from .cases import seeds
+from .cases import seeds, slow_except
 
 GUESTS, BLOCK = 5, 4096
 ANSWER_S = 20.0  # virtual
 COPIES, TWO_ONE = 0, 0x11
 
 
-@pytest.mark.parametrize("seed", seeds("104-105"))
+@pytest.mark.parametrize("seed", slow_except(seeds("104-105"), 104))
 @pytest.mark.parametrize("policy", [COPIES, TWO_ONE], ids=["copies", "strips"])
 def test_neighbouring_blocks(seed, policy):
     """Every request is answered in time, and every sheep reads what was acknowledged last."""

@@ -41,7 +41,7 @@ async def data_path_cut(simulation, rng):
 
 
 @pytest.mark.parametrize("seed", slow_except(seeds(), 1))
-@pytest.mark.parametrize("cluster", CLUSTERS)
+@pytest.mark.parametrize("cluster", slow_except(CLUSTERS, "3 copies"))
 def test_shared_volume_under_faults(cluster, seed):
     """Writes, zeroes, trims and snapshots through several sheep: every request succeeds, and every read is current."""
     hosts, policy = CLUSTERS[cluster]
@@ -132,6 +132,7 @@ def test_change_of_a_client_that_gave_up():
     simulate(1, scenario)
 
 
+@pytest.mark.slow
 def test_long_outage():
     """Time without a cluster does not count against a request, whether it waits for an object or for the block map."""
 

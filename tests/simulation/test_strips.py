@@ -81,7 +81,7 @@ def test_order_that_is_lent(faults, guests, seed):
     run(seed, faults, guests)
 
 
-@pytest.mark.parametrize("seed", [15, 26])
+@pytest.mark.parametrize("seed", slow_except([15, 26], 26))
 def test_holder_that_missed_a_change(seed):
     """It is back before the object is rebuilt, with a strip that does not fit the others."""
     run(seed, killed, 1, setup="classic")  # where these seeds found the bug

@@ -13,6 +13,7 @@ from sheepdog.testing.simulation import SimulatedSheep, simulate
 from sheepdog.testing.simulation.workload import Workload
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
+from .cases import slow_except
 from .outages import POLICY_2_1, Scene, survive_ends
 from .test_faults import judge as judge_workload
 from .test_strips import StripedWorkload
@@ -78,7 +79,7 @@ def test_continues_after_the_grace_period(hosts, policy, back):
     run(scenario, nosync=False)
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", slow_except([1, 2], 2))
 @pytest.mark.parametrize("policy", [0, POLICY_2_1], ids=["copies", "2:1"])
 def test_outage_in_the_middle_of_writes(policy, seed):
     """Writes that were under way leave no difference, although one host and its crash notes come back only later."""

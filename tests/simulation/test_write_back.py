@@ -13,6 +13,7 @@ from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
+from .cases import slow_except
 from .guests import BLOCK, Guest, MiB
 from .test_faults import broken_connections, seeds
 from .test_open_volumes import isolated
@@ -105,7 +106,7 @@ def test_flush(flusher, found):
     run(scenario)
 
 
-@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("seed", slow_except(seeds(), 1))
 def test_replicas_converge(seed):
     """Each replica keeps or loses unflushed writes by chance, long after the ordinary marks of the objects expired."""
 
@@ -120,7 +121,7 @@ def test_replicas_converge(seed):
     run(scenario, seed)
 
 
-@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("seed", slow_except(seeds(), 1))
 def test_replicas_converge_when_the_cluster_went_on(seed):
     """Both replicas of an object lose power, and return to a running cluster with different data."""
 
@@ -139,7 +140,7 @@ def test_replicas_converge_when_the_cluster_went_on(seed):
 
 
 @pytest.mark.parametrize("away_s", [0, 10])
-@pytest.mark.parametrize("lost", [(0,), (1, 2)])
+@pytest.mark.parametrize("lost", slow_except([(0,), (1, 2)], (1, 2)))
 def test_replica_loses_power_before_the_flush(lost, away_s):
     """The other replicas have the writes, so the flush succeeds, and covers the returned replica too."""
 
@@ -294,7 +295,7 @@ async def power_cycled(simulation, rng):
     await simulation.restart(node.number)
 
 
-@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("seed", slow_except(seeds(), 1))
 @pytest.mark.parametrize(("hosts", "copies"), [(3, 3), pytest.param(4, 2, marks=pytest.mark.slow)])
 def test_faults(seed, hosts, copies):
     """Single faults cause no error and no stale read. At the end all hosts lose power, and flushed writes are there."""

@@ -41,6 +41,16 @@ collect_ignore = (
 )
 
 
+def pytest_itemcollected(item):
+    """A real sheep uses asyncio, and the simulation runs the daemon on trio, so repeats on trio are slow tests.
+
+    The tests of the control plane use trio for its virtual time, and stay.
+    """
+    backend = getattr(getattr(item, "callspec", None), "params", {}).get("anyio_backend")
+    if backend == "trio" and item.path.parent.name != "control":
+        item.add_marker(pytest.mark.slow)
+
+
 @pytest.fixture
 def make_store(tmp_path):
     """``make_store(number)``: the plain store of that sheep, on a directory of its own."""

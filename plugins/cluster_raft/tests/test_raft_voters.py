@@ -121,6 +121,7 @@ async def test_replace_a_living_voter(herd, which):
         assert_one_order(members, b"mark")
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 async def test_replace_a_dead_voter(herd):
     """The new one counts: with it the cluster survives the loss of yet another. The dead one comes back and follows,
@@ -177,6 +178,7 @@ async def test_add_voters(herd):
         assert lost == [None] * 3 and roles == ["voter"] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 async def test_no_two_majorities(herd):
     """A new list on the command line of one voter does not make it vote with others than before."""

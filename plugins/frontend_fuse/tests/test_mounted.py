@@ -162,6 +162,7 @@ def test_sparse_copies(mount, tmp_path):
     assert volume.stat().st_blocks == 0
 
 
+@pytest.mark.slow
 def test_its_sheep_dies(cluster, mount):
     """A program that writes and compares does not notice that the sheep is killed, nor a loop mount on the volume."""
     place = mount(node=2)

@@ -213,6 +213,7 @@ def test_s3cmd(service, home, files, tmp_path):
     assert "s3cmd-box" not in s3cmd("ls")
 
 
+@pytest.mark.slow
 def test_restic(service, home, files, tmp_path):
     """A repository for backups: made, filled twice, checked with all its data, restored, and thinned out."""
     _, environment = home

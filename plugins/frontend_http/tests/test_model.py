@@ -14,6 +14,10 @@ from .world import BLOCK, run, shrink
 SIZES = (9, 900, 3000, BLOCK, BLOCK + 100, 5 * BLOCK)
 
 
+def slow(value):
+    return pytest.param(value, marks=pytest.mark.slow)
+
+
 @pytest.mark.parametrize("step", range(0, 40, 2))
 def test_a_commit_while_the_upload_is_touched(monkeypatch, step):
     """An upload whose last byte comes just before its periodic touch is acknowledged, and stays."""
@@ -85,8 +89,10 @@ async def read_and_free(world, arm):
         nursery.start_soon(interfere)
 
 
-@pytest.mark.parametrize("fault", ["die", "fail", "fail late", 9.0, pytest.param(70.0, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("story", [overwrite, small_changes, complete_and_abort, forced_deletion, read_and_free])
+@pytest.mark.parametrize("fault", ["die", "fail", "fail late", 9.0, slow(70.0)])
+@pytest.mark.parametrize(
+    "story", [overwrite, small_changes, complete_and_abort, *map(slow, [forced_deletion, read_and_free])]
+)
 def test_a_fault_at_every_call(monkeypatch, story, fault):
     """One sheep dies, fails or stalls past its timers at each of its storage calls in turn."""
     shrink(monkeypatch)
@@ -253,7 +259,7 @@ def play(monkeypatch, seed):
     run(seed, scenario, sheep=3)
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", [*range(10), *map(slow, range(10, 30))])
 def test_random_requests(monkeypatch, seed):
     """Uploads, multipart uploads, copies, deletions, readers and listings through three sheep at once."""
     play(monkeypatch, seed)

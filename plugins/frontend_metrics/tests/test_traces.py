@@ -112,6 +112,7 @@ def test_across_sheep(sheep_cluster, tmp_path, monkeypatch):
             assert len({node for node, _ in spans}) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_no_collector(sheep_cluster):
     """Nobody listens: requests are served as ever, the log says so once, and the sheep ends in time."""

@@ -164,6 +164,7 @@ def test_without_script(cluster, open_page):
     assert volumes(cluster) == before
 
 
+@pytest.mark.slow
 def test_a_host_dies_and_returns(cluster, open_page):
     """An open page tells of a host that is lost, of recovery, and of its return; nobody touches it."""
     page = open_page(address(cluster.sheep[0]))
@@ -178,6 +179,7 @@ def test_a_host_dies_and_returns(cluster, open_page):
     assert page.title() == "Healthy · Sheepdog"
 
 
+@pytest.mark.slow
 def test_its_own_sheep_dies(cluster, open_page):
     """The page says since when it knows nothing, keeps what it knows, and finds back by itself."""
     sheep = cluster.sheep[1]

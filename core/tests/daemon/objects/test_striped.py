@@ -580,7 +580,11 @@ def test_hostile_pieces(body):
 # ---- many strips: what real processes would take too long for
 
 
-@pytest.mark.parametrize("policy", [0x87, 0x8F, 0x43], ids=["16:7", "16:15", "8:3"])
+@pytest.mark.parametrize(
+    "policy",
+    [pytest.param(0x87, marks=pytest.mark.slow), pytest.param(0x8F, marks=pytest.mark.slow), 0x43],
+    ids=["16:7", "16:15", "8:3"],
+)
 async def test_wide(policy):
     """Wide codes, one node for each strip and one more. P holders die one by one; all stays readable."""
     data, parity = (policy >> 4) * 2, policy & 15
@@ -610,6 +614,7 @@ async def test_wide(policy):
             assert await readable(made.sheep[order[0]], oid, 0, PART) == content
 
 
+@pytest.mark.slow
 async def test_losing_and_returning():
     """8:4 on 14 nodes. Nodes die with recovery between, return, and their old strips do not win."""
     async with striped_world(14, 0x44) as made:

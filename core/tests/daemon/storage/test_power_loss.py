@@ -156,7 +156,7 @@ async def power_goes(tmp_path, seed, policy, *, images=2, writers=None, **kind):
     return outcome.wrong
 
 
-@pytest.mark.parametrize("kind", ["plain", "tree"])
+@pytest.mark.parametrize("kind", ["plain", pytest.param("tree", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("journal", [False, True], ids=["direct", "journal"])
 @pytest.mark.parametrize("policy", [COPIES, TWO_ONE, FOUR_TWO], ids=["copies", "2:1", "4:2"])
 async def test_nothing_acknowledged_is_lost(tmp_path, kind, journal, policy):

@@ -127,7 +127,10 @@ class Work:
 
 @pytest.mark.parametrize("policy", [0, 0x11], ids=["copies", "strips"])
 @pytest.mark.parametrize("journal", ["", "log", "journal"], ids=["flushes", "log", "journal"])
-@pytest.mark.parametrize(("make_store", "direct"), [(plain, False), (tree, False), (tree, True)])
+@pytest.mark.parametrize(
+    ("make_store", "direct"),
+    [(plain, False), *(pytest.param(tree, direct, marks=pytest.mark.slow) for direct in (False, True))],
+)
 async def test_nothing_acknowledged_is_lost(tmp_path, monkeypatch, make_store, direct, journal, policy):
     """Creates, writes and removals that were acknowledged are there after a power loss, at every holder, and nothing
     that the loss left, old or new, is taken for corrupt."""
