@@ -130,7 +130,7 @@ def entry_offset(slot: int) -> int:
 class BtreeChange:
     """What an insertion leads to.
 
-    Write ``leaves`` first, then ``root`` and ``counter`` where they differ from before.
+    Write the new ``leaves`` first, then ``counter`` and ``root``, and a leaf that existed before last.
     """
 
     root: BtreeNode
