@@ -10,11 +10,13 @@ import re
 import shutil
 import subprocess
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from sheepdog.model.ids import is_btree
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 pytestmark = pytest.mark.processes
@@ -286,6 +288,39 @@ def test_memory(service):
     assert (received, grown < 100) == (size, True)
     s3.delete_object(Bucket="memory", Key="large")
     s3.delete_bucket(Bucket="memory")
+
+
+@pytest.mark.slow
+def test_thousands_of_keys():
+    """The map of a bucket in a thin cluster grows leaves while two sheep write, and survives a crash of all."""
+    keys = [f"key {number:04}" for number in range(4500)]
+    with SheepCluster(3, thin=True, sync=True, options=("-r", "host=127.0.0.1,port=0,s3")) as cluster:
+        cluster.format()
+        service = Service(cluster)
+        writers = [service.s3(0), service.s3(1)]
+        writers[0].create_bucket(Bucket="many")
+
+        def put(number):
+            writers[number // 250 % 2].put_object(Bucket="many", Key=keys[number], Body=keys[number].encode())
+
+        with ThreadPoolExecutor(8) as threads:
+            list(threads.map(put, range(len(keys))))
+        assert len({oid for oid, _ in cluster.census() if is_btree(oid)}) > 2
+        for index in range(3):
+            cluster.pause(index)  # so that none sees another die
+        for index in range(3):
+            cluster.kill(index)
+        for index in range(3):
+            cluster.restart(index, wait=False)
+        cluster.wait_recovered()
+
+        service.hosts[2] = service.host(2)
+        reader = service.s3(2)
+        pages = reader.get_paginator("list_objects_v2").paginate(Bucket="many")
+        assert [found["Key"] for page in pages for found in page["Contents"]] == keys
+        for key in keys[::9]:
+            assert reader.get_object(Bucket="many", Key=key)["Body"].read() == key.encode()
+        cluster.dog("cluster", "check")
 
 
 def test_the_manual(service, home):
