@@ -92,6 +92,27 @@ class TestTls(TransportKit):
         assert server.receivers == []
         await plain.aclose()
 
+    async def test_records_arrive_together(self, transport, listen_address):
+        """Records that have come while the receiver was busy reach it in one call, and the end comes after them."""
+        server = await self.serve(transport, listen_address)
+        client = await self.connect(transport, server)
+        await until(lambda: server.receivers, "the connection")
+        (receiver,) = server.receivers
+        receiver.on_data = lambda _: receiver.channel.pause_reading()
+
+        for part in range(5):
+            client.channel.write([bytes([part]) * 1000])
+        client.channel.close()
+        await until(lambda: receiver.data, "the first bytes")
+        await anyio.sleep(0.05)
+        assert not receiver.ended, "the receiver has paused"
+        receiver.on_data = None
+        receiver.channel.resume_reading()
+        await until(lambda: receiver.ended, "the end")
+
+        assert receiver.data == b"".join(bytes([part]) * 1000 for part in range(5))
+        assert receiver.updates <= 2 and receiver.errors == [None] and not receiver.faults
+
     async def test_cut_off(self, transport, listen_address, client_context):
         """An end without TLS's farewell (somebody cut the stream) is told as an error."""
         server = await self.serve(transport, listen_address)

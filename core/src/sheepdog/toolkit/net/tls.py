@@ -103,6 +103,7 @@ class TlsChannel(Channel, Receiver):
         self._farewell = False  # the other side said that it is done, or we closed
         self._finished = False  # the receiver knows that nothing more comes, and may still answer
         self._ended = False
+        self._drained = False  # the other side has closed, and all its bytes are decrypted
         self._heard = False  # the other side has said something
         self._error: Exception | None = None
         self._step()  # a client speaks first
@@ -241,21 +242,31 @@ class TlsChannel(Channel, Receiver):
         self._send_records()
 
     def _decrypt(self, receiver: Receiver) -> None:
-        while not (self._paused or self._closing or self._finished) and (self._incoming.pending or self._tls.pending()):
-            target = receiver.get_buffer(RECORD_BYTES)
-            try:
-                count = int(self._tls.read(len(target), target))  # with a buffer, read returns the count of bytes
-            except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
-                count = 0
-            if not count:
-                finished = getattr(receiver, "finished", None)
-                if finished is None:
-                    self.close()  # the other side is done; so are we
-                else:
-                    self._finished = self._farewell = True
-                    finished()
-                return
-            receiver.buffer_updated(count)
+        while not (self._paused or self._closing or self._finished):
+            if not self._drained:
+                if not (self._incoming.pending or self._tls.pending()):
+                    return
+                self._deliver(receiver)
+            elif (finished := getattr(receiver, "finished", None)) is None:
+                self.close()  # the other side is done; so are we
+            else:
+                self._finished = self._farewell = True
+                finished()
+
+    def _deliver(self, receiver: Receiver) -> None:
+        """Fills the receiver's buffer with all records at hand, so that their requests share a batch and a flush."""
+        target, filled = receiver.get_buffer(RECORD_BYTES), 0
+        try:
+            while count := int(self._tls.read(len(target) - filled, target[filled:])):  # with a buffer, a count
+                filled += count
+                if filled == len(target) or not self._incoming.pending:
+                    return
+            self._drained = True
+        except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
+            self._drained = True
+        finally:
+            if filled:
+                receiver.buffer_updated(filled)
 
     def _resume(self) -> None:
         if not self._paused and not self._closing:
