@@ -106,6 +106,9 @@ RESERVES = 0x1000
 # Flag of CREATE_AND_WRITE_PEER: the shard is its stale version of tgt_epoch with the extents of the body
 # (wire/without_zeros.py). Only for a node that has answered with fingerprints.
 PATCHES = 0x2000
+# Flag of CREATE_AND_WRITE_PEER, only in thin clusters: the node answers AGAIN if it has the replica, or if something
+# else is going on with the object (daemon/objects/direct_creations.py).
+ONLY_NEW = 0x4000
 
 # first byte of the variant of a REPAIR_REPLICA answer: the copy was right by the time it was looked at
 REPAIR_NEEDLESS = 1

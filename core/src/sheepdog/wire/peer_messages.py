@@ -260,9 +260,12 @@ class ShardChange(Message):
     discards: bool = False  # the data is zeros that need no space
     reserves: bool = False  # of a creation: the shard gets all its space, even in a thin cluster
     base: int = 0  # of a creation: the epoch of the stale version to which ``data`` is a patch
+    only_new: bool = False  # of a creation: it must not replace a replica
 
     def header(self, epoch: int, id_: int) -> bytes:
         flags = own.DISCARDS if self.discards else own.RESERVES if self.reserves else own.PATCHES if self.base else 0
+        if self.only_new:
+            flags |= own.ONLY_NEW
         return _header(
             self.opcode, epoch, id_, self.oid, data=self.data, offset=self.offset, copies=self.copies,
             policy=self.policy, index=self.index, cow_oid=self.sequence, tail=self.low_water,
@@ -275,6 +278,7 @@ class ShardChange(Message):
             request.opcode, request.oid, request.offset, request.body, request.copies, request.copy_policy,
             request.ec_index, request.cow_oid, request.tail, request.tgt_epoch, bool(request.flags & own.DISCARDS),
             bool(request.flags & own.RESERVES), request.tgt_epoch if request.flags & own.PATCHES else 0,
+            bool(request.flags & own.ONLY_NEW),
         )  # fmt: skip
 
 

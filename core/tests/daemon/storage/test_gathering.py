@@ -132,6 +132,23 @@ async def test_a_lone_client_with_dependent_changes():
     assert hands.flushes[-1] >= 4
 
 
+async def test_urgent_changes():
+    """An urgent change starts the group that waits, or the next one. Later groups wait again."""
+    hands = Hands()
+    hands.add(4)
+    hands.end(0.01)
+    assert hands.flushes == [1]
+    hands.gathering.add(0, urgent=True)
+    assert hands.flushes == [1, 3]
+    hands.waiting += 1
+    hands.gathering.add(urgent=True)
+    hands.end(0.01)
+    assert hands.flushes == [1, 3, 1]
+    hands.add()
+    hands.end(0.01)
+    assert hands.flushes == [1, 3, 1]
+
+
 async def test_quick_flushes():
     """Where a flush takes next to nothing, nobody waits to share it."""
     hands = Hands()

@@ -10,6 +10,7 @@ from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.storage.group_commits import FLUSH_THREADS
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.small_writes import COPY_BYTES_MAX, SmallWriteLog, SmallWriteStore
+from sheepdog.model.ids import inode_oid
 from sheepdog.testing.kits.store_tools import put
 
 from .checksummed import BLOCK, KEY, open_store
@@ -65,3 +66,19 @@ def test_threads_of_a_flush(shards, workers, length, pieces_of_work):
         work()
 
     assert (len(workers), results) == (pieces_of_work, [0])
+
+
+@pytest.mark.parametrize("change", ["write", "creation", "map write"])
+def test_only_plain_writes_wait_for_others(shards, workers, change):
+    """After a large group, a write waits for more. A creation or a map write would wait for its own dependants."""
+    shards._commits._gathering._spawn = lambda _: None
+    shards.commit_all(KEYS, lambda *_: None)
+    shards._commits._gathering._started -= 1  # a slow flush
+    workers.pop()()
+
+    if change == "creation":
+        shards.commit_new(KEYS[:1], lambda *_: None)
+    else:
+        shards.commit(KEYS[0] if change == "write" else ShardKey(inode_oid(1)), lambda *_: None)
+
+    assert len(workers) == (change != "write")

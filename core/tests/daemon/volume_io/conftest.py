@@ -125,7 +125,7 @@ class FakeCluster:
                 self.objects.pop(old[i] << 32 | i, None)
             self.objects[oid][map_offset(i) : map_offset(i) + 4] = new.to_bytes(4, "little")
 
-    def submit_create(self, oid, offset, data, done, *, cow_oid=0, copies=0, policy=0, client=None):
+    def submit_create(self, oid, offset, data, done, *, cow_oid=0, copies=0, policy=0, client=None, unmapped=False):
         def action():
             if client is not None and not client.is_open():
                 return Result.NETWORK_ERROR, None

@@ -24,7 +24,7 @@ from sheepdog.daemon.requests.stats import Stats
 from sheepdog.daemon.storage.shards import INLINE_BYTES_MAX
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import TYPE_BITS, vid_of
-from sheepdog.wire.extensions import FORWARD_CREATE, FORWARD_WRITE
+from sheepdog.wire.extensions import FORWARD_CREATE, FORWARD_WRITE, ONLY_NEW
 from sheepdog.wire.header import FLAG_WRITE, HEADER_BYTES, RESPONSE, head_of, request_fields
 from sheepdog.wire.opcodes import PROTO_VER, SHEEP_PROTO_VER, Flag, Op
 from sheepdog.wire.peer_messages import READ_PEER, WRITE_PEER, unpack_small_write
@@ -44,6 +44,7 @@ _PEER_READ = head_of(SHEEP_PROTO_VER, READ_PEER)
 _PEER_WRITE = head_of(SHEEP_PROTO_VER, WRITE_PEER, FLAG_WRITE)
 _FORWARDED_WRITE = head_of(SHEEP_PROTO_VER, FORWARD_WRITE, FLAG_WRITE)
 _PEER_CREATE = head_of(SHEEP_PROTO_VER, CREATE_PEER, FLAG_WRITE)
+_DIRECT_CREATE = _PEER_CREATE | head_of(0, 0, ONLY_NEW)
 _FORWARDED_CREATE = head_of(SHEEP_PROTO_VER, FORWARD_CREATE, FLAG_WRITE)
 _FORWARDED_COPY = _FORWARDED_CREATE | head_of(0, 0, Flag.COW)
 
@@ -214,6 +215,7 @@ class BatchDecoder:
             return start
         opcode, epoch, plain = view[start + OPCODE_AT], self._state.epoch, self._gateway.placer.plain()
         respond, first, size = partial(self._respond, connection, opcode, epoch), start, 0
+        only_new, is_quiet = _unpack(view, start)[0] == _DIRECT_CREATE, self._gateway.primary.is_quiet
         replicated: list[Incoming] = []
         forwarded: list[PlainChange] = []
         while (body := start + HEADER_BYTES) <= end:
@@ -226,7 +228,7 @@ class BatchDecoder:
             size = size or placement.object_bytes
             if size != placement.object_bytes or offset + length > size:
                 break
-            if head == _PEER_CREATE:
+            if (head == _DIRECT_CREATE and is_quiet(oid)) if only_new else head == _PEER_CREATE:
                 self._gateway.striped.undo.forget(oid)
                 replicated.append((id_, placement.replica, offset, view[body:stop], reused, low_water))
             elif head in (_FORWARDED_CREATE, _FORWARDED_COPY) and placement.here:
@@ -239,7 +241,7 @@ class BatchDecoder:
         if start > first:
             self._began(connection, opcode, len(replicated) + len(forwarded), start - first)
         if replicated:
-            self._replica.create(connection, replicated, size, respond)
+            self._replica.create(connection, replicated, size, respond, only_new=only_new)
         elif forwarded:
             self._gateway.changes.apply(forwarded)
         return start

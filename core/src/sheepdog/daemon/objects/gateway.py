@@ -2,8 +2,8 @@
 
 A read goes to the best replica (``reads``). Changes collect into a batch until the end of the pass, or until the batch
 is full. Then each one is admitted and goes to the sheep that orders its object: this one if it is the primary or has
-the write lease, otherwise the primary. An attempt that fails is repeated as ``attempts`` says. Nothing here makes a
-task.
+the write lease, otherwise the primary. Some new objects need no order (``direct_creations``). An attempt that fails is
+repeated as ``attempts`` says. Nothing here makes a task.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from sheepdog.contracts.services import Clock
 from sheepdog.contracts.store import Buffer
 from sheepdog.daemon.objects.attempts import Done, Operation, Parked
 from sheepdog.daemon.objects.changes import Changes
+from sheepdog.daemon.objects.direct_creations import DirectCreations
 from sheepdog.daemon.objects.flushes import Flushes, View
 from sheepdog.daemon.objects.leases import Leases
 from sheepdog.daemon.objects.placement import Placement, Placer
@@ -73,6 +74,7 @@ class Gateway:
         self.shards = shards
         self.parked = Parked(state, outbox, clock)
         self.flushes = Flushes(self.parked, placer, peers, primary)
+        self._direct = DirectCreations(state, primary, peers, clock)
         self.in_flight: dict[int, int] = {}  # oid -> changes in flight through us
         self.drains: list[_Drain] = []
         self._outbox = outbox
@@ -146,10 +148,14 @@ class Gateway:
         checked: bool = True,
         client: Client | None = None,
         wanted: Callable[[], bool] | None = None,
+        unmapped: bool = False,
     ) -> None:
-        """The object exists: ``data``, and around it the bytes of ``cow_oid`` or zeros."""
+        """The object exists: ``data``, and around it the bytes of ``cow_oid`` or zeros.
+
+        :param unmapped: the caller has the volume's map lease, and the map names the object only after a success.
+        """
         change = _Change(self, FORWARD_CREATE, oid, offset, data, done, copies, policy, checked, client)
-        change.source, change.condition = cow_oid, wanted
+        change.source, change.condition, change.fresh = cow_oid, wanted, unmapped and not cow_oid
         self.attempt(change)
 
     def submit_remove(
@@ -222,13 +228,19 @@ class Gateway:
         batch, self._batch = self._batch, []
         self._starting = True
         try:
-            self.changes.apply(self._route(batch))
+            ordered_here, direct = self._route(batch)
+            if direct:
+                self._direct.create(direct)
+            self.changes.apply(ordered_here)
         finally:
             self._starting = False
 
-    def _route(self, batch: list[_Change]) -> list[Change]:
-        """Admits the changes and forwards those that another sheep orders. Returns those that this sheep orders."""
-        state, ordered_here = self.state, list[Change]()
+    def _route(self, batch: list[_Change]) -> tuple[list[Change], list[Change]]:
+        """Admits the changes and forwards those that another sheep orders.
+
+        Returns those that this sheep orders, and the direct creations.
+        """
+        state, ordered_here, direct = self.state, list[Change](), list[Change]()
         serving = state.serving
         epoch, plain, leases = state.epoch, self.placer.plain(), self.leases
         restricted = state.writers or not state.settings_complete
@@ -257,6 +269,9 @@ class Gateway:
             if change.cacheable:
                 change.view = self.flushes.view_for(oid) if placement.identical else None
                 change.cached = change.view is not None
+            elif change.fresh and is_first and known is not None and self._direct.claim(change, placement):
+                direct.append(change)
+                continue
             link = placement.primary_link
             # What the lessee could not do goes to the primary, which then revokes the lease.
             may_lease = is_first and known is not None and client is not None and change.opcode == FORWARD_WRITE
@@ -271,7 +286,7 @@ class Gateway:
             link.request(message, epoch, change.answered, wanted=change.may_go_on, patient=slow)
             if may_lease:
                 leases.forwarded(oid, placement)
-        return ordered_here
+        return ordered_here, direct
 
     def withholds(self, change: _Change) -> bool:
         """Whether the attachments of the volume forbid a client's change, or are not known yet.
@@ -358,6 +373,7 @@ class _Change(Operation):
     placement: Placement  # of the present attempt
     epoch: int  # in which that began
     source = 0
+    fresh = False  # a creation of data and zeros, which no map names yet
     length = 0
     cacheable = cached = False  # the client allows it; the present attempt does it
     view: View | None = None  # under which the present attempt is cached

@@ -253,6 +253,9 @@ class PeerRequests:
         if not belongs and self._state.thin and self._fences.sender(connection) is None:
             respond(Result.INVALID_PARMS, None)  # a dog that knows no anchors would "repair" the wrong node
             return
+        if change.only_new and not self._gateway.primary.is_quiet(change.oid):
+            respond(Result.AGAIN, None)
+            return
         self._unsettled.applied(connection.applied, change.sequence, change.oid, change.low_water)
         size = max(placement.shard_bytes if change.policy else placement.object_bytes, change.offset + len(change.data))
         self._undo.forget(change.oid)
@@ -260,7 +263,7 @@ class PeerRequests:
             self._recovery.patch(key, change.base, change.data, respond)
             return
         sparse = self._state.sparse(change.oid, reserve=change.reserves)
-        self._shards.create(key, change.offset, change.data, size, sparse, respond)
+        self._shards.create(key, change.offset, change.data, size, sparse, respond, only_new=change.only_new)
 
     def _copy(self, connection: ClientConnection, request: Request, respond: Done) -> None:
         self._copying.serve(connection, messages.ShardCopy.of(request), respond)

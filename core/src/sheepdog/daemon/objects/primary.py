@@ -37,7 +37,7 @@ from sheepdog.wire.results import Result
 
 BATCH_MAX = 8  # writes; the other nodes work on one batch while the next is made here
 NOT_TOLD = -1  # no low-water mark
-MOVED = -1  # result of a write whose lease was revoked while it waited; never sent
+MOVED = -1  # result of a change that has to go to the primary after all; never sent
 
 
 class Change(Protocol):
@@ -121,6 +121,12 @@ class Primary:
         if self.former.behind and self.former.may_serve(oid, placement):
             return Result.NETWORK_ERROR
         return 0
+
+    def is_quiet(self, oid: int) -> bool:
+        """No change of the object is running or incomplete here, it is not leased, and recovery does not bring it."""
+        if oid in self.queues or oid in self.unsettled.oids:
+            return False
+        return not (self.former.behind or self.recovery.may_find(oid))
 
     def fan_out(self, oid: int, placement: Placement, done: Done) -> FanOut | None:
         """An exclusive change is about to go to all nodes; ``None`` if it was refused, and ``done`` has been called."""

@@ -89,23 +89,28 @@ class Replica:
         elif made:
             respond(made, 0, None)
 
-    def create(self, connection: ClientConnection, batch: Sequence[Incoming], size: int, respond: Respond) -> None:
-        """Sparse replicas of ``size`` bytes are created. As ``write`` with lent data."""
+    def create(
+        self, connection: ClientConnection, batch: Sequence[Incoming], size: int, respond: Respond, *, only_new: bool
+    ) -> None:
+        """Sparse replicas of ``size`` bytes are created. As ``write`` with lent data.
+
+        :param only_new: as in ``Shards.create``.
+        """
         shards = self._shards
         self._note(connection, batch)
         made: list[int] = []
         keys: list[ShardKey] = []
         for id_, key, offset, data, _, _ in batch:
-            result = shards.try_create(key, offset, data, size, True)
+            result = shards.try_create(key, offset, data, size, True, only_new)
             if result is None:
-                shards.create_waiting(key, offset, bytes(data), size, True, partial(respond, (id_,)))
+                shards.create_waiting(key, offset, bytes(data), size, True, partial(respond, (id_,)), only_new)
             elif result:
                 respond((id_,), result, None)
             else:
                 made.append(id_)
                 keys.append(key)
         if keys:
-            shards.commit_all(keys, partial(respond, made))
+            shards.commit_new(keys, partial(respond, made))
 
     def _note(self, connection: ClientConnection, batch: Sequence[Incoming]) -> None:
         numbered = [(sequence, key[0]) for _, key, _, _, sequence, _ in batch if sequence]

@@ -8,6 +8,9 @@ way: those that the last flush answered and those that came meanwhile. It waits 
 last flush took at most, and never longer than ``WAIT_MAX_S``; whoever waited in vain corrects the expectation. One
 change at a time never waits. A client that sends two changes together and then one that depends on them would wait
 each time, so after a wait that brought nothing a growing number of groups do not wait.
+
+That expectation holds for writes that take one step. The first write to an object takes two, a creation and a map
+write, and those who were answered come back only after the other step. A group with such a change does not wait.
 """
 
 from __future__ import annotations
@@ -54,6 +57,7 @@ class Gathering:
         self._timed = False
         self._deadline = 0.0  # of the group that waits, 0 when none does
         self._waiting = 0
+        self._urgent = False  # one of those
         self._group = 0  # in the flush that runs
         self._expected = 1
         self._waiting_before = 0  # when the wait began
@@ -61,9 +65,14 @@ class Gathering:
         self._started = 0.0
         self._took = 0.0  # the last flush
 
-    def add(self, count: int = 1) -> None:
-        """So many more changes are waiting."""
+    def add(self, count: int = 1, *, urgent: bool = False) -> None:
+        """So many more changes are waiting.
+
+        :param urgent: their group waits for no others.
+        """
         self._waiting += count
+        if urgent:
+            self._urgent = True
         if not self._running and not self._deferred:
             # At the end of the pass, so that everything one receive brought is in the group.
             self._deferred = True
@@ -81,7 +90,7 @@ class Gathering:
         self._deferred = False
         if self._running or not self._waiting:
             return
-        if self._waits and self._waiting < self._expected:
+        if self._waits and not self._urgent and self._waiting < self._expected:
             wait = min(self._took * FLUSHES_WAITED, WAIT_MAX_S)
             if self._hurried:
                 self._hurried -= 1
@@ -114,7 +123,7 @@ class Gathering:
         elif self._deadline:
             self._backoff = 0
         self._deadline = 0.0
-        self._running = True
+        self._running, self._urgent = True, False
         self._started = self._clock.monotonic()
         self._group = self._start()
         self._waiting -= self._group

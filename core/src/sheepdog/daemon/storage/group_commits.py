@@ -12,6 +12,7 @@ from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.runtime.spawner import AsyncFunction
 from sheepdog.daemon.storage.gathering import Gathering
 from sheepdog.daemon.storage.small_writes import files_to_flush
+from sheepdog.model.ids import TYPE_BITS
 
 FLUSH_THREADS = 4  # for the files of one group commit
 
@@ -48,18 +49,21 @@ class GroupCommits:
         self.expected: set[ShardKey] = set()
         """Shards that were written, and for which ``add`` has to follow."""
 
-    def add(self, keys: Sequence[ShardKey], done: Done) -> None:
-        """``done(result, None)`` when what was written to the shards is durable."""
+    def add(self, keys: Sequence[ShardKey], done: Done, *, new: bool = False) -> None:
+        """``done(result, None)`` when what was written to the shards is durable.
+
+        :param new: they were just created.
+        """
         self.expected.difference_update(keys)
         self._written += keys
         self._waiting.append(done)
-        self._gathering.add(len(keys))
+        self._gathering.add(len(keys), urgent=new or bool(keys[0][0] & TYPE_BITS))
 
     def add_creation(self, key: ShardKey, work: Work, done: Done) -> None:
         """The thread of the next commit first runs ``work()``, which creates the shard."""
         self._creations.append((work, done))
         self._written.append(key)
-        self._gathering.add()
+        self._gathering.add(urgent=True)
 
     def _start(self) -> int:
         written, self._written = self._written, []

@@ -30,7 +30,7 @@ from sheepdog.daemon.storage.packs.store import PackedStore
 from sheepdog.daemon.storage.small_writes import SmallWriteStore, direct_way
 from sheepdog.daemon.storage.store_wrapper import layer_of
 from sheepdog.daemon.storage.strip_memory import StripChange
-from sheepdog.errors import ShardCorrupt, SheepdogError, StoreDeviceError, StoreError
+from sheepdog.errors import RequestError, ShardCorrupt, SheepdogError, StoreDeviceError, StoreError
 from sheepdog.model.ids import is_data
 from sheepdog.toolkit import huge_pages
 from sheepdog.toolkit.filestore.open_files import SMALL_READ_BYTES_MAX, Look
@@ -270,22 +270,29 @@ class Shards:
             key, lambda: store.discard(key, offset_bytes=offset, length_bytes=length, durable=False), discarded
         )
 
-    def create(self, key: ShardKey, offset: int, data: Buffer, size: int, sparse: bool, done: Done) -> None:
-        """The shard exists with ``size`` bytes, zeros but for ``data``."""
-        result = self.try_create(key, offset, data, size, sparse)
+    def create(
+        self, key: ShardKey, offset: int, data: Buffer, size: int, sparse: bool, done: Done, *, only_new: bool = False
+    ) -> None:
+        """The shard exists with ``size`` bytes, zeros but for ``data``.
+
+        :param only_new: a shard that exists stays as it is, and the result is AGAIN.
+        """
+        result = self.try_create(key, offset, data, size, sparse, only_new)
         if result is None:
-            self.create_waiting(key, offset, data, size, sparse, done)
+            self.create_waiting(key, offset, data, size, sparse, done, only_new)
         elif result:
             done(result, None)
         else:
-            self.commit(key, done)
+            self.commit_new((key,), done)
 
-    def try_create(self, key: ShardKey, offset: int, data: Buffer, size: int, sparse: bool) -> int | None:
-        """As ``try_write``, for a creation. ``commit`` follows a success, and ``create_waiting`` follows ``None``."""
+    def try_create(
+        self, key: ShardKey, offset: int, data: Buffer, size: int, sparse: bool, only_new: bool = False
+    ) -> int | None:
+        """As ``try_write``, for a creation. ``commit_new`` follows 0, and ``create_waiting`` follows ``None``."""
         if self.gate is not None and self.gate(key):
             return Result.NETWORK_ERROR
         self.created(key)
-        if not sparse or self._logged is None or key in self._lanes:
+        if not sparse or self._logged is None or key in self._lanes or (only_new and not self.lacks(key)):
             return None
         try:
             made = self._logged.try_create(key, data, offset, size)
@@ -299,10 +306,16 @@ class Shards:
     def _reclaimed(self, result: int, _: object) -> None:
         self._reclaiming = False
 
-    def create_waiting(self, key: ShardKey, offset: int, data: Buffer, size: int, sparse: bool, done: Done) -> None:
+    def create_waiting(
+        self, key: ShardKey, offset: int, data: Buffer, size: int, sparse: bool, done: Done, only_new: bool = False
+    ) -> None:
         """The part of ``create`` that needs a worker thread."""
         store, durable, before_flush = self.store, self.durable, self.before_flush
-        create = partial(store.create, key, data, offset_bytes=offset, size_bytes=size, sparse=sparse)
+
+        def create(*, durable: bool) -> None:
+            if only_new and store.exists(key):
+                raise RequestError(f"oid={key.oid:016x} exists already", result=Result.AGAIN)
+            store.create(key, data, offset_bytes=offset, size_bytes=size, sparse=sparse, durable=durable)
 
         def work() -> None:
             if durable:
@@ -607,6 +620,10 @@ class Shards:
     def commit_all(self, keys: Sequence[ShardKey], done: Done) -> None:
         """As ``commit`` for several writes, one to each shard of ``keys``. ``done`` is called once."""
         self._commits.add(keys, done)
+
+    def commit_new(self, keys: Sequence[ShardKey], done: Done) -> None:
+        """As ``commit_all``, for shards that were just created. The flush waits for no further changes."""
+        self._commits.add(keys, done, new=True)
 
     def commit_later(self, key: ShardKey) -> None:
         """Stands for ``commit`` after a write that the write cache flushes itself."""

@@ -30,6 +30,7 @@ from sheepdog.daemon.requests.failures import FailureLog
 from sheepdog.daemon.requests.retries import Retries
 from sheepdog.daemon.state import always
 from sheepdog.daemon.volume_io.block_map import FlatMap, Owners
+from sheepdog.daemon.volume_io.creations import SMALL_BYTES, Creations
 from sheepdog.daemon.volume_io.discards import Discard, PunchHole, replay_discards
 from sheepdog.daemon.volume_io.object_io import ObjectIO, error_of, read_object
 from sheepdog.daemon.volume_io.object_requests import (
@@ -118,7 +119,8 @@ class BlockDevice:
         self.changing: set[int] = set()  # busy indexes whose entries are on their way into the inode
         self.shared_discards = SharedDiscards()
         self._queued: dict[int, _Queued] = {}
-        self._storing = False
+        self._storing = False  # a map write is in flight, or waits for creations
+        self._creations = Creations(self._store, spawn, control.now)
         self.generation = 0  # raised by whatever makes wrong what is being read
         self._waiting: list[Waiting] = []  # until the volume was looked at again
         self._reloading = False
@@ -300,6 +302,11 @@ class BlockDevice:
 
     # ---- map changes
 
+    def creating(self, index: int, length: int) -> None:
+        """The object of a busy index is being created with so many bytes. ``change`` or ``release`` follows."""
+        if length <= SMALL_BYTES and self._control.thin():  # only there do distant entries share a write
+            self._creations.began(index)
+
     def change(self, index: int, owner: int, vid: int, stored: ChangeStored, client: Client) -> None:
         """The entry of a busy index becomes ``owner``; ``stored(result)`` once that is in the inode of ``vid``.
 
@@ -307,8 +314,9 @@ class BlockDevice:
         """
         self._queued[index] = (owner, vid, stored, client)
         self.changing.add(index)
+        self._creations.ended(index)
         if not self._storing:
-            self._store()
+            self._store_soon()
 
     def change_all(self, owners: Mapping[int, int], stored: Callable[[int, int], None], client: Client) -> None:
         """As ``change`` for each index, which are stored together; ``stored(index, result)``."""
@@ -321,6 +329,13 @@ class BlockDevice:
     def still_exact(self, exact: int) -> bool:
         """Whether no other gateway has changed the map since ``self.exact`` was that number."""
         return not self.frozen and self._control.map_lease(self.vid) == exact
+
+    def _store_soon(self) -> None:
+        self._storing = True
+        if self._queued:
+            self._creations.store_soon()
+        else:
+            self._store()
 
     def _store(self) -> None:
         self._storing = True
@@ -357,7 +372,7 @@ class BlockDevice:
         self.changing.difference_update(results)
         for index, result in results.items():
             queued[index][2](Result.READONLY if late and not result else result)
-        self._store()
+        self._store_soon()
 
     def _set_owner(self, index: int, owner: int) -> None:
         self.map.owners[index] = owner
@@ -370,6 +385,7 @@ class BlockDevice:
 
     def release(self, index: int) -> None:
         """The index is not busy any more; what waited for it starts."""
+        self._creations.ended(index)
         for part in self.busy.pop(index):
             part.resume()
         self._signal_idle()

@@ -55,8 +55,12 @@ class ObjectIO(Protocol):
         copies: int = 0,
         policy: int = 0,
         client: Client | None = None,
+        unmapped: bool = False,
     ) -> None:
-        """The object exists: ``data``, and around it the bytes of ``cow_oid`` or zeros."""
+        """The object exists: ``data``, and around it the bytes of ``cow_oid`` or zeros.
+
+        :param unmapped: the caller has the volume's map lease, and the map names the object only after a success.
+        """
 
     def submit_remove(self, oid: int, done: ChangeDone, *, client: Client | None = None) -> None:
         """The object is gone everywhere; NO_OBJ if no replica had it."""

@@ -79,6 +79,9 @@ class Device(Protocol):
     def wait_for_reload(self, part: Waiting, pause_s: float = 0.0) -> None:
         """The part starts again after the pause, and after the volume was looked at again."""
 
+    def creating(self, index: int, length: int) -> None:
+        """The object of a busy index is being created with so many bytes. ``change`` or ``release`` follows."""
+
     def change(self, index: int, owner: int, vid: int, stored: ChangeStored, client: Client) -> None:
         """The entry of a busy index becomes ``owner``; ``stored(result)`` once that is in the inode of ``vid``."""
 
@@ -274,10 +277,11 @@ class Write(Part):
     def _submit_create(self, begin: int, data: Buffer, source: int) -> None:
         device, index = self.device, self.index
         device.busy[index] = []
+        device.creating(index, len(data))
         device.io.submit_create(
             self.vid << 32 | index, begin, data, self._created,
             cow_oid=source << 32 | index if source else 0, copies=device.copies, policy=device.policy,
-            client=self.client,
+            client=self.client, unmapped=True,
         )  # fmt: skip
 
     def _created(self, result: int, _: object) -> None:

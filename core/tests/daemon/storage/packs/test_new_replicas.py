@@ -3,11 +3,14 @@
 import random
 import shutil
 from array import array
+from types import SimpleNamespace
 
 import pytest
 
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.recovery.notes import FileNotes
+from sheepdog.daemon.runtime.clock import SystemClock
+from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles, Saved
 from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.daemon.storage.journal_files import TAIL_ENTRIES, JournalFile
@@ -16,6 +19,7 @@ from sheepdog.daemon.storage.packs import oid_filter
 from sheepdog.daemon.storage.packs.files import PackFiles
 from sheepdog.daemon.storage.packs.index import Index
 from sheepdog.daemon.storage.packs.reclaim import SOON_MAX
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWriteStore
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.errors import StoreDeviceError, StoreFull
@@ -23,6 +27,7 @@ from sheepdog.model.clusterinfo import DiskConfig
 from sheepdog.model.node import NodeId
 from sheepdog.testing.kits.store import get
 from sheepdog.toolkit.filestore.store import FileStore
+from sheepdog.wire.results import Result
 
 from .helpers import BLOCK, Flat, create, key, stored_blocks, thin_store
 
@@ -58,6 +63,20 @@ def node(tmp_path):
     node = Node(tmp_path / "node")
     yield node
     node.close()
+
+
+def test_only_new(node):
+    """A creation with that condition replaces no replica, although the event loop could replace a small one."""
+    workers, outbox, results = [], Outbox(), []
+    executor = SimpleNamespace(submit=lambda work, done: workers.append(lambda: done(None, work())))
+    shards = Shards(node.store, executor, outbox, SystemClock(), None, durable=True, device_failed=lambda _: False)
+    with outbox:
+        for number in (999, 1):
+            shards.create(key(number), 0, b"n" * BLOCK, SIZE, True, lambda got, _: results.append(got), only_new=True)
+    workers.pop()()
+
+    assert results == [0, Result.AGAIN]
+    assert [get(node.store, key(number))[:BLOCK] for number in (999, 1)] == [DATA, b"n" * BLOCK]
 
 
 def test_a_new_replica_needs_no_query_and_no_flush(node, monkeypatch):
