@@ -138,10 +138,11 @@ async def test_urgent_changes():
     hands.add(4)
     hands.end(0.01)
     assert hands.flushes == [1]
-    hands.gathering.add(0, urgent=True)
+    hands.gathering.hurry()
+    hands.gathering.add(0)
     assert hands.flushes == [1, 3]
-    hands.waiting += 1
-    hands.gathering.add(urgent=True)
+    hands.gathering.hurry()
+    hands.add()
     hands.end(0.01)
     assert hands.flushes == [1, 3, 1]
     hands.add()

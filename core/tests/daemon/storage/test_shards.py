@@ -68,7 +68,7 @@ def test_threads_of_a_flush(shards, workers, length, pieces_of_work):
     assert (len(workers), results) == (pieces_of_work, [0])
 
 
-@pytest.mark.parametrize("change", ["write", "creation", "map write"])
+@pytest.mark.parametrize("change", ["write", "creation", "copy", "map write"])
 def test_only_plain_writes_wait_for_others(shards, workers, change):
     """After a large group, a write waits for more. A creation or a map write would wait for its own dependants."""
     shards._commits._gathering._spawn = lambda _: None
@@ -77,8 +77,9 @@ def test_only_plain_writes_wait_for_others(shards, workers, change):
     workers.pop()()
 
     if change == "creation":
-        shards.commit_new(KEYS[:1], lambda *_: None)
-    else:
-        shards.commit(KEYS[0] if change == "write" else ShardKey(inode_oid(1)), lambda *_: None)
+        shards.try_create(KEYS[0], 0, b"x", BLOCK, True)
+    elif change == "copy":
+        shards.try_share(KEYS[0], KEYS[1], BLOCK, 0)
+    shards.commit(ShardKey(inode_oid(1)) if change == "map write" else KEYS[0], lambda *_: None)
 
     assert len(workers) == (change != "write")

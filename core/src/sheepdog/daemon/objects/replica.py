@@ -110,7 +110,7 @@ class Replica:
                 made.append(id_)
                 keys.append(key)
         if keys:
-            shards.commit_new(keys, partial(respond, made))
+            shards.commit_all(keys, partial(respond, made))
 
     def _note(self, connection: ClientConnection, batch: Sequence[Incoming]) -> None:
         numbered = [(sequence, key[0]) for _, key, _, _, sequence, _ in batch if sequence]

@@ -57,7 +57,7 @@ class Gathering:
         self._timed = False
         self._deadline = 0.0  # of the group that waits, 0 when none does
         self._waiting = 0
-        self._urgent = False  # one of those
+        self._urgent = False
         self._group = 0  # in the flush that runs
         self._expected = 1
         self._waiting_before = 0  # when the wait began
@@ -65,14 +65,13 @@ class Gathering:
         self._started = 0.0
         self._took = 0.0  # the last flush
 
-    def add(self, count: int = 1, *, urgent: bool = False) -> None:
-        """So many more changes are waiting.
+    def hurry(self) -> None:
+        """The next group waits for no further changes. ``add`` follows."""
+        self._urgent = True
 
-        :param urgent: their group waits for no others.
-        """
+    def add(self, count: int = 1) -> None:
+        """So many more changes are waiting."""
         self._waiting += count
-        if urgent:
-            self._urgent = True
         if not self._running and not self._deferred:
             # At the end of the pass, so that everything one receive brought is in the group.
             self._deferred = True

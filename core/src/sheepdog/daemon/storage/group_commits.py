@@ -43,27 +43,28 @@ class GroupCommits:
         self._executor = executor
         self._outbox = outbox
         self._gathering = Gathering(self._start, outbox, clock, spawn)
+        self.hurry = self._gathering.hurry
         self._written: list[ShardKey] = []  # what the next flush is for, once for each change
         self._waiting: list[Done] = []
         self._creations: list[tuple[Work, Done]] = []
         self.expected: set[ShardKey] = set()
         """Shards that were written, and for which ``add`` has to follow."""
 
-    def add(self, keys: Sequence[ShardKey], done: Done, *, new: bool = False) -> None:
-        """``done(result, None)`` when what was written to the shards is durable.
-
-        :param new: they were just created.
-        """
+    def add(self, keys: Sequence[ShardKey], done: Done) -> None:
+        """``done(result, None)`` when what was written to the shards is durable."""
         self.expected.difference_update(keys)
         self._written += keys
         self._waiting.append(done)
-        self._gathering.add(len(keys), urgent=new or bool(keys[0][0] & TYPE_BITS))
+        if keys[0][0] & TYPE_BITS:  # a map or a ledger, for which other changes wait
+            self.hurry()
+        self._gathering.add(len(keys))
 
     def add_creation(self, key: ShardKey, work: Work, done: Done) -> None:
         """The thread of the next commit first runs ``work()``, which creates the shard."""
         self._creations.append((work, done))
         self._written.append(key)
-        self._gathering.add(urgent=True)
+        self.hurry()
+        self._gathering.add()
 
     def _start(self) -> int:
         written, self._written = self._written, []

@@ -283,15 +283,16 @@ class Shards:
         elif result:
             done(result, None)
         else:
-            self.commit_new((key,), done)
+            self.commit(key, done)
 
     def try_create(
         self, key: ShardKey, offset: int, data: Buffer, size: int, sparse: bool, only_new: bool = False
     ) -> int | None:
-        """As ``try_write``, for a creation. ``commit_new`` follows 0, and ``create_waiting`` follows ``None``."""
+        """As ``try_write``, for a creation. ``commit`` follows a success, and ``create_waiting`` follows ``None``."""
         if self.gate is not None and self.gate(key):
             return Result.NETWORK_ERROR
         self.created(key)
+        self._commits.hurry()
         if not sparse or self._logged is None or key in self._lanes or (only_new and not self.lacks(key)):
             return None
         try:
@@ -334,6 +335,7 @@ class Shards:
         """
         if self._logged is None or key in self._lanes or source in self._lanes:
             return False
+        self._commits.hurry()
         try:
             return self._logged.try_share(key, source, size, summary)
         except StoreError:
@@ -620,10 +622,6 @@ class Shards:
     def commit_all(self, keys: Sequence[ShardKey], done: Done) -> None:
         """As ``commit`` for several writes, one to each shard of ``keys``. ``done`` is called once."""
         self._commits.add(keys, done)
-
-    def commit_new(self, keys: Sequence[ShardKey], done: Done) -> None:
-        """As ``commit_all``, for shards that were just created. The flush waits for no further changes."""
-        self._commits.add(keys, done, new=True)
 
     def commit_later(self, key: ShardKey) -> None:
         """Stands for ``commit`` after a write that the write cache flushes itself."""
