@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, Sequence
 
 KEEP = 0xFFFFFFFF
@@ -10,7 +9,7 @@ KEEP = 0xFFFFFFFF
 SPAN_ENTRIES = 4096
 """Of a write with gaps. Its 16 KiB are the most that the small-write log takes."""
 
-_NOT_FULL = re.compile(rb"[^\xff]")
+_NOT_FULL = bytes(byte != 0xFF for byte in range(256))
 
 
 def spans(indexes: Iterable[int], length_max: int) -> Iterator[list[int]]:
@@ -29,4 +28,9 @@ def given(entries: bytes) -> Sequence[int]:
     """The positions of the entries that are not ``KEEP``, ascending."""
     if KEEP.to_bytes(4, "little") not in entries:  # as when a deletion clears a large part of the map
         return range(len(entries) // 4)
-    return sorted({found.start() for byte in range(4) for found in _NOT_FULL.finditer(entries[byte::4])})
+    marks, found = entries.translate(_NOT_FULL), []
+    at = marks.find(1)
+    while at >= 0:
+        found.append(at >> 2)
+        at = marks.find(1, (at | 3) + 1)
+    return found
