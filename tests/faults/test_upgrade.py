@@ -70,6 +70,32 @@ def check_mixed(hosts: Hosts) -> None:
     assert "dog cluster finish-upgrade" in refusal(hosts, "vdi", "attach", "copies", hosts.network.host(0))
 
 
+def test_the_released_dog_with_overlays(hosts: Hosts, released: Path) -> None:
+    """It reads a clone that has overlays, sees that the clone has changed, and deletes it."""
+    upgrade(hosts, hosts.all)
+    hosts.must(0, "dog", "cluster", "thin", "convert", "-f")
+
+    def write(name: str, data: bytes) -> None:
+        with hosts.nbd(0) as client:
+            client.go(name)
+            for index in range(8):
+                client.write(index << 20, data)
+
+    write("copies", b"template")
+    hosts.must(0, "dog", "vdi", "snapshot", "-s", "base", "copies")
+    hosts.must(0, "dog", "vdi", "clone", "-s", "base", "copies", "guest")
+    write("guest", b"name")
+    entries = json.loads(hosts.must(0, "dog", "vdi", "object", "map", "--json", "guest"))
+    assert int(entries[7]["vid"], 16) >> 24
+
+    hosts.programs[0] = released
+    hosts.must(0, "dog", "vdi", "snapshot", "-R", "-s", "changed", "guest")
+    assert hosts.must(0, "dog", "vdi", "read", "-s", "changed", "guest", "7M", "8") == "namelate"
+    hosts.must(0, "dog", "vdi", "delete", "guest")
+    hosts.must(0, "dog", "vdi", "delete", "-s", "changed", "guest")
+    assert hosts.must(0, "dog", "vdi", "read", "copies", "7M", "8") == "template"
+
+
 def test_no_way_back_after_the_confirmation(hosts: Hosts, released: Path) -> None:
     """All hosts being new is not enough for a feature. Once it is on, the cluster refuses the old release."""
     for host in hosts.all:

@@ -12,7 +12,7 @@ from scenes import KiB, MiB, pattern, read_all, wait_stored, write
 from sheepdog.client import admin
 from sheepdog.client.volume import find_vdi
 from sheepdog.errors import SheepdogError
-from sheepdog.model.anchors import recorded_anchor
+from sheepdog.model.anchors import recorded_anchor, recorded_origins
 from sheepdog.model.ids import inode_oid, is_data, is_inode, vid_of
 from sheepdog.model.inode import HEADER_BYTES, InodeHeader
 from sheepdog.model.node import Node
@@ -122,7 +122,7 @@ def in_place(cluster: SheepCluster, copies: int) -> None:
     def wrong() -> list[str]:
         have: dict[int, list[tuple[int, int]]] = {}  # oid -> (strip or -1, sheep)
         inodes: dict[int, InodeHeader] = {}
-        anchors: dict[int, int] = {}
+        placing = Placing()
         for index in live:
             for (oid, strip), path in shards(cluster, index).items():
                 if is_data(oid) or is_inode(oid):
@@ -130,12 +130,13 @@ def in_place(cluster: SheepCluster, copies: int) -> None:
                 if is_inode(oid) and (header := content_of(path, HEADER_BYTES)):
                     inodes[vid_of(oid)] = InodeHeader.unpack(header)
                     if anchor := recorded_anchor(header, ctime, vid_of(oid)):
-                        anchors[vid_of(oid)] = anchor
+                        placing.anchors[vid_of(oid)] = anchor
+                    placing.origins[anchor or vid_of(oid)] = recorded_origins(header, ctime, vid_of(oid))
         complaints = []
         for oid in sorted(have):
             inode = inodes.get(vid_of(oid))
             striped = inode is not None and inode.copy_policy != 0 and is_data(oid)
-            placed = Placing(anchors).nodes_of(ring, oid, inode.nr_copies if inode else copies)
+            placed = placing.nodes_of(ring, oid, inode.nr_copies if inode else copies)
             holders = [ports[node.id.port] for node in placed]
             wanted = sorted((strip if striped else -1, index) for strip, index in enumerate(holders))
             if sorted(have[oid]) != wanted:

@@ -37,7 +37,7 @@ WAIT_S = 1.5  # after which a backup is taken to wait for the paused command
 seeds = st.integers(0, 1 << 32)
 
 # Actions, each as often as it is named.
-GUESTS = "create create write write discard resize resize snapshot change_key backup"
+GUESTS = "create create write write scatter discard resize resize snapshot change_key backup"
 CATALOG = (
     "roll_back roll_back roll_back swap swap rename delete trash delete_snapshot clone create backup backup mirror"
 )
@@ -61,6 +61,7 @@ STORIES = (
     "backup mirror delete create backup mirror",
     "backup mishap mishap",
     "snapshot write clone backup mirror move write flatten backup mirror diff roll_back",
+    "template scatter backup mirror snapshot scatter discard snapshot diff backup mirror resize roll_back flatten",
     "snapshot write backup mirror trash write backup mirror roll_back",
     "snapshot discard resize snapshot diff roll_back write snapshot diff fence",
 )
@@ -299,6 +300,29 @@ class Lifecycle(RuleBasedStateMachine):
                 disk.write_zeroes(offset, length, may_free=True) if zeros else disk.write(offset, data)
                 disk.flush()
             self.put(site, name, replace(content, data=content.data[:offset] + data + content.data[offset + length :]))
+
+    def scatter(self, site, name=None):
+        """A block of each object in one open, which gives a clone overlays."""
+        if name := name or self.pick(self.volumes(site)):
+            data = bytearray(site.holds[name].data)
+            self.log.append(f"{site}: scatter {name}")
+            with site.opened(name) as (disk, _, _):
+                for first in range(0, len(data), MiB):
+                    at = self.random.randrange(first, min(first + MiB, len(data)), 4 * KiB)
+                    block = data[at : at + 4 * KiB] = self.random.randbytes(4 * KiB)
+                    disk.write(at, block)
+            self.put(site, name, replace(site.holds[name], data=bytes(data)))
+
+    def template(self, site):
+        """The story goes on with a clone of a volume that has all its objects."""
+        if not self.free_name(site):
+            self.delete(site)
+        if (name := self.pick(self.volumes(site))) and (target := self.free_name(site)):
+            self.scatter(site, name)
+            self.snapshot(site, name)
+            self.dog(site, "vdi", "clone", "-s", list(site.snapshots[name])[-1], name, target)
+            self.put(site, target, site.holds[name])
+            self.favourite = target
 
     def discard(self, site):
         self.write(site, zeros=True)

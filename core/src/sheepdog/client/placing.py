@@ -37,7 +37,10 @@ class Locator:
             for name, its in self._ask().get("classes", {}).items()
             for at in range(0, len(its), 3)
         }
-        self._placing = Placing(anchors, classes)
+        origins: dict[int, tuple[int, ...]] = {}
+        while page := self._ask(origins_from=max(origins, default=0) + 1).get("origins"):
+            origins.update((anchor, tuple(its)) for anchor, *its in page)
+        self._placing = Placing(anchors, classes, origins)
         self.nodes_of, self.class_of = self._placing.nodes_of, self._placing.class_of
 
     def ring(self, nodes: Iterable[Node], epoch: int) -> Ring:

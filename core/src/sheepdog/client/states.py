@@ -30,6 +30,7 @@ from sheepdog.errors import RequestError, VdiExists
 from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.ids import data_oid, inode_oid, vid_of
 from sheepdog.model.inode import MAP_ENTRIES, MAP_ENTRY_BYTES, MAP_OFFSET
+from sheepdog.model.overlays import count_objects
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.protection import LastGood
 from sheepdog.model.settings import ANY_VOLUME, DETAILS, IDENTITY, INCOMPLETE, Change
@@ -123,9 +124,8 @@ class VolumeStates:
         header = volume.Inode.read(self.call, vid, header_only=True).header
         if header.is_hypervolume or not header.name:
             return VolumeHeader(header, None)
-        owners = memoryview(self.owners(vid, header.objects)).cast("I").tolist()
-        own = owners.count(vid)
-        return VolumeHeader(header, (own, len(owners) - owners.count(0) - own))
+        owners = memoryview(self.owners(vid, header.objects)).cast("I")
+        return VolumeHeader(header, count_objects(vid, owners))
 
     def state(self, vid: int) -> VolumeState:
         """The one with that number.

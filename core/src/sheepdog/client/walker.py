@@ -12,6 +12,7 @@ from sheepdog.client.names import vids_named
 from sheepdog.errors import ProtocolError
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import HEADER_BYTES, INODE_BYTES, MAP_ENTRIES, MAP_OFFSET, InodeHeader, allocated, map_view
+from sheepdog.model.overlays import count_objects
 from sheepdog.wire.opcodes import Flag
 
 if TYPE_CHECKING:
@@ -87,8 +88,7 @@ class WalkedVdi:
             owners = [owner for _, owner in self.items()]
         else:
             owners = map_view(self.buffer).tolist()
-        own = owners.count(vid)
-        return own, len(owners) - owners.count(0) - own
+        return count_objects(vid, owners)
 
 
 class ReadAll(Protocol):

@@ -429,6 +429,10 @@ class Control:
         self.vdis.opened = opened
         self.vdis.map_leases.listeners[Party.OPEN_VOLUMES] = opened
 
+    def owner_of_copy(self, vid: int, source: int) -> int:
+        """The map entry for the volume's copy of an object of ``source``: its vid, or that of an overlay."""
+        return self.state.owner_of_copy(vid, source)
+
     def thin(self) -> bool:
         """Whether the cluster is thin."""
         return self.state.thin

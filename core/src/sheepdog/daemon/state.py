@@ -16,8 +16,9 @@ from sheepdog.errors import ClusterUnavailable
 from sheepdog.model import anchors
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.features import Feature, FeatureSet
-from sheepdog.model.ids import VID_SHIFT, is_sparse
+from sheepdog.model.ids import is_sparse
 from sheepdog.model.node import Node, VnodeMode
+from sheepdog.model.overlays import OBJECT_SHIFT_MAX, volume_of
 from sheepdog.model.ring import Ring
 from sheepdog.model.vdi_state import VdiState
 
@@ -127,13 +128,20 @@ class SheepState:
         """The present disk class of a volume; empty for none."""
         return self.vdis.placing.class_of(self.ring, vid)
 
+    def owner_of_copy(self, vid: int, source: int) -> int:
+        """The owner of the volume's copy of an object of ``source``: an overlay if only that can share its blocks."""
+        owner, parent, schemes = self.vdis.placing.owner_beside(vid, source), volume_of(source), self.vdis.schemes
+        if owner == vid or schemes[vid] != schemes.get(parent) or schemes[vid][2] > OBJECT_SHIFT_MAX:
+            return vid
+        return owner if self.class_of(vid) == self.class_of(parent) else vid
+
     def disks_for(self, oid: int) -> tuple[str, ...]:
         """The paths of this sheep's disks that have the class of the object. None means that any disk will do."""
-        name = self.class_of(oid >> VID_SHIFT) if self.ring.classes.sizes else ""
+        name = self.vdis.placing.class_of_object(self.ring, oid)
         return tuple(path for path, its in self.disk_classes.items() if its == name) if name else ()
 
     def anchor_record(self, vid: int, disk_class: str = "") -> bytes:
-        """What the volume's inode has to say of its anchor, its class and the revision of its redundancy.
+        """What the inode has to say of its anchor, its class, the revision of its redundancy and its origins.
 
         :param disk_class: of a new volume, which the table does not have yet.
         """
@@ -141,7 +149,8 @@ class SheepState:
         disk_class = disk_class or self.vdis.placing.first_class(vid)
         known = self.vdis.get(vid) or VdiState(vid)
         scheme = anchors.pack_scheme(self.ctime, vid, known.revision, known.copies, known.copy_policy)
-        return record + anchors.pack_class(self.ctime, vid, disk_class) + scheme if self.thin else record
+        origins = anchors.pack_origins(self.ctime, vid, self.vdis.placing.origins_of(vid))
+        return record + anchors.pack_class(self.ctime, vid, disk_class) + scheme + origins if self.thin else record
 
     def relatives(self, vid: int) -> Mapping[int, int]:
         """See ``VdiTable.relatives``."""

@@ -13,6 +13,7 @@ from sheepdog.model.families import Families
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.limits import BLOCK_SIZE_SHIFT_MAX
 from sheepdog.model.node import NodeId
+from sheepdog.model.overlays import ORIGINS_MAX
 from sheepdog.model.placement import Placing
 from sheepdog.model.vdi_state import LockState, LockType, VdiState
 from sheepdog.model.vid_bitmap import VidBitmap
@@ -159,11 +160,20 @@ class VdiTable:
             vid = known.parent_vid if known is not None else 0
         return vid == ancestor
 
+    def origins_above(self, parent: int) -> tuple[int, ...]:
+        """The origins that a new clone of ``parent`` gets."""
+        found: list[int] = []
+        while parent and len(found) < ORIGINS_MAX:
+            found.append(self.anchors.get(parent, parent))
+            known = self._states.get(found[-1])
+            parent = known.parent_vid if known is not None else 0
+        return tuple(found)
+
     def __len__(self) -> int:
         return len(self._states)
 
     def put(self, state: VdiState) -> None:
-        """``state`` replaces what was known of its vid; the bitmaps stay, and name, anchor and class if it has none."""
+        """``state`` replaces what was known of its vid; the bitmaps stay, as do its placement and a known name."""
         vid = state.vid
         known = self._states.get(vid)
         if known is not None and known.name and not state.name and not state.deleted:
@@ -179,6 +189,11 @@ class VdiTable:
             self.placing.classes.setdefault(state.anchor or vid, state.disk_class)
         if state.disk_class != (first := self.placing.first_class(vid)):
             state = replace(state, disk_class=first)  # as the anchor
+        if state.origins and not self.placing.origins_of(vid):
+            self.placing.origins[state.anchor or vid] = state.origins
+            self.edition = object()
+        if state.origins != (origins := self.placing.origins_of(vid)):
+            state = replace(state, origins=origins)
         if known is None or known.unlocked() != state.unlocked():
             self.touched.add(vid)
         self._families.put(state)
@@ -251,6 +266,7 @@ class VdiTable:
         self.schemes.pop(vid, None)
         self.anchors.pop(vid, None)
         self.placing.classes.pop(vid, None)
+        self.placing.origins.pop(vid, None)
         self.snapshots.discard(vid)
 
     def clear(self) -> None:
@@ -266,6 +282,7 @@ class VdiTable:
         self.schemes.clear()
         self.anchors.clear()
         self.placing.classes.clear()
+        self.placing.origins.clear()
         self.policies.clear()
         self.widths.clear()
         self.shift_max = 0
@@ -291,12 +308,15 @@ class VdiTable:
                 if revisions and theirs.revision > ours.revision:
                     self.put(ours := _with_scheme(ours, theirs))
                 self._name(vid, theirs.name, theirs.snap_id)
-                # A state with a name has its class. Theirs may be of an interrupted creation with the same vid.
+                # A named state has its class and origins. Theirs may be of an interrupted creation with the same vid.
+                origins = ours.origins or (() if ours.name else theirs.origins)
                 disk_class = ours.disk_class or ("" if ours.name else theirs.disk_class)
-                placed = (theirs.anchor and not ours.anchor) or disk_class != ours.disk_class
+                placed = (theirs.anchor and not ours.anchor) or disk_class != ours.disk_class or origins != ours.origins
                 if placed or (theirs.snapshot and not ours.snapshot):
                     snapshot = ours.snapshot or theirs.snapshot
-                    self.put(replace(ours, snapshot=snapshot, anchor=theirs.anchor, disk_class=disk_class))
+                    self.put(
+                        replace(ours, snapshot=snapshot, anchor=theirs.anchor, disk_class=disk_class, origins=origins)
+                    )
             if theirs.deleted:
                 self.mark_deleted(vid)
 

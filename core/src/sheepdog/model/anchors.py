@@ -7,7 +7,7 @@ the conversion of its cluster. The anchor of a vid never changes.
 
 The inode records it together with a checksum over the cluster's identity, so that an inode which is copied to another
 cluster has no anchor there. The disk class that the volume was created in follows in the same way, and then
-the redundancy that a move has given it.
+the redundancy that a move has given it, and the origins of a clone (``model.overlays``).
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from struct import Struct
 
 from sheepdog.model.disk_classes import NAME_BYTES_MAX
 from sheepdog.model.ids import VID_MASK
+from sheepdog.model.overlays import ORIGINS_MAX
 
 Buffer = bytes | bytearray | memoryview
 
@@ -27,7 +28,9 @@ _CLASS = Struct(f"<{NAME_BYTES_MAX}sI")  # name, checksum
 _CLASS_OFFSET = RECORD_OFFSET + _RECORD.size
 _SCHEME = Struct("<IBB2xI")  # revision, copies, policy, checksum
 _SCHEME_OFFSET = _CLASS_OFFSET + _CLASS.size
-RECORD_END = _SCHEME_OFFSET + _SCHEME.size
+_ORIGINS = Struct(f"<{ORIGINS_MAX}I")  # a checksum follows
+_ORIGINS_OFFSET = _SCHEME_OFFSET + _SCHEME.size
+RECORD_END = _ORIGINS_OFFSET + _ORIGINS.size + 4
 
 
 def pack_record(ctime: int, vid: int, anchor: int) -> bytes:
@@ -59,9 +62,22 @@ def pack_scheme(ctime: int, vid: int, revision: int, copies: int, policy: int) -
 
 def recorded_scheme(inode: Buffer, ctime: int, vid: int) -> tuple[int, int, int] | None:
     """The revision, copies and policy that the beginning of an inode states, if it does."""
-    record = bytes(inode[_SCHEME_OFFSET:RECORD_END]).ljust(_SCHEME.size, b"\0")
+    record = bytes(inode[_SCHEME_OFFSET:_ORIGINS_OFFSET]).ljust(_SCHEME.size, b"\0")
     scheme = _SCHEME.unpack(record)[:3]
     return scheme if scheme[0] and record == pack_scheme(ctime, vid, *scheme) else None
+
+
+def pack_origins(ctime: int, vid: int, origins: tuple[int, ...]) -> bytes:
+    """What follows the scheme's record. Zeros for a volume that is no clone."""
+    packed = _ORIGINS.pack(*origins, *[0] * (ORIGINS_MAX - len(origins)))
+    return packed + (zlib.crc32(_CHECKED.pack(ctime, vid, 0) + packed) if origins else 0).to_bytes(4, "little")
+
+
+def recorded_origins(inode: Buffer, ctime: int, vid: int) -> tuple[int, ...]:
+    """What the beginning of an inode says."""
+    record = bytes(inode[_ORIGINS_OFFSET:RECORD_END]).ljust(_ORIGINS.size, b"\0")
+    origins = tuple(origin for origin in _ORIGINS.unpack_from(record) if 0 < origin <= VID_MASK)
+    return origins if record == pack_origins(ctime, vid, origins) else ()
 
 
 def recorded_anchor(inode: Buffer, ctime: int, vid: int) -> int:

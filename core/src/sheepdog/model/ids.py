@@ -1,8 +1,8 @@
 """Object ids: 64 bits that say what an object is and which VDI it belongs to.
 
 From the top: five type bits (63 inode, 62 VM state, 61 attribute, 60 B-tree node, 59 ledger; none of them set means
-data), three reserved bits, the 24-bit vid, and a 32-bit index inside the VDI. A ledger carries the oid of its data
-object with bit 59 added.
+data), three bits that only overlays use (``model.overlays``), the 24-bit vid, and a 32-bit index inside the VDI. A
+ledger carries the oid of its data object with bit 59 added.
 
 What a sheep stores of an object is a shard, named by the oid and which one of its shards it is.
 """

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 KEEP = 0xFFFFFFFF
-"""In place of an entry: it stays as it is. A vid has only 24 bits."""
+"""In place of an entry: it stays as it is. An owner has only 27 bits."""
 SPAN_ENTRIES = 4096
 """Of a write with gaps. Its 16 KiB are the most that the small-write log takes."""
 

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from sheepdog.model.ids import INDEX_MASK, VID_SHIFT
+from sheepdog.model.ids import INDEX_MASK, VID_SHIFT, is_data, vid_of
 from sheepdog.model.node import Node
+from sheepdog.model.overlays import LEVEL_BITS, LEVEL_SHIFT, volume_of
 from sheepdog.model.ring import Ring
 
 
@@ -20,15 +21,31 @@ class Placing:
 
     :param anchors: by vid, of the volumes that are not their own.
     :param classes: by anchor, the class that the volume was created in, if any.
+    :param origins: by anchor, of the clones (``model.overlays``).
     """
 
     anchors: dict[int, int] = field(default_factory=dict)
     classes: dict[int, str] = field(default_factory=dict)
+    origins: dict[int, tuple[int, ...]] = field(default_factory=dict)
 
     def placement_oid(self, oid: int) -> int:
         """The id that is hashed to place the object. It is the same for an object and its successors."""
-        anchor = self.anchors.get(oid >> VID_SHIFT)  # only data objects have no bits above the vid
+        owner = oid >> VID_SHIFT  # with the type bits, so that only data objects find an anchor or an origin
+        anchor = self._origin(owner) if oid & LEVEL_BITS else self.anchors.get(owner)
         return oid if anchor is None else anchor << VID_SHIFT | oid & INDEX_MASK
+
+    def _origin(self, owner: int) -> int | None:
+        origins, level = self.origins_of(volume_of(owner)), owner >> LEVEL_SHIFT
+        return origins[level - 1] if level <= len(origins) else None
+
+    def origins_of(self, vid: int) -> tuple[int, ...]:
+        """Of a clone or of a later generation of one, the nearest first. Other volumes have none."""
+        return self.origins.get(self.anchors.get(vid, vid), ())
+
+    def owner_beside(self, vid: int, source: int) -> int:
+        """The owner under which the volume's objects are placed like those of ``source``; ``vid`` if there is none."""
+        origins, anchor = self.origins_of(vid), self.placement_oid(source << VID_SHIFT) >> VID_SHIFT
+        return (origins.index(anchor) + 1) << LEVEL_SHIFT | vid if anchor in origins else vid
 
     def first_class(self, vid: int) -> str:
         """The class that the volume was created in; empty for none."""
@@ -39,6 +56,10 @@ class Placing:
         move = ring.classes.moved.get(self.anchors.get(vid, vid))
         return self.first_class(vid) if move is None else move.disk_class
 
+    def class_of_object(self, ring: Ring, oid: int) -> str:
+        """As ``class_of``. Only data objects have a class."""
+        return self.class_of(ring, vid_of(oid)) if ring.classes.sizes and is_data(oid) else ""
+
     def nodes_of(self, ring: Ring, oid: int, copies: int) -> tuple[Node, ...]:
         """The nodes that store the object in the epoch of that ring, with the primary first.
 
@@ -46,7 +67,7 @@ class Placing:
         without a class, and no rule about redundancy needs to know of classes.
         """
         placed_as = self.placement_oid(oid)
-        name = self.class_of(ring, oid >> VID_SHIFT) if ring.classes.sizes else ""
+        name = self.class_of_object(ring, oid)
         if not name:
             return ring.holders(placed_as, copies)
         found = ring.of_class(name).holders(placed_as, copies)

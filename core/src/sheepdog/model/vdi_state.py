@@ -75,6 +75,7 @@ class VdiState:
     :param anchor: the vid by which its data objects are placed, 0 for its own. The original has padding there.
     :param disk_class: the class that it was created in, which is that of its anchor. Not part of the bytes.
     :param revision: the epoch in which a move gave it its redundancy; 0 if none has. Not part of the bytes.
+    :param origins: those of its anchor, if that is a clone (``model.overlays``). Not part of the bytes.
     """
 
     vid: int
@@ -92,6 +93,7 @@ class VdiState:
     anchor: int = 0
     disk_class: str = ""
     revision: int = 0
+    origins: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         if len(self.participants) > PARTICIPANTS_MAX:

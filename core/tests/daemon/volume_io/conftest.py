@@ -356,6 +356,9 @@ class Control:
     def now(self):
         return anyio.current_time()
 
+    def owner_of_copy(self, vid, source):
+        return vid
+
     def thin(self):
         return self.cluster.thin
 

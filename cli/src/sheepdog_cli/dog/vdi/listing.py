@@ -16,8 +16,9 @@ from typer import Typer
 
 from sheepdog.client.absence import AbsentVdi
 from sheepdog.client.volume import ObjectReadError
-from sheepdog.model.ids import index_of, is_data, vid_of
+from sheepdog.model.ids import index_of, is_data
 from sheepdog.model.labels import matches
+from sheepdog.model.overlays import owner_of
 from sheepdog.model.settings import WRITE_BACK, WRITE_THROUGH
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.options import Json, Raw
@@ -61,7 +62,7 @@ def list_volumes(
     for walked, payload in with_payloads(session, vdis):
         if name is not None and walked.header.name != name:
             continue
-        if oid is not None and (index_of(oid), vid_of(oid)) not in walked.items():
+        if oid is not None and (index_of(oid), owner_of(oid)) not in walked.items():
             continue
         its = labelled.get(walked.header.name, {})
         if asked and (walked.header.is_snapshot or not matches(its, asked)):

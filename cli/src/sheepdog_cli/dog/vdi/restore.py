@@ -26,6 +26,7 @@ from sheepdog.encryption.mark import HEAD_BYTES, SUBSYSTEM
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.backup import BackupRecord, read_backup
 from sheepdog.model.inode import PLAIN, InodeHeader
+from sheepdog.model.overlays import volume_of
 from sheepdog.model.settings import ATTACHED, INCOMPLETE, OF_VOLUMES, STREAM_RESTORE, Change
 from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
@@ -193,7 +194,7 @@ def _make_room(
     if current is None:
         return None
     header, kept = current.header, _Resume(current.vid, current.header.snap_id)
-    if not header.parent_vdi_id or any(vid == current.vid for _, vid in current.map.items()):
+    if not header.parent_vdi_id or any(volume_of(owner) == current.vid for _, owner in current.map.items()):
         return kept
     snap_id = 0
     if careful:

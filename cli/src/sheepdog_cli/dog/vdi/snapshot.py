@@ -16,6 +16,7 @@ from sheepdog.errors import (
     SheepdogError,
     TransportError,
 )
+from sheepdog.model.overlays import volume_of
 from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
@@ -121,7 +122,7 @@ def _made(vid: int, frozen: int, *, raw: bool) -> str:
 
 def _has_own_objects(session: Session, shown: str) -> bool:
     inode = open_inode(session, shown)
-    return any(vid == inode.vid for _, vid in inode.map.items())
+    return any(volume_of(owner) == inode.vid for _, owner in inode.map.items())
 
 
 def _check_tag_is_free(session: Session, shown: str, name: bytes, tag: bytes) -> None:

@@ -16,6 +16,7 @@ from collections import Counter
 
 from sheepdog.model.ids import data_oid, index_of, is_data, vid_of
 from sheepdog.model.inode import REFS_OFFSET, InodeHeader, allocated, map_view, refs_view
+from sheepdog.model.overlays import volume_of
 
 
 class LoadedReferences:
@@ -31,7 +32,7 @@ class LoadedReferences:
         for index, owner in allocated(map_view(inode)):
             oid = data_oid(owner, index)
             self._named[oid] += 1
-            if owner == vid:
+            if volume_of(owner) == vid:
                 self._makers[oid] = vid
             else:
                 self._makers.setdefault(oid, vid)

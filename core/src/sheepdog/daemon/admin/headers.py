@@ -23,6 +23,7 @@ from sheepdog.errors import InvalidParameters, ProtocolError, StoreError, Transp
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import FIELDS_BYTES, MAP_ENTRIES, MAP_ENTRY_BYTES, MAP_OFFSET, InodeHeader
 from sheepdog.model.node import NodeId
+from sheepdog.model.overlays import count_objects
 from sheepdog.wire.codec import BODY_BYTES_MAX
 from sheepdog.wire.extensions import COUNTS_UNKNOWN, VID_RANGE, VOLUME_HEADER, VOLUME_HEADERS_HERE
 from sheepdog.wire.header import Request, Response
@@ -150,10 +151,8 @@ def _read(vid: int, store: ObjectStore) -> bytes | None:
         end = MAP_OFFSET + min(header.objects, MAP_ENTRIES) * MAP_ENTRY_BYTES
         for part in _parts(key, begin, end, store):
             if bytes(part) != _ZEROS[: len(part)]:
-                owners = part.cast("I").tolist()
-                own += owners.count(vid)
-                shared += len(owners) - owners.count(0)
-        shared -= own
+                made, inherited = count_objects(vid, part.cast("I"))
+                own, shared = own + made, shared + inherited
     return VOLUME_HEADER.pack(own, shared, first, bytes(begin[:FIELDS_BYTES]))
 
 

@@ -18,6 +18,7 @@ from sheepdog.contracts.store import ObjectStore
 from sheepdog.daemon.vdi_table import VdiPicture
 from sheepdog.model.ids import data_oid, index_of, is_data, vid_of
 from sheepdog.model.inode import MAP_ENTRY_BYTES
+from sheepdog.model.overlays import owner_of
 
 SHARD = Struct("<QII")  # oid, used bytes, exclusive bytes
 SPANS = (16 << 10, 1 << 10, 64)  # bytes of two maps that are compared at once, from coarse to fine
@@ -78,7 +79,7 @@ def advance(entries: bytes, steps: Iterable[Step]) -> bytes:
         for oid in added:  # ascending
             if index_of(oid) >= len(owners):
                 owners.frombytes(bytes((index_of(added[-1]) + 1 - len(owners)) * MAP_ENTRY_BYTES))
-            owners[index_of(oid)] = vid_of(oid)
+            owners[index_of(oid)] = owner_of(oid)
     return owners.tobytes()
 
 

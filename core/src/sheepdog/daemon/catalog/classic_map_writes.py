@@ -11,6 +11,9 @@ Other clients may have the volume open meanwhile, so before either request proce
 Each object takes two requests, so the sheep keeps the lease while such clients use it, and releases it between two
 objects when another gateway waits. A slow client can lose the lease between its two requests. Another gateway may then
 free the object, which counts as the later change: a map entry that names no object is cleared again.
+
+Such a client replaces a clone's overlay (``model.overlays``) by a copy. The sheep stores that map entry itself, while
+it has the lease. A late entry is refused where another gateway has made an overlay since, whose writes it would lose.
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.errors import ClusterUnavailable, SessionLost, SheepdogError
 from sheepdog.model.ids import data_oid, index_of, inode_oid, vid_of
 from sheepdog.model.inode import MAP_ENTRIES, MAP_ENTRY_BYTES, MAP_OFFSET, STORE_POLICY_OFFSET, map_offset
+from sheepdog.model.overlays import is_overlay_of, owner_of
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -50,8 +54,10 @@ class MapIO(Protocol):
     def submit_read(self, oid: int, offset: int, length: int, done: Answer) -> None:
         """Calls ``done(0, buffer)`` with exactly ``length`` bytes."""
 
-    def submit_write(self, oid: int, offset: int, data: Buffer, done: Answer) -> None:
-        """Replaces bytes of an existing object on every replica."""
+    def submit_write(
+        self, oid: int, offset: int, data: Buffer, done: Answer, *, wanted: Callable[[], bool] | None = None
+    ) -> None:
+        """Replaces bytes of an existing object on every replica. An attempt is repeated only while ``wanted()``."""
 
 
 class _Use:
@@ -91,8 +97,8 @@ class ClassicMaps(MapLeaseListener):
         self._vdis = vdis
         rights.listeners[Party.CLASSIC_CLIENTS] = self
 
-    def change(self, oid: int, offset: int, length: int, go_on: Callable[[Answer], None], answer: Answer) -> None:
-        """``go_on(answer)`` writes into the map of the inode ``oid``, when it is this sheep's turn."""
+    def change(self, oid: int, offset: int, data: Buffer, go_on: Callable[[Answer], None], answer: Answer) -> None:
+        """``go_on(answer)`` writes ``data`` into the map of the inode ``oid``, when it is this sheep's turn."""
         if any(retired == vid_of(oid) for _, retired in self._vdis().half_done.values()):
             answer(Result.READONLY, None)  # what is cleared now would be missing in the snapshot's child
             return
@@ -101,11 +107,13 @@ class ClassicMaps(MapLeaseListener):
             answer(Result.NO_VDI, None)  # an entry that came back would lose its reference a second time
             return
         first = (offset - MAP_OFFSET) // MAP_ENTRY_BYTES
-        indexes = range(first, first + length // MAP_ENTRY_BYTES)
+        indexes = range(first, first + len(data) // MAP_ENTRY_BYTES)
         snapshot = self._vdis().readonly(vid)
         if snapshot and self._unnamed(vid, indexes):
             answer(Result.READONLY, None)  # the volume goes on without the object that the client created
             return
+        if self._vdis().placing.origins_of(vid):
+            go_on = partial(self._unless_overlaid, vid, indexes, data, go_on)
         self._begin(vid, partial(self._change, vid, indexes, snapshot, go_on, answer), more=False)
 
     def _unnamed(self, vid: int, indexes: range) -> bool:
@@ -113,7 +121,28 @@ class ClassicMaps(MapLeaseListener):
         use = self._uses.get(vid)
         if use is not None and not use.unmapped.isdisjoint(indexes):
             return True
-        return bool(self._torn) and any((vid, index) in self._torn for index in indexes)
+        return bool(self._torn_among(vid, indexes))
+
+    def _torn_among(self, vid: int, indexes: range) -> list[int]:
+        return [index for index in indexes if (vid, index) in self._torn] if self._torn else []
+
+    def _unless_overlaid(
+        self, vid: int, indexes: range, data: Buffer, go_on: Callable[[Answer], None], answer: Answer
+    ) -> None:
+        """``go_on(answer)``, unless a late entry in ``data`` would replace an overlay."""
+        new = memoryview(data)[: len(indexes) * MAP_ENTRY_BYTES].cast("I")
+        late = [at for index in self._torn_among(vid, indexes) if new[at := index - indexes.start] == vid]
+
+        def told(result: int, entries: Any) -> None:  # Any: the bytes on success
+            if result or any(is_overlay_of(vid, memoryview(entries).cast("I")[at]) for at in late):
+                answer(result or Result.EIO, None)
+            else:
+                go_on(answer)
+
+        if late:
+            self._io.submit_read(inode_oid(vid), map_offset(indexes.start), new.nbytes, told)
+        else:
+            go_on(answer)
 
     def _change(
         self, vid: int, indexes: range, snapshot: bool, go_on: Callable[[Answer], None], answer: Answer
@@ -127,7 +156,7 @@ class ClassicMaps(MapLeaseListener):
             if not result and not snapshot and self._vdis().readonly(vid):
                 ended(Result.READONLY, None)  # too late, perhaps, for the copy of the map that the volume goes on with
                 return
-            torn = [index for index in indexes if (vid, index) in self._torn] if self._torn else []
+            torn = self._torn_among(vid, indexes)
             if torn and not result:
                 self._check(vid, torn, ended)
             else:
@@ -181,6 +210,19 @@ class ClassicMaps(MapLeaseListener):
             else:
                 done(result, data)
 
+        def copied(right: int, result: int, data: Any) -> None:  # Any: as in Answer
+            def leased() -> bool:
+                return right == self._right(vid) and not self._vdis().readonly(vid)
+
+            def mapped(result: int, _: Any) -> None:  # Any: as in Answer
+                done(result if leased() else Result.READONLY, None)  # the client reloads the map, and writes again
+
+            if result or not leased():
+                mapped(result, data)
+            else:
+                entry = vid.to_bytes(MAP_ENTRY_BYTES, "little")
+                self._io.submit_write(inode_oid(vid), map_offset(index), entry, mapped, wanted=leased)
+
         def told(result: int, entry: Any) -> None:  # Any: the bytes on success
             if result not in (Result.SUCCESS, Result.NO_OBJ):
                 done(result, None)  # the map decides what is copied, never the client's claim
@@ -191,8 +233,11 @@ class ClassicMaps(MapLeaseListener):
                 use.unmapped.add(index)
             if not result:
                 owner = int.from_bytes(entry, "little")
-                if owner == vid:
+                if owner == owner_of(oid):
                     write(written)
+                    return
+                if is_overlay_of(vid, owner) and owner_of(oid) == vid:
+                    create(data_oid(owner, index), partial(copied, self._right(vid)))
                     return
                 if owner:
                     source = data_oid(owner, index)

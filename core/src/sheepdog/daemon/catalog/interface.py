@@ -102,6 +102,9 @@ class VdiControl(Protocol):
     def readonly(self, vid: int) -> bool:
         """Whether this sheep knows by now that the VDI is a snapshot."""
 
+    def owner_of_copy(self, vid: int, source: int) -> int:
+        """The map entry for the volume's copy of an object of ``source``: its vid, or that of an overlay."""
+
     def thin(self) -> bool:
         """Whether the cluster is thin."""
 

@@ -16,6 +16,7 @@ from sheepdog.errors import ObjectNotFound, SheepdogError
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import index_of, inode_oid
 from sheepdog.model.inode import MAP_ENTRY_BYTES, MAP_OFFSET, InodeHeader, allocated
+from sheepdog.model.overlays import volume_of
 
 logger = logging.getLogger(__name__)
 
@@ -39,7 +40,9 @@ class UnmappedObjects:
         kept: set[int] = set()
         if heir is not None and heir.objects:
             entries = await self._vdis.objects.read(inode_oid(heir.vdi_id), MAP_OFFSET, heir.objects * MAP_ENTRY_BYTES)
-            kept = {index for index, owner in allocated(memoryview(entries).cast("B").cast("I")) if owner == vid}
+            kept = {
+                index for index, owner in allocated(memoryview(entries).cast("B").cast("I")) if volume_of(owner) == vid
+            }
         self._spawn(self._run, vid, kept, self._vdis.state.ctime)
 
     async def _run(self, vid: int, kept: Collection[int], cluster: int) -> None:

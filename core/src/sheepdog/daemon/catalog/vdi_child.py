@@ -153,7 +153,8 @@ class ChildMaker:
         if state.thin and header.snap_id > 1 and disk_class is None:
             anchor = state.vdis.anchors.get(parent, parent)
             return state_of(header.vdi_id, header, anchor, state.vdis.placing.first_class(parent))
-        return state_of(header.vdi_id, header, 0, state.class_of(parent) if disk_class is None else disk_class)
+        clone = state_of(header.vdi_id, header, 0, state.class_of(parent) if disk_class is None else disk_class)
+        return replace(clone, origins=state.vdis.origins_above(parent)) if state.thin else clone
 
     def clone_class(self, base: int, name: bytes, wanted: str | None) -> str | None:
         """The class of a clone; ``None`` if it only continues its parent, as after a rollback by a classic client.

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from sheepdog.contracts.store import ObjectStore, ShardKey
 from sheepdog.errors import ProtocolError, StoreError
-from sheepdog.model.anchors import RECORD_END, recorded_anchor, recorded_class, recorded_scheme
+from sheepdog.model.anchors import RECORD_END, recorded_anchor, recorded_class, recorded_origins, recorded_scheme
 from sheepdog.model.ids import INODE_BIT, VID_MASK, is_inode, vid_of
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.vdi_state import VdiState
@@ -91,7 +91,7 @@ def _state_in(store: ObjectStore, key: ShardKey, epoch: int | None, ctime: int) 
         where = view[:count], ctime, header.vdi_id
         state = state_of(header.vdi_id, header, recorded_anchor(*where), recorded_class(*where))
         revision, copies, policy = recorded_scheme(*where) or (0, state.copies, state.copy_policy)
-        return replace(state, revision=revision, copies=copies, copy_policy=policy)
+        return replace(state, revision=revision, copies=copies, copy_policy=policy, origins=recorded_origins(*where))
     except (StoreError, ProtocolError) as error:
         logger.warning("inode oid=%016x cannot be read at start: %s", key.oid, error)
         return None

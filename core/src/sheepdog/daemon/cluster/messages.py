@@ -20,6 +20,7 @@ from sheepdog.model.disk_classes import NO_CLASSES, ClassMap
 from sheepdog.model.features import KNOWN, FeatureSet, unpack_names
 from sheepdog.model.inode import NAME_BYTES
 from sheepdog.model.node import Node, NodeId, VnodeMode, pack_nodes, unpack_nodes
+from sheepdog.model.overlays import ORIGINS_MAX
 from sheepdog.model.vdi_state import LockState, VdiState
 
 VERSION = 1
@@ -157,11 +158,13 @@ def pack_state(state: VdiState) -> list[Any]:
     ]
     if state.lock_state is not LockState.UNLOCKED:
         fields.append(state.pack())
-    if state.name or state.snap_id or state.disk_class:
+    if state.name or state.snap_id or state.disk_class or state.origins:
         fields += [None] * (7 - len(fields))
         fields += [state.name, state.snap_id]
-    if state.disk_class:
+    if state.disk_class or state.origins:
         fields.append(state.disk_class)
+    if state.origins:
+        fields.append(list(state.origins))
     return fields
 
 
@@ -179,10 +182,12 @@ def unpack_state(fields: Any) -> VdiState:
     if not (isinstance(name, bytes) and len(name) < NAME_BYTES and isinstance(snap_id, int) and 0 <= snap_id < 1 << 32):
         raise ProtocolError(f"the name of vid={vid:x} is malformed")
     disk_class = fields[9] if len(fields) > 9 and isinstance(fields[9], str) else ""
+    origins = tuple(fields[10]) if len(fields) > 10 and isinstance(fields[10], list) else ()
+    if len(origins) > ORIGINS_MAX or not all(isinstance(origin, int) and 0 < origin < 1 << 24 for origin in origins):
+        raise ProtocolError(f"the origins of vid={vid:x} are malformed")
     if len(fields) > 6 and isinstance(fields[6], bytes):
-        return replace(
-            VdiState.unpack(fields[6]), name=name, snap_id=snap_id, disk_class=disk_class, revision=bits >> 32
-        )
+        locked = VdiState.unpack(fields[6])
+        return replace(locked, name=name, snap_id=snap_id, disk_class=disk_class, revision=bits >> 32, origins=origins)
     return VdiState(
         vid=vid,
         copies=copies,
@@ -196,6 +201,7 @@ def unpack_state(fields: Any) -> VdiState:
         snap_id=snap_id,
         disk_class=disk_class,
         revision=bits >> 32,
+        origins=origins,
     )
 
 

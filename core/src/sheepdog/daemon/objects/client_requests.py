@@ -125,7 +125,7 @@ class ClientRequests:
 
         write: Callable[[Callable[[int, Any], None]], None] = submit
         if self._maps is not None:
-            write = partial(self._maps.change, request.oid, request.offset, len(request.body), write)
+            write = partial(self._maps.change, request.oid, request.offset, request.body, write)
         if self._coherence is not None:
             self._coherence.before_map_write(request.oid, partial(write, answer))
         else:

@@ -15,8 +15,8 @@ the snapshot was made may have reached some of their shards only. Therefore:
   computed: then a change that died half-way is taken back, or stays, as a whole.
 
 In a thin cluster an object is placed like its predecessor (``model.anchors``), so every node shares the blocks that it
-has. For a clone, and in a classic cluster, the whole object id is hashed: with as many zones as copies every node has
-the source as well, and of three copies on ten nodes 30 % do.
+has. So is a clone's overlay (``model.overlays``). Any other copy is placed independently: with as many zones as copies
+every node has the source as well, and of three copies on ten nodes 30 % do.
 """
 
 from __future__ import annotations

@@ -29,6 +29,7 @@ from sheepdog.daemon.objects.striped import Striped
 from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.model.ids import index_of, inode_oid, is_data, vid_of
 from sheepdog.model.inode import MAP_ENTRIES, MAP_ENTRY_BYTES, STORE_POLICY_OFFSET, map_offset
+from sheepdog.model.overlays import owner_of
 from sheepdog.wire.results import Result
 
 PART_BYTES = 4 << 20  # of strips written or read at once
@@ -163,7 +164,7 @@ class _Discard:
                 self._end(0)
             elif not current():
                 self._end(Result.OLD_NODE_VER)
-            elif owner == vid_of(self._oid):
+            elif owner == owner_of(self._oid):
                 inodes.submit_write(self._inode, at, bytes(MAP_ENTRY_BYTES), cleared, wanted=current)
             else:
                 self._end(Result.NO_OBJ)  # whoever asked goes by a map that is out of date

@@ -18,6 +18,9 @@ from sheepdog.daemon.requests.peers import Answer, PeerPool
 from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.daemon.storage.shards import Shards
+from sheepdog.model.ids import data_oid, index_of, inode_oid, vid_of
+from sheepdog.model.inode import MAP_ENTRY_BYTES, map_offset
+from sheepdog.model.overlays import is_overlay
 from sheepdog.wire.extensions import IF_CURRENT
 from sheepdog.wire.header import Response
 from sheepdog.wire.peer_messages import ShardRead
@@ -97,6 +100,22 @@ class Read(Operation):
             self.worst = self.trying = 0
             if not (gateway.peers.latencies.slow and self._around_slow_primary()):
                 self._next_node()
+
+    def ended(self, epoch: int, result: int, data: Any) -> None:  # Any: the bytes on success
+        if result == Result.NO_OBJ and is_overlay(self.oid):
+            # The reader may have loaded the map before the overlay moved.
+            inode, entry = inode_oid(vid_of(self.oid)), map_offset(index_of(self.oid))
+            Read(self.gateway, inode, entry, MAP_ENTRY_BYTES, self._entry_read, 0).start()
+        else:
+            super().ended(epoch, result, data)
+
+    def _entry_read(self, result: int, entry: Any) -> None:  # Any: the bytes on success
+        vid = vid_of(self.oid)
+        if result or int.from_bytes(entry, "little") != vid:
+            super().ended(self.epoch, Result.NO_OBJ, None)
+        else:
+            self.oid = data_oid(vid, index_of(self.oid))
+            self.start()
 
     def _around_slow_primary(self) -> bool:
         """Whether the read has gone to another replica."""

@@ -33,6 +33,7 @@ from sheepdog.model.ids import data_oid, is_inode, ledger_oid, ledger_subject, v
 from sheepdog.model.inode import MAP_OFFSET, REFS_OFFSET, STORE_POLICY_OFFSET
 from sheepdog.model.ledger import LEDGER_BYTES, UNSHARED, Ledger, decode, drop, encode
 from sheepdog.model.map_writes import SPAN_ENTRIES, given, spans
+from sheepdog.model.overlays import is_overlay_of
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -191,6 +192,9 @@ class References:
         counted: list[int] = []
         for i in given(asked):
             if old[i] != new[i]:
+                if new[i] and is_overlay_of(by, old[i]) and self._gateway.state.vdis.readonly(by):
+                    done(Result.READONLY)  # a late move: the next generation may have copied the entry already
+                    return
                 if old[i]:
                     drops.append(Drop(data_oid(old[i], first + i), pairs[2 * i], pairs[2 * i + 1], by, epoch))
                 if pairs[2 * i] or pairs[2 * i + 1]:

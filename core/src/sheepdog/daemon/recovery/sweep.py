@@ -42,6 +42,7 @@ from sheepdog.errors import ObjectNotFound, RequestError, SheepdogError, StoreDe
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import index_of, inode_oid, is_attribute, is_data, is_inode, is_ledger, vid_of
 from sheepdog.model.inode import FIELDS_BYTES, MAP_ENTRIES, MAP_ENTRY_BYTES, MAP_OFFSET, InodeHeader
+from sheepdog.model.overlays import owner_of
 from sheepdog.wire.peer_messages import ShardRead
 from sheepdog.wire.results import Result
 
@@ -184,7 +185,9 @@ class Sweeper:
                     candidates[vid] -= {
                         oid
                         for oid in candidates[vid]
-                        if (is_data(oid) or is_ledger(oid)) and index_of(oid) < len(map_) and map_[index_of(oid)] == vid
+                        if (is_data(oid) or is_ledger(oid))
+                        and index_of(oid) < len(map_)
+                        and map_[index_of(oid)] == owner_of(oid)
                     }
         for vid in sorted(candidates):
             await checkpoint()

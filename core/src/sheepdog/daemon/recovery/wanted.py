@@ -17,6 +17,7 @@ from sheepdog.errors import RequestError, SheepdogError
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import index_of, inode_oid, is_data, is_inode, is_ledger, vid_of
 from sheepdog.model.inode import MAP_OFFSET
+from sheepdog.model.overlays import owner_of
 from sheepdog.wire.results import Result
 
 STORE_POLICY_OFFSET = 553  # in the inode; not 0 for a hyper volume
@@ -133,7 +134,7 @@ class Wanted:
         if any(await self._read(inode_oid(volume), STORE_POLICY_OFFSET, 1)):
             return hyper
         entry = await self._read(inode_oid(volume), MAP_OFFSET + 4 * index_of(oid), 4)
-        return int.from_bytes(entry, "little") == vid_of(oid)
+        return int.from_bytes(entry, "little") == owner_of(oid)
 
     async def _read(self, oid: int, offset: int, length: int) -> Buffer:
         gateway = self.gateway()

@@ -30,6 +30,7 @@ from sheepdog.model.inode import (
     map_offset,
 )
 from sheepdog.model.limits import BLOCK_SIZE_SHIFT_DEFAULT
+from sheepdog.model.overlays import is_overlay, owner_of
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.payloads import VdiRequest, unpack_names
@@ -76,10 +77,14 @@ class ClientAccess:
             return DENIED
         if opcode == Op.READ_OBJ:
             if self._own(vid):
-                parts = (data_oid, vmstate_oid, btree_oid)
-                permitted = oid == inode_oid(vid) or any(oid == part(vid, index_of(oid)) for part in parts)
+                index = index_of(oid)
+                permitted = self._readable(oid) or oid in (
+                    inode_oid(vid),
+                    vmstate_oid(vid, index),
+                    btree_oid(vid, index),
+                )
             else:
-                permitted = _is_block(oid) and index_of(oid) < MAP_ENTRIES  # ``check`` looks at the maps
+                permitted = self._readable(oid) and index_of(oid) < MAP_ENTRIES  # ``check`` looks at the maps
         elif opcode == Op.DISCARD_OBJ:
             return self._change_refusal(vid) if _is_block(oid) else DENIED
         elif opcode == Op.RELEASE_VDI:
@@ -115,8 +120,15 @@ class ClientAccess:
             return False
         source = request.cow_oid if request.opcode == Op.CREATE_AND_WRITE_OBJ and request.flags & Flag.COW else 0
         # For an ancestor's object the gateway copies what the map names, whatever the client asks for.
-        ancestor = vid_of(source)
-        return not source or (source == data_oid(ancestor, index_of(oid)) and self._state.vdis.descends(vid, ancestor))
+        return not source or (
+            self._readable(source)
+            and index_of(source) == index_of(oid)
+            and self._state.vdis.descends(vid, vid_of(source))
+        )
+
+    def _readable(self, oid: int) -> bool:
+        """An ordinary data object, or an overlay of a clone."""
+        return _is_block(oid) or (is_overlay(oid) and bool(self._state.vdis.placing.origins_of(vid_of(oid))))
 
     # ---- from the body and the inodes
 
@@ -220,7 +232,7 @@ class ClientAccess:
 
         def look(vid: int) -> None:
             def got(result: int, entry: Any) -> None:  # Any: the bytes on success
-                if result or int.from_bytes(entry, "little") != vid_of(oid):
+                if result or int.from_bytes(entry, "little") != owner_of(oid):
                     answered(vid, result or DENIED)
                 else:
                     self._within(vid, index_of(oid), lambda result: answered(vid, result))

@@ -45,6 +45,8 @@ from sheepdog.daemon.volume_io.object_requests import (
     Write,
     ZeroAllocated,
 )
+from sheepdog.daemon.volume_io.overlay_moves import OverlayMoves
+from sheepdog.daemon.volume_io.overlay_writes import OverlayWrites
 from sheepdog.daemon.volume_io.shared_discards import SharedDiscards
 from sheepdog.daemon.volume_io.tree_map import TreeMap, load_map
 from sheepdog.errors import InvalidParameters, ReadOnlyObject, SheepdogError, VdiLocked, VdiNotFound
@@ -118,6 +120,9 @@ class BlockDevice:
         self.busy: dict[int, list[Waiting]] = {}  # index -> what waits
         self.changing: set[int] = set()  # busy indexes whose entries are on their way into the inode
         self.shared_discards = SharedDiscards()
+        self.overlay_writes = OverlayWrites(self._signal_idle)
+        self.overlay_written: Callable[[int, int], None] = OverlayMoves(self).written
+        self.owner_of_copy: Callable[[int, int], int] = control.owner_of_copy
         self._queued: dict[int, _Queued] = {}
         self._storing = False  # a map write is in flight, or waits for creations
         self._creations = Creations(self._store, spawn, control.now)
@@ -391,9 +396,13 @@ class BlockDevice:
         self._signal_idle()
 
     @property
+    def _needs_lease(self) -> bool:
+        return bool(self.busy or self._storing or self.overlay_writes.in_flight)
+
+    @property
     def working(self) -> bool:
         """Something has begun that goes by the map lease, or may hand it on."""
-        if self.busy or self._storing:
+        if self._needs_lease:
             return True
         return self.ended is None and (
             self._acquiring
@@ -404,7 +413,7 @@ class BlockDevice:
         )
 
     def _signal_idle(self) -> None:
-        if self._idle is not None and not self.busy and not self._storing:
+        if self._idle is not None and not self._needs_lease:
             self._idle.set()
 
     # ---- a map that is not exact
@@ -531,7 +540,7 @@ class BlockDevice:
                 await anyio.sleep(HOLD_S)
             self._releasing = True
             self.exact = 0  # what begins now asks for the lease again, behind the others
-            while self.busy or self._storing:
+            while self._needs_lease:
                 self._idle = anyio.Event()
                 await self._idle.wait()
             await self._control.release_map_lease(self.vid)

@@ -14,18 +14,15 @@ from sheepdog.daemon.state import CLUSTER_ITSELF
 from sheepdog.daemon.volume_io.block_device import BlockDevice
 from sheepdog.daemon.volume_io.comparisons import GatewayChangedBlocks
 from sheepdog.daemon.volume_io.encryption import PlainVolumes
-from sheepdog.daemon.volume_io.object_io import read_object
 from sheepdog.daemon.volume_io.object_requests import Unshare
 from sheepdog.daemon.volume_io.open_volumes import BACKGROUND, GatewayVolumes, OpenVolume, VolumeClient
 from sheepdog.encryption.luks import Header
 from sheepdog.errors import VdiExists
-from sheepdog.model.ids import data_oid
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.snapshot_diff import ChangedRange
 from sheepdog.toolkit.volume_info import decode_name
 
 USER = "a management command"
-HEAD_BYTES = 512  # a copy is a write of the object's own first bytes, because one without data would reserve its space
 REST_S_MAX = 0.1  # after each object, so that guests get on
 
 
@@ -63,8 +60,7 @@ class GatewayContents(VolumeContents):
                 report(done, len(owners))
                 began = anyio.current_time()
                 if device.map.owners[index] == owner:
-                    head = await read_object(device.io, data_oid(owner, index), 0, HEAD_BYTES)
-                    await completed(partial(_unshare, device, index, owner, bytes(head), client))
+                    await completed(partial(_unshare, device, index, owner, client))
                 await anyio.sleep(min(anyio.current_time() - began, REST_S_MAX))
             return bool(owners)
 
@@ -79,5 +75,5 @@ class GatewayContents(VolumeContents):
             await volume.aclose()
 
 
-def _unshare(device: BlockDevice, index: int, owner: int, head: bytes, client: VolumeClient, done: Done) -> None:
-    Unshare(device, index, owner, head, done, client).start()
+def _unshare(device: BlockDevice, index: int, owner: int, client: VolumeClient, done: Done) -> None:
+    Unshare(device, index, owner, done, client).start()

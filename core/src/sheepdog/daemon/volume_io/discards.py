@@ -33,20 +33,19 @@ class PunchHole(Zero):
 
     def start(self) -> None:
         device, index = self.device, self.index
-        if index in device.busy or device.owners[index] != device.vid:
+        if index in device.busy or not self.in_place:
             super().start()
         elif device.exact:
-            device.busy[index] = []
-            self._submit()
+            self._alone(self._submit)
         else:
             device.wait_for_lease(self)
 
     def _submit(self) -> None:
         device = self.device
         self.generation = device.generation
-        self.vid = self.owner = device.vid
+        self.vid, self.owner = device.vid, device.owners[self.index]
         device.io.submit_discard(
-            self.vid << 32 | self.index, self.begin, len(self.data), self._discarded, copies=device.copies,
+            self.owner << 32 | self.index, self.begin, len(self.data), self._discarded, copies=device.copies,
             policy=device.policy, client=self.client,
         )  # fmt: skip
 
@@ -56,25 +55,25 @@ class PunchHole(Zero):
             device.io.submit_read(inode_oid(self.vid), map_offset(self.index), MAP_ENTRY_BYTES, self._entry_read)
         elif result == Result.INVALID_PARMS:  # the object's primary is of a release that knows no discards
             device.io.submit_write(
-                self.vid << 32 | self.index, self.begin, self.data, self._zeros_written, copies=device.copies,
+                self.owner << 32 | self.index, self.begin, self.data, self._zeros_written, copies=device.copies,
                 policy=device.policy, client=self.client,
             )  # fmt: skip
         else:
-            self._stored(result)
+            self.ended(result)
 
     def _zeros_written(self, result: int, _: object) -> None:
-        self._stored(result)
+        self.ended(result)
 
     def _entry_read(self, result: int, data: Any) -> None:  # Any: the bytes on success
         if result or any(data):
-            self._stored(result or Result.NO_OBJ)
+            self.ended(result or Result.NO_OBJ)
         else:
             if (self.generation, self.vid) == (
                 self.device.generation,
                 self.device.vid,
             ):  # else the map is being read anew
                 self.device.freed(self.index)
-            self._stored(0)
+            self.ended(0)
 
 
 class Discard(PunchHole):
@@ -85,7 +84,7 @@ class Discard(PunchHole):
     def start(self) -> None:
         device, index = self.device, self.index
         owner = device.owners[index]
-        if index in device.busy or owner in (0, device.vid) or not device.exact:
+        if index in device.busy or not owner or self.in_place or not device.exact:
             super().start()
             return
         self.vid, self.owner, self._reads = device.vid, owner, 0
@@ -143,7 +142,7 @@ def replay_discards(part: Write, spans: Sequence[tuple[int, int]]) -> None:
 
 def _replay_next(part: Write, pieces: Iterator[tuple[int, memoryview]], error: Exception | None, _: object) -> None:
     device, index = part.device, part.index
-    piece = next(pieces, None) if error is None and device.owners[index] == device.vid == part.vid else None
+    piece = next(pieces, None) if error is None and part.in_place and device.vid == part.vid else None
     if piece is None:
         part.ended(0)
     else:

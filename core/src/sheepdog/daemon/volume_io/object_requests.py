@@ -4,7 +4,8 @@ A part looks up the owner of its object in the block map:
 
 * the volume's own vid: reads and writes go straight to the object, with no task and no future;
 * 0, a hole: reads return zeros, and a write creates the object;
-* another vid: reads go to that volume's object, and a write copies it first (copy-on-write).
+* another vid: reads go to that volume's object, and a write copies it first (copy-on-write);
+* an overlay that the volume has made (``model.overlays``): as its own object, but a write needs the map lease.
 
 The map in memory is trusted only while it is *exact* (``block_device``). Otherwise the inode decides: a read consults
 the inode first, a write to an own object succeeds only if the inode still names the object afterwards, and every other
@@ -28,9 +29,11 @@ from sheepdog.daemon.requests.client import Client
 from sheepdog.daemon.requests.retries import RETRYABLE, Retries
 from sheepdog.daemon.volume_io.block_map import FlatMap, Owners
 from sheepdog.daemon.volume_io.object_io import ObjectIO
+from sheepdog.daemon.volume_io.overlay_writes import OverlayWrites
 from sheepdog.daemon.volume_io.shared_discards import SharedDiscards
 from sheepdog.daemon.volume_io.tree_map import TreeMap
 from sheepdog.errors import TransportError
+from sheepdog.model.overlays import is_overlay_of
 from sheepdog.wire.results import Result, error_for
 
 logger = logging.getLogger(__name__)
@@ -63,6 +66,12 @@ class Device(Protocol):
     now: Callable[[], float]
     ended: Exception | None
     shared_discards: SharedDiscards
+    overlay_writes: OverlayWrites
+    overlay_written: Callable[[int, int], None]  # as ``OverlayMoves.written``
+    owner_of_copy: Callable[[int, int], int]  # as in ``VdiControl``
+
+    def still_exact(self, exact: int) -> bool:
+        """Whether no other gateway has changed the map since ``self.exact`` was that number."""
 
     def log_failure(self, request: str, error: Exception) -> None:
         """The log says why the client gets an error."""
@@ -237,7 +246,14 @@ class Read(Part):
 class Write(Part):
     """Bytes of one object are replaced."""
 
-    __slots__ = ("exact",)  # of the device, when the last attempt began
+    __slots__ = ("exact", "made")  # of the device, when the last attempt began; the owner of the object that it creates
+
+    @property
+    def in_place(self) -> bool:
+        """Whether the volume may change the object that its map names."""
+        device, owner = self.device, self.device.owners[self.index]
+        overlay = is_overlay_of(device.vid, owner)
+        return owner == device.vid or (overlay and self.index not in device.overlay_writes.retired)
 
     def start(self) -> None:
         device = self.device
@@ -248,16 +264,32 @@ class Write(Part):
         self.generation = device.generation
         vid = self.vid = device.vid
         owner = self.owner = device.owners[index]
+        self.exact = device.exact
         if owner == vid:
-            self.exact = device.exact
-            device.io.submit_write(
-                vid << 32 | index, self.begin, self.data, self._written, copies=device.copies, policy=device.policy,
-                client=self.client, cacheable=True,
-            )  # fmt: skip
-        elif device.exact:
-            self._create()
-        else:
+            written = self._written
+        elif not device.exact:
             device.wait_for_lease(self)
+            return
+        elif self.in_place:
+            device.overlay_writes.began(index)
+            written = self._overlay_written
+        else:
+            self._create()
+            return
+        device.io.submit_write(
+            owner << 32 | index, self.begin, self.data, written, copies=device.copies, policy=device.policy,
+            client=self.client, cacheable=True,
+        )  # fmt: skip
+
+    def _overlay_written(self, result: int, _: object) -> None:
+        device, length = self.device, len(self.data)
+        leased = self.generation == device.generation and device.still_exact(self.exact)
+        device.overlay_writes.ended(self.index)
+        if result or not leased:
+            self.failed(result or Result.READONLY)  # without the lease, a move by another gateway may have missed it
+        else:
+            self.done(None, None)
+            device.overlay_written(self.index, length)
 
     def _written(self, result: int, _: object) -> None:
         device, index = self.device, self.index
@@ -271,28 +303,47 @@ class Write(Part):
             device.verify_write(self)
 
     def _create(self) -> None:
-        whole = len(self.data) == self.device.object_bytes
-        self._submit_create(self.begin, self.data, 0 if whole else self.owner)
+        source = 0 if len(self.data) == self.device.object_bytes else self.owner
+        inherited = source and not is_overlay_of(self.vid, source)
+        made = self.device.owner_of_copy(self.vid, source) if inherited else self.vid
+        self._alone(self._submit_create, made, self.begin, self.data, source)
 
-    def _submit_create(self, begin: int, data: Buffer, source: int) -> None:
-        device, index = self.device, self.index
-        device.busy[index] = []
+    def _alone(self, change: Callable[..., None], *arguments: object) -> None:
+        """Makes the index busy, and calls ``change`` when no write to its overlay is in flight."""
+        device, generation = self.device, self.device.generation
+        device.busy[self.index] = []
+        device.overlay_writes.drain(
+            self.index, lambda: change(*arguments) if generation == device.generation else self.ended(Result.READONLY)
+        )
+
+    def _submit_create(self, made: int, begin: int, data: Buffer, source: int) -> None:
+        device, index, self.made = self.device, self.index, made
         device.creating(index, len(data))
         device.io.submit_create(
-            self.vid << 32 | index, begin, data, self._created,
+            made << 32 | index, begin, data, self._created,
             cow_oid=source << 32 | index if source else 0, copies=device.copies, policy=device.policy,
             client=self.client, unmapped=True,
         )  # fmt: skip
 
     def _created(self, result: int, _: object) -> None:
-        if result:
-            self._stored(result)
-        else:
-            self.device.change(self.index, self.vid, self.vid, self._stored, self.client)
+        device = self.device
+        if result or self.generation != device.generation:
+            self.ended(result or Result.READONLY)
+            return
+        if is_overlay_of(self.vid, self.owner):
+            device.overlay_writes.retired.add(self.index)
+        device.change(self.index, self.made, self.vid, self._stored, self.client)
 
     def _stored(self, result: int) -> None:
-        if result or self.owner in (0, self.vid) or not self.device.replay_discards(self):
+        device, length = self.device, len(self.data)
+        if result:
             self.ended(result)
+            return
+        device.overlay_writes.retired.discard(self.index)
+        if not self.owner or not device.replay_discards(self):
+            self.ended(0)
+        if self.made != self.vid:
+            device.overlay_written(self.index, length)
 
     def ended(self, result: int) -> None:
         """The index is not busy any more."""
@@ -304,13 +355,12 @@ class Write(Part):
 
 
 class Unshare(Write):
-    """The volume gets its own copy of an object of ``source``, unless it no longer refers to that object."""
+    """The volume gets a copy of an object of ``source`` on its own nodes, unless it no longer refers to that object."""
 
     __slots__ = ("source",)
 
-    def __init__(self, device: Device, index: int, source: int, head: Buffer, done: Done, client: Client) -> None:
-        """:param head: the first bytes of the object."""
-        super().__init__(device, index, 0, head, done, client)
+    def __init__(self, device: Device, index: int, source: int, done: Done, client: Client) -> None:
+        super().__init__(device, index, 0, b"", done, client)
         self.source = source
 
     def start(self) -> None:
@@ -320,7 +370,8 @@ class Unshare(Write):
         elif not device.exact:
             device.wait_for_lease(self)
         elif device.owners[self.index] == self.source:
-            super().start()
+            self.generation, self.vid, self.owner = device.generation, device.vid, self.source
+            self._alone(self._submit_create, self.vid, 0, b"", self.source)
         else:
             self.done(None, None)
 
@@ -342,7 +393,7 @@ class Zero(Write):
 
     def _create(self) -> None:
         if not self.owner or len(self.data) == self.device.object_bytes:
-            self._submit_create(0, b"", 0)  # a new object is all zeros
+            self._alone(self._submit_create, self.vid, 0, b"", 0)  # a new object is all zeros
         else:
             super()._create()
 

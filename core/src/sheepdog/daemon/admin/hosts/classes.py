@@ -33,6 +33,7 @@ from sheepdog.wire.results import Result
 
 ATTEMPTS = 10  # of a change, while other epochs come first
 MEASURE_S = 5.0
+ORIGINS_TOLD_MAX = 4096  # clones in one answer, of up to 41 bytes each
 MOVES_TOLD_MAX = 100
 
 Measure = Callable[[float], Awaitable[Mapping[int, VolumeSpace]]]
@@ -86,6 +87,10 @@ class DiskClasses:
             ring = await self._vdis.membership.epoch_ring(messages.integer(fields, "epoch"))
             return {"map": b"" if ring is None else ring.classes.pack()}
         table, found = self._state.vdis, dict[str, bytearray]()
+        if "origins_from" in fields:
+            first = messages.integer(fields, "origins_from")
+            clones = sorted(anchor for anchor in table.placing.origins if anchor >= first)[:ORIGINS_TOLD_MAX]
+            return {"origins": [[anchor, *table.placing.origins[anchor]] for anchor in clones]}
         for anchor, name in table.placing.classes.items():
             if table.may_live_on(anchor):
                 found.setdefault(name, bytearray()).extend(anchor.to_bytes(3, "little"))

@@ -14,7 +14,7 @@ from sheepdog.daemon.storage.packs import transfers
 from sheepdog.daemon.storage.packs.disk import PackDisk, lock_number
 from sheepdog.daemon.storage.packs.files import BlocksLost
 from sheepdog.daemon.storage.packs.layout import HOLE, LAYERS_MAX, LIVE, Layout, Name, marked_runs, serial_of_spare
-from sheepdog.model.ids import INDEX_MASK, vid_of
+from sheepdog.model.ids import INDEX_MASK, is_data, vid_of
 
 PART_BYTES = 1 << 20  # compared at once
 RELATIVES_MAX = 2  # among the older volumes, and again among the newer ones
@@ -42,9 +42,9 @@ def relatives_of(disk: PackDisk, name: Name, distances: Mapping[int, int]) -> Re
         if layout is not None and (other.oid ^ name.oid) & INDEX_MASK == 0 and other.shard == name.shard
     )
     ranked = sorted(
-        (distances[other.oid >> 32], other.epoch != LIVE, -other.epoch, other)
+        (distances[vid_of(other.oid)], other.epoch != LIVE, -other.epoch, other)
         for other in found
-        if other.oid >> 32 in distances and other.epoch >= LIVE
+        if is_data(other.oid) and vid_of(other.oid) in distances and other.epoch >= LIVE
     )
     older = [entry for entry in ranked if vid_of(entry[-1].oid) < vid][:RELATIVES_MAX]
     newer = [entry for entry in ranked if vid_of(entry[-1].oid) > vid][:RELATIVES_MAX]

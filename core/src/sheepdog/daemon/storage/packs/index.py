@@ -18,7 +18,8 @@ from typing import Any, NamedTuple
 from sheepdog.daemon.storage.packs.layout import LIVE, Name, Row
 from sheepdog.daemon.storage.reserve import Reserve
 from sheepdog.errors import ConfigError, StoreBusy, StoreDeviceError, StoreError
-from sheepdog.model.ids import INDEX_MASK
+from sheepdog.model.ids import INDEX_MASK, VID_MASK
+from sheepdog.model.overlays import OWNER_MASK
 from sheepdog.toolkit.filestore.disk import Disk
 
 FILE = "index.db"
@@ -184,9 +185,14 @@ class Index:
         return self._names(f"SELECT {_NAME} FROM shards INDEXED BY not_live WHERE epoch != {LIVE}")
 
     def names_like(self, name: Name, first_vid: int, last_vid: int) -> list[Name]:
-        """The versions of the same shard and index in a range of volumes."""
+        """The versions of the same shard and index in a range of volumes, with their overlays."""
         sql = f"SELECT {_NAME} FROM shards WHERE low = ? AND shard = ? AND high BETWEEN ? AND ?"
-        return self._names(sql, name.oid & INDEX_MASK, name.shard, first_vid, last_vid)
+        where = name.oid & INDEX_MASK, name.shard
+        overlays = f"{sql} AND (high & {VID_MASK}) BETWEEN ? AND ?"
+        return [
+            *self._names(sql, *where, first_vid, last_vid),
+            *self._names(overlays, *where, VID_MASK + 1, OWNER_MASK, first_vid, last_vid),
+        ]
 
     def sizes(self) -> Iterator[tuple[Name, int, int]]:
         """The used and the shared blocks of each live shard."""
