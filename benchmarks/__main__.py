@@ -62,11 +62,18 @@ class Bench:
         volumes = {name: Volume(cluster, "bench", self.size_bytes) for name, cluster in clusters.items()}
         return side_by_side(take_turns(volumes, self.plan))
 
-    def product(self) -> str:
+    def product(self, host_count: int = 3) -> str:
         """the same rows without Ceph, or for two checkouts"""
         checkouts = self.named_checkouts()
-        volumes = {name: Volume(self.sheepdog(one), "bench", self.size_bytes) for name, one in checkouts.items()}
+        volumes = {
+            name: Volume(self.sheepdog(one, host_count=host_count), "bench", self.size_bytes)
+            for name, one in checkouts.items()
+        }
         return side_by_side(take_turns(volumes, self.plan))
+
+    def clones(self) -> str:
+        """writes to a new clone on more hosts than replicas, also for two checkouts"""
+        return self.product(host_count=6)
 
     def options(self) -> str:
         """options of the cluster and of volumes, relative to the defaults"""
@@ -140,6 +147,7 @@ class Subcommand:
 SUBCOMMANDS = {
     "ceph": Subcommand(Bench.ceph, FIO_ROWS, 1024),
     "product": Subcommand(Bench.product, FIO_ROWS, 1024, takes_checkouts=True),
+    "clones": Subcommand(Bench.clones, FIO_ROWS, 1024, default_rows="snap,clone", takes_checkouts=True),
     "options": Subcommand(Bench.options, FIO_ROWS, 512, 1, default_rows="w1,w16,r16,w1m,r1m"),
     "nvme": Subcommand(Bench.nvme, NVME_ROWS, 256, 1),
     "recovery": Subcommand(Bench.recovery, (), 1024),
@@ -150,7 +158,19 @@ SUBCOMMANDS = {
     "classic": Subcommand(Bench.classic, CLASSIC_ROWS, 256, 1, takes_checkouts=True),
     "s3": Subcommand(Bench.s3, S3_ROWS, 0, 1, takes_checkouts=True),
 }
-PUBLISHED = ("ceph", "options", "nvme", "recovery", "absence", "snapshots", "space", "memory", "classic", "s3")
+PUBLISHED = (
+    "ceph",
+    "clones",
+    "options",
+    "nvme",
+    "recovery",
+    "absence",
+    "snapshots",
+    "space",
+    "memory",
+    "classic",
+    "s3",
+)
 
 
 def positive(kind: Callable[[str], float]) -> Callable[[str], float]:

@@ -101,6 +101,9 @@ class Ceph(Cluster):
     def create(self, volume: str, size_bytes: int, options: Sequence[object] = ()) -> None:
         self._tool("rbd", "create", f"rbd/{volume}", "--size", size_bytes // MiB, *options)
 
+    def clone(self, volume: str, tag: str, name: str) -> None:
+        self._tool("rbd", "clone", "--rbd-default-clone-format", 2, f"rbd/{volume}@{tag}", f"rbd/{name}")
+
     def delete(self, volume: str) -> None:
         self._tool("rbd", "rm", "--no-progress", f"rbd/{volume}")
 

@@ -44,6 +44,10 @@ class Cluster(ABC):
     def snapshot(self, volume: str, tag: str) -> AbstractContextManager[None]:
         """The volume has a new snapshot during the block."""
 
+    @abstractmethod
+    def clone(self, volume: str, tag: str, name: str) -> None:
+        """Creates a clone of a snapshot."""
+
     def pids(self) -> list[int]:
         """The server processes, host by host. Call it while no client runs."""
         return [pid for index in range(self.network.count) for pid in self.network.pids(index)]
@@ -115,6 +119,11 @@ class Volume:
             self.cluster.create(unique, NEW_VOLUME_BYTES, self.options)
             yield unique, NEW_VOLUME_BYTES
             self.cluster.delete(unique)
+        elif row.volume == "cloned":
+            with self.cluster.snapshot(self.name, unique):
+                self.cluster.clone(self.name, unique, unique)
+                yield unique, self.size_bytes
+                self.cluster.delete(unique)
         else:
             with self.cluster.snapshot(self.name, unique):
                 yield self.name, self.size_bytes

@@ -73,6 +73,9 @@ class Sheepdog(Cluster):
         self.dog("vdi", "create", *options, "--passphrase-file", passphrase, volume, size_bytes)
         self.dog("vdi", "key", "load", "--passphrase-file", passphrase, volume)
 
+    def clone(self, volume: str, tag: str, name: str) -> None:
+        self.dog("vdi", "clone", "-s", tag, volume, name)
+
     def delete(self, volume: str) -> None:
         self.dog("vdi", "delete", volume)
 

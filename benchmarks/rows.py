@@ -21,7 +21,7 @@ class Row:
     pattern: str
     block_bytes: int
     depth: int
-    volume: Literal["filled", "new", "snapshotted"] = "filled"
+    volume: Literal["filled", "new", "snapshotted", "cloned"] = "filled"
 
 
 FIO_ROWS = (
@@ -36,6 +36,7 @@ FIO_ROWS = (
     Row("r1m", "1 MiB sequential reads", "read", MiB, 4),
     Row("thin", "4 KiB random writes to a new volume", "randwrite", 4 * KiB, 16, "new"),
     Row("snap", "4 KiB random writes after a snapshot", "randwrite", 4 * KiB, 16, "snapshotted"),
+    Row("clone", "4 KiB random writes to a new clone", "randwrite", 4 * KiB, 16, "cloned"),
 )
 CLASSIC_ROWS = (
     *(row for row in FIO_ROWS if row.name in ("w1", "w16", "w64", "r1", "r16", "w64k")),
