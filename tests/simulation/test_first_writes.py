@@ -14,6 +14,7 @@ from sheepdog.wire.results import Result
 
 from .cases import seeds, slow_except
 from .guests import BLOCK, ZEROS, Guest, MiB, make_disk
+from .operations import run
 
 OBJECTS = 24
 DATA = b"d" * BLOCK
@@ -149,3 +150,26 @@ def test_a_host_dies_meanwhile(victim, seed):
             assert simulation.check_copies(data_oid(vid, index), 3)[: 2 * BLOCK] == found + DATA
 
     simulate(seed, scenario, thin=True)
+
+
+@pytest.mark.parametrize("policy", [0, 0x11], ids=["3", "2:1"])
+def test_the_resync_of_an_interrupted_creation(policy):
+    """The node that has missed the creation gets the written block, and not the zeros around it."""
+
+    async def scenario(simulation):
+        _, vid = await make_disk(simulation, 3, 1, policy=policy)
+        guest, oid = await Guest.open(simulation.nodes[0]), data_oid(vid, 0)
+        await guest.write(MiB // 2, DATA)
+        await simulation.idle()
+        node = next(node for node in simulation.nodes if not node.sheep.gateway.placer.placement(oid).here)
+        store, stats = node.sheep.gateway.shards.store, node.sheep.stats.peer
+        (key,) = [key for key in list(store.keys()) if key.oid == oid]
+        digest, before = store.digest(key), stats.rx_bytes
+        store.remove(key)
+
+        node.sheep.unsettled.oids[oid] = None
+        await simulation.idle()
+
+        assert store.digest(key) == digest and stats.rx_bytes - before < 2 * BLOCK
+
+    run(scenario, thin=True)

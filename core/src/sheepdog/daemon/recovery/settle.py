@@ -55,6 +55,7 @@ Looks: TypeAlias = Callable[[int, Placement], Awaitable[Mapping[NodeId, Look]]]
 
 PUSH_BYTES_MAX = 16 << 20  # larger objects are pushed in pieces
 GAP_BYTES_MIN = 256 << 10  # so many zeros are worth a request of their own to leave them out
+TRIMMED_BYTES_MAX = 64 << 10  # a node shares blocks with a shard's relatives only if it gets the whole shard
 
 
 class Mender:
@@ -264,6 +265,8 @@ class Mender:
         reserved: bool = False,
         base: int = 0,
     ) -> int:
+        if opcode == Op.CREATE_AND_WRITE_PEER and self._state.thin and not base and len(data) == placement.shard_bytes:
+            offset, data = await self._executor.run(partial(_trimmed, memoryview(data)))
         if placement.ring is not self._state.ring:
             return Result.OLD_NODE_VER
         change = ShardChange(
@@ -380,6 +383,13 @@ class Mender:
 
 def _first_error(results: Mapping[K, int]) -> int:
     return next((result for result in results.values() if result), 0)
+
+
+def _trimmed(content: memoryview) -> tuple[int, Buffer]:
+    """The offset and the data that create this shard: without the zeros at both ends, if little else is there."""
+    runs = list(nonzero_runs(content, 0)) or [(0, 1)]  # a creation without data would reserve the space
+    begin, end = runs[0][0], runs[-1][1]
+    return (begin, content[begin:end]) if end - begin <= TRIMMED_BYTES_MAX else (0, content)
 
 
 def _pieces(oid: int, content: memoryview, placement: Placement) -> Iterator[tuple[int, int]]:
