@@ -94,6 +94,7 @@ def test_a_replaced_host_shares_again(fresh_cluster, redundancy):
 
 @pytest.mark.slow
 def test_a_cluster_snapshot_has_the_overlays(fresh_cluster, tmp_path):
+    """They are loaded as ordinary objects."""
     cluster, content = template(fresh_cluster, "2")
     content = written_clone(cluster, "clone", content)
     cluster.dog("vdi", "snapshot", "-s", "saved", "clone")

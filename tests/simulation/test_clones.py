@@ -158,6 +158,8 @@ def test_overlays_outlive_their_makers():
 
 
 def test_discards_free_an_overlay():
+    """It goes when no data is left in it, and otherwise keeps its other blocks."""
+
     async def scenario(simulation):
         disk = await Clone.make(simulation)
         await disk.touch(range(4))
@@ -234,6 +236,8 @@ def test_a_move_without_space():
 
 
 def test_a_move_that_comes_after_the_snapshot():
+    """Its map write is refused, because it would remove an overlay that the next generation uses."""
+
     async def scenario(simulation):
         disk = await Clone.make(simulation)
         await disk.touch()
@@ -343,12 +347,15 @@ def under_load(seed, redundancy, faults, objects=24):
 @pytest.mark.parametrize("seed", seeds())
 @pytest.mark.parametrize("redundancy", ["3", "2:1"])
 def test_moves_under_faults(redundancy, seed):
+    """No request fails and no read is stale while hosts die and networks are cut."""
     under_load(seed, redundancy, (restarted, isolated, data_path_cut, broken_connections))
 
 
 @pytest.mark.parametrize("seed", slow_except(seeds("1-4"), 1))
 @pytest.mark.parametrize("victims", ["gateway", "all"])
 def test_power_fails_during_a_move(victims, seed):
+    """Acknowledged writes survive, and so does the next write through another gateway."""
+
     async def scenario(simulation):
         disk = await Clone.make(simulation)
         for index in range(3):
@@ -371,6 +378,7 @@ def test_power_fails_during_a_move(victims, seed):
 
 
 def test_moves_under_load():
+    """No move loses a write, with snapshots and a second gateway in between."""
     under_load(1, "3", (), objects=8)
 
 
@@ -390,6 +398,7 @@ def move_from_the_template(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("plant", [no_drain, move_from_the_template])
 def test_a_planted_bug_is_found(plant, monkeypatch):
+    """The workload notices a move that loses writes."""
     plant(monkeypatch)
 
     with pytest.raises(AssertionError, match="stale data"):
