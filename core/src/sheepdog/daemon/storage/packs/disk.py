@@ -87,6 +87,7 @@ class PackDisk:
         self._slots: dict[int, tuple[Slot | None]] = {}
         self._due: dict[int, tuple[int | None]] = {}
         self._packs: set[int] = set()  # to be flushed before the next commit
+        self._emptied: set[int] = set()  # the pack that takes new slots, if it may have none left
         self._changed = self._committed = 0
         self._committing = threading.Lock()
         self._serial = 0
@@ -276,7 +277,9 @@ class PackDisk:
                 _drop_committed(self._slots, slots)
                 _drop_committed(self._due, due)
                 self._committed = changed
-            self._remove_if_empty({at >> 32 for at, (slot,) in slots.items() if slot is None and at >> 32 < end >> 32})
+            freed = {at >> 32 for at, (slot,) in slots.items() if slot is None} | self._emptied
+            self._emptied = freed & {end >> 32}
+            self._remove_if_empty(freed - self._emptied)
 
     def _remove_if_empty(self, packs: set[int]) -> None:
         """:param packs: that get no more slots."""
