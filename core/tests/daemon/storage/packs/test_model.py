@@ -17,7 +17,7 @@ import pytest
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.daemon.storage.journal_files import JournalFile
-from sheepdog.daemon.storage.packs import building, disk, files, reclaim, transfers
+from sheepdog.daemon.storage.packs import building, disk, files, merging, reclaim, transfers
 from sheepdog.daemon.storage.packs.files import OFFSET_MASK, PackFiles
 from sheepdog.daemon.storage.packs.index import Index
 from sheepdog.daemon.storage.packs.layout import Name
@@ -92,7 +92,8 @@ class World:
         monkeypatch.setattr(files, "GROWTH_BYTES", 12 * BLOCK)
         monkeypatch.setattr(disk, "CACHE_BYTES", 5000)
         monkeypatch.setattr(OidFilter, "crowded", True)  # so that removed shards become new ones again
-        for module in (building, transfers):
+        monkeypatch.setattr(merging, "LAYERS_MIN", 2)
+        for module in (building, merging, transfers):
             monkeypatch.setattr(module, "LAYERS_MAX", 4)
         self.chance = random.Random(seed)
         self._tmp_path = tmp_path
@@ -377,11 +378,53 @@ def test_power_loss_with_new_replicas(tmp_path, monkeypatch, disks):
     assert world.inline["create"] > 5 and world.inline["share"] > 5
 
 
+def lose_power_in_merges(tmp_path, monkeypatch, seed):
+    world = World(tmp_path, monkeypatch, seed, loss_chance=0.03, logged=bool(seed % 2))
+    copy, merges = merging._copy, []
+    monkeypatch.setattr(merging, "_copy", lambda *arguments: merges.append(1) or copy(*arguments))
+    for one in KEYS[:2]:
+        world.receive(one, True)
+    for _ in range(200):
+        world.step([world.snapshot, world.write, world.discard, world.upkeep], [5, 6, 1, 3])
+    world.close()
+    return len(merges)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_power_loss_with_merges(tmp_path, monkeypatch, seed):
+    """The same holds where the background pass often merges layers."""
+    assert lose_power_in_merges(tmp_path, monkeypatch, seed) > 3
+
+
+def test_the_model_finds_a_merge_without_a_flush(tmp_path, monkeypatch):
+    """The new slot must be durable before the layouts name it."""
+
+    def merge(pack_disk, *arguments):
+        moved = merging.merge(pack_disk, *arguments)
+        if moved:
+            pack_disk._packs.clear()
+        return moved
+
+    monkeypatch.setattr(reclaim, "merge", merge)
+    with pytest.raises((AssertionError, ShardCorrupt)):
+        for seed in range(0, 20, 2):
+            (tmp_path / f"seed{seed}").mkdir()
+            with monkeypatch.context() as patch:
+                lose_power_in_merges(tmp_path / f"seed{seed}", patch, seed)
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(100, 120))
 def test_power_loss_with_more_seeds(tmp_path, monkeypatch, seed):
     """As the short test."""
     lose_power(tmp_path, monkeypatch, seed, steps=500)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(100, 120))
+def test_merges_with_more_seeds(tmp_path, monkeypatch, seed):
+    """As the short test."""
+    assert lose_power_in_merges(tmp_path, monkeypatch, seed)
 
 
 def commit_without_flush(monkeypatch):

@@ -8,21 +8,23 @@ shard's shared blocks.
 A family without members needs no such pass: all its slots are freed, together with those of others like it.
 
 A removal is followed by its pass at once. The passes after small replacements share a commit (``run_soon``). A family
-whose shards have only dropped single blocks waits for ``run_due``.
+whose shards have only dropped single blocks waits for ``run_due``, which also merges long chains (``merging``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from sheepdog.daemon.storage.block_sums import block_count
 from sheepdog.daemon.storage.packs.disk import PackDisk
 from sheepdog.daemon.storage.packs.index import Slot
 from sheepdog.daemon.storage.packs.layout import HOLE, Layout, Name, marked_runs
+from sheepdog.daemon.storage.packs.merging import merge
 
 WORK_MAX = 200_000  # layers for each call of ``run_due``, which is about a second of CPU time
 FAMILY_WORK = 50  # what a pass costs besides, in the same unit
+BLOCK_WORK = 3  # of a block that a merge moves, so that a call moves about 256 MiB at most
 SOON_MAX = 64  # families that wait for a shared commit
 
 
@@ -100,44 +102,60 @@ class Reclaimer:
             families, self._soon = self._soon, []
         self.run(families)
 
-    def run_due(self) -> None:
-        """Goes on with the families that wait for a pass, for a bounded time."""
+    def run_due(self, placement_oid: Callable[[int], int]) -> None:
+        """Goes on with the families that wait for a pass, for a bounded time.
+
+        :param placement_oid: as in ``Lineage``.
+        """
         disk, work = self._disk, 0
         disk.commit()
         for family, lock in dict(disk.index.due(self._after) + disk.index.due(0)).items():
-            work += FAMILY_WORK + self._pass(family, lock)
+            work += FAMILY_WORK + self._pass(family, lock, placement_oid)
             self._after = family
             if work >= WORK_MAX:
                 break
         disk.commit()
 
-    def _pass(self, family: int, lock: int) -> int:
-        """Returns the number of layers that it has looked at."""
+    def _pass(self, family: int, lock: int, placement_oid: Callable[[int], int] | None = None) -> int:
+        """Returns its work. With ``placement_oid``, a merge may come first."""
         disk = self._disk
         with disk.lock_of(lock):
-            pending, pending_slots = disk.pending(), disk.pending_slots(family)
+            pending = disk.pending()
             committed = {name: Layout.of(row) for name, row in disk.index.members(family)}
             changed = {name: layout for name, layout in pending.items() if layout and layout.family == family}
-            slots = disk.index.slots(family) | pending_slots
-            # A name in both maps counts once: the blocks of its two layouts are joined.
-            masks: dict[Name, dict[int, int]] = {}
-            listed: set[int] = set()
-            for name, layout in (*committed.items(), *changed.items()):
-                own = masks.setdefault(name, {})
-                for layer in set(layout.layers) - {HOLE}:
-                    own[layout.slots[layer]] = own.get(layout.slots[layer], 0) | layout.mask(layer)
-                listed.update(layout.slots[layer] for layer in layout.private)
-            uses = _uses(masks)
-            disk.reclaims += 1
-            for at, slot in slots.items():
-                if slot is not None and at not in listed:
-                    self._trim(at, slot, uses.get(at))
-            settled = not changed and pending.keys().isdisjoint(committed)
-            if settled:
-                for name, layout in committed.items():
-                    self._update(name, layout, masks[name], uses)
-                disk.set_due(family, None)
-            return sum(map(len, masks.values()))
+            members = {name: layout for name, layout in committed.items() if name not in pending} | changed
+            moved = merge(disk, members, placement_oid) if placement_oid and members else 0
+            if not moved:
+                return self._free(family, committed, changed, not changed and pending.keys().isdisjoint(committed))
+        disk.commit()
+        return moved * BLOCK_WORK + self._pass(family, lock)
+
+    def _free(self, family: int, committed: dict[Name, Layout], changed: dict[Name, Layout], settled: bool) -> int:
+        """Returns the number of layers that it has looked at.
+
+        :param settled: no member has a change that is not committed.
+        """
+        disk = self._disk
+        pending_slots = disk.pending_slots(family)  # before the query, so that none is missed
+        slots = disk.index.slots(family) | pending_slots
+        # A name in both maps counts once: the blocks of its two layouts are joined.
+        masks: dict[Name, dict[int, int]] = {}
+        listed: set[int] = set()
+        for name, layout in (*committed.items(), *changed.items()):
+            own = masks.setdefault(name, {})
+            for layer in set(layout.layers) - {HOLE}:
+                own[layout.slots[layer]] = own.get(layout.slots[layer], 0) | layout.mask(layer)
+            listed.update(layout.slots[layer] for layer in layout.private)
+        uses = _uses(masks)
+        disk.reclaims += 1
+        for at, slot in slots.items():
+            if slot is not None and at not in listed:
+                self._trim(at, slot, uses.get(at))
+        if settled:
+            for name, layout in committed.items():
+                self._update(name, layout, masks[name], uses)
+            disk.set_due(family, None)
+        return sum(map(len, masks.values()))
 
     def _trim(self, at: int, slot: Slot, use: _Use | None) -> None:
         """Frees what is unused of a slot that is nobody's private one."""

@@ -621,7 +621,7 @@ class PackedStore(StoreWrapper):
         self._exchanges.upkeep()
         for disk in self._disks.open:
             disk.files.flush(disk.files.unflushed())  # a failed writeback is noticed even if nobody asks
-            self._disks.reclaimer(disk).run_due()
+            self._disks.reclaimer(disk).run_due(self._disks.lineage.placement_oid)
             disk.files.close_idle()
             disk.index.reserve.fill()
             disk.renew_filter()
