@@ -353,7 +353,9 @@ class SmallWriteStore(JournaledStore):
         return True
 
     def remove(self, key: ShardKey) -> None:
-        if key.index != REPLICA:
+        journal = self._log.made
+        # A replay takes a missing replica for one that is yet to be shared, but its source may have changed by now.
+        if key.index != REPLICA or (self._thin and journal is not None and journal.patches(key)):
             self._void(key, gone=True)
         self.inner.remove(key)
         if key.index == REPLICA:

@@ -483,6 +483,29 @@ def test_a_replacement_is_not_mixed_with_logged_writes(tmp_path, monkeypatch, fu
     world.close()
 
 
+def test_a_removed_replica_is_not_shared_again(tmp_path, monkeypatch):
+    """The power fails right after the index has committed the removal, and the logged source has other data by then."""
+    world = World(tmp_path, monkeypatch, 0, logged=True)
+    source, copy, remove = key(1), key(2), world.store.inner.remove
+    create(world.store, source, b"old", SIZE, durable=True)
+    world.log.made.empty()
+    snapshot(world.store, source, copy, durable=True)
+    world.store.write(source, b"new", offset_bytes=0, durable=True)
+
+    def remove_and_lose_power(one):
+        remove(one)
+        world.cache.image(world.root, tmp_path / "image", world.chance)
+
+    monkeypatch.setattr(world.store.inner, "remove", remove_and_lose_power)
+    world.store.remove(copy)
+    world.close()
+    world.root = tmp_path / "image"
+    world._open()
+
+    assert not world.store.exists(copy)
+    world.close()
+
+
 def test_small_replacements_free_their_space_in_batches(tmp_path):
     """Without any background pass, replaced shards keep a bounded amount of space."""
     store = thin_store(tmp_path)
