@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -32,20 +33,23 @@ class MemoryRemoteVolumes:
         self.objects_max = objects_max
         self.flushes = 0
         self._disks: list[_Disk] = []
+        self._lock = threading.RLock()  # the open volumes share it
 
     def objects(self) -> int:
         """How many there are."""
-        return sum(len(disk.objects) for disk in self._disks)
+        with self._lock:
+            return sum(len(disk.objects) for disk in self._disks)
 
     def snapshot(self, name: str, tag: str = "") -> int:
         """The volume's present state is a snapshot; its id."""
-        disk = self._disk(name, None)
-        snap_id = disk.info.snap_id
-        frozen = _Disk(replace(disk.info, snapshot=True, tag=tag))
-        frozen.objects = {index: bytearray(data) for index, data in disk.objects.items()}
-        disk.info = replace(disk.info, snap_id=snap_id + 1)
-        self._disks.append(frozen)
-        return snap_id
+        with self._lock:
+            disk = self._disk(name, None)
+            snap_id = disk.info.snap_id
+            frozen = _Disk(replace(disk.info, snapshot=True, tag=tag))
+            frozen.objects = {index: bytearray(data) for index, data in disk.objects.items()}
+            disk.info = replace(disk.info, snap_id=snap_id + 1)
+            self._disks.append(frozen)
+            return snap_id
 
     def _disk(self, name: str, snapshot: str | int | None) -> _Disk:
         named = [disk for disk in self._disks if disk.info.name == name]
@@ -62,30 +66,36 @@ class MemoryRemoteVolumes:
         return VolumeSummary(disk.info, min(len(disk.objects) * OBJECT_BYTES, disk.info.size_bytes))
 
     def list(self) -> Sequence[VolumeSummary]:
-        return sorted(map(self._summary, self._disks), key=lambda found: (found.info.name, found.info.snap_id))
+        with self._lock:
+            return sorted(map(self._summary, self._disks), key=lambda found: (found.info.name, found.info.snap_id))
 
     def find(self, name: str, *, snapshot: str | int | None = None) -> VolumeSummary:
-        return self._summary(self._disk(name, snapshot))
+        with self._lock:
+            return self._summary(self._disk(name, snapshot))
 
     def open(self, name: str, *, snapshot: str | int | None = None, read_only: bool = False) -> MemoryRemoteVolume:
-        return MemoryRemoteVolume(self, self._disk(name, snapshot), read_only or snapshot is not None)
+        with self._lock:
+            return MemoryRemoteVolume(self, self._disk(name, snapshot), read_only or snapshot is not None)
 
     def create(self, name: str, size_bytes: int) -> None:
-        if any(disk.info.name == name and not disk.info.snapshot for disk in self._disks):
-            raise VdiExists(f"there is a volume {name}")
-        self._disks.append(_Disk(VolumeInfo(name, len(self._disks) + 1, size_bytes, OBJECT_BYTES, False, "", 1)))
+        with self._lock:
+            if any(disk.info.name == name and not disk.info.snapshot for disk in self._disks):
+                raise VdiExists(f"there is a volume {name}")
+            self._disks.append(_Disk(VolumeInfo(name, len(self._disks) + 1, size_bytes, OBJECT_BYTES, False, "", 1)))
 
     def grow(self, name: str, size_bytes: int) -> None:
-        disk = self._disk(name, None)
-        if size_bytes > OBJECT_BYTES << 20:
-            raise InvalidParameters(f"{size_bytes} bytes are too many")
-        disk.info = replace(disk.info, size_bytes=max(size_bytes, disk.info.size_bytes))
+        with self._lock:
+            disk = self._disk(name, None)
+            if size_bytes > OBJECT_BYTES << 20:
+                raise InvalidParameters(f"{size_bytes} bytes are too many")
+            disk.info = replace(disk.info, size_bytes=max(size_bytes, disk.info.size_bytes))
 
     def delete(self, name: str, *, snapshot: str | int | None = None) -> None:
-        disk = self._disk(name, snapshot)
-        if disk.users:
-            raise VdiLocked(f"{name} is in use")
-        self._disks.remove(disk)
+        with self._lock:
+            disk = self._disk(name, snapshot)
+            if disk.users:
+                raise VdiLocked(f"{name} is in use")
+            self._disks.remove(disk)
 
     def space(self) -> tuple[int, int]:
         size = self.objects_max * OBJECT_BYTES
@@ -99,6 +109,7 @@ class MemoryRemoteVolume(RemoteVolume):
 
     def __init__(self, volumes: MemoryRemoteVolumes, disk: _Disk, read_only: bool) -> None:
         self._volumes = volumes
+        self._lock = volumes._lock
         self._disk = disk
         self._read_only = read_only
         self._closed = False
@@ -106,24 +117,27 @@ class MemoryRemoteVolume(RemoteVolume):
         self.refresh()
 
     def read_into(self, offset: int, buffer: memoryview) -> None:
-        for index, start, at, count in self._cut(offset, len(buffer)):
-            data = self._disk.objects.get(index)
-            buffer[at : at + count] = data[start : start + count] if data is not None else bytes(count)
+        with self._lock:
+            for index, start, at, count in self._cut(offset, len(buffer)):
+                data = self._disk.objects.get(index)
+                buffer[at : at + count] = data[start : start + count] if data is not None else bytes(count)
 
     def write(self, offset: int, data: Buffer) -> None:
-        view = memoryview(data)
-        self._writable()
-        for index, start, at, count in self._cut(offset, len(view)):
-            self._object(index)[start : start + count] = view[at : at + count]
+        with self._lock:
+            view = memoryview(data)
+            self._writable()
+            for index, start, at, count in self._cut(offset, len(view)):
+                self._object(index)[start : start + count] = view[at : at + count]
 
     def write_zeroes(self, offset: int, length: int, *, may_free: bool) -> None:
-        self._writable()
-        for index, start, _, count in self._cut(offset, length):
-            whole = not start and (count == OBJECT_BYTES or offset + length == self._disk.info.size_bytes)
-            if may_free and whole:
-                self._disk.objects.pop(index, None)
-            elif not may_free or index in self._disk.objects:
-                self._object(index)[start : start + count] = bytes(count)
+        with self._lock:
+            self._writable()
+            for index, start, _, count in self._cut(offset, length):
+                whole = not start and (count == OBJECT_BYTES or offset + length == self._disk.info.size_bytes)
+                if may_free and whole:
+                    self._disk.objects.pop(index, None)
+                elif not may_free or index in self._disk.objects:
+                    self._object(index)[start : start + count] = bytes(count)
 
     def _writable(self) -> None:
         if self._read_only:
@@ -150,15 +164,18 @@ class MemoryRemoteVolume(RemoteVolume):
         return parts
 
     def flush(self) -> None:
-        self._volumes.flushes += 1
+        with self._lock:
+            self._volumes.flushes += 1
 
     def extents(self, offset: int, length: int) -> Sequence[tuple[int, bool]]:
         return [(count, index in self._disk.objects) for index, _, _, count in self._cut(offset, length)]
 
     def refresh(self) -> None:
-        self.size_bytes = self._disk.info.size_bytes
+        with self._lock:
+            self.size_bytes = self._disk.info.size_bytes
 
     def close(self) -> None:
-        if not self._closed:
-            self._closed = True
-            self._disk.users -= 1
+        with self._lock:
+            if not self._closed:
+                self._closed = True
+                self._disk.users -= 1
