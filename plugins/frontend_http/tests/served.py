@@ -64,6 +64,10 @@ class Service:
         """Serves in this thread. Only for what ends by itself."""
         anyio.run(self._run)
 
+    def call(self, function):
+        """Returns ``function()`` from the service's thread, so that the storage does not change meanwhile."""
+        return anyio.from_thread.run_sync(function, token=self._loop_token)
+
     def __enter__(self):
         self._thread.start()
         assert self._started.wait(20)
@@ -71,7 +75,7 @@ class Service:
         return self
 
     def __exit__(self, *_):
-        anyio.from_thread.run_sync(self._stop.set, token=self._loop_token)
+        self.call(self._stop.set)
         self._thread.join(20)
         assert not self._thread.is_alive()
 

@@ -7,7 +7,6 @@ import io
 import random
 import socket
 import threading
-import time
 
 import boto3
 import pytest
@@ -16,6 +15,10 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from botocore.exceptions import ClientError
 
+from sheepdog.testing.processes.cluster import wait_until
+from sheepdog_frontend_http.layout import HIDDEN
+
+from .conftest import check_whole
 from .served import ALICE, READER, Service
 
 MiB = 1024 * 1024
@@ -39,6 +42,16 @@ def refusal(call, **arguments):
         call(**arguments)
     response = caught.value.response
     return response["ResponseMetadata"]["HTTPStatusCode"], response["Error"]["Code"]
+
+
+def wait_for_cleanup(service):
+    """Waits until the bucket has no upload and no garbage, and checks that objects own all its blocks."""
+
+    def clean():
+        return not any(name.startswith(HIDDEN) for name in check_whole(service.hypervolumes, "s3/box", strict=False))
+
+    wait_until(lambda: service.call(clean), "the hidden onodes to be removed")
+    service.call(lambda: check_whole(service.hypervolumes, "s3/box"))
 
 
 def signed(service, method, path, body=b"", headers=None, user=ALICE):
@@ -192,7 +205,7 @@ def test_metadata_tags_and_copies(s3):
     assert s3.get_object(Bucket="box", Key="m")["Body"].read() == b"m"
 
 
-def test_parts(service, s3, whole):
+def test_parts(service, s3):
     """Parts in any order and again, listed, completed once; aborted ones leave nothing."""
     data = [random.Random(number).randbytes(size) for number, size in ((1, 5 * MiB), (2, 6 * MiB + 1), (3, 7))]
     begun = s3.create_multipart_upload(Bucket="box", Key="parts/é", Metadata={"k": "v"})
@@ -221,11 +234,7 @@ def test_parts(service, s3, whole):
     s3.abort_multipart_upload(Bucket="box", Key="gone", UploadId=other)
     assert refusal(s3.list_parts, Bucket="box", Key="gone", UploadId=other) == (404, "NoSuchUpload")
     s3.delete_object(Bucket="box", Key="parts/é")
-    deadline = time.monotonic() + 20
-    while any(name.startswith(b"\xff") for name in whole(service.hypervolumes, "s3/box", strict=False)):
-        assert time.monotonic() < deadline, "hidden onodes are left"
-        time.sleep(0.1)
-    whole(service.hypervolumes, "s3/box")
+    wait_for_cleanup(service)
 
 
 def test_who_may_do_what(service, s3):
@@ -383,9 +392,12 @@ def test_what_is_refused(service, caplog, method, path, body, status, code):
     assert not [record for record in caplog.records if record.exc_info]
 
 
-def test_uploads_that_are_cut(service, s3, whole):
+def test_uploads_that_are_cut(service, s3):
     """A client that vanishes in the middle leaves the old version, and nothing else."""
     s3.put_object(Bucket="box", Key="cut", Body=b"old")
+    wait_for_cleanup(service)
+    blocks = service.hypervolumes.blocks("s3/box/allocator")
+    before = len(blocks)
     request = AWSRequest("PUT", f"{service.url}/box/cut", headers={"X-Amz-Content-SHA256": "UNSIGNED-PAYLOAD"})
     auth = S3SigV4Auth(Credentials(ALICE.access_key, ALICE.secret), "s3", "us-east-1")
     auth.payload = lambda _: "UNSIGNED-PAYLOAD"
@@ -395,13 +407,10 @@ def test_uploads_that_are_cut(service, s3, whole):
         lines = "".join(f"{name}: {value}\r\n" for name, value in request.headers.items())
         connection.sendall(f"PUT /box/cut HTTP/1.1\r\nHost: {host}:{port}\r\n{lines}".encode())
         connection.sendall(b"Content-Length: 50000000\r\n\r\n" + bytes(17 * MiB))
+        wait_until(lambda: len(blocks) >= before + 4, "the upload to store its blocks")
 
-    deadline = time.monotonic() + 20
-    while service.hypervolumes.calls[-1:] != ["write"] or any(
-        name.startswith(b"\xff") for name in whole(service.hypervolumes, "s3/box", strict=False)
-    ):
-        assert time.monotonic() < deadline, "something is left"
-        time.sleep(0.05)
+    wait_for_cleanup(service)
+    assert len(blocks) == before
     assert s3.get_object(Bucket="box", Key="cut")["Body"].read() == b"old"
 
 
