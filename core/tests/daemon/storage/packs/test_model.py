@@ -24,6 +24,7 @@ from sheepdog.daemon.storage.packs.layout import Name
 from sheepdog.daemon.storage.packs.oid_filter import OidFilter
 from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWriteStore
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreFull
+from sheepdog.model.ring import DiskRing
 from sheepdog.testing.kits.store import get, get_stale
 from sheepdog.toolkit.filestore import io
 
@@ -95,6 +96,8 @@ class World:
         monkeypatch.setattr(merging, "LAYERS_MIN", 2)
         for module in (building, merging, transfers):
             monkeypatch.setattr(module, "LAYERS_MAX", 4)
+        monkeypatch.setattr(DiskRing, "disk_of", lambda _, oid: self._home(oid))
+        self._seed = seed
         self.chance = random.Random(seed)
         self._tmp_path = tmp_path
         self._disks = disks
@@ -134,6 +137,10 @@ class World:
     @property
     def paths(self):
         return [self.root / f"disk{number}" for number in range(self._disks)]
+
+    def _home(self, oid):
+        """Changes with each restart. The real ring depends on paths and free space, which a seed cannot repeat."""
+        return str(random.Random(f"{self._seed} {self.root.name} {oid}").choice(self.paths))
 
     def _moment(self):
         if self._armed and self._image is None and self.chance.random() < self._loss_chance:
