@@ -33,6 +33,10 @@ def layers(store, one):
     return len(set(store._disks.find(Name(*one)).layout.layers))
 
 
+def waiting(store):
+    return store._disks.open[0].index.due(0)
+
+
 def test_a_merge_changes_only_the_places(tmp_path, monkeypatch):
     """Contents, space and differences stay, and the newest shard can overwrite its own block on a full disk."""
     store, last = thin_store(tmp_path, lineage=OneLine(True)), LAYERS_MIN + 1
@@ -46,6 +50,24 @@ def test_a_merge_changes_only_the_places(tmp_path, monkeypatch):
     assert (stored_blocks(tmp_path), [store.unshared(key(last), one) for one in contents]) == before
     monkeypatch.setattr(PackFiles, "has_room", lambda *_: False)
     store.write(key(last), b"own", offset_bytes=2 * last * BLOCK, durable=True)
+
+
+@pytest.mark.parametrize("event", ["deletion", "recovery"])
+def test_another_pass_does_not_cancel_the_merge(tmp_path, event):
+    """A removal frees its blocks at once, and leaves the merge to the background pass."""
+    store, last = thin_store(tmp_path), LAYERS_MIN + 1
+    chain(store, last)
+    if event == "deletion":
+        store.remove(key(1))
+    else:
+        store.retire(key(1), 3)
+        store.upkeep()
+        store.purge_stale()
+    assert layers(store, key(last)) == last
+
+    store.upkeep()
+
+    assert layers(store, key(last)) == 2 and not waiting(store)
 
 
 @pytest.mark.parametrize("obstacle", ["short", "clones", "full", "fills up"])
@@ -68,5 +90,5 @@ def test_no_merge(tmp_path, monkeypatch, obstacle):
         monkeypatch.setattr(PackFiles, "write", write_and_fail)
     store.upkeep()
 
-    assert layers(store, key(last)) == last and stored_blocks(tmp_path) == before
+    assert layers(store, key(last)) == last and stored_blocks(tmp_path) == before and not waiting(store)
     assert all(get(store, one) == content for one, content in contents.items())

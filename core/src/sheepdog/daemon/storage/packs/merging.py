@@ -20,15 +20,24 @@ LAYERS_MIN = 16  # shared ones, each of which is a generation that has changed t
 SIZE_BYTES_MAX = 16 << 20  # the shard is in memory, and writes to it wait
 
 
+def is_long(members: Mapping[Name, Layout]) -> bool:
+    """Whether the newest shard of the family has enough layers for a merge."""
+    return bool(members) and len(_shared_layers(members[max(members)])) >= LAYERS_MIN
+
+
+def _shared_layers(layout: Layout) -> set[int]:
+    return set(layout.layers) - layout.private - {HOLE}
+
+
 def merge(disk: PackDisk, members: Mapping[Name, Layout], placement_oid: Callable[[int], int]) -> int:
     """Returns the number of blocks that have moved. The caller holds the family's lock.
 
-    :param members: the present layouts of the whole family.
+    :param members: the present layouts of the whole family, which ``is_long``.
     """
     name = max(members)
     newest = members[name]
-    shared = set(newest.layers) - newest.private - {HOLE}
-    if len(shared) < LAYERS_MIN or newest.size > SIZE_BYTES_MAX:
+    shared = _shared_layers(newest)
+    if newest.size > SIZE_BYTES_MAX:
         return 0
     # A merge for one clone would scatter the blocks of its template and of all other clones.
     placed_as = placement_oid(name.oid)

@@ -20,7 +20,7 @@ from sheepdog.daemon.storage.block_sums import block_count
 from sheepdog.daemon.storage.packs.disk import PackDisk
 from sheepdog.daemon.storage.packs.index import Slot
 from sheepdog.daemon.storage.packs.layout import HOLE, Layout, Name, marked_runs
-from sheepdog.daemon.storage.packs.merging import merge
+from sheepdog.daemon.storage.packs.merging import is_long, merge
 
 WORK_MAX = 200_000  # layers for each call of ``run_due``, which is about a second of CPU time
 FAMILY_WORK = 50  # what a pass costs besides, in the same unit
@@ -117,16 +117,21 @@ class Reclaimer:
         disk.commit()
 
     def _pass(self, family: int, lock: int, placement_oid: Callable[[int], int] | None = None) -> int:
-        """Returns its work. With ``placement_oid``, a merge may come first."""
+        """Returns its work. With ``placement_oid``, a merge may come first. Without it, a long chain stays due."""
         disk = self._disk
         with disk.lock_of(lock):
             pending = disk.pending()
             committed = {name: Layout.of(row) for name, row in disk.index.members(family)}
             changed = {name: layout for name, layout in pending.items() if layout and layout.family == family}
             members = {name: layout for name, layout in committed.items() if name not in pending} | changed
-            moved = merge(disk, members, placement_oid) if placement_oid and members else 0
+            long = is_long(members)
+            moved = merge(disk, members, placement_oid) if placement_oid and long else 0
             if not moved:
-                return self._free(family, committed, changed, not changed and pending.keys().isdisjoint(committed))
+                settled = not changed and pending.keys().isdisjoint(committed)
+                work = self._free(family, committed, changed, settled)
+                if settled and (placement_oid or not long):
+                    disk.set_due(family, None)
+                return work
         disk.commit()
         return moved * BLOCK_WORK + self._pass(family, lock)
 
@@ -154,7 +159,6 @@ class Reclaimer:
         if settled:
             for name, layout in committed.items():
                 self._update(name, layout, masks[name], uses)
-            disk.set_due(family, None)
         return sum(map(len, masks.values()))
 
     def _trim(self, at: int, slot: Slot, use: _Use | None) -> None:
