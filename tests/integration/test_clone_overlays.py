@@ -93,6 +93,26 @@ def test_a_replaced_host_shares_again(fresh_cluster, redundancy):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("redundancy", ["2", "2:1"])
+def test_copies_of_a_sparse_template_stay_sparse(fresh_cluster, redundancy):
+    """Neither a move nor a flatten allocates the holes of the objects that it copies."""
+    cluster = fresh_cluster(4, redundancy=redundancy, thin=True)
+    cluster.format()
+    cluster.dog("vdi", "create", "template", str(OBJECTS * OBJECT_BYTES))
+    content = scatter(cluster, "template", bytes(OBJECTS * OBJECT_BYTES), 32, 1)
+    cluster.dog("vdi", "snapshot", "-s", "base", "template")
+    before = taken(cluster)
+    contents = {"written": written_clone(cluster, "written", content), "unwritten": content}
+    cluster.dog("vdi", "clone", "-s", "base", "template", "unwritten")
+
+    for name in contents:
+        cluster.dog("vdi", "flatten", name)
+
+    assert taken(cluster) - before < OBJECT_BYTES // 2
+    assert all(read_all(cluster, name) == content for name, content in contents.items())
+
+
+@pytest.mark.slow
 def test_a_cluster_snapshot_has_the_overlays(fresh_cluster, tmp_path):
     """They are loaded as ordinary objects."""
     cluster, content = template(fresh_cluster, "2")
