@@ -240,3 +240,16 @@ def test_locks_codes_and_encryption(fresh_cluster, tmp_path):
         first.fail_over(1024, NEW[:512])
 
         assert second.read(0, 4096) == OLD[:512] + NEW[:1024] + OLD[1536:]
+
+
+@pytest.mark.parametrize("claimed", ["192.0.2.7", "127.0.0.1", "", "nqn.2014-08.org.example:\udcff"])
+def test_only_an_nqn_is_an_nqn(cluster, api, claimed):
+    """A host that gives an attached address, or bytes that resemble an attached NQN, discovers and opens nothing."""
+    volume = api.create_volume("typed", MiB)
+    for host in ("192.0.2.7", "127.0.0.1", "nqn.2014-08.org.example:\ufffd"):
+        api.attach(volume, host, shared=True)
+
+    with NvmeHost(cluster.sheep[0].nvme_address, host=claimed) as discovery:
+        assert discovery.discover() == []
+    with pytest.raises(NvmeError, match="0x184"):
+        paths(cluster, api.nvme_target(volume).nqn, 0, host=claimed)

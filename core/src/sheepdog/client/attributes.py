@@ -10,6 +10,7 @@ from sheepdog.model.hashing import vdi_hash
 from sheepdog.wire.opcodes import Flag, Op
 
 ANSWER_BYTES_MAX = 16 * 1024
+NUMBERS_MAX = 50_000  # in one command
 
 
 def attribute_objects(call: admin.Call, names: Iterable[bytes]) -> Iterator[int]:
@@ -18,15 +19,16 @@ def attribute_objects(call: admin.Call, names: Iterable[bytes]) -> Iterator[int]
     :raises SheepTooOld: the sheep is older than this program.
     :raises RequestError: a member of the cluster does not answer.
     """
-    numbers, after = sorted({vdi_hash(name) for name in names}), 0
-    while numbers:
-        answer = orders.order(call, "find-attributes", room=ANSWER_BYTES_MAX, numbers=numbers, after=after)
-        if answer is None:
-            raise orders.SheepTooOld
-        yield from answer["oids"]
-        if not answer["more"]:
-            return
-        after = answer["oids"][-1]
+    numbers = sorted({vdi_hash(name) for name in names})
+    for start in range(0, len(numbers), NUMBERS_MAX):
+        some, after, more = numbers[start : start + NUMBERS_MAX], 0, True
+        while more:
+            answer = orders.order(call, "find-attributes", room=ANSWER_BYTES_MAX, numbers=some, after=after)
+            if answer is None:
+                raise orders.SheepTooOld
+            yield from answer["oids"]
+            if more := answer["more"]:
+                after = answer["oids"][-1]
 
 
 def read_attributes(call: admin.Call, name: bytes, oids: Iterable[int]) -> dict[bytes, bytes]:

@@ -102,7 +102,7 @@ def client_host(remote: str, local: str) -> str:
     if remote.startswith("unix:") or host == local.rpartition(":")[0]:
         return ""
     try:
-        host = canonical_host(host)
-    except InvalidParameters:
+        host = format_address(parse_address(host))
+    except ConfigError:
         return remote  # a transport without IP addresses; no attachment can name this client
     return "" if is_loopback(host) else host

@@ -24,13 +24,18 @@ def is_nqn(host: str) -> bool:
     return host[:4].lower() == "nqn." and host[4:8].isdecimal()
 
 
+def is_valid_nqn(text: str) -> bool:
+    """Whether the text is exactly an NQN that can be attached. No address is one."""
+    return bool(_NQN.fullmatch(text)) and text.isprintable() and len(text.encode()) <= NQN_BYTES_MAX
+
+
 def checked_nqn(text: str) -> str:
     """Returns a host's NQN without the white space around it. NQNs are compared exactly, with their letter case.
 
     :raises InvalidParameters: it is not an NQN.
     """
     nqn = text.strip()
-    if not (_NQN.fullmatch(nqn) and nqn.isprintable() and len(nqn.encode()) <= NQN_BYTES_MAX):
+    if not is_valid_nqn(nqn):
         raise InvalidParameters(
             f"{text!r:.60} is not an NQN: it starts like nqn.2014-08.org.example, and has at most {NQN_BYTES_MAX} "
             "bytes without spaces or commas; the host has its NQN in /etc/nvme/hostnqn"

@@ -148,7 +148,7 @@ class NvmeQueue:
         self, subsystem: str, host: str, queue: int = 0, controller: int = 0xFFFF, keep_alive_ms: int = 0
     ) -> int:
         """Executes Connect, and returns its result."""
-        data = pack("<16sH238x256s256s256x", b"a test host", controller, subsystem.encode(), host.encode())
+        data = pack("<16sH238x256s256s256x", b"a test host", controller, subsystem.encode(), os.fsencode(host))
         return self.call(0x7F, queue << 16, 127, keep_alive_ms, nsid=1, data=data).result
 
     def authenticate(self, subsystem: str, host: str, secret: ChapSecret, theirs: ChapSecret | None = None) -> None:

@@ -108,7 +108,7 @@ class Connection:
         if not self._target.paths.serving:
             raise Refusal(Status.CONNECT_BUSY)  # not final, so the host tries again
         host_id, controller_id, *names = _CONNECT_DATA.unpack(data)
-        subsystem, host = (name.partition(b"\0")[0].decode(errors="replace") for name in names)
+        subsystem, host = (name.partition(b"\0")[0].decode(errors="surrogateescape") for name in names)
         volume = None if subsystem == DISCOVERY_NQN else self._attached_volume(subsystem, host)
         secrets = self._target.paths.secrets_of(host)
         if secrets is None and self._target.options.require_secret:

@@ -36,6 +36,7 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.interfaces import Lifecycle
+from sheepdog.daemon.requests.decoding import command_of, decode
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ConfigError, InvalidParameters, SheepdogError
 from sheepdog.model.settings import HOST_CERTIFICATES, LOCAL_ACCESS, REVOKED, Change
@@ -182,11 +183,8 @@ class Access:
 
     async def serve(self, request: Request) -> Response:
         """ACCESS."""
-        try:
-            fields = cbor2.loads(request.body)
-        except (cbor2.CBORDecodeError, ValueError, RecursionError) as error:
-            raise InvalidParameters(f"a request is not CBOR: {error}") from None
-        order = self._orders.get(str(fields.get("do"))) if isinstance(fields, dict) else None
+        fields = await decode(request)
+        order = self._orders.get(command_of(fields))
         if order is None:
             raise InvalidParameters("unknown request")
         try:

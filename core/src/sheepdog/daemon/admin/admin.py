@@ -18,6 +18,7 @@ from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Sections
 from sheepdog.daemon.interfaces import Backend, Lifecycle, Spawn, Work
+from sheepdog.daemon.requests.decoding import decode
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import (
     ClusterUnavailable,
@@ -112,8 +113,8 @@ class Admin:
     async def replace_driver_server(self, request: Request) -> Response:
         """DRIVER_REPLACE: another server has the place of one of the cluster driver's own, or is one more."""
         try:
-            old, new, *_ = cbor2.loads(request.body)
-        except (cbor2.CBORDecodeError, TypeError, ValueError) as error:
+            old, new, *_ = await decode(request)
+        except (TypeError, ValueError) as error:
             raise InvalidParameters("two servers are expected") from error
         try:
             replaced = None if old is None else str(old)

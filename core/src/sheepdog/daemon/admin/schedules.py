@@ -114,6 +114,8 @@ class Schedules:
                 await self.look()
             except SheepdogError as error:
                 logger.info("scheduled work is deferred: %s", error)
+            except Exception:  # clients write the schedules, so one of them must not end each leader in turn
+                logger.exception("scheduled work failed")
 
     def failing(self) -> Mapping[str, str]:
         """Schedules whose last run failed, and why."""

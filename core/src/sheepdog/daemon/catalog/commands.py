@@ -7,6 +7,7 @@ names the command. An answer with ``result`` is a refusal. Packages above this o
 from __future__ import annotations
 
 import logging
+import reprlib
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, TypeAlias
 
@@ -25,6 +26,7 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.codings import Codings
 from sheepdog.daemon.cluster.sections import Section
 from sheepdog.daemon.cluster.settings import requested_changes
+from sheepdog.daemon.requests.decoding import command_of, decode
 from sheepdog.errors import InvalidParameters, ProtocolError, SheepdogError, TagNotFound
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.inode import InodeHeader
@@ -38,6 +40,8 @@ logger = logging.getLogger(__name__)
 WHY_BYTES_MAX = 2000
 SETTINGS_BYTES_MAX = 64 * 1024  # in one answer
 U32_MAX = 0xFFFFFFFF
+_NAME = reprlib.Repr()  # shortens whatever a client has sent in place of a name
+_NAME.maxother = 300
 
 Fields: TypeAlias = dict[str, Any]  # Any: what CBOR carries
 Handler: TypeAlias = Callable[[Fields], Awaitable[Fields]]
@@ -144,25 +148,21 @@ class Commands:
     async def serve(self, request: Request) -> Response:
         """VOLUME_ORDER."""
         try:
-            fields = cbor2.loads(request.body)
-        except (cbor2.CBORDecodeError, ValueError, RecursionError) as error:
-            raise InvalidParameters(f"a management command is not CBOR: {error}") from None
-        command = str(fields.get("do")) if isinstance(fields, dict) else ""
+            fields = await decode(request)
+        except InvalidParameters as error:  # in the header, this result would say that the command is unknown
+            return _refusal(error)
+        command = command_of(fields)
         if refusal := self.refusal(command):
             return Response(refusal)
         order = self._known.get(command)
         if order is None:
             raise InvalidParameters("unknown management command")
         try:
-            answer = await order(fields)
+            return Response(body=cbor2.dumps(await order(fields)))
         except SheepdogError as error:
             level = logging.DEBUG if command == "describe" else logging.INFO
-            logger.log(level, "command=%s name=%r was refused: %s", command, fields.get("name"), error)
-            why = str(error).encode("utf-8", "replace")[:WHY_BYTES_MAX].decode("utf-8", "ignore")
-            answer = {"result": error.result, "why": why}
-            if error.unwritten:
-                answer["unwritten"] = error.unwritten
-        return Response(body=cbor2.dumps(answer))
+            logger.log(level, "command=%s name=%s was refused: %.2000s", command, _NAME.repr(fields.get("name")), error)
+            return _refusal(error)
 
     async def users(self, which: Which, expected_vid: int = 0) -> tuple[int, list[str]]:
         """The number of the volume or snapshot, and who has it open."""
@@ -282,6 +282,12 @@ class Commands:
         await self._vdis.settings.change(requested_changes(fields.get("changes")))
         await self._vdis.barrier.wait()
         return {}
+
+
+def _refusal(error: SheepdogError) -> Response:
+    why = str(error)[:WHY_BYTES_MAX].encode("utf-8", "replace")[:WHY_BYTES_MAX].decode("utf-8", "ignore")
+    unwritten = {"unwritten": error.unwritten} if error.unwritten else {}
+    return Response(body=cbor2.dumps({"result": error.result, "why": why, **unwritten}))
 
 
 def _which(fields: Fields) -> Which:

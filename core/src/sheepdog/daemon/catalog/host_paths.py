@@ -25,7 +25,7 @@ from sheepdog.daemon.interfaces import Spawn
 from sheepdog.errors import ClusterUnavailable, NotAttached, SheepdogError
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.node import NodeId
-from sheepdog.model.nvme import HostSecrets, volume_uuid
+from sheepdog.model.nvme import HostSecrets, is_valid_nqn, volume_uuid
 from sheepdog.model.settings import HOST_SECRETS, IDENTITY
 from sheepdog.toolkit.net.streams import join_address, split_address
 from sheepdog.toolkit.volume_info import decode_name
@@ -69,7 +69,7 @@ class NodePaths:
         return sorted(self._names(host))
 
     def secrets_of(self, host: str) -> HostSecrets | None:
-        text = self._settings.text(HOST_SECRETS, host.encode())
+        text = self._settings.text(HOST_SECRETS, host.encode()) if is_valid_nqn(host) else None
         return None if text is None else HostSecrets.parse(text)
 
     def path(
@@ -90,7 +90,9 @@ class NodePaths:
     # ---- for a path
 
     def _names(self, host: str) -> dict[UUID, bytes]:
-        """The present names of the volumes that are attached to the host."""
+        """The present names of the volumes that are attached to the NQN. Attachments to addresses never count."""
+        if not is_valid_nqn(host):
+            return {}
         identities = self._settings.of(IDENTITY)
         return {
             volume_uuid(self._state.ctime, identities[name].text or ""): name

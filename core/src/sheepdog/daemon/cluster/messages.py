@@ -90,7 +90,7 @@ def integer(fields: Mapping[str, Any], key: str, default: int = 0) -> int:
     if isinstance(value, bool):
         return int(value)
     if not isinstance(value, int) or not 0 <= value < 1 << 64:
-        raise ProtocolError(f"field {key!r} is not an unsigned integer: {value!r}")
+        raise ProtocolError(f"field {key!r} is not an unsigned integer: {value!r:.60}")
     return value
 
 

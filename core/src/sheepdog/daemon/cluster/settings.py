@@ -35,11 +35,10 @@ from sheepdog.errors import (
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.features import Feature
 from sheepdog.model.node import NodeId
+from sheepdog.model.setting_texts import check_requested
 from sheepdog.model.settings import (
-    ATTACHED,
     CHANGE_BYTES_MAX,
     FORMER,
-    HOST_SECRETS,
     NAME_BYTES_MAX,
     OF_VOLUMES,
     RENAMED,
@@ -48,6 +47,7 @@ from sheepdog.model.settings import (
     TEXT_BYTES_MAX,
     TOTAL_BYTES_MAX,
     Change,
+    change_bytes,
 )
 from sheepdog.toolkit.volume_info import decode_name, encode_name
 from sheepdog.wire.results import Result
@@ -399,13 +399,13 @@ def unpack_changes(value: Any) -> list[Change]:
 def requested_changes(value: Any) -> list[Change]:
     """As ``unpack_changes``, for the changes in a management command.
 
-    :raises InvalidParameters: one would change attachments without fencing, or secrets without a check.
+    :raises InvalidParameters: there are too many, or one is not for a client to make.
     """
-    changes = unpack_changes(value)
-    if any(change.subject == ATTACHED for change in changes):
-        raise InvalidParameters("attachments can be changed only with the commands attach, detach and unrestrict")
-    if any(change.subject == HOST_SECRETS for change in changes):
-        raise InvalidParameters("secrets can be changed only with the command host-secrets")
+    changes = unpack_changes(_list(value)[: 2 * CHANGE_BYTES_MAX // 32 + 1])  # each takes at least 32 bytes
+    if sum(map(change_bytes, changes)) > 2 * CHANGE_BYTES_MAX:  # what one broadcast can carry
+        raise InvalidParameters(f"one change of settings is limited to {CHANGE_BYTES_MAX} bytes")
+    for change in changes:
+        check_requested(change)
     return changes
 
 

@@ -13,6 +13,7 @@ from typing import Any
 import cbor2
 
 from sheepdog.contracts.transport import Channel
+from sheepdog.daemon.requests.decoding import DECODED
 from sheepdog.model.inode import NAME_BYTES
 from sheepdog.toolkit.audit import audit
 from sheepdog.toolkit.net.tcp import TcpChannel
@@ -23,6 +24,8 @@ from sheepdog.wire.payloads import VdiRequest
 from sheepdog.wire.results import describe
 
 WHAT_CHARACTERS_MAX = 2000
+ITEMS_MAX = 500  # of one list; no more fit into a record
+CHANGES_MAX = 64
 
 AUDITED = frozenset(
     {
@@ -54,7 +57,7 @@ def record(channel: Channel, request: Request, response: Response) -> None:
     if request.opcode in (own.VOLUME_ORDER, own.ACCESS, own.DRIVER_REPLACE):  # a refusal is a part of their answer
         answer = _decoded(response.body)
         result = str(answer.get("why") or answer.get("error") or result) if isinstance(answer, dict) else result
-    audit(who(channel), channel.remote, what[:WHAT_CHARACTERS_MAX], result)
+    audit(who(channel), channel.remote, what[:WHAT_CHARACTERS_MAX], result[:WHAT_CHARACTERS_MAX])
 
 
 def who(channel: Channel) -> str:
@@ -73,9 +76,9 @@ def who(channel: Channel) -> str:
 def _what(request: Request) -> str | None:
     opcode, name = request.opcode, op_name(request.opcode)
     if opcode in (own.VOLUME_ORDER, own.ACCESS):
-        return _order(_decoded(request.body))
+        return _order(DECODED.get())
     if opcode == own.DRIVER_REPLACE:
-        servers = _decoded(request.body)
+        servers = DECODED.get()
         return f"replace voter {_shown(servers[:2] if isinstance(servers, list) else None)}"
     if opcode == own.SCRUB:
         return {b"\1": "scrub start", b"\2": "scrub stop"}.get((request.variant or b"")[:1])
@@ -92,22 +95,34 @@ def _what(request: Request) -> str | None:
 
 
 def _order(fields: Any) -> str | None:  # Any: what CBOR carries, as in what follows
-    if not isinstance(fields, dict) or fields.get("do") in _QUERIES:
+    if not isinstance(fields, dict):
+        return "malformed management command"
+    if fields.get("do") in _QUERIES:
         return None
     if fields.get("do") == "key" and "key" not in fields:
         return None
     words = [_shown(fields.get("do")), *(f"{key}={_shown(fields[key])}" for key in _FIELDS if fields.get(key))]
     if isinstance(expected := fields.get("expect"), list):
-        words.append("names=" + _shown([one[:1] for one in expected if isinstance(one, list)]))
+        words.append("names=" + _shown([one[:1] for one in expected[:ITEMS_MAX] if isinstance(one, list)]))
     if isinstance(changes := fields.get("changes"), list):
-        words += [_shown(change[:2]) for change in changes if isinstance(change, list)]
+        words += [_shown(change[:2]) for change in changes[:CHANGES_MAX] if isinstance(change, list)]
     return " ".join(words)
 
 
 def _shown(value: Any) -> str:
-    if isinstance(value, list):
-        return ",".join(map(_shown, value))
-    return os.fsdecode(value) if isinstance(value, bytes) else str(value)
+    """The value as text. The work is bounded by the length of a record, not by the size of the value."""
+    words: list[str] = []
+    waiting, length = [value], 0
+    while waiting and length < WHAT_CHARACTERS_MAX:
+        one = waiting.pop()
+        length += 1
+        if isinstance(one, list):
+            waiting += reversed(one[:ITEMS_MAX])
+        else:
+            one = one[:WHAT_CHARACTERS_MAX] if isinstance(one, str | bytes) else "{}" if isinstance(one, dict) else one
+            words.append(os.fsdecode(one) if isinstance(one, bytes) else str(one))
+            length += len(words[-1])
+    return ",".join(words)
 
 
 def _text(body: Buffer) -> str:

@@ -130,8 +130,7 @@ class Dispatcher:
                 response = handler(request)
             except Exception as error:
                 response = self.failed(request.opcode, error)
-            if opcode in auditing.AUDITED:
-                auditing.record(connection.channel, request, response)
+            self._record(connection, request, response)
             connection.reply(request, response.result, response.variant, response.body)
 
         self.path(opcode, run, force=force)
@@ -163,13 +162,20 @@ class Dispatcher:
             self._tasks -= 1
             if request.opcode in self._admin:
                 self._log_admin(connection, request, response.result)
-            if request.opcode in auditing.AUDITED:
-                auditing.record(connection.channel, request, response)
+            self._record(connection, request, response)
             with self._outbox:
                 connection.reply(request, response.result, response.variant, response.body)
             if self._waiting and self._tasks < TASKS_MAX:
                 self._tasks += 1
                 self._spawn(self._run_task, *self._waiting.popleft())
+
+    def _record(self, connection: ClientConnection, request: Request, response: Response) -> None:
+        """Writes the audit record. A failure here must cost neither the answer nor the node."""
+        if request.opcode in auditing.AUDITED:
+            try:
+                auditing.record(connection.channel, request, response)
+            except Exception:
+                logger.exception("opcode=0x%02x is missing from the audit log", request.opcode)
 
     @staticmethod
     def failed(opcode: int, error: Exception) -> Response:

@@ -1,0 +1,65 @@
+"""A malformed management command fails alone: the node goes on, and stores nothing that it cannot read again."""
+
+import json
+
+import cbor2
+import pytest
+import trio
+
+from sheepdog.errors import InvalidParameters
+from sheepdog.model.schedule import Schedule
+from sheepdog.wire import extensions
+from sheepdog.wire.header import FLAG_WRITE, Request
+from sheepdog.wire.opcodes import SHEEP_PROTO_VER
+
+from .managing import MiB, on_cluster
+
+CIRCLE: list = []
+CIRCLE.append(CIRCLE)
+HOURLY = json.loads(Schedule("hourly").pack())
+
+
+def test_odd_values(caplog):
+    """Each opcode with a CBOR body refuses numbers, cycles, depths and sizes that no command has."""
+
+    async def scenario(simulation, one, two):
+        client = simulation.client("admin")
+        for value in (1 << 40000, CIRCLE, json.loads("[" * 50 + "]" * 50), [0] * 100_000, bytes(3 * MiB)):
+            for opcode in (extensions.VOLUME_ORDER, extensions.ACCESS, extensions.DRIVER_REPLACE):
+                fields = [value, value] if opcode == extensions.DRIVER_REPLACE else {"do": "delete", "name": value}
+                body = cbor2.dumps(fields, value_sharing=value is CIRCLE).ljust(4096, b"\0")
+                answer = await client.request(Request(opcode, proto=SHEEP_PROTO_VER, flags=FLAG_WRITE, body=body))
+
+                assert (answer.result or cbor2.loads(answer.body)["result"]) == InvalidParameters.result
+        assert await one.list_volumes() == []
+
+    on_cluster(scenario, nodes=2)
+    assert not [record for record in caplog.records if record.exc_info]
+
+
+def test_odd_settings():
+    """A text that the members' parsers or jobs would fail on is not stored."""
+
+    async def scenario(simulation, one, two):
+        channel = simulation.nodes[0].sheep.control.channel
+        volume = await one.create_volume("a", MiB)
+        for subject, text in (
+            ("labels", "[" * 4000),
+            ("labels", '{"a": "\\ud800"}'),
+            ("limit", '{"iops": Infinity, "bandwidth": 0, "burst_s": 1}'),
+            ("limit", '{"iops": -1, "bandwidth": 0, "burst_s": 1}'),
+            ("schedule", json.dumps(HOURLY | {"since": "now"})),
+            ("schedule", json.dumps(HOURLY | {"every": "9" * 400})),
+            ("schedule", json.dumps(HOURLY | {"retention": {"last": "all"}})),
+            ("task", json.dumps(HOURLY | {"command": 5})),
+            ("schedule-run", '{"due": 1e18}'),
+            ("backed-up", '{"time": NaN, "where": ""}'),
+            ("renamed", "0-ffffffffffff"),
+        ):
+            with pytest.raises(InvalidParameters):
+                await channel.send("set", {"changes": [[subject, b"a", text, None]]})
+        await trio.sleep(30)
+
+        assert await two.list_volumes() == [volume]
+
+    on_cluster(scenario, nodes=2)
