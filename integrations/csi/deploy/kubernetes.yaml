@@ -106,7 +106,7 @@ spec:
       tolerations: [{"operator":"Exists"}]
       containers:
         - name: driver
-          image: "sheepdog:1.1.0-1"
+          image: "sheepdog:1.3.0-1"
           args:
             - sheepdog-csi
             - node
@@ -190,7 +190,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: driver
-          image: "sheepdog:1.1.0-1"
+          image: "sheepdog:1.3.0-1"
           args:
             - sheepdog-csi
             - controller

@@ -30,10 +30,10 @@ async def test_late_purge_spares_what_a_newer_epoch_sets_aside(make_store):
         index = w.sheep[0].recovery._index
         purge, go, called = index.purge, threading.Event(), threading.Event()
 
-        def late(due):
+        def late(*arguments):
             called.set()
             assert go.wait(20)
-            purge(due)
+            purge(*arguments)
 
         index.purge = late
         await w.change(0, 1)
@@ -84,8 +84,8 @@ async def _change_and_purge(w):
     index, purged = w.sheep[0].recovery._index, threading.Event()
     purge = index.purge
 
-    def noted(due):
-        purge(due)
+    def noted(*arguments):
+        purge(*arguments)
         purged.set()
 
     index.purge = noted

@@ -2,6 +2,6 @@ apiVersion: v2
 name: sheepdog-csi
 description: Provides the volumes of an existing Sheepdog cluster to Kubernetes
 type: application
-version: "1.1.0"
-appVersion: "1.1.0"
+version: "1.3.0"
+appVersion: "1.3.0"
 kubeVersion: ">=1.34.0-0"

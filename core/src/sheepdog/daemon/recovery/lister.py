@@ -23,6 +23,7 @@ from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.ids import is_data
 from sheepdog.model.node import NodeId
 from sheepdog.model.ordering import PART, in_order
+from sheepdog.model.policy import data_strips
 from sheepdog.wire.extensions import OBJECT_PAGE, RECOVERY_POINT
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op
@@ -206,6 +207,20 @@ class Lister:
             if number % PART == PART - 1:
                 await checkpoint()
         return inodes
+
+    async def cramped(self, oids: Iterable[int]) -> list[int]:
+        """Those of the objects that need more shards to be read than the ring has zones, ascending."""
+        state = self._state
+        if all(data_strips(policy) <= state.ring.zones for policy in (state.copy_policy, *state.vdis.policies)):
+            return []
+        found: set[int] = set()
+        for number, oid in enumerate(oids):
+            if number % AT_ONCE == AT_ONCE - 1:
+                await checkpoint()
+            placement = self._placer.placement(oid)
+            if len(placement.holders) < placement.scheme.shards_to_read:
+                found.add(oid)
+        return sorted(found)
 
     async def overfull(self, oids: list[int]) -> bool:
         """The cluster is to avoid full disks, and some node has less space than it would have to hold."""

@@ -1,15 +1,18 @@
-"""Empties the stale area when nobody needs it any more.
+"""Deletes stale shards that no object needs any more.
 
-When every member has announced for an epoch that it has everything, what was set aside goes at once: that is what the
-announcements are for. Within that epoch a sheep may recover again, because it was restarted or its disks changed, and
-then find or set aside objects that others lack: all sheep were killed and what one of them had was moved by hand, or
-a disk of another sheep was put in. The other members have no cause to announce anything, so each object is asked for.
+A clean epoch only says that every member has finished its own list. So before this node deletes the last version that
+it has of a shard, it asks the object's replica nodes for theirs. It keeps the shard while a volume refers to the object
+and one of them lacks its own, or there are too few of them to read the object. This check uses neither the census nor
+the admission checks of drains and moves, so a mistake in those cannot lose data.
 """
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Collection
 from functools import partial
+
+import anyio
 
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ShardKey
@@ -20,13 +23,16 @@ from sheepdog.daemon.recovery.versions import LIVE, StaleIndex
 from sheepdog.daemon.recovery.wanted import Wanted
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
-from sheepdog.model.node import NodeId
 
 logger = logging.getLogger(__name__)
 
+PARALLEL = 8  # objects that are asked about at a time
+RETRY_S = 1.0
+RETRY_S_MAX = 300.0
+
 
 class Purger:
-    """Of the store of one sheep."""
+    """Empties the stale area of one node."""
 
     def __init__(
         self,
@@ -45,62 +51,81 @@ class Purger:
         self._finder = finder
         self._wanted = wanted
         self._standing = standing
+        self._purges = 0
 
-    async def purge(self, generation: int) -> None:
-        """What was set aside goes, unless another change has begun since: it sets aside what must not go yet.
+    async def purge(self, generation: int, again: bool) -> None:
+        """Deletes the stale shards that are not needed, and retries the others until a new recovery or purge begins.
 
-        Recovery does not look at shards of a former redundancy, so its end does not prove that they have a successor.
+        :param again: the epoch was clean before. A node may have restarted or changed its disks since, and may still
+            look for objects without the other members knowing.
         """
-        keys = await self._executor.run(self._index.keys) if self._state.thin else ()
-        await self._purge_if_whole({key.oid for key in keys if not self._placer.has_form(key)}, generation)
+        self._purges += 1
+        number, pause_s = self._purges, RETRY_S
 
-    async def purge_unneeded(self, generation: int) -> None:
-        """As ``purge``, if every object that somebody wants is live at all its holders.
+        def due() -> bool:
+            return generation == self._standing.generation
 
-        If not, or if one of them does not answer, everything is kept until this is called again, at the latest at the
-        end of the next epoch's recovery.
-        """
-        await self._purge_if_whole(await self._executor.run(self._index.oids), generation)
-
-    async def _purge_if_whole(self, oids: set[int], generation: int) -> None:
-        for oid in sorted(oids):
-            if self._standing.generation != generation:
-                return
+        while due() and number == self._purges:
             try:
-                lacking = await self._lacking(oid)
-                if lacking is None or not await self._wanted.in_use(oid):
-                    continue
+                keys = await self._executor.run(self._index.keys if again else self._index.without_live_shard)
+                kept = await self._needed(keys, generation, recovered=not again)
+                await self._executor.run(partial(self._index.purge, due, kept))
             except SheepdogError as error:
                 logger.info("keeping the stale objects: %s", error)
-                return
-            logger.info("keeping the stale objects: node=%s does not have oid=%016x", lacking.text, oid)
-            return
-        await self._executor.run(lambda: self._index.purge(lambda: generation == self._standing.generation))
+            else:
+                if not kept:
+                    return
+                logger.info("keeping stale objects that their replica nodes lack: %d", len(kept))
+            await anyio.sleep(pause_s)
+            pause_s = min(2 * pause_s, RETRY_S_MAX)
 
     async def make_room(self) -> bool:
-        """Nothing is kept of objects that nobody wants, or that all their holders have; says whether there was any.
+        """Deletes the stale shards that are not needed, in an epoch that is not clean. Returns whether there were any.
 
-        For a disk that is full of what was set aside: recovery, after whose end all of that goes, would not end.
+        This is for a disk that is full of stale shards, on which recovery could not end otherwise.
         """
-        dropped = 0
-        for oid in sorted(await self._executor.run(self._index.oids)):
-            try:
-                if await self._lacking(oid) is None or not await self._wanted.in_use(oid):
-                    dropped += await self._executor.run(partial(self._index.drop, oid))
-            except SheepdogError as error:
-                logger.info("oid=%016x is kept: %s", oid, error)
+        generation = self._standing.generation
+        keys = await self._executor.run(self._index.keys)
+        unneeded = {key.oid for key in keys} - await self._needed(keys, generation, recovered=False)
+        dropped = await self._executor.run(
+            partial(self._index.drop, lambda: generation == self._standing.generation, unneeded)
+        )
         if dropped:
             logger.info("freed space by removing unneeded stale objects: %d", dropped)
         return dropped > 0
 
-    async def _lacking(self, oid: int) -> NodeId | None:
-        """A holder without its live shard of the object.
+    async def _needed(self, keys: Collection[ShardKey], generation: int, *, recovered: bool) -> set[int]:
+        """The objects of which these stale shards may still be needed.
 
-        :raises SheepdogError: one does not answer.
+        :param recovered: all members have just finished recovery.
         """
-        placement = self._placer.placement(oid)
+        needed: set[int] = set()
+        remaining = iter(sorted(keys))
+
+        async def work() -> None:
+            for key in remaining:
+                try:
+                    if generation != self._standing.generation or await self._is_needed(key, recovered):
+                        needed.add(key.oid)
+                except SheepdogError as error:
+                    logger.debug("oid=%016x is kept: %s", key.oid, error)
+                    needed.add(key.oid)
+
+        async with anyio.create_task_group() as tasks:
+            for _ in range(min(PARALLEL, len(keys))):
+                tasks.start_soon(work)
+        return needed
+
+    async def _is_needed(self, key: ShardKey, recovered: bool) -> bool:
+        """:raises SheepdogError: a replica node does not answer, or a block map cannot be read."""
+        placement, live = self._placer.placement(key.oid), 0
         for node, index in zip(placement.holders, indexes(placement), strict=True):
-            answer = await self._finder.ask(node, ShardKey(oid, index), placement, self._state.epoch, length=0)
-            if answer.version != LIVE:
-                return node
-        return None
+            answer = await self._finder.ask(node, ShardKey(key.oid, index), placement, self._state.epoch, length=0)
+            live += answer.version == LIVE
+        enough_nodes = len(placement.holders) >= placement.scheme.shards_to_read
+        if enough_nodes and live == len(placement.holders):
+            return False
+        if enough_nodes and not live and recovered and self._placer.has_form(key):
+            # Recovery has found that the object was removed. Only a block map can contradict that.
+            return await self._wanted.named(key.oid)
+        return await self._wanted.in_use(key.oid)

@@ -12,8 +12,8 @@ After each change of membership, disks or number of copies:
 3. *Recover.* Each shard is found (``fetch``) and stored (``missing``), inodes first; strips are mended by their primary
    (``settle``). A request that needs a shard that is still missing has it fetched at once, out of turn. The
    shards of a node that is expected back wait until then (``deferral``).
-4. *Finish.* Every member announces when nothing it should have is missing. When all have, what was set aside goes
-   (``purge``).
+4. *Finish.* Every member announces when nothing it should have is missing, and the ring has enough zones to read all
+   that it stores. When all have, they delete the stale shards that are not needed (``purge``).
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from itertools import chain
 
 import anyio
 
@@ -159,6 +160,7 @@ class Recovery:
         self._total = 0
         self._relocated: set[ShardKey] = set()  # the misplaced shards that this recovery has listed
         self._stranded: set[ShardKey] = set()  # those of them that are still misplaced
+        self._cramped: list[int] = []  # objects with shards here, for which the ring has too few zones to read them
         self._complete: dict[int, set[NodeId]] = {}
 
     def make_staging(self, scheme_of: SchemeOf, objects: Callable[[], Objects], peers: PeerCaller) -> Staging | None:
@@ -353,7 +355,7 @@ class Recovery:
     def _purge_soon(self, again: bool) -> None:
         """:param again: the epoch was gathered before, so that members without a cause since announce nothing."""
         if self._purger is not None:
-            self._spawn(self._purger.purge_unneeded if again else self._purger.purge, self.standing.generation)
+            self._spawn(self._purger.purge, self.standing.generation, again)
         self.volume_deleted()  # before, or while we recovered
 
     def _save_soon(self) -> None:
@@ -491,6 +493,7 @@ class Recovery:
             wanted, here, lambda oid: self.standing.removed_here(oid) or self._wanted.heirless(oid)
         )
         overfull = await self._lister.overfull(wanted)
+        self._cramped = await self._lister.cramped(chain(mine, (key.oid for key in here)))
         clean = await self.finder.ring(self.clean_epoch) if todo and self.clean_epoch else None
         if self._state.epoch != epoch or self._replaced():
             return True
@@ -587,6 +590,9 @@ class Recovery:
             return False
         epoch = self._state.epoch
         again = self.standing.progress.gathered == epoch
+        await self._note_cramped()
+        if self._replaced():
+            return True
         if self.missing.in_vain:
             logger.warning("keeping the stale objects; objects missing: %d", len(self.missing.in_vain))
         elif not await self._settled():
@@ -606,6 +612,14 @@ class Recovery:
         if self.standing.progress.gathered == self._state.epoch and not self.missing.in_vain:
             self._purge_soon(again)
         return True
+
+    async def _note_cramped(self) -> None:
+        """An object that has fewer nodes than it needs shards counts as missing, so the epoch does not become clean."""
+        for oid in self._cramped:
+            if await self._wanted.in_use(oid):
+                logger.warning("oid=%016x cannot be read with %s", oid, plural(self._state.ring.zones, "zone"))
+                self.missing.in_vain[ShardKey(oid)] = None
+                return
 
     async def _more_misplaced(self) -> bool:
         """Lists the shards that came to a disk of the wrong class since recovery began; says whether there are any.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from functools import partial
 from struct import Struct
 from typing import TypeVar
@@ -52,6 +52,11 @@ class StaleIndex:
         with self._lock:
             return set(self._all())
 
+    def without_live_shard(self) -> list[ShardKey]:
+        """The shards of which this node has only stale versions."""
+        store = self._store()
+        return [key for key in self.keys() if not store.exists(key)]
+
     def _all(self) -> dict[ShardKey, set[int]]:
         if self._epochs is None:
             found: dict[ShardKey, set[int]] = {}
@@ -74,8 +79,14 @@ class StaleIndex:
                     if not epochs:
                         self._all().pop(key, None)
 
-    def purge(self, due: Callable[[], bool]) -> None:
-        """No set-aside version is left, if ``due()``. What a newer epoch sets aside waits until this is over."""
+    def purge(self, due: Callable[[], bool], kept: Set[int] = frozenset()) -> None:
+        """Deletes all stale versions but those of the objects in ``kept``, if ``due()``.
+
+        What a newer epoch marks stale waits until this is over.
+        """
+        if kept:
+            self.drop(due, self.oids() - kept)
+            return
         with self._moving:
             if not due():
                 return
@@ -83,11 +94,13 @@ class StaleIndex:
                 self._epochs = {}
             self._store().purge_stale()
 
-    def drop(self, oid: int) -> int:
-        """No set-aside version of the object is left; how many there were."""
+    def drop(self, due: Callable[[], bool], oids: Set[int]) -> int:
+        """Deletes the stale versions of these objects, if ``due()``. Returns how many there were."""
         with self._moving:
+            if not due():
+                return 0
             with self._lock:
-                gone = [(key, epoch) for key in list(self._all()) if key.oid == oid for epoch in self._all().pop(key)]
+                gone = [(key, epoch) for key in list(self._all()) if key.oid in oids for epoch in self._all().pop(key)]
             for key, epoch in gone:
                 self._store().drop_stale(key, epoch)
             return len(gone)
