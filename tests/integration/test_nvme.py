@@ -57,11 +57,11 @@ def test_life_of_a_volume(cluster, api):
     """Paths follow a volume through snapshots, a resize and a rename, and never lead to another one of its name."""
     subsystem = attached(cluster, "disk")
     target = api.nvme_target("disk")
-    portals = [sheep.nvme_address for sheep in cluster.sheep]
-    assert [f"{portal.host}:{portal.port}" for portal in target.portals] == portals
+    portals = [f"{portal.host}:{portal.port}" for portal in target.portals]
+    assert sorted(portals) == sorted(sheep.nvme_address for sheep in cluster.sheep)
     with NvmeHost(portals[1]) as discovery:
-        assert discovery.discover() == [(subsystem, portal) for portal in reversed(portals)]
-    first, second = paths(cluster, subsystem, 0, 1)
+        assert discovery.discover() == [(subsystem, portal) for portal in portals]
+    first, second = (NvmeHost(portal, subsystem) for portal in portals)
     with first, second:
         assert second.identify(0, 1)[104:120].hex() == target.nguid
         first.write(0, OLD)
@@ -78,11 +78,11 @@ def test_life_of_a_volume(cluster, api):
 
     with NvmeHost(portals[0], subsystem) as host:
         cluster.dog("vdi", "rollback", "-f", "--force", "-s", "before", "renamed")
-        with pytest.raises(ConnectionError):
-            host.write(0, NEW)
+        with pytest.raises(ConnectionError):  # also an idle host connects again, and so learns the size
+            host.io.next_completion()
     assert api.nvme_target("renamed").uuid == target.uuid
     with NvmeHost(portals[0], subsystem) as host:
-        assert host.read(0, 4096) == OLD
+        assert (host.read(0, 4096), host.size_bytes()) == (OLD, 32 * MiB)
         cluster.dog("vdi", "delete", "--force", "renamed")
         with pytest.raises(ConnectionError):
             host.io.next_completion()
@@ -142,7 +142,7 @@ def test_commands(cluster, tmp_path):
     (file := tmp_path / "key").write_text(f"{theirs.pack()}\r\n")
     port = int(cluster.sheep[1].nvme_address.rpartition(":")[2])
     target = json.loads(cluster.dog("nvme", "target", "--json", "shown").stdout)
-    assert (target["nqn"], target["portals"][1]) == (subsystem, {"host": "127.0.0.1", "port": port})
+    assert target["nqn"] == subsystem and {"host": "127.0.0.1", "port": port} in target["portals"]
     assert f"nvme-uuid.{target['uuid']}\n" in cluster.dog("nvme", "target", "shown").stdout.decode()
 
     words = ("nvme", "secret", "set", OTHER, "--secret-file")
@@ -184,7 +184,7 @@ def test_write_in_a_frozen_sheep(fresh_cluster, frozen):
     lost, other = (active, standby) if frozen == "active" else (standby, active)
     with active, standby:
         for _ in range(8):  # its sheep gets the write lease
-            active.write(0, OLD)
+            active.fail_over(0, OLD)
         cluster.pause(2)
         lost.submit_write(0, OLD)
         try:
@@ -213,7 +213,7 @@ def test_write_in_an_isolated_sheep(fresh_cluster):
             (other,) = paths(cluster, subsystem, 0)
         with lost, other:
             for _ in range(8):
-                lost.write(0, OLD)
+                lost.fail_over(0, OLD)
             wires.split([0, 1])
             lost.submit_write(0, OLD)
             other.fail_over(0, NEW)
@@ -235,7 +235,7 @@ def test_locks_codes_and_encryption(fresh_cluster, tmp_path):
     first, second = paths(cluster, subsystem, 0, 1)
     with first, second:
         assert first.size_bytes() == 32 * MiB
-        first.write(0, OLD)
+        first.fail_over(0, OLD)
         second.fail_over(512, NEW[:512])
         first.fail_over(1024, NEW[:512])
 
@@ -253,3 +253,27 @@ def test_only_an_nqn_is_an_nqn(cluster, api, claimed):
         assert discovery.discover() == []
     with pytest.raises(NvmeError, match="0x184"):
         paths(cluster, api.nvme_target(volume).nqn, 0, host=claimed)
+
+
+def test_the_preferred_path_becomes_active(cluster, api):
+    """Whichever node a host connects first, it ends up writing through the preferred one, unless writes are cached."""
+    for name, options in (("preferred", ()), ("cached", ("--write-back",))):
+        subsystem = attached(cluster, name, *options)
+        best, other = (f"{portal.host}:{portal.port}" for portal in api.nvme_target(name).portals)
+
+        with NvmeHost(other, subsystem) as first, NvmeHost(best, subsystem) as second:
+            assert (first.is_optimized(), second.is_optimized()) == (bool(options), not options)
+            (first if options else second).write(0, NEW)
+
+
+def test_persistent_discovery(cluster, api):
+    """A host that keeps its discovery connection is told of an attach and of a detach."""
+    host = "nqn.2014-08.org.example:watcher"
+    with NvmeHost(cluster.sheep[0].nvme_address, host=host, keep_alive_ms=600_000) as discovery:
+        assert discovery.discover() == []
+        subsystem = attached(cluster, "announced", host=host)
+        assert (discovery.next_event(), {name for name, _ in discovery.discover()}) == (0x70, {subsystem})
+
+        api.detach("announced", host)
+
+        assert (discovery.next_event(), discovery.discover()) == (0x70, [])

@@ -1,13 +1,18 @@
 """Limits of volumes hold for every protocol, change under running guests, and touch nobody else."""
 
+from contextlib import suppress
+
 import pytest
 import trio
 
 from sheepdog.contracts.services import completed
+from sheepdog.errors import Throttled
 from sheepdog.model.ids import data_oid
 from sheepdog.model.rates import Rate
 from sheepdog.model.settings import LIMIT, Change
 from sheepdog.testing.simulation import simulate
+
+from .managing import on_cluster
 
 KiB = 1024
 
@@ -89,3 +94,75 @@ def test_saved_up():
         assert 2.5 < took < 3.5, "then ten each second"
 
     simulate(4, scenario)
+
+
+def test_a_host_with_a_timeout():
+    """An NVMe host gets each request back in time, and each is served in its turn, at the limit's rate."""
+
+    async def scenario(simulation, one, two):
+        sheep = simulation.nodes[0].sheep
+        await one.create_volume("v", 8 * KiB * KiB)
+        await one.set_limits("v", bandwidth=4 * KiB)
+        volume = await sheep.volumes.open("v")
+        volume.identify_client("nqn.2014-08.org.example:host", "")
+        waits, served, began = [], [], trio.current_time()
+
+        async def write(number):
+            while number not in served:
+                sent = trio.current_time()
+                with suppress(Throttled):
+                    await completed(lambda done: volume.write(number * 4 * KiB, bytes(4 * KiB), done))
+                    served.append(number)
+                waits.append(trio.current_time() - sent)
+
+        async with trio.open_nursery() as nursery:
+            for number in range(60):
+                nursery.start_soon(write, number)
+                await trio.sleep(0.01)
+
+        assert max(waits) < 15 and 58 < trio.current_time() - began < 62
+        assert max(at - number for at, number in enumerate(served)) <= 5  # none falls behind
+
+    on_cluster(scenario)
+
+
+def test_no_charge_for_a_client_that_has_gone():
+    """What a lost connection has left in the queue does not hold up the next one, nor does a former limit."""
+
+    async def scenario(simulation, one, two):
+        sheep = simulation.nodes[0].sheep
+        await one.create_volume("v", 8 * KiB * KiB)
+        await one.set_limits("v", bandwidth=KiB)
+        lost, new = await sheep.volumes.open("v"), await sheep.volumes.open("v")
+        for _ in range(100):
+            lost.write(0, bytes(512 * KiB), lambda *_: None)
+        lost.abandon()
+        await one.set_limits("v", bandwidth=512 * KiB)
+
+        with trio.fail_after(3):
+            await completed(lambda done: new.read(0, 512, done))
+
+    on_cluster(scenario)
+
+
+@pytest.mark.parametrize("zeroes", [False, True])
+def test_a_huge_range_takes_many_steps(zeroes):
+    """A discard or zeroing of a terabyte gives the event loop back often, and frees what lies at its end."""
+
+    async def scenario(simulation, one, two):
+        size = (await one.create_volume("v", 1 << 40)).size_bytes
+        volume, ended, turns = await simulation.nodes[0].sheep.volumes.open("v"), [], 0
+        await completed(lambda done: volume.write(size - 4, b"data", done))
+        if zeroes:
+            volume.write_zeroes(0, size, True, lambda error, _: ended.append(error))
+        else:
+            volume.discard(0, size, lambda error, _: ended.append(error))
+        while not volume.shared.device.busy and not ended and turns < 30:
+            turns += 1
+            await trio.lowlevel.checkpoint()
+        assert turns == 30
+
+        await simulation.until(lambda: ended, "the request ends")
+        assert (ended, volume.extents(size - 4, 4)) == ([None], [(4, False)])
+
+    on_cluster(scenario)

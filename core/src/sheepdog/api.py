@@ -31,7 +31,7 @@ from sheepdog.contracts.cluster import (
 from sheepdog.contracts.commands import CommandChannel
 from sheepdog.contracts.frontend import FrontEnd, FrontEndContext
 from sheepdog.contracts.hookspecs import hookimpl
-from sheepdog.contracts.host_paths import HostPath, HostPaths
+from sheepdog.contracts.host_paths import HostPath, HostPaths, Offer
 from sheepdog.contracts.hypervolumes import HeldMap, Hypervolume, Hypervolumes
 from sheepdog.contracts.incoming import Gathered, Incoming
 from sheepdog.contracts.measurements import (
@@ -104,6 +104,7 @@ from sheepdog.errors import (
     StoreError,
     StoreFull,
     TagNotFound,
+    Throttled,
     TransportError,
     VdiExists,
     VdiLocked,
@@ -172,7 +173,7 @@ if TYPE_CHECKING:
     from sheepdog.toolkit.stripes import gather_strips, new_strips, scatter_strip
     from sheepdog.toolkit.textfiles import read_secret, write_text
 
-API_VERSION = (1, 2)
+API_VERSION = (1, 3)
 """(major, minor). A plugin loads if it has the same major number, and a minor number that is not larger."""
 
 # Halves of plugins. They bring an event loop and other libraries, so they are loaded when first asked for.
@@ -320,6 +321,7 @@ __all__ = [
     "ObjectExists",
     "ObjectNotFound",
     "ObjectStore",
+    "Offer",
     "Oid",
     "Orders",
     "OutsideContext",
@@ -367,6 +369,7 @@ __all__ = [
     "StreamTransport",
     "TagNotFound",
     "TcpTransport",
+    "Throttled",
     "TlsChannel",
     "Told",
     "Trace",

@@ -25,6 +25,7 @@ same thing again can help. Callers decide by class, never by message::
     │   └── StoreBusy               transient, for example out of file descriptors
     ├── RequestError                a request was understood and refused (one class, any result code)
     │   ├── InvalidParameters, VdiNotFound, TagNotFound, VdiExists, VdiLocked, ReadOnlyObject, Halted, KeyMissing
+    │   ├── Throttled               an I/O limit has held it for too long
     │   └── NotAttached             a VdiLocked: the volume is restricted to other hosts
     └── TransportError              a connection cannot be made or broke
         └── NotTrusted              somebody answers, and cannot prove to be who he should be
@@ -235,6 +236,13 @@ class KeyMissing(RequestError):
     """The volume is encrypted, and the node has no key or must not show this client the plain text."""
 
     result = 0xD1
+
+
+class Throttled(RequestError):
+    """The volume's I/O limit has held the request for too long. Nothing was done; repeat it (since API 1.3)."""
+
+    result = 0x8F
+    retryable = True
 
 
 class TransportError(SheepdogError):

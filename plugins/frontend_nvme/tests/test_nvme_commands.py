@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
+import logging
 import random
 from struct import pack, unpack_from
 
 import pytest
 
-from sheepdog.api import NotAttached, SheepdogError, StoreFull, VdiNotFound
+from sheepdog.api import (
+    InvalidParameters,
+    KeyMissing,
+    NotAttached,
+    SheepdogError,
+    StoreError,
+    StoreFull,
+    Throttled,
+    TransportError,
+    VdiLocked,
+    VdiNotFound,
+)
 from sheepdog.testing.nvme_host import DISCOVERY_NQN, HOST_NQN, blocks
-from sheepdog_frontend_nvme import controllers
+from sheepdog_frontend_nvme import controllers, deallocation
 from sheepdog_frontend_nvme.options import parse
 
 KiB, MiB = 1 << 10, 1 << 20
@@ -112,7 +124,13 @@ def test_invalid_admin_commands(nodes):
 
 @pytest.mark.parametrize(
     ("error", "expected"),
-    [(StoreFull("full"), (0x81, True)), (NotAttached("no"), (0x20, True)), (SheepdogError("disk"), (0x06, False))],
+    [
+        (StoreFull("full"), (0x81, True)),
+        (NotAttached("no"), (0x20, True)),
+        (InvalidParameters("shrunk"), (0x80, True)),
+        (SheepdogError("disk"), (0x06, False)),
+        (Throttled("limit"), (0x300, False)),
+    ],
 )
 def test_errors_of_the_volume(nodes, error, expected):
     """A failed write tells the host the cause, and whether a retry can help."""
@@ -122,10 +140,73 @@ def test_errors_of_the_volume(nodes, error, expected):
     assert host.io.completion(host.submit_write(0, bytes(512)))[1:3] == expected
 
 
-def test_lost_volume_ends_the_path(nodes):
+def test_lost_writes_are_final(nodes):
+    """The host must not repeat a flush that reports lost writes. A write with FUA does not use the report up."""
+    host = nodes.host()
+    nodes.volumes.fail_next("flush", StoreError("lost"))
+    assert status(host.io, 0x00, nsid=1) == (0x280, True)
+
+    nodes.volumes.fail_next("flush", StoreError("lost"))
+
+    assert status(host.io, 0x01, 0, 0, FUA, nsid=1, data=bytes(512)) == (0x280, True)
+    assert [status(host.io, 0x00, nsid=1) for _ in range(2)] == [(0x280, True), (0, False)]
+
+
+def test_an_unexpected_failure_costs_one_command(nodes, monkeypatch, caplog):
+    """The command fails, and the connection goes on."""
+    host = nodes.host()
+    monkeypatch.setattr(deallocation, "ranges", lambda *_: 1 / 0)
+    caplog.set_level(logging.CRITICAL)
+
+    assert status(host.io, 0x09, 0, 4, nsid=1, data=bytes(16)) == (0x06, False)
+    assert host.read(0, 512) == bytes(512)
+
+
+def test_a_late_queue_may_try_again(nodes):
+    """Linux gives a path up for good after a final status, so a controller that has just ended does not cause one."""
+    data = pack("<16sH238x256s256s256x", b"a test host", 77, nodes.nqn.encode(), HOST_NQN.encode())
+
+    assert status(nodes.queue(), 0x7F, 1 << 16, 127, nsid=1, data=data) == (0x182, False)
+
+
+def test_overlapping_ranges_are_deallocated_once():
+    """The work for the largest command is that for the volume, in pieces."""
+    pieces = list(deallocation._pieces([(0xFFFFFFFF, 8)] * 255 + [(16, 0)]))
+
+    assert len(pieces) == 1026 and max(length for _, length in pieces) == deallocation.PIECE_BYTES
+    assert sum(length for _, length in pieces) == (0xFFFFFFFF + 8) * 512
+
+
+def test_the_whole_discovery_log_at_once(nodes):
+    """One command reads a log of many records, as SPDK does."""
+    subsystems = {nodes.nqn, *(nodes.paths.attach(f"disk{number}", HOST_NQN) for number in range(299))}
+    host = nodes.host(subsystem=DISCOVERY_NQN)
+
+    log = host.log(0x70, 601 * KiB)
+
+    assert unpack_from("<8xQ", log) == (600,)
+    assert {log[at + 256 : at + 512].rstrip(b"\0").decode() for at in range(KiB, len(log), KiB)} == subsystems
+
+
+def test_persistent_discovery_takes_no_place_of_a_path(nodes):
+    """Such connections need no secret, so they do not count towards ``max-connections``."""
+    node = nodes.start(",max-connections=2")
+    watchers = [nodes.host(node, DISCOVERY_NQN, keep_alive_ms=600_000) for _ in range(3)]
+    assert all(unpack_from("<I", one.identify(1), 92) == (1 << 31,) and one.discover() for one in watchers)
+
+    nodes.host(node).write(0, bytes(512))
+    nodes.call(nodes.paths.attach, "second", HOST_NQN)
+
+    assert [one.next_event() for one in watchers] == [0x70] * 3
+
+
+@pytest.mark.parametrize(
+    "error", [VdiNotFound("gone"), VdiLocked("elsewhere"), KeyMissing("key"), TransportError("cut")]
+)
+def test_lost_volume_ends_the_path(nodes, error):
     """When this node has lost the volume, the host gets no error that would keep it from trying its other paths."""
     host = nodes.host()
-    nodes.volumes.fail_next("read", VdiNotFound("gone"))
+    nodes.volumes.fail_next("read", error)
 
     with pytest.raises(ConnectionError):
         host.read(0, 512)
@@ -183,7 +264,7 @@ def test_discovery(nodes):
     host = nodes.host(subsystem=DISCOVERY_NQN)
 
     assert sorted(host.discover()) == sorted((nqn, portal) for nqn in subsystems for portal in portals)
-    assert status(host.admin, 0x02, 0x70 | 2048 << 16, length=8196) == (0x02, True)  # strangers may ask, too
+    assert status(host.admin, 0x02, 0x70 | 0xFFFF << 16, length=256 * KiB) == (0x02, True)  # strangers may ask, too
     assert host.log(0x70, 8192)[1000:3100] == host.log(0x70, 2100, 1000)
     assert nodes.host(subsystem=DISCOVERY_NQN, host="nqn.2014-08.org.example:other").discover() == []
 

@@ -7,7 +7,7 @@ write. The activation of a path fences all others (docs/internals/nvme-front-end
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 from uuid import UUID
 
 from sheepdog.contracts.services import Volume
@@ -15,8 +15,18 @@ from sheepdog.contracts.transport import Address
 from sheepdog.model.nvme import HostSecrets
 
 
+class Offer(NamedTuple):
+    """A volume, and the portals at which a host should connect to it, with the preferred one first (since API 1.3)."""
+
+    volume: UUID
+    portals: tuple[Address, ...]
+
+
 class HostPath(Protocol):
-    """One host's path to one volume through this node (since API 1.2)."""
+    """One host's path to one volume through this node (since API 1.2).
+
+    A request that the volume's I/O limit holds for too long fails with ``Throttled``, and the host should repeat it.
+    """
 
     async def open(self) -> Volume:
         """Opens the volume for reading and flushing. The caller closes it.
@@ -60,8 +70,8 @@ class HostPaths(Protocol):
 
         :param user: as in ``Volumes.open``.
         :param superseded: called when the path was active, and another one takes over.
-        :param ended: called with the reason when the node has closed the path, because the host was detached or the
-            node has left the cluster.
+        :param ended: called with the reason when the node has closed the path, because the host was detached, the
+            volume was rolled back, or the node has left the cluster.
         """
 
     def announce(self, portal: Address) -> None:
@@ -69,3 +79,15 @@ class HostPaths(Protocol):
 
     async def portals(self) -> Sequence[Address]:
         """The announced addresses of all members that answer within a few seconds, with this node's first."""
+
+    async def offers(self, host: str, remote: Address, local: Address) -> Sequence[Offer]:
+        """The volumes of ``volumes_of``, each on a few nodes. Other nodes accept the host too (since API 1.3).
+
+        :param remote: with ``local``, the addresses of the host's channel. They tell which node is on the same host.
+        """
+
+    async def revision(self, host: str) -> object:
+        """A value that changes whenever the offers for the NQN may have changed. It is cheap (since API 1.3)."""
+
+    async def prefers(self, volume: UUID, host: str, remote: Address, local: Address) -> bool:
+        """Whether a new path through this node should become the active one, even if there is one (since API 1.3)."""

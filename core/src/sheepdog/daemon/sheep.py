@@ -254,6 +254,7 @@ class Sheep:
         self._contents: GatewayContents = GatewayContents(self.volumes, self.plain_volumes, self._changed_blocks)
         self.traced_volumes = TracedVolumes(self.plain_volumes, self.spans)
         self.host_paths = NodePaths(self.control.vdis, self.control.attachments, self.traced_volumes, self.spawn)
+        self.volumes.on_deleted = self.host_paths.volume_deleted
         self.hypervolumes = GatewayHypervolumes(self.volumes, self.gateway, self.control)
         self.control.follow(self.volumes)
         remote = RemoteOpens(self.plain_volumes, self.volumes, self.spawn, self.outbox)

@@ -31,7 +31,7 @@ class NvmeTarget:
     nguid: str
     """The NGUID of the namespace, as 32 hexadecimal digits."""
     portals: list[Portal]
-    """Those of all members that serve NVMe, with the contacted node's first."""
+    """Those of up to three nodes that offer the volume, with the preferred node's first."""
     silent: list[str]
     """The members that did not report their portals."""
 
@@ -39,10 +39,13 @@ class NvmeTarget:
 class NvmeOperations(Operations):
     """The operations for NVMe over TCP. ``attach`` with the NQN of a host grants it access."""
 
-    async def nvme_target(self, volume: VolumeRef) -> NvmeTarget:
-        """Returns the identifiers and portals of a volume, attached or not. It waits at most 5 s for a silent node."""
+    async def nvme_target(self, volume: VolumeRef, *, address: str = "") -> NvmeTarget:
+        """Returns the identifiers and portals of a volume, attached or not. It waits at most 5 s for a silent node.
+
+        :param address: the IP address of the host that will connect. A node on that host is preferred.
+        """
         identity = (await self._find_volume(volume)).id
-        answer = await self._scoped_order("nvme-target", room=PAGE_BYTES // 3, identity=identity)
+        answer = await self._scoped_order("nvme-target", room=PAGE_BYTES // 3, identity=identity, address=address)
         places = (address.rpartition(":") for address in answer["portals"])
         portals = [Portal(host.strip("[]"), int(port)) for host, _, port in places]
         return NvmeTarget(answer["nqn"], answer["uuid"], answer["uuid"].replace("-", ""), portals, answer["silent"])

@@ -217,7 +217,7 @@ class NvmeHost:
                     queue.authenticate(subsystem, host, secret, controller_secret)
                 if not number:
                     queue.call(0x7F, 0, 0x14, 0x460001)  # enable
-                    queue.call(0x09, 0x0B, 0x900)  # notices of namespaces and of ANA
+                    queue.call(0x09, 0x0B, 0x80000900)  # notices of discovery, namespaces and ANA
                     queue.submit(0x0C, cid=_EVENT_CID)
         except BaseException:
             self.close()

@@ -6,6 +6,7 @@ of one group snapshot share a tag. Every method can be repeated, because the man
 
 from __future__ import annotations
 
+import ipaddress
 import os
 import time
 from collections.abc import Iterator, Sequence
@@ -282,7 +283,7 @@ class SheepdogDriver(driver.ManageableVD, driver.BaseVD):  # type: ignore[misc] 
     @_translated()
     def initialize_connection(self, volume: Object, connector: Update, initiator_data: Object = None) -> Update:
         self.validate_connector(connector)
-        target = self._cluster.nvme_target(volume.name)
+        target = self._cluster.nvme_target(volume.name, address=_address_of(connector))
         if not target.portals:
             raise exception.VolumeBackendAPIException(data="no Sheepdog node serves NVMe; start some with --nvme")
         # Always shared: a live migration attaches two hosts, also to a volume that is not multi-attach.
@@ -410,3 +411,11 @@ def _obstacle(volume: Volume, users: Sequence[str]) -> str:
     if volume.hyper:
         return "it is a hyper volume, which cannot have snapshots"
     return f"it is in use by {', '.join(users)}" if users else ""
+
+
+def _address_of(connector: Update) -> str:
+    """The IP address of the host that connects, so that a node on that host is preferred; empty if it names none."""
+    try:
+        return str(ipaddress.ip_address(str(connector.get("ip"))))
+    except ValueError:
+        return ""

@@ -10,7 +10,8 @@ from uuid import UUID
 
 from sheepdog.api import Channel, subsystem_nqn
 from sheepdog_frontend_nvme.authentication import PROTOCOL, Authentication
-from sheepdog_frontend_nvme.controllers import Controller, DiscoveryController, VolumeController
+from sheepdog_frontend_nvme.controllers import Controller, VolumeController
+from sheepdog_frontend_nvme.discovery import DiscoveryController
 from sheepdog_frontend_nvme.namespace import Namespace
 from sheepdog_frontend_nvme.protocol import (
     ADMIN_DATA_BYTES_MAX,
@@ -51,7 +52,7 @@ class Connection:
     ) -> None:
         """
         :param controllers: those of the front end, by id. A connection adds and removes the one of its admin queue.
-        :param admitted: called when the host has access to a volume. Discovery never counts as that.
+        :param admitted: called when the host has access to a volume, or has asked for a persistent discovery.
         """
         self._target = target
         self._controllers = controllers
@@ -62,6 +63,11 @@ class Connection:
         self._authentication: Authentication | None = None
         self._is_admitted = False
         self.queue = Queue(channel, self._execute, self._queue_ended, target.batch)
+
+    @property
+    def discovers(self) -> bool:
+        """Whether it belongs to a discovery controller."""
+        return isinstance(self._controller, DiscoveryController)
 
     def _queue_ended(self) -> None:
         controller = self._controller
@@ -153,9 +159,11 @@ class Connection:
     def _existing_controller(self, number: int, queue_id: int, owner: tuple[UUID | None, str, bytes]) -> Controller:
         controller = self._controllers.get(number)
         if controller is None or (controller.volume, controller.nqn, controller.host_id) != owner:
-            raise Refusal(Status.CONNECT_PARAMETERS, _CONTROLLER_ID)
-        if not isinstance(controller, VolumeController) or not controller.accepts_queue(queue_id):
+            raise Refusal(Status.CONNECT_TOO_LATE, _CONTROLLER_ID)
+        if not isinstance(controller, VolumeController) or queue_id > self._target.options.queues:
             raise Refusal(Status.CONNECT_PARAMETERS, _QUEUE_ID)
+        if not controller.accepts_queue(queue_id):
+            raise Refusal(Status.CONNECT_TOO_LATE, _QUEUE_ID)
         return controller
 
     def _admit(self, controller: Controller) -> None:
@@ -167,7 +175,7 @@ class Connection:
             self._namespace = controller.add_queue(self.queue)
             self.queue.carry_io()
         self._is_admitted = True
-        if controller.volume is not None:
+        if not isinstance(controller, DiscoveryController) or controller.persistent:
             self._admitted(self)
 
     # ---- authentication

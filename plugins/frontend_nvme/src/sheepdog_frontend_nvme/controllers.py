@@ -1,14 +1,14 @@
 """Controllers: their properties, admin commands and asynchronous events.
 
-A controller is created by the Connect command of an admin queue, and ends with that queue. It belongs to the discovery
-subsystem or to the subsystem of one volume.
+A controller is created by the Connect command of an admin queue, and ends with that queue. It belongs to the subsystem
+of one volume, or to the discovery subsystem (``discovery``).
 """
 
 from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from uuid import UUID
 
@@ -18,7 +18,6 @@ from sheepdog.api import SheepdogError
 from sheepdog_frontend_nvme import structures
 from sheepdog_frontend_nvme.namespace import Namespace
 from sheepdog_frontend_nvme.protocol import (
-    ADMIN_DATA_BYTES_MAX,
     ALL_NAMESPACES,
     NAMESPACE_ID,
     QUEUE_ENTRIES_MAX,
@@ -30,7 +29,13 @@ from sheepdog_frontend_nvme.protocol import (
     Status,
 )
 from sheepdog_frontend_nvme.queues import Queue
-from sheepdog_frontend_nvme.structures import ANA_NOTICES, IDENTIFY_BYTES, NAMESPACE_NOTICES
+from sheepdog_frontend_nvme.structures import (
+    ANA_NOTICES,
+    DISCOVERY_LOG,
+    DISCOVERY_NOTICES,
+    IDENTIFY_BYTES,
+    NAMESPACE_NOTICES,
+)
 from sheepdog_frontend_nvme.target import Target
 
 logger = logging.getLogger(__name__)
@@ -48,16 +53,20 @@ _CAPABLE = (QUEUE_ENTRIES_MAX - 1) | 1 << 16 | 30 << 24 | 1 << 37  # contiguous 
 _WRITE_CACHE, _QUEUES, _EVENTS, _KEEP_ALIVE = 0x06, 0x07, 0x0B, 0x0F
 _INERT_FEATURES = (0x01, 0x02, 0x04, 0x05, 0x0A)
 
-_ERROR_LOG, _HEALTH_LOG, _FIRMWARE_LOG, _CHANGED_LOG, _ANA_LOG, _DISCOVERY_LOG = 0x01, 0x02, 0x03, 0x04, 0x0C, 0x70
+_ERROR_LOG, _HEALTH_LOG, _FIRMWARE_LOG, _CHANGED_LOG, _ANA_LOG = 0x01, 0x02, 0x03, 0x04, 0x0C
 _FIXED_LOGS = {_ERROR_LOG: bytes(64), _HEALTH_LOG: structures.health_log(), _FIRMWARE_LOG: structures.firmware_log()}
-_NOTICES = {NAMESPACE_NOTICES: _CHANGED_LOG << 16 | 0x0002, ANA_NOTICES: _ANA_LOG << 16 | 0x0302}  # their results
+_NOTICES = {  # their results
+    NAMESPACE_NOTICES: _CHANGED_LOG << 16 | 0x0002,
+    ANA_NOTICES: _ANA_LOG << 16 | 0x0302,
+    DISCOVERY_NOTICES: DISCOVERY_LOG << 16 | 0xF002,
+}
 
 
 class Controller(ABC):
     """What both kinds of controllers do."""
 
     volume: UUID | None = None
-    transfer_max = TRANSFER_BYTES_MAX
+    transfer_max = TRANSFER_BYTES_MAX  # as announced; 0 for no limit
 
     def __init__(self, target: Target, admin: Queue, number: int, nqn: str, host_id: bytes, keep_alive_ms: int) -> None:
         """:param nqn: of the host."""
@@ -72,6 +81,7 @@ class Controller(ABC):
         self._features = {_EVENTS: 0, _KEEP_ALIVE: keep_alive_ms}
         self._silent_s = 0.0
         self._event_request: int | None = None  # the id of the outstanding command
+        self._notices: dict[int, None] = {}  # that wait for an event request
         self._commands: dict[int, Callable[[Command], None]] = {
             Admin.GET_LOG_PAGE: self._get_log_page,
             Admin.IDENTIFY: self._identify,
@@ -154,7 +164,7 @@ class Controller(ABC):
     def _get_log_page(self, command: Command) -> None:
         length = 4 * ((command.dwords10 >> 16 & 0xFFFFFFFF) + 1)
         offset = command.dword13 << 32 | command.dword12
-        if length > self.transfer_max or offset % 4:
+        if 0 < self.transfer_max < length or offset % 4:
             raise Refusal(Status.INVALID_FIELD)
         self._send_log(command, command.dword10 & 0xFF, offset, length)
 
@@ -184,38 +194,22 @@ class Controller(ABC):
         if self._event_request is not None:
             raise Refusal(Status.TOO_MANY_EVENT_REQUESTS)
         self._event_request = command.cid
+        self._event_requested()
 
+    def _event_requested(self) -> None:
+        self._send_notice()
 
-class DiscoveryController(Controller):
-    """Lists the volumes of its host at the portals of all nodes."""
+    def _notify(self, notice: int) -> None:
+        if self._features[_EVENTS] & notice:
+            self._notices[notice] = None
+            self._send_notice()
 
-    transfer_max = ADMIN_DATA_BYTES_MAX  # any client may ask, so its answers must not take much memory
-
-    def __init__(self, target: Target, admin: Queue, number: int, nqn: str, host_id: bytes, keep_alive_ms: int) -> None:
-        super().__init__(target, admin, number, nqn, host_id, keep_alive_ms)
-        self._listed: tuple[Sequence[UUID], Sequence[str]] = ((), ())
-        self._generation = 0
-        self._listing = anyio.Lock()
-
-    def _send_log(self, command: Command, page: int, offset: int, length: int) -> None:
-        if page != _DISCOVERY_LOG:
-            raise Refusal(Status.INVALID_LOG_PAGE)
-        self._target.spawn(partial(self._send_listing, command, offset, length))
-
-    async def _send_listing(self, command: Command, offset: int, length: int) -> None:
-        async with self._listing:
-            if not offset or not self._generation:  # a host reads the header before and after the records
-                volumes = self._target.paths.volumes_of(self.nqn)
-                listed = (volumes, await self._target.paths.portals()) if volumes else ((), ())
-                if listed != self._listed or not self._generation:
-                    self._listed = listed
-                    self._generation += 1
-        try:
-            self._admin.complete_with(
-                command, structures.discovery_log(self._generation, *self._listed, offset, length)
-            )
-        except Refusal as refusal:
-            self._admin.complete(command.cid, refusal.status)
+    def _send_notice(self) -> None:
+        if self._notices and self._event_request is not None:
+            notice = next(iter(self._notices))
+            del self._notices[notice]
+            cid, self._event_request = self._event_request, None
+            self._admin.complete(cid, result=_NOTICES[notice])
 
 
 class VolumeController(Controller):
@@ -236,7 +230,6 @@ class VolumeController(Controller):
         self._blocks = 0  # as the host was told
         self._resized = False  # since the host read the log
         self._path_changes = 1
-        self._notices: dict[int, None] = {}  # that wait for an event request
         self._confirmed: anyio.Event | None = None
 
     # ---- life
@@ -307,6 +300,10 @@ class VolumeController(Controller):
     def is_there(self) -> bool:
         return self._admin.channel.is_there()
 
+    async def is_preferred(self) -> bool:
+        channel = self._admin.channel
+        return await self._target.paths.prefers(self.volume, self.nqn, channel.remote, channel.local)
+
     def path_lost(self) -> None:
         self._path_changes += 1
         self._notify(ANA_NOTICES)
@@ -324,23 +321,10 @@ class VolumeController(Controller):
         self._confirmed = None
         return confirmed.is_set()
 
-    def _notify(self, notice: int) -> None:
-        if self._features[_EVENTS] & notice:
-            self._notices[notice] = None
-            self._send_notice()
-
-    def _send_notice(self) -> None:
-        if self._notices and self._event_request is not None:
-            notice = next(iter(self._notices))
-            del self._notices[notice]
-            cid, self._event_request = self._event_request, None
-            self._admin.complete(cid, result=_NOTICES[notice])
-
-    def _request_event(self, command: Command) -> None:
-        super()._request_event(command)
+    def _event_requested(self) -> None:
         if self._confirmed is not None and ANA_NOTICES not in self._notices:
             self._confirmed.set()
-        self._send_notice()
+        super()._event_requested()
 
     # ---- descriptions
 

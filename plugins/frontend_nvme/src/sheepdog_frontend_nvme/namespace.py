@@ -10,27 +10,32 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import partial
-from struct import Struct
 from typing import Any, Protocol
 from uuid import UUID
 
 import anyio
 
 from sheepdog.api import (
-    Done,
+    ClusterError,
     GrowingVolume,
+    InvalidParameters,
+    KeyMissing,
+    NotAttached,
     ReadOnlyObject,
     SheepdogError,
+    StoreError,
     StoreFull,
+    Throttled,
+    TransportError,
     VdiLocked,
     VdiNotFound,
     Volume,
 )
+from sheepdog_frontend_nvme import deallocation
 from sheepdog_frontend_nvme.protocol import (
     ALL_NAMESPACES,
     BLOCK_SHIFT,
     DATASET_MANAGEMENT,
-    DEALLOCATE,
     DEALLOCATE_ZEROES,
     FLUSH,
     FORCE_UNIT_ACCESS,
@@ -54,8 +59,8 @@ FIRST_ACTIVATION_S = 5.0  # then a new controller starts as a standby path
 BACK_OFF_S = (0.5, 1.5)  # a path that has lost to another one waits so long, and twice as long after each further loss
 BACK_OFF_DOUBLINGS_MAX = 3
 
-_RANGE = Struct("<4xIQ")  # blocks, first block
-_RESULTS_SHUTDOWN = (0x11, 0x8D)
+_SHUTDOWN, _KILLED = 0x11, 0x8D  # result codes
+_OF_THIS_NODE = (_SHUTDOWN, _KILLED, TransportError.result, ClusterError.result, KeyMissing.result)
 
 
 class Host(Protocol):
@@ -66,6 +71,9 @@ class Host(Protocol):
 
     def is_there(self) -> bool:
         """As ``Channel.is_there``."""
+
+    async def is_preferred(self) -> bool:
+        """As ``HostPaths.prefers``."""
 
     def path_lost(self) -> None:
         """Tells the host that the path is a standby path now."""
@@ -93,6 +101,7 @@ class Namespace:
         self._held: list[tuple[Queue, Entry, bytes | bytearray]] = []
         self._holding = False  # a task will pass on or return the held changes
         self._losses = 0  # in a row
+        self._lost_writes = False  # a write with Force Unit Access has learnt of it, and a flush must too
         self._closed = False
         self._size_bytes: Callable[[], int] = lambda: 0
         self.blocks = 0
@@ -102,7 +111,7 @@ class Namespace:
         return self._granted is not None
 
     async def open(self) -> None:
-        """Opens the volume, and activates the path if the host has no active one.
+        """Opens the volume, and activates the path if the host has no active one, or if this node is preferred.
 
         The host cannot have sent a change yet, so this activation needs no confirmation.
 
@@ -119,6 +128,8 @@ class Namespace:
         self.measure()
         with anyio.move_on_after(FIRST_ACTIVATION_S):
             await self._claim(if_vacant=True)
+            if self._granted is None and await self._host.is_preferred():
+                await self._claim(if_vacant=False)
             self._writer = self._granted
 
     def close(self) -> None:
@@ -172,7 +183,7 @@ class Namespace:
             self._flush(queue, command.cid)
             return
         zeroes = command.opcode == WRITE_ZEROES
-        ranges = [((command.dword12 & 0xFFFF) + 1, command.dwords10)] if zeroes else _ranges(command, data)
+        ranges = [((command.dword12 & 0xFFFF) + 1, command.dwords10)] if zeroes else deallocation.ranges(command, data)
         for blocks, first in ranges:
             self._check_range(first, blocks)
         writer = self._writer
@@ -180,30 +191,38 @@ class Namespace:
             queue.complete(command.cid)
         elif writer is None:
             self._hold(queue, entry, data)
+        elif zeroes:
+            done = partial(self._changed, queue, command.cid, writer, command.dword12 & FORCE_UNIT_ACCESS)
+            ((blocks, first),) = ranges
+            may_free = bool(command.dword12 & DEALLOCATE_ZEROES)
+            writer.write_zeroes(first << BLOCK_SHIFT, blocks << BLOCK_SHIFT, may_free, done)
         else:
-            durable = command.dword12 & FORCE_UNIT_ACCESS if zeroes else 0
-            done = _after(len(ranges), partial(self._changed, queue, command.cid, writer, durable))
-            for blocks, first in ranges:
-                offset, length = first << BLOCK_SHIFT, blocks << BLOCK_SHIFT
-                if zeroes:
-                    writer.write_zeroes(offset, length, bool(command.dword12 & DEALLOCATE_ZEROES), done)
-                else:
-                    writer.discard(offset, length, done)
+            done = partial(self._changed, queue, command.cid, writer, 0)
+            deallocation.start(writer, ranges, self._target.spawn, done)
 
     def _check_range(self, first: int, blocks: int) -> None:
         if first + blocks > self.measure():  # the host may have learnt a new size on another path
             raise Refusal(Status.OUT_OF_RANGE)
 
-    def _flush(self, queue: Queue, cid: int) -> None:
+    def _flush(self, queue: Queue, cid: int, *, for_a_write: bool = False) -> None:
         if self._reader is not None:
-            self._reader.flush(partial(self._done, queue, cid))
+            self._reader.flush(partial(self._flushed, queue, cid, for_a_write))
+
+    def _flushed(self, queue: Queue, cid: int, for_a_write: bool, error: Exception | None, _: Any) -> None:
+        """The node reports lost writes only once, so the host must not repeat that flush: it would succeed."""
+        lost = isinstance(error, SheepdogError) and error.result == StoreError.result
+        if lost or (self._lost_writes and not for_a_write):
+            self._lost_writes = for_a_write
+            queue.complete(cid, Status.WRITE_FAULT)
+        else:
+            self._done(queue, cid, error, None)
 
     def _changed(self, queue: Queue, cid: int, writer: Volume, durable: int, error: Exception | None, _: Any) -> None:
         """A change has ended, except for the flush that Force Unit Access asks for."""
         if error is None and not durable:
             queue.complete(cid)
         elif error is None:
-            self._flush(queue, cid)
+            self._flush(queue, cid, for_a_write=True)
         elif writer is not self._writer:
             queue.complete(cid, Status.PATH_ERROR)  # it was abandoned; the next activation fences what is left of it
         else:
@@ -218,13 +237,18 @@ class Namespace:
     def _failed(self, queue: Queue, cid: int, error: Exception) -> None:
         if self._closed:
             return
-        stopping = isinstance(error, SheepdogError) and error.result in _RESULTS_SHUTDOWN
-        if stopping or isinstance(error, VdiNotFound) or not self._target.paths.serving:
+        result = error.result if isinstance(error, SheepdogError) else 0
+        locked = isinstance(error, VdiLocked) and not isinstance(error, NotAttached)
+        if isinstance(error, Throttled):
+            queue.complete(cid, Status.PATH_ERROR)  # the only kind that a host repeats without counting
+        elif result in _OF_THIS_NODE or locked or isinstance(error, VdiNotFound) or not self._target.paths.serving:
             self._host.end(str(error))  # another path may do better, and an error would reach the host's applications
         elif isinstance(error, StoreFull):
             queue.complete(cid, Status.CAPACITY_EXCEEDED)
-        elif isinstance(error, ReadOnlyObject | VdiLocked):
+        elif isinstance(error, ReadOnlyObject | NotAttached):
             queue.complete(cid, Status.WRITE_PROTECTED)
+        elif isinstance(error, InvalidParameters):
+            queue.complete(cid, Status.OUT_OF_RANGE)
         else:
             queue.complete(cid, Status.INTERNAL_ERROR)
 
@@ -282,23 +306,3 @@ class Namespace:
         granted, self._granted, self._writer = self._granted, None, None
         if granted is not None:
             self._target.close_soon(granted)
-
-
-def _ranges(command: Command, data: bytes | bytearray) -> list[tuple[int, int]]:
-    """The number of blocks and the first block of each range that a Dataset Management command deallocates."""
-    length = ((command.dword10 & 0xFF) + 1) * _RANGE.size
-    if len(data) < length:  # some hosts always send room for all 256 ranges
-        raise Refusal(Status.SGL_LENGTH_INVALID)
-    return [one for one in _RANGE.iter_unpack(data[:length]) if one[0]] if command.dword11 & DEALLOCATE else []
-
-
-def _after(count: int, done: Done) -> Done:
-    """Returns a callback for each of ``count`` requests. ``done`` gets the first error when all have ended."""
-    errors: list[Exception | None] = []
-
-    def one(error: Exception | None, _: object) -> None:
-        errors.append(error)
-        if len(errors) == count:
-            done(next(filter(None, errors), None), None)
-
-    return one

@@ -61,7 +61,10 @@ _FINAL = 0x4000  # Do Not Retry
 
 
 class Status(IntEnum):
-    """The status field of a completion without its phase bit: the code, its type, and whether it is final."""
+    """The status field of a completion without its phase bit: the code, its type, and whether it is final.
+
+    docs/internals/nvme-front-end.md#statuses says what hosts do with each kind.
+    """
 
     INVALID_OPCODE = 0x001 | _FINAL
     INVALID_FIELD = 0x002 | _FINAL
@@ -82,8 +85,10 @@ class Status(IntEnum):
     CONNECT_FORMAT = 0x180 | _FINAL
     CONNECT_BUSY = 0x181
     CONNECT_PARAMETERS = 0x182 | _FINAL
+    CONNECT_TOO_LATE = 0x182  # the controller has ended; with Do Not Retry, Linux would give the path up for good
     CONNECT_HOST = 0x184 | _FINAL
     AUTHENTICATION_REQUIRED = 0x191 | _FINAL
+    WRITE_FAULT = 0x280 | _FINAL
     PATH_ERROR = 0x300  # a multipath host repeats the command, and chooses its path again
 
 

@@ -68,6 +68,11 @@ class Queue:
         self._completed = 0
         self._reported = 0  # completions that the host can have seen
 
+    @property
+    def is_open(self) -> bool:
+        """Whether the connection still carries commands."""
+        return self._ended is not None
+
     def connected(self, queue_id: int, entries: int) -> None:
         """The Connect command has given the queue its id and size."""
         self.id, self._entries = queue_id, entries
@@ -102,6 +107,9 @@ class Queue:
             self.complete(entry[2], refusal.status, refusal.result)
             if refusal.status == Status.CONNECT_HOST:  # each guess costs a connection
                 self.close()
+        except Exception:
+            logger.exception("a command of the nvme host %s failed unexpectedly", self.channel.remote)
+            self.complete(entry[2], Status.INTERNAL_ERROR)
 
     def close(self) -> None:
         """Ends the connection after what is ready to be sent. Outstanding commands get no completion."""

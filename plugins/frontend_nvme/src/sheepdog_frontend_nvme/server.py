@@ -6,10 +6,12 @@ import logging
 from typing import TYPE_CHECKING
 
 import anyio
+import anyio.lowlevel
 
 from sheepdog.api import Channel, ConfigError, FrontEnd, FrontEndContext, Handshakes, Receiver
 from sheepdog_frontend_nvme.admission import Connection
 from sheepdog_frontend_nvme.controllers import Controller
+from sheepdog_frontend_nvme.discovery import DiscoveryController
 from sheepdog_frontend_nvme.options import Options
 from sheepdog_frontend_nvme.target import Target
 
@@ -19,6 +21,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 TICK_S = 0.5
+DISCOVERIES_MAX = 1024  # persistent connections; they need no secret, so they have a limit of their own
+DISCOVERY_S = 10 * 365 * 86400.0
 ISOLATED_S = 10.0  # a node that cannot serve for so long disconnects its hosts; an election takes less
 
 
@@ -47,6 +51,7 @@ class NvmeFrontEnd(FrontEnd):
                 paths.announce(self._options.portal(listener.addresses[0]))
                 logger.info("nvme listens on %s", ", ".join(listener.addresses))
                 task_status.started(listener.addresses)
+                tasks.start_soon(server.announce_changes)
                 while True:
                     await anyio.sleep(TICK_S)
                     server.tick(TICK_S)
@@ -62,6 +67,7 @@ class Server:
     def __init__(self, target: Target) -> None:
         self._target = target
         self._handshakes = Handshakes()
+        self._discoveries = Handshakes(DISCOVERIES_MAX, DISCOVERY_S)
         self._connections: dict[Connection, None] = {}  # in the order of their arrival
         self._controllers: dict[int, Controller] = {}
         self._isolated_s = 0.0
@@ -73,7 +79,7 @@ class Server:
         limit = self._target.options.connections_max
         if self._stopped:
             connection.queue.close()
-        elif len(self._connections) - len(self._handshakes) >= limit:
+        elif len(self._connections) - len(self._handshakes) - len(self._discoveries) >= limit:
             logger.warning("nvme host %s is refused: max-connections is %d", channel.remote, limit)
             connection.queue.close()
         else:
@@ -83,9 +89,12 @@ class Server:
 
     def _admitted(self, connection: Connection) -> None:
         self._handshakes.end(connection.queue.channel)
+        if connection.discovers:
+            self._discoveries.begin(connection.queue.channel)
 
     def _ended(self, connection: Connection) -> None:
         self._handshakes.end(connection.queue.channel)
+        self._discoveries.end(connection.queue.channel)
         self._connections.pop(connection, None)
 
     def tick(self, seconds: float) -> None:
@@ -96,6 +105,18 @@ class Server:
                 controller.end("this node cannot reach the cluster")
             else:
                 controller.tick(seconds)
+
+    async def announce_changes(self) -> None:
+        """Notifies the hosts that keep a discovery connection of changes. Runs until it is cancelled."""
+        while True:
+            await anyio.sleep(TICK_S)
+            for controller in list(self._controllers.values()):
+                if isinstance(controller, DiscoveryController) and controller.persistent and self._target.paths.serving:
+                    try:
+                        await controller.announce_changes()
+                    except Exception:  # one host's trouble must not end the node
+                        logger.exception("%s cannot be told of changes", controller.user)
+                    await anyio.lowlevel.checkpoint()
 
     def stop(self) -> None:
         """Disconnects all hosts, which continue on their other paths."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from struct import calcsize, pack, pack_into
 from uuid import UUID
 
@@ -20,14 +20,15 @@ from sheepdog_frontend_nvme.protocol import (
 )
 
 IDENTIFY_BYTES = 4096
-NAMESPACE_NOTICES, ANA_NOTICES = 1 << 8, 1 << 11  # as supported, and as enabled by the host
+NAMESPACE_NOTICES, ANA_NOTICES, DISCOVERY_NOTICES = 1 << 8, 1 << 11, 1 << 31  # as supported, and as enabled by the host
 ANA_GROUP = 1
+DISCOVERY_LOG = 0x70
+RECORD_BYTES = 1024  # of that log
 
 _MODEL = "Sheepdog"
 _FIRMWARE = "1"  # fixed, because all controllers of a subsystem must agree during an upgrade
 _PAGE_BYTES = 4096
 _ZEROES_PAGES_SHIFT = 11  # Write Zeroes should cover at most 8 MiB
-_RECORD_BYTES = 1024
 
 
 def _structure(size: int, *fields: tuple[int, str, int | bytes]) -> bytes:
@@ -49,7 +50,7 @@ def controller(volume: UUID | None, controller_id: int, transfer_max: int) -> by
         _text(4, "20s", "discovery" if volume is None else volume.hex),  # serial number
         _text(24, "40s", _MODEL),
         _text(64, "8s", _FIRMWARE),
-        (77, "B", (transfer_max // _PAGE_BYTES).bit_length() - 1),  # MDTS
+        (77, "B", max((transfer_max // _PAGE_BYTES).bit_length() - 1, 0)),  # MDTS
         (78, "H", controller_id),
         (80, "I", VERSION),
         (111, "B", 2 if volume is None else 1),  # the type of the controller
@@ -60,7 +61,7 @@ def controller(volume: UUID | None, controller_id: int, transfer_max: int) -> by
         (768, "256s", (DISCOVERY_NQN if volume is None else subsystem_nqn(volume)).encode()),
     )
     if volume is None:
-        return _structure(IDENTIFY_BYTES, *common)
+        return _structure(IDENTIFY_BYTES, *common, (92, "I", DISCOVERY_NOTICES))  # OAES
     return _structure(
         IDENTIFY_BYTES,
         *common,
@@ -133,24 +134,24 @@ def ana_log(changes: int, *, optimized: bool, groups_only: bool) -> bytes:
     return pack("<QH6xIIQB15x", changes, 1, ANA_GROUP, len(members) // 4, changes, 1 if optimized else 2) + members
 
 
-def discovery_log(generation: int, volumes: Sequence[UUID], portals: Sequence[str], offset: int, length: int) -> bytes:
-    """A part of the log that has a record for each volume at each portal. The whole log may be large."""
-    count = len(volumes) * len(portals)
-    ports = {portal: number for number, portal in enumerate(sorted(portals), 1)}
+def discovery_log(
+    generation: int, records: Sequence[tuple[UUID, str]], ports: Mapping[str, int], offset: int, length: int
+) -> bytes:
+    """A part of the log that has a record for each pair of volume and portal. ``ports`` has the ids of the portals."""
     parts = []
-    for index in range(offset // _RECORD_BYTES, min(-(-(offset + length) // _RECORD_BYTES), count + 1)):
+    for index in range(offset // RECORD_BYTES, min(-(-(offset + length) // RECORD_BYTES), len(records) + 1)):
         if index:
-            volume, place = divmod(index - 1, len(portals))
-            parts.append(_discovery_record(volumes[volume], portals[place], ports[portals[place]]))
+            volume, portal = records[index - 1]
+            parts.append(_discovery_record(volume, portal, ports[portal]))
         else:
-            parts.append(_structure(_RECORD_BYTES, (0, "Q", generation), (8, "Q", count)))
-    return b"".join(parts)[offset % _RECORD_BYTES :][:length].ljust(length, b"\0")
+            parts.append(_structure(RECORD_BYTES, (0, "Q", generation), (8, "Q", len(records))))
+    return b"".join(parts)[offset % RECORD_BYTES :][:length].ljust(length, b"\0")
 
 
 def _discovery_record(volume: UUID, portal: str, port_id: int) -> bytes:
     host, _, port = portal.rpartition(":")
     return _structure(
-        _RECORD_BYTES,
+        RECORD_BYTES,
         (0, "B", 3),  # TCP
         (1, "B", 2 if ":" in host else 1),  # IPv6 or IPv4
         (2, "B", 2),  # an NVM subsystem

@@ -16,6 +16,7 @@ members refuse its requests, and the rounds begin again. It gets the present set
 
 from __future__ import annotations
 
+import itertools
 import logging
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -24,6 +25,7 @@ import anyio
 import cbor2
 
 from sheepdog.daemon.catalog.deletions import to_delete
+from sheepdog.daemon.catalog.portals import Portals
 from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
@@ -34,7 +36,7 @@ from sheepdog.errors import InvalidParameters, RequestError, TransportError, Vdi
 from sheepdog.model.attachments import Attachments, canonical_host, is_loopback
 from sheepdog.model.features import Feature
 from sheepdog.model.node import NodeId
-from sheepdog.model.nvme import HostSecrets, checked_nqn, is_nqn, subsystem_nqn, volume_uuid
+from sheepdog.model.nvme import HostSecrets, checked_nqn, is_nqn
 from sheepdog.model.settings import ATTACHED, HOST_SECRETS, IDENTITY, RENAMING, Change
 from sheepdog.model.stable_ids import stable_id
 from sheepdog.model.vdi_lookup import LookupResult
@@ -63,10 +65,14 @@ class VolumeAttachments:
         self._membership = vdis.membership
         self._peers = peers
         self._gateway = gateway
-        self.changed: Callable[[], None] = lambda: None
-        """Called when the attachments of some volume have changed."""
-        self.portals_here: dict[str, None] = {}
-        """The addresses at which this sheep serves NVMe."""
+        self.revoked: Callable[[str], None] = lambda host: None
+        """Called with a host that has lost an attachment, if only for the moment of a rename."""
+        self.portals = Portals(self._state, self._membership, self._ask_portals)
+        self.volumes_by_host: dict[str, set[bytes]] = {}
+        """The names of the volumes that are attached to each host."""
+        self.revisions: dict[str, int] = {}
+        """For each of these hosts, a number that changes with its volumes."""
+        self._revisions = itertools.count(1)
         self._settings.follow(ATTACHED, self._changed)
         self._state.other_name = self._other_name
 
@@ -78,12 +84,24 @@ class VolumeAttachments:
     def _changed(self, changed: bytes | None) -> None:
         writers = self._state.writers
         for name in [changed] if changed is not None else sorted({*writers, *self._settings.of(ATTACHED)}):
-            attachments = self.of(name)
-            if attachments is None:
-                writers.pop(name, None)
-            else:
+            attachments, before = self.of(name), writers.pop(name, frozenset())
+            if attachments is not None:
                 writers[name] = frozenset(attachments.hosts)
-        self.changed()
+            for host in sorted(before ^ writers.get(name, frozenset())):
+                self._toggle(host, name)
+                if host in before:
+                    self.revoked(host)
+        if changed is None:  # a name may belong to another volume now
+            for host in self.volumes_by_host:
+                self.revisions[host] = next(self._revisions)
+                self.revoked(host)
+
+    def _toggle(self, host: str, name: bytes) -> None:
+        names = self.volumes_by_host.setdefault(host, set())
+        names ^= {name}
+        self.revisions[host] = next(self._revisions)
+        if not names:
+            del self.volumes_by_host[host], self.revisions[host]
 
     def _other_name(self, name: bytes) -> bytes:
         """After a total outage, the volume table can be ahead of an interrupted rename, or behind a missed one."""
@@ -156,16 +174,8 @@ class VolumeAttachments:
             vid, header = found.found()
             await self._settings.change([Change(IDENTITY, name, stable_id(vid, header.create_time))])
 
-    async def nvme_target(self, fields: Fields) -> Fields:
-        """The command ``nvme-target``."""
-        uuid = volume_uuid(self._state.ctime, messages.text(fields, "identity"))
-        portals, silent = await self.portals()
-        return {"nqn": subsystem_nqn(uuid), "uuid": str(uuid), "portals": portals, "silent": silent}
-
-    async def portals(self) -> tuple[list[str], list[str]]:
-        """Where the members serve NVMe, with this sheep first, and the members that did not tell."""
-        theirs, silent = await self._gather(AttachmentStep.PORTALS, str)
-        return list(self.portals_here | dict.fromkeys(sorted(theirs))), silent
+    async def _ask_portals(self) -> dict[NodeId, list[str]]:
+        return (await self._gather(AttachmentStep.PORTALS, str))[0]
 
     async def set_secrets(self, fields: Fields) -> Fields:
         """The command ``host-secrets``."""
@@ -224,7 +234,7 @@ class VolumeAttachments:
         """ATTACHMENTS: SUCCESS when the step is done, AGAIN after a while."""
         step = request.offset
         if step in (AttachmentStep.HOSTS, AttachmentStep.PORTALS):
-            body = cbor2.dumps(self._hosts_here() if step == AttachmentStep.HOSTS else list(self.portals_here))
+            body = cbor2.dumps(self._hosts_here() if step == AttachmentStep.HOSTS else list(self.portals.here))
             return Response(body=body) if len(body) <= request.data_length else Response(Result.BUFFER_SMALL)
         if step not in (AttachmentStep.STORE, AttachmentStep.FENCE):
             return Response(Result.INVALID_PARMS)
@@ -242,15 +252,15 @@ class VolumeAttachments:
 
     async def hosts(self, fields: Fields) -> Fields:
         """The command ``hosts``."""
-        pairs, silent = await self._gather(AttachmentStep.HOSTS, lambda pair: (int(pair[0]), str(pair[1])))
-        pairs += self._hosts_here()
+        told, silent = await self._gather(AttachmentStep.HOSTS, lambda pair: (int(pair[0]), str(pair[1])))
+        pairs = [pair for its in told.values() for pair in its] + self._hosts_here()
         for known in self._state.vdis.with_locks():
             pairs += [(known.vid, node.host) for node in known.lock_owners]
         return {"silent": silent, **_page(pairs, messages.integer(fields, "after"))}
 
-    async def _gather(self, step: AttachmentStep, parse: Callable[[Any], T]) -> tuple[list[T], list[str]]:
+    async def _gather(self, step: AttachmentStep, parse: Callable[[Any], T]) -> tuple[dict[NodeId, list[T]], list[str]]:
         """The entries that the other members list for a step, and the members that did not answer in time."""
-        found: list[T] = []
+        found: dict[NodeId, list[T]] = {}
         silent = dict.fromkeys(self._membership.other_members())
 
         async def ask(node: NodeId) -> None:
@@ -259,7 +269,7 @@ class VolumeAttachments:
             try:
                 response = await self._peers.call(node, request)
                 if response.result == Result.SUCCESS:
-                    found.extend(map(parse, cbor2.loads(response.body)))
+                    found[node] = list(map(parse, cbor2.loads(response.body)))
                     del silent[node]
             except (TransportError, cbor2.CBORDecodeError, ValueError, TypeError, LookupError) as error:
                 logger.info("node=%s did not report its %s: %s", node.text, step.name.lower(), error)

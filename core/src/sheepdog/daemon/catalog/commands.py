@@ -118,7 +118,7 @@ class Commands:
             "detach": attachments.detach,
             "unrestrict": attachments.unrestrict,
             "hosts": attachments.hosts,
-            "nvme-target": attachments.nvme_target,
+            "nvme-target": attachments.portals.target,
             "host-secrets": attachments.set_secrets,
         }
 

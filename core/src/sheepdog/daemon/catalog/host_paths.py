@@ -14,19 +14,23 @@ from typing import Any, TypeAlias
 from uuid import UUID
 
 import anyio
+from anyio.lowlevel import checkpoint
 
+from sheepdog.contracts.host_paths import Offer
 from sheepdog.contracts.services import Volume, Volumes
 from sheepdog.contracts.transport import Address
 from sheepdog.daemon.catalog.attachments import VolumeAttachments
+from sheepdog.daemon.catalog.portals import Server, choose
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Spawn
 from sheepdog.errors import ClusterUnavailable, NotAttached, SheepdogError
+from sheepdog.model.attachments import client_host
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.node import NodeId
 from sheepdog.model.nvme import HostSecrets, is_valid_nqn, volume_uuid
-from sheepdog.model.settings import HOST_SECRETS, IDENTITY
+from sheepdog.model.settings import CACHE, HOST_SECRETS, IDENTITY
 from sheepdog.toolkit.net.streams import join_address, split_address
 from sheepdog.toolkit.volume_info import decode_name
 
@@ -34,6 +38,7 @@ logger = logging.getLogger(__name__)
 
 CLAIM = "path.claim"
 RELEASE = "path.release"
+AT_ONCE = 32  # volumes whose nodes are chosen without a break
 
 Key: TypeAlias = tuple[bytes, str]  # the volume's UUID, and the host's NQN
 
@@ -56,8 +61,9 @@ class NodePaths:
         vdis.membership.extra("paths", self._export, self._restore)
         vdis.membership.on_left(self._member_left)
         self._state.observe(self._state_changed)
-        attachments.changed = self._attachments_changed
-        self._checking = False
+        attachments.revoked = self._revoked
+        self._to_check: set[str] = set()  # hosts
+        self._portals = attachments.portals
 
     # ---- the contract
 
@@ -82,10 +88,40 @@ class NodePaths:
     def announce(self, portal: Address) -> None:
         host, port, _ = split_address(portal)
         own = self._state.me.id.host
-        self._attachments.portals_here[join_address(own if host in ("", "0.0.0.0", "::") else host, port)] = None
+        self._portals.announce(join_address(own if host in ("", "0.0.0.0", "::") else host, port))
 
     async def portals(self) -> Sequence[Address]:
-        return (await self._attachments.portals())[0]
+        servers = await self._portals.servers()
+        return list(self._portals.here | dict.fromkeys(portal for one in servers for portal in one.portals))
+
+    async def offers(self, host: str, remote: Address, local: Address) -> Sequence[Offer]:
+        volumes, found = self.volumes_of(host), []
+        servers = await self._portals.servers() if volumes else ()
+        own = self._own(servers, remote, local)
+        for volume in volumes:
+            found.append(Offer(volume, tuple(portal for one in choose(servers, volume, own) for portal in one.portals)))
+            if not len(found) % AT_ONCE:
+                await checkpoint()
+        return found
+
+    async def revision(self, host: str) -> object:
+        if host not in self._attachments.revisions:
+            return None
+        await self._portals.servers()
+        return self._portals.revision, self._attachments.revisions.get(host)
+
+    async def prefers(self, volume: UUID, host: str, remote: Address, local: Address) -> bool:
+        # Only the node that has cached a write can report its loss, so such a path moves only when it must.
+        if self._names(host).get(volume) in self._settings.of(CACHE):
+            return False
+        servers = await self._portals.servers()
+        chosen = choose(servers, volume, self._own(servers, remote, local))
+        return bool(chosen) and chosen[0].node == self._state.me.id
+
+    def _own(self, servers: Sequence[Server], remote: Address, local: Address) -> list[Server]:
+        """Those on the host of a client."""
+        address = client_host(remote, local) or self._state.me.id.host
+        return [one for one in servers if one.is_on(address)]
 
     # ---- for a path
 
@@ -96,8 +132,8 @@ class NodePaths:
         identities = self._settings.of(IDENTITY)
         return {
             volume_uuid(self._state.ctime, identities[name].text or ""): name
-            for name, hosts in self._state.writers.items()
-            if host in hosts and name in identities
+            for name in self._attachments.volumes_by_host.get(host, ())
+            if name in identities
         }
 
     def _locate(self, path: Path) -> tuple[bytes, int]:
@@ -167,17 +203,28 @@ class NodePaths:
             for path in list(self._paths.values()):
                 self._end(path, "this node has left the cluster")
 
-    def _attachments_changed(self) -> None:
+    def volume_deleted(self, name: bytes) -> None:
+        """Ends the paths to a volume that was deleted or rolled back. After a rollback, the hosts connect again."""
+        volume = volume_uuid(self._state.ctime, self._settings.text(IDENTITY, name) or "")
+        for path in self._paths.values():
+            if path.volume == volume:
+                self._spawn(self._end_soon, path)
+
+    async def _end_soon(self, path: Path) -> None:
+        self._end(path, "the volume was rolled back or deleted")
+
+    def _revoked(self, host: str) -> None:
         # Not at once: a rename changes the settings of a volume one by one.
-        if self._paths and not self._checking:
-            self._checking = True
-            self._spawn(self._end_detached)
+        if self._paths:
+            if not self._to_check:
+                self._spawn(self._end_detached)
+            self._to_check.add(host)
 
     async def _end_detached(self) -> None:
-        self._checking = False
-        attached = {host: self._names(host) for host in {path.host for path in self._paths.values()}}
+        attached = {host: self._names(host) for host in self._to_check}
+        self._to_check.clear()
         for path in list(self._paths.values()):
-            if path.volume not in attached[path.host]:
+            if path.host in attached and path.volume not in attached[path.host]:
                 self._end(path, "the volume is no longer attached to the host")
 
     # ---- on every member

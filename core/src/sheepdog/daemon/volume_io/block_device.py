@@ -34,6 +34,7 @@ from sheepdog.daemon.volume_io.creations import SMALL_BYTES, Creations
 from sheepdog.daemon.volume_io.discards import Discard, PunchHole, replay_discards
 from sheepdog.daemon.volume_io.object_io import ObjectIO, error_of, read_object
 from sheepdog.daemon.volume_io.object_requests import (
+    PAUSE,
     ZEROS,
     ChangeStored,
     Free,
@@ -59,6 +60,7 @@ logger = logging.getLogger(__name__)
 DATA_PARTS_MAX = 32  # of one request in flight
 FREE_PARTS_MAX = 256
 ZERO_PARTS_MAX = 8
+SCAN_ENTRIES = 32_768  # of the map, without a break
 LEASE_RETRY_S = 1.0  # between attempts to get the map lease without need, while others may have it
 HOLD_S = 0.05  # the map lease is kept for so long, so that two who write by turns get on
 RETRY_S = 0.05
@@ -104,7 +106,7 @@ class BlockDevice:
     def __init__(self, io: ObjectIO, control: VdiControl, spawn: Spawn, vid: int, *, snapshot: bool) -> None:
         self.io = io
         self._control = control
-        self._spawn = spawn
+        self.spawn = spawn
         self.vid = vid
         self.coming = vid  # what is being read, when the volume goes on with another number
         self.snapshot = snapshot  # opened as a snapshot; stays one
@@ -192,8 +194,10 @@ class BlockDevice:
         self, offset: int, end: int, first: int, last: int
     ) -> Iterator[tuple[type[Part], int, int, Buffer]]:
         """Objects ``first`` to ``last`` go as a whole."""
-        for index, _ in self.map.allocated(first, last):
-            yield Free, index, 0, b""
+        for at in range(first, last, SCAN_ENTRIES):
+            yield from [PAUSE] * (at > first)
+            for index, _ in self.map.allocated(at, min(at + SCAN_ENTRIES, last)):
+                yield Free, index, 0, b""
         whole = (first << self.shift, last << self.shift) if first < last else (end, end)
         for begin, stop in ((offset, whole[0]), (whole[1], end)):
             for index, start, _, count in self.cut(begin, stop - begin):
@@ -215,6 +219,8 @@ class BlockDevice:
             if first <= index < last:
                 if self.owners[index] or index in self.busy:
                     yield Free, index, 0, b""
+                elif not (index - first + 1) % (SCAN_ENTRIES // 8):
+                    yield PAUSE
                 continue
             for at in range(0, count, len(ZEROS)):
                 yield kind, index, start + at, ZEROS[: min(len(ZEROS), count - at)]
@@ -459,7 +465,7 @@ class BlockDevice:
     def _try_lease_soon(self) -> None:
         if not self._trying_lease:
             self._trying_lease = True
-            self._spawn(self._try_lease)
+            self.spawn(self._try_lease)
 
     async def _try_lease(self) -> None:
         """Takes the lease if it is free, so that the target of a live migration can stop consulting the inode."""
@@ -489,7 +495,7 @@ class BlockDevice:
     def _acquire_soon(self) -> None:
         if self._lease_waiters and not self._acquiring and not self._releasing:
             self._acquiring = True
-            self._spawn(self._acquire)
+            self.spawn(self._acquire)
 
     async def _acquire(self) -> None:
         """Gets the map lease, reads it, and starts what waited for that."""
@@ -531,7 +537,7 @@ class BlockDevice:
         """Another gateway asks for the map lease."""
         if not self._release_wanted:
             self._release_wanted = True
-            self._spawn(self._release_lease)
+            self.spawn(self._release_lease)
 
     async def _release_lease(self) -> None:
         try:
@@ -571,7 +577,7 @@ class BlockDevice:
         self._queue(part, self._waiting)
         if not self._reloading:
             self._reloading = True
-            self._spawn(self._reload, pause_s)
+            self.spawn(self._reload, pause_s)
 
     async def _reload(self, pause_s: float = 0.0) -> None:
         error: Exception | None = SheepdogError("the sheep is stopping")  # unless this comes to an end
@@ -594,7 +600,7 @@ class BlockDevice:
         self.owners = UNKNOWN
         if not self._reloading:
             self._reloading = True
-            self._spawn(self._reload)
+            self.spawn(self._reload)
 
     def follow(self, vid: int) -> None:
         """The volume goes on as ``vid`` after a snapshot, which may be deleted before the reload ends."""

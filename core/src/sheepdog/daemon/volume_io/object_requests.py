@@ -64,6 +64,7 @@ class Device(Protocol):
     object_bytes: int
     serving: Callable[[], bool]
     now: Callable[[], float]
+    spawn: Callable[..., None]
     ended: Exception | None
     shared_discards: SharedDiscards
     overlay_writes: OverlayWrites
@@ -475,8 +476,15 @@ class ReadAll:
             self._done(self._error, None if self._error else self._buffer)
 
 
+STEP_PARTS = 512
+PAUSE: tuple[type[Part], int, int, Buffer] = (Part, -1, 0, b"")  # in place of a part, after some work without one
+
+
 class Window(Waiting):
-    """A request of many parts, a bounded number of them in flight. After an error no more are started."""
+    """A request of many parts, a bounded number of them in flight. After an error no more are started.
+
+    It gives the event loop back after ``STEP_PARTS`` parts, and whenever the parts yield ``PAUSE``.
+    """
 
     __slots__ = ("_error", "_inflight", "_make", "_max", "_parts", "_pumping")
 
@@ -511,17 +519,27 @@ class Window(Waiting):
 
     def _pump(self) -> None:
         self._pumping = True  # a part that ends at once must not recurse
+        left = STEP_PARTS
         while self._parts is not None and self._inflight < self._max:
-            part = next(self._parts, None)
+            part = next(self._parts, None) if left else PAUSE
+            left -= 1
             if part is None or self._error is not None:
                 self._parts = None
                 break
+            if part is PAUSE:
+                self.device.spawn(self._go_on)
+                return
             kind, index, begin, data = part
             self._inflight += 1
             kind(self.device, index, begin, data, self._one, self.client).start()
         self._pumping = False
         if self._parts is None and not self._inflight:
             self.done(self._error, None)
+
+    async def _go_on(self) -> None:
+        if self.device.ended is not None or not self.client.open:
+            self._error = self._error or self.device.ended or TransportError("the client has closed its connection")
+        self._pump()
 
     def _one(self, error: Exception | None, _: object) -> None:
         self._error = self._error or error

@@ -9,6 +9,7 @@ source writes to it. Its writes then wait for the lock, and fail if that takes t
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -25,9 +26,10 @@ from sheepdog.daemon.state import always
 from sheepdog.daemon.volume_io.block_device import BlockDevice, Spawn
 from sheepdog.daemon.volume_io.cipher_block_locks import CipherBlockLocks
 from sheepdog.daemon.volume_io.object_io import ObjectIO
-from sheepdog.daemon.volume_io.throttles import Throttle
+from sheepdog.daemon.volume_io.throttles import Throttle, Waiter
 from sheepdog.errors import InvalidParameters, NotAttached, ReadOnlyObject, SheepdogError, VdiLocked, VdiNotFound
 from sheepdog.model.attachments import client_host
+from sheepdog.model.nvme import is_nqn
 from sheepdog.toolkit.volume_info import decode_name, encode_name, info_of
 
 logger = logging.getLogger(__name__)
@@ -38,6 +40,7 @@ AT_ONCE = 256  # volumes that are listed without a break: 2 ms
 BACKGROUND = "(background work)"  # the user of an open that keeps nobody from deleting the volume
 UNNAMED = "a front end"  # the user of an open that names none
 LOCK_RETRY_S = 0.1
+NVME_PATIENCE_S = 12.0  # behind a limit; hosts wait 30 s, and a write to an encrypted volume may pass it twice
 LOCK_PATIENCE_S = 30.0  # of a write to a volume that another sheep has locked: a live migration ends long before
 
 
@@ -87,6 +90,8 @@ class GatewayVolumes(VolumeListener):
         self._open_locks: dict[bytes | int, tuple[anyio.Lock, int]] = {}
         self._throttle_of = throttle_of
         self.may_write = may_write
+        self.on_deleted: Callable[[bytes], None] = lambda name: None
+        """Called with the name of an open working volume that was deleted, or discarded by a rollback."""
 
     def limits_changed(self) -> None:
         """Looks up the throttle of each open working volume again."""
@@ -287,6 +292,8 @@ class GatewayVolumes(VolumeListener):
             opened.device.end(VdiNotFound(f"volume {decode_name(opened.name)} was deleted"))
             for user in opened.users:
                 user.abandon()
+            if not opened.device.snapshot:
+                self.on_deleted(opened.name)
 
     def formatted(self) -> None:
         for opened in list(self._opened.values()):
@@ -400,20 +407,20 @@ class OpenVolume:
 
     def read(self, offset: int, length: int, done: Done) -> None:
         done = self._timed(loads.READ, length, done)
-        self._admit(length, done, partial(self._device.read, offset, length, done), change=False)
+        self._admit(offset, length, done, partial(self._device.read, offset, length, done), change=False)
 
     def write(self, offset: int, data: Buffer, done: Done) -> None:
         length = len(data)
         done = self._timed(loads.WRITE, length, done)
-        self._admit(length, done, partial(self._device.write, offset, data, done, self._client))
+        self._admit(offset, length, done, partial(self._device.write, offset, data, done, self._client))
 
     def discard(self, offset: int, length: int, done: Done) -> None:
         done = self._timed(loads.DISCARD, length, done)
-        self._admit(0, done, partial(self._device.discard, offset, length, done, self._client))
+        self._admit(offset, 0, done, partial(self._device.discard, offset, length, done, self._client))
 
     def write_zeroes(self, offset: int, length: int, may_free: bool, done: Done) -> None:
         done = self._timed(loads.DISCARD if may_free else loads.WRITE, length, done)
-        self._admit(0, done, partial(self._device.write_zeroes, offset, length, may_free, done, self._client))
+        self._admit(offset, 0, done, partial(self._device.write_zeroes, offset, length, may_free, done, self._client))
 
     def flush(self, done: Done) -> None:
         if self._closed:
@@ -465,7 +472,7 @@ class OpenVolume:
         measured = self._stats.loads
         return done if measured is None else measured.timed(kind, self._device.vid, length, done)
 
-    def _admit(self, length: int, done: Done, start: Callable[[], None], *, change: bool = True) -> None:
+    def _admit(self, offset: int, length: int, done: Done, start: Callable[[], None], *, change: bool = True) -> None:
         """Every request passes here: it is refused, waits for the volume's lock or its limit, or starts.
 
         :param length: bytes that count against the limit.
@@ -480,18 +487,30 @@ class OpenVolume:
             self._device.refuse("a change", error, done)
         elif change and not self._device.locked:
             self._volumes.spawn(
-                self._volumes.wait_for_lock, self.shared, partial(self._lock_awaited, length, done, start)
+                self._volumes.wait_for_lock, self.shared, partial(self._lock_awaited, offset, length, done, start)
             )
         elif self.shared.throttle is None:
             start()
         else:
-            self.shared.throttle.admit(length, start)
+            host = self._client.host
+            patience_s = NVME_PATIENCE_S if is_nqn(host) else math.inf
+            gone = self._is_abandoned if change else self._is_closed
+            waiter = Waiter((host, change, offset, length), patience_s, gone, lambda error: done(error, None))
+            self.shared.throttle.admit(length, start, waiter)
 
-    def _lock_awaited(self, length: int, done: Done, start: Callable[[], None], error: Exception | None) -> None:
+    def _is_abandoned(self) -> bool:
+        return not self._client.open
+
+    def _is_closed(self) -> bool:
+        return self._closed or not self._client.open
+
+    def _lock_awaited(
+        self, offset: int, length: int, done: Done, start: Callable[[], None], error: Exception | None
+    ) -> None:
         if error is None and not self._client.patient:
             error = VdiLocked(f"volume {self.info.name} was locked by another client, and this one has stopped waiting")
         if error is None:
-            self._admit(length, done, start)
+            self._admit(offset, length, done, start)
         else:
             self._device.refuse("a change", error, done)
 

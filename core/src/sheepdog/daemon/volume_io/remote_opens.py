@@ -16,12 +16,14 @@ from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.errors import InvalidParameters, KeyMissing, SheepdogError
+from sheepdog.model.inode import MAP_ENTRIES
 from sheepdog.wire.header import Request
 from sheepdog.wire.remote_volumes import AS_STORED, DATA_BYTES_MAX, EXTENT, FIELD_BYTES, OPENED, READ_ONLY, Action
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
+EXTENT_OBJECTS_MAX = 8192  # that one answer describes
 OPEN_MAX = 1024  # volumes that one connection has open
 
 
@@ -173,8 +175,12 @@ def _flush(volume: Volume, request: Request, done: Done) -> None:
 
 
 def _extents(volume: Volume, request: Request, done: Done) -> None:
+    length, info = request.cow_oid, volume.info
+    # The client asks again for the rest. The map of a hypervolume lists only what is allocated.
+    if request.oid + length <= info.size_bytes <= MAP_ENTRIES * info.object_bytes:
+        length = min(length, EXTENT_OBJECTS_MAX * info.object_bytes)
     try:
-        found = volume.extents(request.oid, request.cow_oid)
+        found = volume.extents(request.oid, length)
     except SheepdogError as error:
         done(error, None)
         return

@@ -2,13 +2,19 @@
 
 A request that exceeds the limit waits in a queue; all others pass at once. A limit can be changed while guests run, and
 the new one applies to the requests that are waiting.
+
+A request whose client has gone leaves the queue without a charge. A client with a timeout gets its request back before
+that runs out, and the repetition takes the place that the request had.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Mapping
+import heapq
+import itertools
+import logging
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import anyio
 
@@ -17,13 +23,16 @@ from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import ProtocolError
+from sheepdog.errors import ProtocolError, Throttled, TransportError
 from sheepdog.model.ids import is_data, vid_of
 from sheepdog.model.rates import Rate, unpack_rate
 from sheepdog.model.settings import LIMIT
 from sheepdog.wire.header import Request
 
+logger = logging.getLogger(__name__)
+
 SLEEP_S_MAX = 1.0  # then a limit that was changed meanwhile counts
+AT_ONCE = 64  # requests that begin without a break
 
 
 @dataclass(slots=True)
@@ -33,6 +42,30 @@ class Waits:
     waiting: int = 0
     delayed: int = 0
     seconds: float = 0.0
+
+
+class Waiter(NamedTuple):
+    """What a throttle knows about the client of a request.
+
+    :param request: equal for a request and its repetition.
+    :param patience_s: the request is refused with ``Throttled`` when it has waited so long.
+    :param gone: whether the client no longer waits for it.
+    :param refuse: ends the request, which has not begun.
+    """
+
+    request: Hashable
+    patience_s: float
+    gone: Callable[[], bool]
+    refuse: Callable[[Exception], None]
+
+
+class _Held(NamedTuple):
+    place: int
+    number: int  # breaks ties
+    came: float
+    length: int
+    begin: Callable[[], None]
+    waiter: Waiter | None
 
 
 class Throttle:
@@ -49,19 +82,35 @@ class Throttle:
         self._spawn = spawn
         self._outbox = outbox
         self._spent = [0.0, 0.0]  # requests, bytes: until when
-        self._queue: deque[tuple[float, int, Callable[[], None]]] = deque()
+        self._queue: list[_Held] = []  # a heap
+        self._numbers = itertools.count()
+        self._places: dict[Hashable, tuple[int, float]] = {}  # of refused requests, and until when they are kept
+        self._draining = False
 
-    def admit(self, length: int, begin: Callable[[], None]) -> None:
+    def admit(self, length: int, begin: Callable[[], None], waiter: Waiter | None = None) -> None:
         """``begin()`` is called, now or when it is time. Those of one volume begin in their order."""
         now = self._now()
-        if not self._queue and self._early_s(now) <= 0:
+        if not self._draining and self._early_s(now) <= 0:
             self._spend(now, length)
             begin()
             return
-        self._queue.append((now, length, begin))
+        number = next(self._numbers)
+        place = number if waiter is None else self._places.pop(waiter.request, (number,))[0]
+        heapq.heappush(self._queue, _Held(place, number, now, length, begin, waiter))
         self.waits.waiting += 1
-        if len(self._queue) == 1:
+        if not self._draining:
+            self._draining = True
             self._spawn(self._drain)
+
+    def change(self, rate: Rate) -> None:
+        """Applies another limit, also to what earlier requests have spent in advance."""
+        now = self._now()
+        pairs = ((self.rate.iops, rate.iops), (self.rate.bandwidth, rate.bandwidth))
+        self._spent = [
+            now + max(until - now, 0) * old / new if new else now
+            for until, (old, new) in zip(self._spent, pairs, strict=True)
+        ]
+        self.rate = rate
 
     def _early_s(self, now: float) -> float:
         """The next request comes so much too early."""
@@ -76,22 +125,64 @@ class Throttle:
         ]
 
     async def _drain(self) -> None:
-        queue = self._queue
-        while queue:
+        swept = self._now()
+        while self._queue:
             now = self._now()
-            early = self._early_s(now)
-            if early > 0:
-                await anyio.sleep(min(early, SLEEP_S_MAX))
-                continue
             with self._outbox:
-                while queue and self._early_s(now) <= 0:
-                    came, length, begin = queue[0]
-                    self._spend(now, length)
-                    self.waits.waiting -= 1
-                    self.waits.delayed += 1
-                    self.waits.seconds += now - came
-                    begin()
-                    queue.popleft()  # not before: who comes meanwhile stands behind it
+                if now - swept >= SLEEP_S_MAX:
+                    swept = now
+                    self._sweep(now)
+                for _ in range(AT_ONCE):
+                    if not self._queue or self._early_s(now) > 0:
+                        break
+                    self._begin(heapq.heappop(self._queue), now)
+            if self._queue:
+                await anyio.sleep(min(max(self._early_s(self._now()), 0), SLEEP_S_MAX))
+        self._draining = False
+
+    def _begin(self, held: _Held, now: float) -> None:
+        if held.waiter is not None and held.waiter.gone():
+            self._end(held, now, _gone())
+            return
+        self._spend(now, held.length)
+        self.waits.delayed += 1
+        self._end(held, now, None)
+
+    def _sweep(self, now: float) -> None:
+        """Refuses the requests whose clients have gone, or cannot wait any longer."""
+        self._places = {request: kept for request, kept in self._places.items() if kept[1] > now}
+        staying, leaving = [], []
+        for held in self._queue:
+            waiter = held.waiter
+            if waiter is not None and waiter.gone():
+                leaving.append((held, _gone()))
+            elif waiter is not None and now - held.came >= waiter.patience_s:
+                self._places[waiter.request] = held.place, now + waiter.patience_s
+                leaving.append((held, Throttled(f"the volume's limit of {self.rate} still holds the request")))
+            else:
+                staying.append(held)
+        heapq.heapify(staying)
+        self._queue = staying
+        for held, error in leaving:
+            self._end(held, now, error)
+
+    def _end(self, held: _Held, now: float, error: Exception | None) -> None:
+        """The request has left the queue. It begins, or gets the error."""
+        self.waits.waiting -= 1
+        self.waits.seconds += now - held.came
+        try:
+            if error is None:
+                held.begin()
+            elif held.waiter is not None:
+                held.waiter.refuse(error)
+        except Exception as failure:  # it costs this request, and not the node
+            logger.exception("a request that a limit had delayed failed unexpectedly")
+            if error is None and held.waiter is not None:
+                held.waiter.refuse(failure)
+
+
+def _gone() -> Exception:
+    return TransportError("the client closed its connection while the request had to wait")
 
 
 class Throttles:
@@ -153,7 +244,7 @@ class Throttles:
                 rate = Rate()  # of a newer release
             throttle = self._throttles.get(name)
             if throttle is not None:
-                throttle.rate = rate  # also one that goes: requests wait in it
+                throttle.change(rate)  # also one that goes: requests wait in it
             if not rate:
                 self._throttles.pop(name, None)
             elif throttle is None:

@@ -7,6 +7,7 @@ from uuid import UUID
 
 import anyio.lowlevel
 
+from sheepdog.contracts.host_paths import Offer
 from sheepdog.contracts.services import Volume
 from sheepdog.contracts.transport import Address
 from sheepdog.errors import NotAttached
@@ -24,6 +25,7 @@ class MemoryHostPaths:
         self.attached: dict[tuple[UUID, str], str] = {}  # volume and host -> the volume's name
         self.active: dict[tuple[UUID, str], MemoryHostPath] = {}
         self.paths: list[MemoryHostPath] = []  # that are not closed
+        self.preferred: Address = ""  # the portal whose new paths take over
         self._portals: list[Address] = []
 
     # ---- what a test arranges
@@ -61,6 +63,15 @@ class MemoryHostPaths:
 
     async def portals(self) -> Sequence[Address]:
         return tuple(self._portals)
+
+    async def offers(self, host: str, remote: Address, local: Address) -> Sequence[Offer]:
+        return [Offer(volume, tuple(self._portals)) for volume in self.volumes_of(host)]
+
+    async def revision(self, host: str) -> object:
+        return await self.offers(host, "", "")
+
+    async def prefers(self, volume: UUID, host: str, remote: Address, local: Address) -> bool:
+        return local == self.preferred
 
 
 class MemoryHostPath:

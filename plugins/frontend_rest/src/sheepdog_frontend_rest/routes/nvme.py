@@ -2,7 +2,7 @@
 
 from typing import Annotated
 
-from fastapi import Path
+from fastapi import Path, Query
 
 from sheepdog.client.management import NvmeTarget, Page
 from sheepdog_frontend_rest.routes.common import (
@@ -30,9 +30,13 @@ class HostSecrets(Body):
 
 
 @routes("GET", "/volumes/{volume}/nvme")
-async def nvme_target(api: Api, volume: VolumeInPath) -> NvmeTarget:
+async def nvme_target(
+    api: Api,
+    volume: VolumeInPath,
+    address: Annotated[str, Query(description="The IP address of the host, so that its own node is preferred.")] = "",
+) -> NvmeTarget:
     """Returns what an NVMe host needs to connect to the volume. An attachment with its NQN grants it access."""
-    return await api.nvme_target(volume_ref(volume))
+    return await api.nvme_target(volume_ref(volume), address=address)
 
 
 @routes("GET", "/host-secrets")
