@@ -45,6 +45,7 @@ nav:
           - Use the web page: web.md
           - Manage a cluster from Python: management-api.md
           - Manage a cluster over REST: rest.md
+          - Share a cluster between tenants: tenants.md
           - Troubleshoot: troubleshooting.md
       - Volumes:
           - Manage volumes and nodes: dog.md

@@ -1,10 +1,7 @@
 """The management API of a program, against real sheep."""
 
-import json
-import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from pathlib import Path
 
 import anyio
 import pytest
@@ -18,7 +15,6 @@ from sheepdog.testing.processes.sheep import reserve_port
 pytestmark = [pytest.mark.processes]
 
 MiB = 1 << 20
-GUIDE = Path(__file__).parents[2] / "docs" / "management-api.md"
 
 
 @pytest.fixture(scope="module")
@@ -42,21 +38,6 @@ def nbd(cluster, name):
     client = NbdClient.connect(f"{cluster.sheep[0].host}:{cluster.sheep[0].nbd_port}", timeout_s=120)
     client.go(name)
     return closing(client)
-
-
-def test_the_example_of_the_guide(cluster, capsys):
-    """The first example runs as it is written, and dog sees what it has made."""
-    source = re.search(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)[1]
-    source = source.replace('["10.0.0.1", "10.0.0.2"]', repr([cluster.address()]))
-
-    exec(source.replace("admin.pem", options(cluster)["certificate"]), {})
-
-    listed = json.loads(cluster.dog("vdi", "list", "--json").stdout)
-    assert "['alice']" in capsys.readouterr().out
-    assert sorted((row["name"], row["tag"], row["size"] >> 30) for row in listed) == [
-        ("alice", "", 40),
-        ("template", "golden", 20),
-    ]
 
 
 def test_data_follows_the_calls(cluster, client):

@@ -245,8 +245,9 @@ def test_scope_hides_other_volumes(scope):
                     await call
         for call in (
             tenant.health(), tenant.list_nodes(), tenant.list_jobs(), tenant.usage(), tenant.list_attachments(),
-            tenant.list_schedules(), tenant.schedule_snapshots(["*"], every="hour"), tenant.create_token("x"),
-            tenant.list_tokens(), tenant.revoke_token("x"), tenant.remove_schedules("snapshots", ["*"]),
+            tenant.schedule_command("x", "cluster check", every="day"), tenant.schedule_snapshots(["*"], every="hour"),
+            tenant.create_token("x"), tenant.list_tokens(), tenant.revoke_token("x"), tenant.list_hosts_with_secrets(),
+            tenant.move_volume(mine, redundancy="1"), tenant.set_trash_retention(0), tenant.capacity(),
             tenant.create_volume("theirs", MiB, labels={"tenant": "them"}),
         ):  # fmt: skip
             with pytest.raises(NotPermitted):

@@ -1,13 +1,18 @@
 """The REST API of real sheep, with tokens from the real dog."""
 
+import copy
 import json
 import os
 import ssl
+from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import quote
 
+import cbor2
 import pytest
 
 from sheepdog.api import Role
+from sheepdog.testing.processes.cluster import SheepCluster
+from sheepdog.wire.extensions import ACCESS
 
 pytestmark = [pytest.mark.processes]
 
@@ -138,6 +143,47 @@ def test_tokens(site, admin):
         path.read_bytes() for path in site.cluster.base.rglob("*") if path.name in ("settings", "audit.log")
     )
     assert b"tenant" in stored and secret[-64:].encode() not in stored + listed
+
+
+def test_terms_of_a_token(site):
+    """dog gives a token ceilings, lists and an expiry, shows them, and explains mistakes."""
+    terms = ("--max-iops", "2k", "--max-bandwidth", "10M", "--redundancy", "1,2", "--class", "SSD", "--expires", "2d")
+    tenant = site.caller(token=site.token("bound", "--prefix", "b-", *terms))
+
+    _, volume = tenant("POST", "/volumes", {"name": "b-a", "size_bytes": MiB})
+
+    assert (volume["limits"]["iops"], volume["limits"]["bandwidth"], volume["disk_class"]) == (2000, 10 * MiB, "ssd")
+    assert tenant("GET", "/quota") == (200, {"held_bytes": MiB, "quota_bytes": None})
+    assert tenant("GET", "/whoami")[1]["redundancies"] == ["1", "2"]
+    assert b"redundancy 1 or 2, class ssd, expires 2" in site.cluster.dog("token", "list").stdout
+    for wrong in (("--expires", "30"), ("--max-iops", "many"), ("--redundancy", "3:1")):
+        assert site.cluster.dog("token", "create", "wrong", *wrong, check=False).returncode == 64
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("credential", ["token", "certificate"])
+def test_revoked_while_a_node_is_frozen(site, credential):
+    """Requests that reach a frozen node after the revocation change nothing when it wakes up."""
+    rest = f"127.0.0.1:0,tls-cert={site.directory}/server.pem,tls-ca={site.ca}"
+    with SheepCluster(3, options=("--rest", rest), setup="init") as cluster, ThreadPoolExecutor(4) as threads:
+        cluster.format()
+        own = copy.copy(site)
+        own.cluster = cluster
+        secret = own.token("leaked") if credential == "token" else own.certificate(Role.ADMINISTRATOR, "leaked")
+        call = own.caller(index=2, **{credential: secret})
+        assert [call("POST", "/volumes", {"name": name, "size_bytes": MiB})[0] for name in "abcd"] == [201] * 4
+        cluster.pause(2)
+        if credential == "token":
+            cluster.dog("token", "revoke", "leaked")
+        else:  # dog would first wait for the frozen member
+            with cluster.connect(timeout_s=120) as connection:
+                connection.request(ACCESS, body=cbor2.dumps({"do": "revoke", "keys": ["name leaked"]}))
+        requests = [threads.submit(call, "DELETE", f"/volumes/{name}") for name in "abcd"]
+        cluster.resume(2)
+
+        assert all(request.exception() or request.result()[0] in (401, 403, 503) for request in requests)
+        cluster.wait_recovered()
+        assert len(json.loads(cluster.dog("vdi", "list", "--json").stdout)) == 4
 
 
 def test_certificates(site, admin):

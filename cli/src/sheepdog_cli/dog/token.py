@@ -11,6 +11,8 @@ from typer import Argument, Option, Typer
 
 from sheepdog.errors import InvalidParameters
 from sheepdog.model import labels
+from sheepdog.model.rates import parse_bandwidth, parse_iops, parse_seconds
+from sheepdog.model.tokens import Token
 from sheepdog_cli.dog.management import api_name, cluster
 from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import print_json
@@ -41,8 +43,21 @@ def create(
         list[str] | None, Option(metavar="key=value", help="allow only the volumes with this label; may be repeated")
     ] = None,
     quota: Annotated[
-        str | None, Option(metavar="size", help="limit the sizes of those volumes and their snapshots together")
+        str | None, Option(metavar="size", help="limit the sizes of its volumes, snapshots and trash together")
     ] = None,
+    max_iops: Annotated[
+        str, Option(metavar="number", help="give its new volumes this limit of requests per second, as a ceiling")
+    ] = "",
+    max_bandwidth: Annotated[
+        str, Option(metavar="size", help="give its new volumes this limit of bytes per second, as a ceiling")
+    ] = "",
+    redundancy: Annotated[
+        list[str] | None, Option(metavar="copies", help="allow only this redundancy, such as 3 or 4:2; may be repeated")
+    ] = None,
+    disk_class: Annotated[
+        list[str] | None, Option("--class", metavar="class", help="allow only this disk class; may be repeated")
+    ] = None,
+    expires: Annotated[str, Option(metavar="time", help="let it expire after a time such as 12h or 90d")] = "",
 ) -> None:
     """Create a token for the REST API, and print it."""
     if role.lower() not in ROLES:
@@ -50,15 +65,43 @@ def create(
     quota_bytes = None if quota is None else volume_size(quota)
     if quota is not None and quota_bytes is not None:
         check_meant(quota, quota_bytes)
+    iops, bandwidth = parse_iops(max_iops or "0"), parse_bandwidth(max_bandwidth or "0")
+    if iops is None:
+        misuse(f"Invalid --max-iops '{max_iops}': use a number such as 500 or 20k")
+    if bandwidth is None:
+        misuse(f"Invalid --max-bandwidth '{max_bandwidth}': use a size per second such as 50M")
+    lifetime_s = parse_seconds(expires) if expires.strip()[-1:].isalpha() else None
+    if expires and not lifetime_s:
+        misuse(f"Invalid --expires '{expires}': use a time with its unit, such as 12h or 90d")
     try:
         token = cluster(session).create_token(
             name, role="client" if role.lower() == "client" else "administrator", prefix=api_name(prefix),
-            labels=wanted(label), quota_bytes=quota_bytes,
+            labels=wanted(label), quota_bytes=quota_bytes, iops_max=iops, bandwidth_max=bandwidth,
+            redundancies=_split(redundancy), disk_classes=_split(disk_class), lifetime_s=lifetime_s,
         )  # fmt: skip
     except InvalidParameters as error:
         misuse(str(error))
     sys.stdout.write(f"{token}\n")
     advise("Store the token now: the cluster cannot show it again.")
+
+
+def _split(values: list[str] | None) -> list[str]:
+    return [word for value in values or () for word in value.split(",")]
+
+
+def _terms(token: Token) -> str:
+    """The further restrictions of a token, for the end of its line."""
+    words = [f"at most {token.iops_max} requests/s"] * bool(token.iops_max)
+    words += [f"at most {format_size(token.bandwidth_max)}/s"] * bool(token.bandwidth_max)
+    words += [f"redundancy {' or '.join(token.redundancies)}"] * bool(token.redundancies)
+    words += [f"class {' or '.join(token.disk_classes)}"] * bool(token.disk_classes)
+    if token.expires is not None:
+        words.append(f"{'expired' if token.is_expired(time.time()) else 'expires'} {_shown_time(token.expires)}")
+    return f" ({', '.join(words)})" if words else ""
+
+
+def _shown_time(when: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(when))
 
 
 @app.command("list")
@@ -71,9 +114,9 @@ def list_tokens(session: Session, as_json: Json = False) -> None:
     width = max([len("Name"), *(len(token.name) for token in tokens)])
     sys.stdout.write(f"{'Name':{width}}  {'Role':13}  {'Created':16}  {'Quota':>7}  Volumes\n")
     for token in tokens:
-        created = time.strftime("%Y-%m-%d %H:%M", time.localtime(token.created))
+        created = _shown_time(token.created)
         quota = "-" if token.quota_bytes is None else format_size(token.quota_bytes)
-        volumes = f"{name_text(name_bytes(token.prefix))}* {labels.shown(token.labels)}".rstrip()
+        volumes = f"{name_text(name_bytes(token.prefix))}* {labels.shown(token.labels)}".rstrip() + _terms(token)
         sys.stdout.write(f"{token.name:{width}}  {token.role:13}  {created}  {quota:>7}  {volumes}\n")
 
 

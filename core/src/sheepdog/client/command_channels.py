@@ -12,7 +12,8 @@ from sheepdog.client.connection import DEFAULT_PORT, format_address, open_socket
 from sheepdog.client.gateways import ELSEWHERE, RETRY_S, Gateways
 from sheepdog.client.orders import OrderRefused, order
 from sheepdog.contracts.commands import CommandChannel
-from sheepdog.errors import ConfigError
+from sheepdog.errors import ConfigError, RequestError
+from sheepdog.management.errors import NotPermitted
 from sheepdog.management.records import Fields
 from sheepdog.wire.results import Result
 
@@ -48,6 +49,13 @@ class BlockingChannel(CommandChannel):
                     time.sleep(RETRY_S)
                 else:
                     raise
+            except RequestError as error:
+                if error.result != Result.VER_MISMATCH:
+                    raise
+                raise NotPermitted(
+                    f"the sheep at {gateways.address} accepts no client without a certificate: pass certificate=FILE "
+                    "from 'dog cluster certificate administrator FILE', or use its socket as unix:PATH on its host"
+                ) from error
 
     def time(self) -> float:
         return time.time()

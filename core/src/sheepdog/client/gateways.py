@@ -127,13 +127,19 @@ class Gateways:
         :raises TransportError: nobody could for ``patience_s``.
         """
         deadline = time.monotonic() + self.patience_s
+        refusing: set[str] = set()
         while True:
-            turn = self.turn
+            turn, address = self.turn, self.address
             try:
                 if time.monotonic() > self._learn_at:
                     self._learn()
                 response = attempt()
-                if response.result not in ELSEWHERE:
+                if response.result == Result.VER_MISMATCH and turn == self.turn:
+                    # That is how a sheep refuses a client without a certificate, which another may still accept.
+                    refusing.add(address)
+                    if refusing.issuperset(self._named):
+                        return response
+                elif response.result not in (*ELSEWHERE, Result.VER_MISMATCH):
                     return response
                 error: SheepdogError = error_for(response.result)
                 self.leave(turn)

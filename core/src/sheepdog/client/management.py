@@ -19,7 +19,20 @@ from sheepdog.client.admin import Call
 from sheepdog.client.command_channels import BlockingChannel, ThreadChannel, gateways_for
 from sheepdog.client.gateways import PATIENCE_S
 from sheepdog.contracts.outside import RemoteVolume
-from sheepdog.errors import ConfigError
+from sheepdog.errors import (
+    ClusterError,
+    ConfigError,
+    InvalidParameters,
+    KeyMissing,
+    RequestError,
+    SheepdogError,
+    StoreFull,
+    TagNotFound,
+    TransportError,
+    VdiExists,
+    VdiLocked,
+    VdiNotFound,
+)
 from sheepdog.management.api import Management
 from sheepdog.management.errors import (
     AttachmentConflict,
@@ -53,7 +66,6 @@ from sheepdog.management.records import (
     Volume,
     VolumeRef,
 )
-from sheepdog.management.tokens import Token
 from sheepdog.model.attachments import Attachments
 from sheepdog.model.capacity import Balance, Capacity, NodeCapacity
 from sheepdog.model.features import NodeVersion, Versions
@@ -61,14 +73,17 @@ from sheepdog.model.hosts import NodeState
 from sheepdog.model.rates import Rate
 from sheepdog.model.retention import Retention
 from sheepdog.model.scopes import Scope
+from sheepdog.model.tokens import Token
 from sheepdog.model.trash import Trashed
 
 __all__ = [
-    "AsyncClient", "AttachmentConflict", "Attachments", "Balance", "ById", "Capacity", "Changed", "Client", "Disk",
-    "Extent", "FencingIncomplete", "Finding", "Health", "Incomplete", "Job", "Management", "MemberTooOld", "NameTaken",
-    "Node", "NodeCapacity", "NodeState", "NodeVersion", "NotFound", "NotPermitted", "NvmeTarget", "Page", "Portal",
-    "QuotaExceeded", "Rate", "Retention", "Rollback", "Schedule", "Scope", "SheepTooOld", "Snapshot", "SnapshotRef",
-    "Token", "Trashed", "Unrestricted", "Unsafe", "Usage", "Versions", "Volume", "VolumeRef",
+    "AsyncClient", "AttachmentConflict", "Attachments", "Balance", "ById", "Capacity", "Changed", "Client",
+    "ClusterError", "ConfigError", "Disk", "Extent", "FencingIncomplete", "Finding", "Health", "Incomplete",
+    "InvalidParameters", "Job", "KeyMissing", "Management", "MemberTooOld", "NameTaken", "Node", "NodeCapacity",
+    "NodeState", "NodeVersion", "NotFound", "NotPermitted", "NvmeTarget", "Page", "Portal", "QuotaExceeded", "Rate",
+    "RequestError", "Retention", "Rollback", "Schedule", "Scope", "SheepTooOld", "SheepdogError", "Snapshot",
+    "SnapshotRef", "StoreFull", "TagNotFound", "Token", "TransportError", "Trashed", "Unrestricted", "Unsafe", "Usage",
+    "VdiExists", "VdiLocked", "VdiNotFound", "Versions", "Volume", "VolumeRef",
 ]  # fmt: skip
 
 P = ParamSpec("P")
@@ -156,6 +171,7 @@ class Client:
     move_volume = _blocking(Management.move_volume)
     flatten_volume = _blocking(Management.flatten_volume)
     delete_volume = _blocking(Management.delete_volume)
+    held_bytes = _blocking(Management.held_bytes)
     volume_users = _blocking(Management.volume_users)
 
     take_snapshot = _blocking(Management.take_snapshot)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Protocol, Self
 
 from sheepdog.contracts.services import Buffer, VolumeInfo
 
@@ -61,6 +61,13 @@ class RemoteVolume(Protocol):
 
     def close(self) -> None:
         """Closes the volume. Repeating it is harmless."""
+
+    def __enter__(self) -> Self:
+        """Returns the volume, which the end of the block closes (since API 1.3)."""
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
 
 class RemoteVolumes(Protocol):

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 
 from sheepdog.contracts.cluster import ClusterDriver
+from sheepdog.contracts.orders import Orders
 from sheepdog.contracts.services import Services
 from sheepdog.daemon.admin.admin import Admin
 from sheepdog.daemon.admin.conversion import Conversion
@@ -47,11 +48,14 @@ from sheepdog.daemon.cluster.transfer import BARRIER, FETCH_STATE
 from sheepdog.daemon.interfaces import Backend, Gateway, Lifecycle, Objects, PeerCaller, Spawn
 from sheepdog.daemon.management.channel import LocalChannel
 from sheepdog.daemon.management.creation import Creation
+from sheepdog.daemon.management.holdings import Holdings
 from sheepdog.daemon.management.listing import Listing
 from sheepdog.daemon.management.orders import ManagedOrders
 from sheepdog.daemon.management.reshaping import Reshaping
 from sheepdog.daemon.management.scheme_switch import SchemeSwitch
 from sheepdog.daemon.management.status import Status
+from sheepdog.daemon.management.tenants import Tenants
+from sheepdog.daemon.management.terms import Terms
 from sheepdog.daemon.management.trash import Trash
 from sheepdog.daemon.recovery.staging import Staging
 from sheepdog.daemon.requests.dispatch import Dispatcher
@@ -69,6 +73,7 @@ from sheepdog.model.inode import InodeHeader
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, HYPERVOLUME_SHIFT
 from sheepdog.model.node import Node
 from sheepdog.model.ring import Ring
+from sheepdog.model.schedule import Schedule
 from sheepdog.model.vdi_state import LockState, LockType
 from sheepdog.wire.extensions import (
     ATTACHMENTS,
@@ -179,7 +184,11 @@ class Control:
             self.space,
         )  # fmt: skip
         listing = Listing(self.vdis, self.headers, keys, contents)
-        creation = Creation(self.vdis, self.commands, self.header_writes, listing, contents, services.random)
+        holdings, self.terms = Holdings(self.vdis, listing), Terms(self.vdis, listing, clock)
+        Tenants(self.vdis, self.commands, self.attachments, listing, holdings, self.terms, clock)
+        creation = Creation(
+            self.vdis, self.commands, self.header_writes, listing, holdings, self.terms, contents, services.random
+        )
         self._add_commands(listing, creation, Status(self.vdis, self.overview, peers))
         self.trash: Trash = Trash(self.vdis, listing, self.overview.ask_all, clock)
         self.commands.into_trash = self.trash.take
@@ -200,6 +209,10 @@ class Control:
 
     async def _ask_all(self, nodes: Sequence[Node]) -> list[Member]:
         return await self.overview.ask_all(nodes)  # which is made after those that need it
+
+    def orders_of(self, schedule: Schedule) -> Orders:
+        """What a tenant's schedule may order. See ``Terms.scope_of``."""
+        return ManagedOrders(Management(self.channel, self.terms.scope_of(schedule)))
 
     def _add_commands(self, listing: Listing, creation: Creation, status: Status) -> None:
         for command, handler in (

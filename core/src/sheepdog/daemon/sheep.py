@@ -262,7 +262,7 @@ class Sheep:
         self.server.gone.append(remote.closed)
         self.schedules: Schedules = Schedules(
             self.control.settings, self.control.front_end_orders, self.control.list_vdis, self._leads, clock,
-            self.spawn, parts.run_dog,
+            self.spawn, parts.run_dog, self.control.orders_of,
         )  # fmt: skip
         self.progress = ProgressReport(self.recovery.status, self.state, parts.announcer)
         self.measuring: Measuring = Measuring(

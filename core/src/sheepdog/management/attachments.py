@@ -64,6 +64,7 @@ class AttachmentOperations(Operations):
 
     async def list_attachments(self) -> dict[str, Attachments]:
         """Returns the attachments of all restricted volumes, by name."""
+        self._check_unrestricted()
         found = await self._settings(ATTACHED)
         return {decode_name(name): Attachments.unpack(text) for name, (_, text) in found.items()}
 

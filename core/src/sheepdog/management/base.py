@@ -17,6 +17,7 @@ from sheepdog.management.errors import Changed, NotPermitted, SheepTooOld, typed
 from sheepdog.management.records import ById, Fields, Page, SnapshotRef, VolumeRef
 from sheepdog.model.scopes import Scope
 from sheepdog.model.settings import IDENTITY
+from sheepdog.model.tokens import digest_of
 from sheepdog.toolkit.volume_info import encode_name
 
 T = TypeVar("T")
@@ -41,8 +42,12 @@ class Target(NamedTuple):
 class Operations:
     """The base of all groups of operations."""
 
-    def __init__(self, channel: CommandChannel, scope: Scope | None = None) -> None:
-        """:param scope: what the caller may see and change; by default the whole cluster."""
+    def __init__(self, channel: CommandChannel, scope: Scope | None = None, *, token: str = "") -> None:
+        """
+        :param scope: what the caller may see and change; by default the whole cluster.
+        :param token: the caller's token, which has that scope. The node checks it again when a change takes effect.
+        """
+        self._token = [token.split("_")[1], digest_of(token)] if token else None
         self._channel = channel
         self._scope = scope or Scope()
 
@@ -55,10 +60,17 @@ class Operations:
         if self._scope.restricted:
             raise NotPermitted("this concerns the whole cluster, and the caller is restricted to some volumes")
 
+    async def _check_tenants(self) -> None:
+        """Refuses if the sheep is too old to apply a restricted scope to the next command."""
+        if self._scope.restricted:
+            await self._scoped_order("tenants")
+
     async def _scoped_order(self, command: str, **fields: Any) -> Fields:  # Any: as above
         """Returns the answer to a command that the sheep limits to the scope, or that is about a ``Target``."""
         if self._scope.restricted:
             fields["scope"] = self._scope.pack()
+        if self._token is not None:
+            fields["bearer"] = self._token
         try:
             answer = await self._channel.send(command, fields)
         except (TransportError, ProtocolError):
@@ -76,6 +88,10 @@ class Operations:
         return await self._scoped_order("describe", room=ROW_BYTES, **which)
 
     async def _snapshot_row(self, snapshot: SnapshotRef) -> Fields:
+        if not (len(snapshot) == 2 if isinstance(snapshot, tuple) else hasattr(snapshot, "id")):
+            raise InvalidParameters(
+                f'{snapshot!r:.60} names no snapshot; give ("volume", "tag"), a record, or ById(id)'
+            )
         which = _by_selector(*snapshot) if isinstance(snapshot, tuple) else {"snapshot": checked_id(snapshot.id)}
         return await self._scoped_order("describe", room=ROW_BYTES, **which)
 
@@ -122,13 +138,14 @@ class Operations:
     async def _settings(self, subject: str, name: bytes | None = None) -> dict[bytes, tuple[int, str]]:
         """Returns the version and text of all settings of the subject, or of the one with that name.
 
-        Only a single setting can be read from a restricted scope; the caller has checked that it may.
+        A restricted scope gets only its own.
         """
-        order = self._order if name is None else self._scoped_order
+        if name is None:
+            await self._check_tenants()
         found: dict[bytes, tuple[int, str]] = {}
         which: Fields = {} if name is None else {"name": name}
         while True:
-            answer = await order("settings", room=PAGE_BYTES // 3, subject=subject, **which)
+            answer = await self._scoped_order("settings", room=PAGE_BYTES // 3, subject=subject, **which)
             found.update({key: (version, text) for key, version, text in answer["settings"] if name in (None, key)})
             if not answer["more"]:
                 return found

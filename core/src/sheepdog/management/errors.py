@@ -42,7 +42,7 @@ class NotPermitted(RequestError):
 
 
 class QuotaExceeded(RequestError):
-    """The volumes and snapshots of the caller's scope would be larger than its quota."""
+    """The volumes, snapshots and trash of the caller's scope would be larger than its quota."""
 
     result = Result.QUOTA_EXCEEDED
 

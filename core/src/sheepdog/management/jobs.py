@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from sheepdog.management.base import PAGE_BYTES, Operations
 from sheepdog.management.errors import NotFound
-from sheepdog.management.records import Job
+from sheepdog.management.records import Job, Rollback
 
 FREEING = "freeing what was deleted"
 _FREEING_ID = re.compile(r"free((?:-[0-9a-f]{1,6}){0,1000})")
@@ -24,20 +24,22 @@ class JobOperations(Operations):
 
     async def list_jobs(self) -> list[Job]:
         """Returns the work in progress, as ``dog cluster jobs`` lists it: backups, imports, recovery and so on."""
+        self._check_unrestricted()
         return await self._jobs(0.0)
 
     async def _jobs(self, wait_s: float) -> list[Job]:
-        answer = await self._order("jobs", room=PAGE_BYTES, wait=round(1000 * wait_s))
+        await self._check_tenants()
+        answer = await self._scoped_order("jobs", room=PAGE_BYTES, wait=round(1000 * wait_s))
         return [Job(finished=False, **fields) for fields in answer["jobs"]]
 
-    async def get_job(self, job: Job | str) -> Job:
-        """Returns the present state of a job, which is given as a record or by its id.
+    async def get_job(self, job: Job | Rollback | str) -> Job:
+        """Returns the present state of a job, which is given as a record, as the result of a rollback, or by its id.
 
         :raises NotFound: no job with that id is in progress. A record, or the id of a deletion, never raises this.
         """
         return await self._follow(job, 0.0)
 
-    async def wait(self, job: Job | str, progress: Callable[[Job], object] | None = None) -> Job:
+    async def wait(self, job: Job | Rollback | str, progress: Callable[[Job], object] | None = None) -> Job:
         """Returns a job when it has finished. The job goes on if the caller stops waiting.
 
         :param progress: is called with the job's state about once a second.
@@ -47,7 +49,8 @@ class JobOperations(Operations):
                 progress(job)
         return job
 
-    async def _follow(self, job: Job | str, wait_s: float) -> Job:
+    async def _follow(self, job: Job | Rollback | str, wait_s: float) -> Job:
+        job = job.job if isinstance(job, Rollback) else job
         if isinstance(job, Job) and job.finished:
             return job
         number = job if isinstance(job, str) else job.id

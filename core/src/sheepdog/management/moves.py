@@ -26,6 +26,7 @@ class MoveOperations(Operations):
         :raises InvalidParameters: there are too few zones, or the cluster is classic.
         :raises Unsafe: the disks of the class have too little room.
         """
+        self._check_unrestricted()
         name = None if disk_class is None else class_name(disk_class)
         wanted = checked_redundancy(redundancy or "")
         if wanted.copies:
@@ -41,6 +42,7 @@ class MoveOperations(Operations):
 
         The volume stays in use. Snapshots that the clone has by now keep sharing the objects of the parent.
         """
+        await self._check_tenants()
         return await self._reshape(volume, "flatten")
 
     async def _move_to_class(self, volume: VolumeRef, name: str) -> Job:
@@ -55,7 +57,7 @@ class MoveOperations(Operations):
 
     async def _reshape(self, volume: VolumeRef, command: str, **fields: str) -> Job:
         async def start(target: Target) -> Job:
-            answer = await self._order(command, room=ROW_BYTES, name=target.name, vid=target.vid, **fields)
+            answer = await self._scoped_order(command, room=ROW_BYTES, name=target.name, vid=target.vid, **fields)
             return Job(answer["id"], answer["what"], finished=False)
 
         return await self._with_volume(volume, start)

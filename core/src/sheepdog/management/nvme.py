@@ -63,4 +63,5 @@ class NvmeOperations(Operations):
 
     async def list_hosts_with_secrets(self) -> list[str]:
         """Returns the NQNs of the hosts that must authenticate."""
+        self._check_unrestricted()
         return [name.decode() for name in await self._settings(HOST_SECRETS)]

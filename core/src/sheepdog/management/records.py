@@ -179,6 +179,8 @@ class Schedule:
     """Why the last run failed; empty if it did not."""
     ended: float
     """When the last run ended."""
+    by_tenant: bool = False
+    """Whether a caller with a restricted scope has made it."""
 
 
 @dataclass(frozen=True, slots=True)

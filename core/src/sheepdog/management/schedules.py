@@ -11,8 +11,8 @@ from sheepdog.management.base import Operations, volume_name
 from sheepdog.management.errors import NotFound
 from sheepdog.management.records import Schedule
 from sheepdog.management.volumes import checked_labels
-from sheepdog.model import labels as label_rules
 from sheepdog.model import schedule as stored
+from sheepdog.model.arguments import listed
 from sheepdog.model.retention import COUNT_MAX, Retention
 from sheepdog.model.settings import RUN, SCHEDULE, TASK, Change, batches
 from sheepdog.toolkit.volume_info import decode_name
@@ -36,6 +36,8 @@ class ScheduleOperations(Operations):
     ) -> list[Schedule]:
         """Schedules snapshots, and returns one schedule for each name. It replaces an earlier one of that name.
 
+        A restricted scope has its own schedules. They take snapshots within its quota, and leave the operator's alone.
+
         :param volumes: names, or patterns such as ``db-*``, which also match later volumes.
         :param labels: in place of ``volumes``, selects the volumes that have these labels at each run.
         :param keep: which snapshots are kept; by default all.
@@ -45,9 +47,10 @@ class ScheduleOperations(Operations):
         :param together: the snapshots of one run are crash-consistent with each other.
         :param skip_missed: does not catch up on runs that were missed while the cluster was down.
         """
-        wanted, keep = checked_labels(labels or {}), keep or Retention()
-        if bool(wanted) == bool(volumes) or isinstance(volumes, str):
+        wanted, keep, volumes = checked_labels(labels or {}), keep or Retention(), listed(volumes)
+        if bool(wanted) == bool(volumes):
             raise InvalidParameters("give either a list of volumes or labels")
+        wanted = {**self._scope.labels, **wanted} if wanted else {}
         if not all(0 <= count <= COUNT_MAX for count in astuple(keep)):
             raise InvalidParameters(f"a retention keeps 0 to {COUNT_MAX} snapshots of each period")
         period = stored.parse_every(every) if every is not None else keep.shortest_period
@@ -60,7 +63,9 @@ class ScheduleOperations(Operations):
         for name in volumes:
             if not stored.is_pattern(name):
                 await self._find_volume(name)
-        return await self._schedule("snapshots", volumes or [f"--label {label_rules.shown(wanted)}"], schedule)
+        return await self._schedule(
+            "snapshots", volumes or [stored.labelled_name(wanted, self._scope.prefix)], schedule
+        )
 
     async def schedule_command(
         self, name: str, command: str, *, every: str, at: str | None = None, skip_missed: bool = False
@@ -71,6 +76,7 @@ class ScheduleOperations(Operations):
 
         :raises InvalidParameters: the cluster does not run such commands.
         """
+        self._check_unrestricted()
         reason = stored.refusal(command) if command.isprintable() else "it contains unprintable characters"
         if reason is not None:
             raise InvalidParameters(f"'{command}' cannot be scheduled: {reason}")
@@ -86,13 +92,16 @@ class ScheduleOperations(Operations):
         return [self._record(name, kind, schedule, stored.Run()) for name in names]
 
     async def _set(self, changes: Sequence[Change]) -> None:
+        await self._check_tenants()
         for batch in batches(changes):
-            await self._order("set", changes=[list(change) for change in batch])
+            await self._scoped_order("set", changes=[list(change) for change in batch])
 
     async def list_schedules(self) -> list[Schedule]:
         """Returns the schedules of snapshots and then those of commands, each ordered by name."""
         found = []
         for kind, subject in _SUBJECTS.items():
+            if subject == TASK and self._scope.restricted:
+                continue
             runs = await self._settings(subject + RUN)
             for name, (_, text) in sorted((await self._settings(subject)).items()):
                 run = stored.unpack_run(runs.get(name, (0, None))[1])
@@ -106,7 +115,7 @@ class ScheduleOperations(Operations):
 
         :raises NotFound: one does not exist and ``missing_ok`` is not set; none was removed.
         """
-        subject, encoded = _SUBJECTS[kind], [volume_name(name) for name in names]
+        subject, encoded = _SUBJECTS[kind], [volume_name(name) for name in listed(names)]
         known = await self._settings(subject)
         if not missing_ok and (missing := [name for name in encoded if name not in known]):
             raise NotFound(f"There is no schedule {decode_name(missing[0])}")
@@ -120,4 +129,5 @@ class ScheduleOperations(Operations):
         return Schedule(
             name, kind, schedule.every, schedule.command, schedule.labels, schedule.retention, schedule.together,
             schedule.skip, run.due, schedule.next(self._channel.time()), run.error, run.ended,
+            bool(schedule.tenant) or self._scope.restricted,
         )  # fmt: skip

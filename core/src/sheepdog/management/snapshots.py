@@ -33,6 +33,7 @@ from sheepdog.management.records import (
     volume_of,
 )
 from sheepdog.management.volumes import VolumeOperations, checked_size
+from sheepdog.model.arguments import listed
 from sheepdog.model.settings import DETAILS, INCOMPLETE, STREAM_RESTORE
 from sheepdog.model.snapshot_diff import ChangedRange, extend_merged
 from sheepdog.toolkit.volume_info import decode_name, encode_name
@@ -64,6 +65,7 @@ class SnapshotOperations(VolumeOperations):
         """
         if tag.isascii() and tag.isdigit():
             raise InvalidParameters("Please specify a non-integer value for a snapshot tag name")
+        volumes = listed(volumes)
         if not 0 < len(volumes) <= GROUP_MAX:
             raise InvalidParameters(f"a group snapshot takes 1 to {GROUP_MAX} volumes, not {len(volumes)}")
         fields = {"tag": encode_name(tag), "exclusive": exclusive, "room": 1024 * len(volumes) + ROW_BYTES}

@@ -1,50 +1,28 @@
-"""Issues, checks and revokes the bearer tokens of the REST API (docs/rest.md).
-
-A token is ``sdt_NAME_SECRET``. The cluster stores the SHA-256 of it in the setting ``token`` under that name. A revoked
-token keeps its setting, without the digest, so that a host that was away for long cannot bring it back.
-"""
+"""Issues, checks and revokes the bearer tokens of the REST API (docs/rest.md). ``model.tokens`` has their format."""
 
 from __future__ import annotations
 
-import hashlib
-import hmac
-import json
 import re
 import secrets
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
 from typing import Literal
 
 from sheepdog.errors import InvalidParameters
 from sheepdog.management.base import Operations
 from sheepdog.management.errors import Changed, NameTaken, NotFound
-from sheepdog.management.records import Fields
-from sheepdog.management.volumes import checked_labels, checked_size, packed_labels
-from sheepdog.model.scopes import Scope
+from sheepdog.management.volumes import checked_labels, checked_redundancy, checked_size, packed_labels
+from sheepdog.model.arguments import listed
+from sheepdog.model.disk_classes import ANY, class_name
+from sheepdog.model.rates import PER_SECOND_MAX
+from sheepdog.model.scopes import CHOICES_MAX
 from sheepdog.model.settings import TOKEN, Change
-from sheepdog.toolkit.volume_info import encode_name
+from sheepdog.model.tokens import REVOKED_TEXT, digest_of, has_terms, pack_token, unpack_token, valid_token
+from sheepdog.model.tokens import Token as Token
+from sheepdog.toolkit.volume_info import decode_name, encode_name
 
 NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9.-]{0,63}"
+LIFETIME_S_MAX = 100 * 365 * 86400
 _TOKEN = re.compile(rf"sdt_({NAME_PATTERN})_[0-9a-f]{{64}}")
-_REVOKED = "{}"
-
-
-@dataclass(frozen=True, slots=True)
-class Token:
-    """What a token allows. The record does not contain the token itself."""
-
-    name: str
-    role: Literal["administrator", "client"]
-    """An administrator may change what is in the scope, and a client may only look at it."""
-    prefix: str
-    labels: dict[str, str]
-    quota_bytes: int | None
-    created: float
-
-    @property
-    def scope(self) -> Scope:
-        """The volumes that it applies to."""
-        return Scope(self.prefix, self.labels, None, self.quota_bytes)
 
 
 class TokenOperations(Operations):
@@ -58,13 +36,24 @@ class TokenOperations(Operations):
         prefix: str = "",
         labels: Mapping[str, str] | None = None,
         quota_bytes: int | None = None,
+        iops_max: int = 0,
+        bandwidth_max: int = 0,
+        redundancies: Sequence[str] = (),
+        disk_classes: Sequence[str] = (),
+        lifetime_s: float | None = None,
     ) -> str:
         """Creates a token for the REST API, and returns it. The cluster cannot show it again.
 
         :param name: up to 64 letters, digits, dots and hyphens.
         :param prefix: restricts it to the volumes whose names begin so.
         :param labels: restricts it to the volumes that have these labels.
-        :param quota_bytes: limits the sizes of these volumes and their snapshots together.
+        :param quota_bytes: limits the sizes of the volumes and snapshots that it makes, with those in the trash.
+        :param iops_max: its new volumes get this limit, and it cannot raise it.
+        :param bandwidth_max: likewise, in bytes per second.
+        :param redundancies: those that its new volumes may have. The first replaces a default that is not among them.
+        :param disk_classes: likewise; ``any`` stands for no class.
+        :param lifetime_s: it expires after so many seconds.
+        :raises MemberTooOld: one of the last five needs a finished upgrade.
         :raises NameTaken: a token has that name. If the first call timed out, revoke it and create it again.
         """
         if not re.fullmatch(NAME_PATTERN, name):
@@ -74,25 +63,39 @@ class TokenOperations(Operations):
         wanted = checked_labels(labels or {})
         packed_labels(wanted)
         encode_name(prefix)
-        token = f"sdt_{name}_{secrets.token_hex(32)}"
-        fields = {
-            "role": role, "prefix": prefix, "labels": wanted, "created": self._channel.time(),
-            "quota_bytes": None if quota_bytes is None else checked_size(quota_bytes), "digest": _digest(token),
-        }  # fmt: skip
+        if not all(0 <= most <= PER_SECOND_MAX for most in (iops_max, bandwidth_max)):
+            raise InvalidParameters(f"a ceiling is a number from 0 to {PER_SECOND_MAX}")
+        if lifetime_s is not None and not 0 < lifetime_s <= LIFETIME_S_MAX:
+            raise InvalidParameters("the lifetime of a token is more than 0 seconds, and at most 100 years")
+        allowed, classes = listed(redundancies), listed(disk_classes)
+        if max(len(allowed), len(classes)) > CHOICES_MAX or not all(text.strip() for text in allowed):
+            raise InvalidParameters(
+                f"a token allows at most {CHOICES_MAX} redundancies and classes, none of them empty"
+            )
+        secret, now = f"sdt_{name}_{secrets.token_hex(32)}", self._channel.time()
+        token = Token(
+            name, role, prefix, wanted, None if quota_bytes is None else checked_size(quota_bytes), now, iops_max,
+            bandwidth_max, tuple(str(checked_redundancy(text)) for text in allowed),
+            tuple(class_name(text) or ANY for text in classes), lifetime_s and now + lifetime_s,
+        )  # fmt: skip
         version, text = await self._token_setting(name)
-        if text == _REVOKED:
+        if has_terms(token):
+            await self._order("tenants")
+        if (before := unpack_token(name, text)) is None or before.is_expired(now):
             try:
-                await self._order("set", changes=[list(Change(TOKEN, name.encode(), json.dumps(fields), version))])
-                return token
+                change = Change(TOKEN, name.encode(), pack_token(token, digest_of(secret)), version)
+                await self._order("set", changes=[list(change)])
+                return secret
             except Changed:
-                if await self.check_token(token) is not None:
-                    return token  # the channel has sent the command twice
+                if await self.check_token(secret) is not None:
+                    return secret  # the channel has sent the command twice
         raise NameTaken(f"a token named {name} exists; revoke it first, or choose another name")
 
     async def list_tokens(self) -> list[Token]:
-        """Returns the tokens that are valid, ordered by name."""
+        """Returns the tokens that are not revoked, ordered by name. Those that have expired are among them."""
+        self._check_unrestricted()
         found = sorted((await self._settings(TOKEN)).items())
-        return [_record(name.decode(), json.loads(text)) for name, (_, text) in found if text != _REVOKED]
+        return [token for name, (_, text) in found if (token := unpack_token(decode_name(name), text))]
 
     async def revoke_token(self, name: str, *, missing_ok: bool = True) -> None:
         """Revokes a token. On return, every node of the cluster refuses it.
@@ -100,28 +103,20 @@ class TokenOperations(Operations):
         :raises NotFound: there is no such token, and ``missing_ok`` is not set.
         """
         version, text = await self._token_setting(name)
-        if text == _REVOKED and not missing_ok:
+        if text == REVOKED_TEXT and not missing_ok:
             raise NotFound(f"there is no token named {name}")
         if version:  # also if it is revoked: this may repeat a call that did not wait for all members
-            await self._order("set", changes=[list(Change(TOKEN, name.encode(), _REVOKED))])
+            await self._order("set", changes=[list(Change(TOKEN, name.encode(), REVOKED_TEXT))])
 
     async def check_token(self, token: str) -> Token | None:
         """Returns what a token allows, or ``None`` if it is not valid."""
         match = _TOKEN.fullmatch(token)
         if match is None:
             return None
-        fields = json.loads((await self._token_setting(match[1]))[1])
-        return _record(match[1], fields) if hmac.compare_digest(fields.get("digest", ""), _digest(token)) else None
+        _, text = await self._token_setting(match[1])
+        return valid_token(match[1], text, digest_of(token), self._channel.time())
 
     async def _token_setting(self, name: str) -> tuple[int, str]:
         self._check_unrestricted()
         key = encode_name(name)
-        return (await self._settings(TOKEN, key)).get(key, (0, _REVOKED))
-
-
-def _digest(token: str) -> str:
-    return hashlib.sha256(token.encode()).hexdigest()
-
-
-def _record(name: str, fields: Fields) -> Token:
-    return Token(name, fields["role"], fields["prefix"], fields["labels"], fields["quota_bytes"], fields["created"])
+        return (await self._settings(TOKEN, key)).get(key, (0, REVOKED_TEXT))

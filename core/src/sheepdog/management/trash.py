@@ -13,7 +13,7 @@ from sheepdog.model.trash import RETENTION_MAX_S, Trashed, retention_of
 
 
 class TrashOperations(Operations):
-    """The operations on the trash. They concern the whole cluster, so a restricted scope does not allow them."""
+    """The operations on the trash. A restricted scope has the volumes that were in it, and cannot set the time."""
 
     async def trash_retention(self) -> int:
         """Returns how many seconds a deleted volume stays in the trash; 0 if the trash is off."""
@@ -40,7 +40,8 @@ class TrashOperations(Operations):
         :raises VdiExists: another volume has the name.
         """
         which = {"identity": checked_id(volume.id), "name": volume_name(name) if name else b""}
-        return volume_of(await self._order("restore", room=ROW_BYTES, **which))
+        await self._check_tenants()
+        return volume_of(await self._scoped_order("restore", room=ROW_BYTES, **which))
 
     async def purge_volume(self, volume: ById | Volume | Trashed) -> Job:
         """Permanently deletes a volume that is in the trash, and returns the job that frees its space.
@@ -50,4 +51,5 @@ class TrashOperations(Operations):
         :raises Changed: the record is outdated, because the volume was restored and deleted again.
         """
         vid = volume.vid if isinstance(volume, Trashed) else 0
-        return freeing_job((await self._order("purge", identity=checked_id(volume.id), vid=vid))["vid"])
+        await self._check_tenants()
+        return freeing_job((await self._scoped_order("purge", identity=checked_id(volume.id), vid=vid))["vid"])

@@ -12,6 +12,7 @@ from sheepdog.management.errors import Changed, SheepTooOld
 from sheepdog.management.records import VolumeRef
 from sheepdog.management.volumes import VolumeOperations, checked_labels, packed_labels
 from sheepdog.model import labels as label_rules
+from sheepdog.model.arguments import listed
 from sheepdog.model.rates import BURST_S_MAX, BURST_S_MIN, PER_SECOND_MAX, Rate, unpack_rate
 from sheepdog.model.settings import CACHE, LABELS, LIMIT, REPLICATED_ONLY, WRITE_BACK, Change
 
@@ -26,7 +27,7 @@ class SettingOperations(VolumeOperations):
 
         A volume has at most 32 labels, each of at most 100 bytes as ``key=value``.
         """
-        added, removed = checked_labels(labels or {}), set(remove)
+        added, removed = checked_labels(labels or {}), set(listed(remove))
 
         def change(text: str | None) -> str | None:
             after = {key: value for key, value in label_rules.unpack(text).items() if key not in removed} | added

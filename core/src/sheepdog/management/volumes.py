@@ -32,7 +32,7 @@ class VolumeOperations(Operations):
         redundancy: str = "",
         labels: Mapping[str, str] | None = None,
         write_back: bool = False,
-        passphrase: bytes | None = None,
+        passphrase: bytes | str | None = None,
         object_bytes: int = 0,
         hyper: bool = False,
         exclusive: bool = False,
@@ -41,7 +41,7 @@ class VolumeOperations(Operations):
         """Creates an empty volume, and returns it. If a volume of that name is as requested, returns that one.
 
         :param redundancy: ``3`` for three replicas, ``4:2`` for an erasure code; by default that of the cluster.
-        :param passphrase: encrypts the volume. It stays in this process.
+        :param passphrase: encrypts the volume. It stays in this process. It needs the extra ``encryption``.
         :param object_bytes: a power of two from 1 MiB to 2 GiB; by default that of the cluster.
         :param hyper: allows sizes up to 16 PiB, but no snapshots.
         :param exclusive: refuses every existing volume, even one that is as requested.
@@ -60,6 +60,7 @@ class VolumeOperations(Operations):
             return volume_of(await self._scoped_order("create", room=ROW_BYTES, **fields))
         from sheepdog.management import encryption
 
+        passphrase = passphrase.encode() if isinstance(passphrase, str) else passphrase
         object_bytes = object_bytes or (await self._scoped_order("defaults"))["object"]
         luks = await self._channel.compute(partial(encryption.new_header, passphrase, object_bytes, os.urandom))
         row = await self._scoped_order("create", room=ROW_BYTES, luks=luks, **fields)
@@ -171,15 +172,24 @@ class VolumeOperations(Operations):
         :raises InvalidParameters: the trash cannot hold it, as with a hypervolume.
         """
 
+        async def remove(target: Target, **more: bool) -> int:
+            return await self._delete(
+                target._replace(vid=vid or target.vid), force, batch, pause_s, trash=not permanent, **more
+            )
+
         async def delete(target: Target) -> Job:
             snapshots: list[Snapshot] = []
+            with suppress(SheepTooOld):
+                if self._scope.restricted:
+                    await self._check_tenants()  # then the sheep knows whose the snapshots are, and removes them itself
+                    return freeing_job(await remove(target, keep_temporary=keep_temporary))
             with suppress(SheepTooOld):
                 snapshots = await all_pages(
                     lambda after: self._page(snapshot_of, after, PAGE_ITEMS_MAX, snapshots=True, name=target.name)
                 )
             if snapshots and self._scope.labels:  # they have no labels of their own, and would leave scope and quota
                 raise VdiLocked("the volume has snapshots; delete them first")
-            freed = [await self._delete(target._replace(vid=vid or target.vid), force, batch, pause_s, not permanent)]
+            freed = [await remove(target)]
             for one in snapshots:
                 if is_temporary(one.tag) and not keep_temporary:
                     with suppress(VdiLocked, VdiNotFound, TagNotFound, Changed):
@@ -190,13 +200,20 @@ class VolumeOperations(Operations):
             return await self._with_volume(volume, delete)
         return freeing_job()
 
-    async def _delete(self, target: Target, force: bool, batch: int, pause_s: float, trash: bool = False) -> int:
+    async def _delete(self, target: Target, force: bool, batch: int, pause_s: float, **more: bool) -> int:
         """Returns the vid whose objects are being freed; 0 if the volume went into the trash."""
         answer = await self._scoped_order(
             "delete", name=target.name, id=target.number, tag=target.tag, vid=target.vid, force=force, batch=batch,
-            pause=round(1000 * pause_s), trash=trash,
+            pause=round(1000 * pause_s), **more,
         )  # fmt: skip
         return int(answer["vid"])
+
+    async def held_bytes(self) -> int:
+        """Returns how many bytes count against the quota of the scope: its volumes, its snapshots and its trash.
+
+        What an operator has made in the scope does not count.
+        """
+        return int((await self._scoped_order("quota"))["held"])
 
     async def volume_users(self, volume: VolumeRef) -> list[str]:
         """Describes up to ten clients that have the volume open on any node."""
@@ -219,12 +236,20 @@ def checked_labels(labels: Mapping[str, str]) -> dict[str, str]:
 
     :raises InvalidParameters: one of them is invalid.
     """
+    if not _is_mapping(labels):
+        raise InvalidParameters(f'labels are a mapping such as {{"team": "web"}}, not {labels!r:.60}')
+    if len(labels) > label_rules.LABELS_MAX:
+        raise InvalidParameters(f"a vdi has at most {label_rules.LABELS_MAX} labels")
     try:
         if any("=" in key for key in labels):
             raise ValueError("the key of a label cannot contain '='")
         return dict(label_rules.parse(f"{key}={value}" if value else key) for key, value in labels.items())
     except ValueError as error:
         raise InvalidParameters(str(error)) from None
+
+
+def _is_mapping(labels: object) -> bool:
+    return isinstance(labels, Mapping) and all(isinstance(key, str) for key in labels)
 
 
 def packed_labels(labels: Mapping[str, str]) -> str | None:

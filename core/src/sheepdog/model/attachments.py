@@ -69,6 +69,26 @@ class Attachments:
         return Attachments(hosts, self.shared and bool(hosts))
 
 
+@dataclass(frozen=True, slots=True)
+class TenantHosts:
+    """What a tenant has done to the attachments of a volume. Any difference from them is the operator's doing."""
+
+    restricted: bool = False
+    """Whether the tenant has made the first attachment."""
+    hosts: tuple[str, ...] = ()
+    """Those that it has attached and not detached."""
+
+    def pack(self) -> str:
+        """Returns the text of the setting."""
+        return " ".join(("tenant" if self.restricted else "operator", *self.hosts))
+
+    @classmethod
+    def unpack(cls, text: str | None) -> TenantHosts:
+        """Parses the text of a setting."""
+        who, *hosts = (text or "operator").split()
+        return cls(who == "tenant", tuple(hosts))
+
+
 def canonical_host(address: str) -> str:
     """Returns the one spelling of an IP address or NQN under which attachments are stored and compared.
 

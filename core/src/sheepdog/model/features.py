@@ -22,6 +22,7 @@ class Feature(StrEnum):
     DISK_CLASSES = "disk-classes"
     DRAIN = "drain"
     RECODING = "recoding"
+    TENANTS = "tenants"
     THIN = "thin"
     TRASH = "trash"
 

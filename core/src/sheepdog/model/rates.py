@@ -60,6 +60,17 @@ def unpack_rate(text: str | None) -> Rate:
         raise ProtocolError(f"{text[:100]!r} is not a valid limit") from None
 
 
+def pack_tenants_rate(rate: Rate, imposed: Rate) -> str | None:
+    """The text of a limit that a tenant has set. It remembers the operator's limit, which may be none."""
+    return json.dumps(asdict(rate) | {"imposed": asdict(imposed)}, separators=(",", ":")) if rate else None
+
+
+def imposed_rate(text: str | None) -> Rate:
+    """The operator's limit in a setting. That is the whole setting, unless a tenant has written it."""
+    rate, fields = unpack_rate(text), json.loads(text or "{}")
+    return unpack_rate(json.dumps(fields["imposed"])) if "imposed" in fields else rate
+
+
 def parse_iops(text: str) -> int | None:
     """``500``, ``20k``; 0 or ``none`` for no limit. ``None``: it is no number."""
     word = text.strip().lower()

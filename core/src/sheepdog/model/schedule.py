@@ -9,11 +9,13 @@ import json
 import re
 import shlex
 import time
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from datetime import datetime, timedelta
 from fnmatch import translate
 
 from sheepdog.errors import InvalidParameters, ProtocolError
+from sheepdog.model.labels import shown
 from sheepdog.model.rates import parse_seconds
 from sheepdog.model.retention import Retention
 
@@ -25,6 +27,7 @@ _WORDS = dict(zip(("hour", "day", "week", "month", "year"), PERIODS, strict=True
 _AT_FORMS = dict(zip(PERIODS, (":30", "02:30", "sun 02:30", "15 02:30 (1 to 28)", "02:30"), strict=True))
 
 TAG_PREFIX = "auto-"
+TENANT_SUFFIX = "-tenant"  # so that the retentions of an operator and of a tenant never meet
 _MINUTE = f"{TAG_PREFIX}%Y-%m-%dT%H:%MZ"
 _SECOND = f"{TAG_PREFIX}%Y-%m-%dT%H:%M:%SZ"
 
@@ -106,6 +109,9 @@ class Schedule:
         or of those with the ``labels``.
     :param together: they are of one moment.
     :param skip: what was missed by more than a quarter of an hour is not made up for.
+    :param tenant: the ``key`` of the scope whose tenant has made it; empty for an operator's schedule.
+    :param quota_bytes: of that scope, if it has no token. A token's present quota applies instead.
+    :param by_token: it runs only while the scope has a valid token.
     """
 
     every: str
@@ -116,10 +122,16 @@ class Schedule:
     labels: dict[str, str] = field(default_factory=dict)
     together: bool = False
     skip: bool = False
+    tenant: str = ""
+    quota_bytes: int | None = None
+    by_token: bool = False
 
     def pack(self) -> str:
         """The text of the setting."""
-        return json.dumps(asdict(self), ensure_ascii=False, separators=(",", ":"))
+        fields = asdict(self)
+        if not self.tenant:  # release 1.2 runs no schedule that has these fields
+            del fields["tenant"], fields["quota_bytes"], fields["by_token"]
+        return json.dumps(fields, ensure_ascii=False, separators=(",", ":"))
 
     def last(self, now: float) -> float:
         """When it was due last, ``now`` included."""
@@ -205,16 +217,17 @@ def refusal(command: str) -> str | None:
     return None
 
 
-def tag_of(due: float) -> str:
+def tag_of(due: float, suffix: str = "") -> str:
     """Of the snapshots that are made for that time."""
     form = _MINUTE if due % 60 == 0 else _SECOND
-    return time.strftime(form, time.gmtime(due))
+    return time.strftime(form, time.gmtime(due)) + suffix
 
 
-def time_of(tag: str) -> float | None:
-    """When a snapshot was due; ``None`` if no schedule made it."""
-    if not tag.startswith(TAG_PREFIX):
+def time_of(tag: str, suffix: str = "") -> float | None:
+    """When a snapshot was due; ``None`` if no schedule with that suffix made it."""
+    if not (tag.startswith(TAG_PREFIX) and tag.endswith(suffix)):
         return None
+    tag = tag.removesuffix(suffix)
     try:
         when = time.strptime(tag, _MINUTE if tag.count(":") == 1 else _SECOND)
     except ValueError:
@@ -222,6 +235,11 @@ def time_of(tag: str) -> float | None:
     from calendar import timegm
 
     return float(timegm(when))
+
+
+def labelled_name(wanted: Mapping[str, str], prefix: str = "") -> str:
+    """The name of a schedule for the volumes with these labels, and for a tenant also with its prefix."""
+    return f"--label {shown(wanted)}" + (f" {prefix}*" if prefix else "")
 
 
 def is_pattern(name: str) -> bool:

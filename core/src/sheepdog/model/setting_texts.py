@@ -13,8 +13,10 @@ from collections.abc import Callable
 from sheepdog.errors import InvalidParameters, SheepdogError
 from sheepdog.model import labels, settings
 from sheepdog.model.protection import unpack_last_good
-from sheepdog.model.rates import BURST_S_MAX, PER_SECOND_MAX, unpack_rate
+from sheepdog.model.rates import BURST_S_MAX, PER_SECOND_MAX, imposed_rate, unpack_rate
 from sheepdog.model.schedule import INTERVAL_S_MAX, PERIODS, unpack_run, unpack_schedule
+from sheepdog.model.scopes import Scope
+from sheepdog.model.tokens import unpack_token
 
 DEPTH_MAX = 4
 
@@ -23,7 +25,7 @@ _KEPT_BY_NODES = frozenset(
         settings.RENAMING, settings.RENAMED, settings.FORMER, settings.TRASH_RETENTION, settings.TRASHING,
         settings.TRASHED, settings.TRASHED_SETTING, settings.REVOKED, settings.LOCAL_ACCESS, settings.HOST_CERTIFICATES,
         settings.MAINTENANCE, settings.DRAINING, settings.DRAINING_DISK, settings.REMOVED, settings.MOVING,
-        settings.FLATTENING,
+        settings.FLATTENING, settings.TENANT_SNAPSHOT, settings.TENANT_ADOPTED, *settings.OF_TENANTS_VOLUMES,
     }
 )  # fmt: skip
 
@@ -64,8 +66,10 @@ def _are_labels(text: str) -> bool:
 
 
 def _is_limit(text: str) -> bool:
-    rate = unpack_rate(text)
-    return all(0 <= one <= PER_SECOND_MAX for one in (rate.iops, rate.bandwidth)) and 0 <= rate.burst_s <= BURST_S_MAX
+    return all(
+        0 <= rate.iops <= PER_SECOND_MAX and 0 <= rate.bandwidth <= PER_SECOND_MAX and 0 <= rate.burst_s <= BURST_S_MAX
+        for rate in (unpack_rate(text), imposed_rate(text))
+    )
 
 
 def _is_schedule(text: str) -> bool:
@@ -78,6 +82,8 @@ def _is_schedule(text: str) -> bool:
         and 0 <= one.since < 1 << 35
         and isinstance(json.loads(text).get("command", ""), str)
         and _are_labels(json.dumps(one.labels))
+        and (not one.tenant or Scope.from_key(one.tenant).key == one.tenant)
+        and isinstance(json.loads(text).get("quota_bytes"), int | None)
     )
 
 
@@ -98,6 +104,7 @@ _JSON: dict[str, Callable[[str], bool]] = {
     settings.TASK: _is_schedule,
     settings.SCHEDULE + settings.RUN: _is_run,
     settings.TASK + settings.RUN: _is_run,
+    settings.TOKEN: lambda text: text == "{}" or unpack_token("", text) is not None,
     settings.BACKED_UP: _is_last_good,
     settings.MIRRORED: _is_last_good,
 }

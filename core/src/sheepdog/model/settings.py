@@ -53,6 +53,15 @@ HOST_SECRETS = "host-secrets"  # an NVMe host's NQN -> what ``model.nvme.HostSec
 MOVING = "moving"  # the redundancy that a volume is getting, as ``model.reshaping.Intent`` packs it
 FLATTENING = "flattening"  # likewise for a clone that is being flattened
 
+# What tenants have made and set. These are named by stable ids, so they need not follow a volume's name.
+TENANT_BYTES = "tenant-bytes"  # a volume -> the two sizes between which its bytes count against a quota
+TENANT_SNAPSHOT = "tenant-snapshot"  # a snapshot that a tenant has taken -> its tag, in hexadecimal
+TENANT_LABELS = "tenant-labels"  # a volume -> those of its labels that a tenant has set
+TENANT_CACHE = "tenant-cache"  # a volume -> its setting CACHE, as a tenant has left it
+TENANT_HOSTS = "tenant-hosts"  # a volume -> who has restricted it, and the hosts that a tenant has attached
+TENANT_ADOPTED = "tenant-adopted"  # a digest of a scope whose volumes from before release 1.3 have these records
+OF_TENANTS_VOLUMES = (TENANT_BYTES, TENANT_LABELS, TENANT_CACHE, TENANT_HOSTS)
+
 SINCE_1_2 = (IDENTITY, BACKED_UP, MIRRORED, CACHE, ATTACHED, MOVING, FLATTENING)
 OF_VOLUMES = (LABELS, LIMIT, SCHEDULE, SCHEDULE + RUN, INCOMPLETE, *SINCE_1_2)
 """Subjects whose names are volumes: they go with them."""

@@ -6,9 +6,10 @@ import json
 import math
 from dataclasses import asdict, dataclass
 
-from sheepdog.errors import ConfigError
+from sheepdog.errors import ConfigError, InvalidParameters
 from sheepdog.model.plural import plural
 from sheepdog.model.rates import parse_seconds
+from sheepdog.model.stable_ids import is_id
 
 NAME_PREFIX = b".trash-"
 RETENTION_MAX_S = 365 * 86400
@@ -47,6 +48,23 @@ class Trashed:
 def stored_name(identity: str) -> bytes:
     """The name of the snapshot that holds the data of a volume in the trash."""
     return NAME_PREFIX + identity.encode()
+
+
+def setting_key(identity: str, subject: str) -> bytes:
+    """The name under which a setting of a volume in the trash is kept."""
+    return f"{identity}/{subject}".encode()
+
+
+def identity_in(name: bytes) -> bytes:
+    """Reverses ``stored_name``; empty for a name of another form."""
+    rest = name[len(NAME_PREFIX) :]
+    return rest if name.startswith(NAME_PREFIX) and is_id(rest.decode("latin-1")) else b""
+
+
+def check_not_reserved(name: bytes) -> None:
+    """:raises InvalidParameters: the trash may need that name."""
+    if identity_in(name):
+        raise InvalidParameters(f"names of the form {NAME_PREFIX.decode()}ID belong to the trash; choose another")
 
 
 def retention_of(text: str | None) -> int:

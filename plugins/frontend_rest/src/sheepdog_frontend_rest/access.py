@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 import anyio
@@ -32,6 +32,8 @@ class Caller:
     who: str
     role: Literal["administrator", "client"]
     scope: Scope
+    expires: float | None = None
+    secret: str = field(default="", repr=False)
 
 
 class Guard:
@@ -60,7 +62,8 @@ class Guard:
             await body(connection, receive, send)
             return
         state = connection["state"]
-        state.update(caller=caller, management=Management(self._commands, caller.scope), arguments="", result="ok")
+        management = Management(self._commands, caller.scope, token=caller.secret)
+        state.update(caller=caller, management=management, arguments="", result="ok")
         messages: list[Message] = [{"type": "http.request", "body": body}]
 
         async def replay() -> Message:
@@ -79,14 +82,17 @@ class Guard:
         if header is not None:
             scheme, _, secret = header.strip().partition(" ")
             token = await Management(self._commands).check_token(secret.strip()) if scheme.lower() == "bearer" else None
-            return None if token is None else Caller(f"token {token.name}", token.role, token.scope)
+            if token is None:
+                return None
+            return Caller(f"token {token.name}", token.role, token.scope, token.expires, secret.strip())
         identity: Identity | None = connection["state"].get("identity")
         if identity is None:
             return None
         if identity.role is Role.CLIENT:
             names = frozenset(name.decode("utf-8", "surrogateescape") for name in identity.volumes)
             return Caller(str(identity), "client", Scope(names=names))
-        return Caller(str(identity), "administrator", Scope())
+        trusted = identity.role in (Role.ADMINISTRATOR, Role.NODE)
+        return Caller(str(identity), "administrator", Scope()) if trusted else None
 
     async def _admit(self, connection: Connection, receive: Receive, caller: Caller) -> bytes | Response:
         """The body of a request that may go on, or the refusal."""

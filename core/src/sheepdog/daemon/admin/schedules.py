@@ -23,6 +23,7 @@ from sheepdog.daemon.interfaces import Spawn
 from sheepdog.errors import ProtocolError, SheepdogError, VdiExists, VdiLocked
 from sheepdog.model import labels
 from sheepdog.model.schedule import (
+    TENANT_SUFFIX,
     Run,
     Schedule,
     is_pattern,
@@ -33,6 +34,7 @@ from sheepdog.model.schedule import (
     unpack_run,
     unpack_schedule,
 )
+from sheepdog.model.scopes import Scope
 from sheepdog.model.settings import INCOMPLETE, LABELS, RUN, SCHEDULE, TASK, Change
 from sheepdog.toolkit.volume_info import decode_name, encode_name, info_of
 
@@ -70,13 +72,16 @@ class Schedules:
         clock: Clock,
         spawn: Spawn,
         run_dog: RunDog | None,
+        orders_of: Callable[[Schedule], Orders] = lambda schedule: Orders(),
     ) -> None:
         """
         :param volumes: all volumes and snapshots.
         :param leads: this sheep does what is due, and no other one.
+        :param orders_of: what a tenant's schedule may order, within its scope and quota.
         """
         self._settings = settings
         self._orders = orders
+        self._orders_of = orders_of
         self._volumes = volumes
         self._leads = leads
         self._clock = clock
@@ -118,11 +123,11 @@ class Schedules:
                 logger.exception("scheduled work failed")
 
     def failing(self) -> Mapping[str, str]:
-        """Schedules whose last run failed, and why."""
+        """The operator's schedules whose last run failed, and why. That of a tenant is not the cluster's trouble."""
         return {
             decode_name(name): why
             for (subject, name), why in self._failing.items()
-            if name in self._settings.of(subject)
+            if (text := self._settings.text(subject, name)) and not _is_tenants(text)
         }
 
     async def look(self) -> None:
@@ -145,9 +150,14 @@ class Schedules:
             elif len(self._running) < COMMANDS_MAX:
                 self._running.add(key)
                 self._spawn(self._command, key, schedule, now)
-        if snapshots:
-            plans = {name: schedule for (subject, name), schedule in schedules.items() if subject == SCHEDULE}
-            await self._snapshots(snapshots, plans, now)
+        for suffix in ("", TENANT_SUFFIX):  # the operator's come first
+            plans = {
+                name: schedule
+                for (subject, name), schedule in schedules.items()
+                if snapshots and subject == SCHEDULE and bool(schedule.tenant) == bool(suffix)
+            }
+            if due := [name for name in snapshots if name in plans]:
+                await self._snapshots(due, plans, now, suffix)
 
     async def _learn(self, now: float) -> dict[Key, Schedule]:
         """All schedules; and when each is due next, by what was done."""
@@ -213,7 +223,8 @@ class Schedules:
 
     # ---- snapshots
 
-    async def _snapshots(self, due: Sequence[bytes], plans: Mapping[bytes, Schedule], now: float) -> None:
+    async def _snapshots(self, due: Sequence[bytes], plans: Mapping[bytes, Schedule], now: float, suffix: str) -> None:
+        """:param suffix: of the tags of these plans, which are all the operator's or all tenants'."""
         listed = {vdi.vid: vdi for vdi in await self._volumes()}
         filling = self._settings.of(INCOMPLETE)
         volumes = {
@@ -224,12 +235,17 @@ class Schedules:
         working = sorted(volumes)
         kept: dict[str, list[VolumeInfo]] = {}
         for vdi in listed.values():
-            if _is_ours(vdi):
+            if _is_ours(vdi, suffix):
                 kept.setdefault(decode_name(vdi.header.name), []).append(info_of(vdi.header))
         wide = [(self._means(name, one), one) for name, one in plans.items() if _is_wide(name, one)]
         named = {name: one for name, one in plans.items() if not _is_wide(name, one)}
         for name in due:
             schedule = plans[name]
+            try:
+                orders = self._orders_of(schedule) if schedule.tenant else self._orders
+            except SheepdogError as error:
+                await self._ended((SCHEDULE, name), schedule, now, str(error), COMMAND_RETRY_S)
+                continue
             if _is_wide(name, schedule):
                 meant = await _filtered(self._means(name, schedule), working)
             else:
@@ -240,82 +256,92 @@ class Schedules:
                 group = meant[start : start + size]
                 if not self._leads():
                     return
-                if all(_is_idle(volumes[one], listed) for one in group):
+                if all(_is_idle(volumes[one], listed, suffix) for one in group):
                     continue  # each snapshot takes one of 16 million numbers, for good unless they are used again
-                tag = _free_tag(schedule.last(now), [kept.get(one, []) for one in group])
+                tag = _free_tag(schedule.last(now), [kept.get(one, []) for one in group], suffix)
                 try:
-                    for made in await self._make(group, tag) if tag else ():
+                    for made in await self._make(orders, group, tag) if tag else ():
                         kept.setdefault(made.name, []).append(made)
                 except SheepdogError as error:
                     errors.append(f"{', '.join(group)[:100]}: {error}")
             for volume_name in meant:
                 keepers = [one for means, one in wide if means(volume_name)]
                 keepers += filter(None, [named.get(encode_name(volume_name))])
-                await self._thin_out(volume_name, kept.get(volume_name, []), keepers)
+                await self._thin_out(orders, volume_name, kept.get(volume_name, []), keepers, suffix)
             for text in errors[:10]:
                 logger.warning("schedule %s: %s", decode_name(name), text)
             more = f"; and {len(errors) - 1} more" if len(errors) > 1 else ""
             await self._ended((SCHEDULE, name), schedule, now, f"{errors[0]}{more}" if errors else "")
 
-    async def _make(self, names: Sequence[str], tag: str) -> Sequence[VolumeInfo]:
+    async def _make(self, orders: Orders, names: Sequence[str], tag: str) -> Sequence[VolumeInfo]:
         try:
             if len(names) == 1:
-                return [await self._orders.snapshot(names[0], tag)]
-            return await self._orders.snapshot_together(names, tag)
+                return [await orders.snapshot(names[0], tag)]
+            return await orders.snapshot_together(names, tag)
         except VdiExists:
             return []  # by the one who did this before us
 
     def _means(self, name: bytes, schedule: Schedule) -> Callable[[str], bool]:
         """Whether a schedule for several volumes is about the one of that name."""
-        if not schedule.labels:
-            compiled = pattern(decode_name(name))
-            return lambda volume: compiled.match(volume) is not None
-        known = self._settings.of(LABELS)
+        scope = Scope.from_key(schedule.tenant) if schedule.tenant else Scope()
+        compiled = None if schedule.labels else pattern(decode_name(name))
 
-        def labelled(volume: str) -> bool:
-            its = known.get(encode_name(volume))
-            return its is not None and labels.matches(labels.unpack(its.text), schedule.labels)
+        def means(volume: str) -> bool:
+            if compiled is not None and compiled.match(volume) is None:
+                return False
+            labelled = schedule.labels or scope.labels
+            its = labels.unpack(self._settings.text(LABELS, encode_name(volume))) if labelled else {}
+            return labels.matches(its, schedule.labels) and scope.contains(volume, its)
 
-        return labelled
+        return means
 
-    async def _thin_out(self, name: str, snapshots: Sequence[VolumeInfo], keepers: Sequence[Schedule]) -> None:
+    async def _thin_out(
+        self, orders: Orders, name: str, snapshots: Sequence[VolumeInfo], keepers: Sequence[Schedule], suffix: str
+    ) -> None:
         """Of the volume's snapshots by schedules those are left that one of its schedules keeps."""
         ordered = sorted(snapshots, key=lambda volume: volume.snap_id)
-        times = {when: volume for volume in ordered if (when := time_of(volume.tag)) is not None}
+        times = {when: volume for volume in ordered if (when := time_of(volume.tag, suffix)) is not None}
         if not all(schedule.retention for schedule in keepers):
             return  # one keeps all
         kept = {when for schedule in keepers for when in schedule.retention.kept(times)}
         for when in sorted(set(times) - kept):
             snapshot = times[when]
             try:
-                await self._orders.delete(name, snapshot.snap_id, vid=snapshot.vid)
+                await orders.delete(name, snapshot.snap_id, vid=snapshot.vid)
             except VdiLocked as error:
                 logger.info("the snapshot %s of %s is kept for now: %s", snapshot.tag, name, error)
             except SheepdogError as error:
                 logger.warning("the snapshot %s of %s cannot be deleted: %s", snapshot.tag, name, error)
 
 
-def _free_tag(due: float, snapshots: Sequence[Sequence[VolumeInfo]]) -> str:
+def _free_tag(due: float, snapshots: Sequence[Sequence[VolumeInfo]], suffix: str) -> str:
     """The tag for a group of volumes that have these snapshots; empty if all have that of ``due`` as their newest.
 
     An older snapshot has the tag if the clock was ahead when it was made. Then a later second stands in.
     """
-    tag = tag_of(due)
+    tag = tag_of(due, suffix)
     if all(its and max(its, key=lambda volume: volume.snap_id).tag == tag for its in snapshots):
         return ""
     taken = {volume.tag for its in snapshots for volume in its}
-    return next(tag for second in count() if (tag := tag_of(due + second)) not in taken)
+    return next(tag for second in count() if (tag := tag_of(due + second, suffix)) not in taken)
 
 
-def _is_ours(vdi: ListedVdi) -> bool:
+def _is_tenants(text: str) -> bool:
+    try:
+        return bool(unpack_schedule(text).tenant)
+    except ProtocolError:
+        return False
+
+
+def _is_ours(vdi: ListedVdi, suffix: str) -> bool:
     """A snapshot that some schedule has made."""
-    return vdi.header.is_snapshot and time_of(decode_name(vdi.header.tag)) is not None
+    return vdi.header.is_snapshot and time_of(decode_name(vdi.header.tag), suffix) is not None
 
 
-def _is_idle(vdi: ListedVdi, listed: Mapping[int, ListedVdi]) -> bool:
+def _is_idle(vdi: ListedVdi, listed: Mapping[int, ListedVdi], suffix: str) -> bool:
     """The volume has what its last snapshot has, which is one of ours."""
     before = listed.get(vdi.header.parent_vdi_id)
-    if before is None or before.header.name != vdi.header.name or not _is_ours(before):
+    if before is None or before.header.name != vdi.header.name or not _is_ours(before, suffix):
         return False
     if vdi.own is None or vdi.shared is None or before.own is None or before.shared is None:
         return False

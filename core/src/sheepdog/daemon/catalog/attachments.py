@@ -19,7 +19,7 @@ from __future__ import annotations
 import itertools
 import logging
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 import anyio
 import cbor2
@@ -49,6 +49,8 @@ from sheepdog.wire.results import Result
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+Review: TypeAlias = Callable[[bytes, Attachments | None, Attachments | None], list[Change]]
+"""``review(name, before, after)`` refuses a change by raising, or returns the settings that are stored with it."""
 
 PATIENCE_S = 30.0  # for the two rounds; a client that fails over gives up a silent sheep after 35 s
 HOSTS_BYTES_MAX = 4 << 20  # of one member's list of open volumes
@@ -112,15 +114,15 @@ class VolumeAttachments:
 
     # ---- management commands
 
-    async def attach(self, fields: Fields) -> Fields:
+    async def attach(self, fields: Fields, review: Review | None = None) -> Fields:
         """The command ``attach``."""
         host, shared = self._host(messages.text(fields, "host")), bool(fields.get("shared"))
         if is_loopback(host) and all(node.id.host != host for node in self._state.members):
             raise InvalidParameters(f"{host} is a loopback address; give the address that 'dog node list' shows")
         await self._state.require(Feature.ATTACHMENTS)
-        return await self._change(fields, lambda now: (now or Attachments()).with_host(host, shared=shared))
+        return await self._change(fields, lambda now: (now or Attachments()).with_host(host, shared=shared), review)
 
-    async def detach(self, fields: Fields) -> Fields:
+    async def detach(self, fields: Fields, review: Review | None = None) -> Fields:
         """The command ``detach``."""
         host = None if fields.get("all") else self._host(messages.text(fields, "host"))
 
@@ -132,22 +134,24 @@ class VolumeAttachments:
                 )
             return Attachments() if host is None else now.without_host(host)
 
-        return await self._change(fields, change)
+        return await self._change(fields, change, review)
 
-    async def unrestrict(self, fields: Fields) -> Fields:
+    async def unrestrict(self, fields: Fields, review: Review | None = None) -> Fields:
         """The command ``unrestrict``."""
 
         def change(now: Attachments | None) -> None:
             if now is not None and now.hosts:
                 raise VdiLocked(f"it is attached to {', '.join(now.hosts)}; detach all hosts first")
 
-        return await self._change(fields, change)
+        return await self._change(fields, change, review)
 
     def _host(self, given: str) -> str:
         """The host that a command names; by default the one that sent it."""
         return canonical_host(given or ASKED_FROM.get() or self._state.me.id.host)
 
-    async def _change(self, fields: Fields, change: Callable[[Attachments | None], Attachments | None]) -> Fields:
+    async def _change(
+        self, fields: Fields, change: Callable[[Attachments | None], Attachments | None], review: Review | None
+    ) -> Fields:
         name = messages.octets(fields, "name")
         await self._settings.complete()
         async with self._vdis.sections.exclusive() as section:
@@ -156,11 +160,12 @@ class VolumeAttachments:
             expect_vid(messages.integer(fields, "vid"), vid)
             before = self.of(name)
             after = change(before)
+            more = [] if review is None else review(name, before, after)
             text = None if after is None else after.pack()
             if after is not None and any(map(is_nqn, after.hosts)):
                 await self._give_identity(name, found)
             if after != before:
-                await self._settings.change([Change(ATTACHED, name, text)])
+                await self._settings.change([Change(ATTACHED, name, text), *more])
                 logger.info("volume %s is now %s", decode_name(name), text or "unrestricted")
         # Also without a change: this may repeat a command that was interrupted here.
         await self.fence(vid)

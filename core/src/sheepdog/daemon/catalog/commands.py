@@ -9,9 +9,11 @@ from __future__ import annotations
 import logging
 import reprlib
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from typing import Any, NamedTuple, TypeAlias
 
 import cbor2
+from anyio.lowlevel import checkpoint
 
 from sheepdog.daemon.catalog.attachments import VolumeAttachments
 from sheepdog.daemon.catalog.conditional_commands import ConditionalCommands
@@ -31,6 +33,7 @@ from sheepdog.errors import InvalidParameters, ProtocolError, SheepdogError, Tag
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.settings import ATTACHED, HOST_SECRETS, INCOMPLETE, TOKEN
+from sheepdog.model.trash import check_not_reserved
 from sheepdog.model.vdi_lookup import LookupResult, Outcome
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result
@@ -39,6 +42,7 @@ logger = logging.getLogger(__name__)
 
 WHY_BYTES_MAX = 2000
 SETTINGS_BYTES_MAX = 64 * 1024  # in one answer
+AT_ONCE = 256  # settings that are looked at without a break
 U32_MAX = 0xFFFFFFFF
 _NAME = reprlib.Repr()  # shortens whatever a client has sent in place of a name
 _NAME.maxother = 300
@@ -99,6 +103,8 @@ class Commands:
         self._keys = keys
         self._any_status: set[str] = set()
         self.into_trash: Callable[[Section, LookupResult], Awaitable[bool]] | None = None
+        self.gate: Callable[[str, Fields, Handler], Awaitable[Fields]] = lambda _, fields, handler: handler(fields)
+        """Every command passes here on its way to its handler."""
         self._known: dict[str, Handler] = {
             "users": self._users,
             "delete": self._delete,
@@ -112,7 +118,7 @@ class Commands:
             "if": ConditionalCommands(vdis, self.together, unmapped).serve,
             "snapshot": self._snapshot,
             "job": report,
-            "settings": self._settings,
+            "settings": self.settings,
             "set": self._set,
             "attach": attachments.attach,
             "detach": attachments.detach,
@@ -134,7 +140,8 @@ class Commands:
 
     def handler(self, command: str) -> Handler | None:
         """What answers a command; ``None`` if it is unknown."""
-        return self._known.get(command)
+        handler = self._known.get(command)
+        return None if handler is None else lambda fields: self.gate(command, fields, handler)
 
     def refusal(self, command: str) -> int:
         """The result code with which the status of the sheep refuses a command; 0 if it does not."""
@@ -154,7 +161,7 @@ class Commands:
         command = command_of(fields)
         if refusal := self.refusal(command):
             return Response(refusal)
-        order = self._known.get(command)
+        order = self.handler(command)
         if order is None:
             raise InvalidParameters("unknown management command")
         try:
@@ -220,14 +227,14 @@ class Commands:
     # ---- as fields
 
     async def _users(self, fields: Fields) -> Fields:
-        vid, users = await self.users(_which(fields), _how(fields).vid)
+        vid, users = await self.users(which_of(fields), _how(fields).vid)
         return {"vid": vid, "users": users[:10]}
 
     async def _delete(self, fields: Fields) -> Fields:
-        return {"vid": await self.delete(_which(fields), _how(fields))}
+        return {"vid": await self.delete(which_of(fields), _how(fields))}
 
     async def _rollback(self, fields: Fields) -> Fields:
-        header, gone, keys = await self.roll_back(_which(fields), _how(fields), _number(fields, "base"))
+        header, gone, keys = await self.roll_back(which_of(fields), _how(fields), _number(fields, "base"))
         return {"vid": header.vdi_id, "gone": gone} | ({"keys": str(keys)} if keys else {})
 
     async def _coding(self, fields: Fields) -> Fields:
@@ -246,6 +253,7 @@ class Commands:
         return {"had": had}
 
     async def _rename(self, fields: Fields) -> Fields:
+        check_not_reserved(messages.octets(fields, "new"))
         await self.renames.rename(messages.octets(fields, "name"), messages.octets(fields, "new"), _how(fields).vid)
         return {}
 
@@ -259,27 +267,36 @@ class Commands:
         twins = await self.together.make(names, [messages.octets(fields, "tag")] * len(names))
         return {"vids": [[twin.child.vdi_id, twin.frozen.vdi_id] for twin in twins]}
 
-    async def _settings(self, fields: Fields) -> Fields:
+    async def settings(self, fields: Fields, visible: Callable[[bytes, str], bool] = lambda name, text: True) -> Fields:
+        """The command ``settings``, for those of which ``visible(name, text)`` is true."""
         subject = messages.text(fields, "subject")
         if subject in (ATTACHED, TOKEN):
-            await self._vdis.settings.complete()
+            await (self._vdis.settings.current() if subject == TOKEN else self._vdis.settings.complete())
         known = self._vdis.settings.of(subject)
         if "name" in fields:
             only = messages.octets(fields, "name")
             known = {only: known[only]} if only in known else {}
-        after = messages.octets(fields, "after") if "after" in fields else None
+        known, after = dict(known), messages.octets(fields, "after") if "after" in fields else None
         found: list[Any] = []
         room = SETTINGS_BYTES_MAX
-        for name in sorted(known if after is None else (name for name in known if name > after)):
+        for count, name in enumerate(sorted(known if after is None else (name for name in known if name > after)), 1):
             version, text = known[name]
-            room -= len(name) + len((text or "").encode()) + 16
-            if room < 0:
-                return {"settings": found, "more": True}
-            found.append([name, version, "" if subject == HOST_SECRETS else text])
+            if visible(name, text or ""):
+                room -= len(name) + len((text or "").encode()) + 16
+                if room < 0:
+                    return {"settings": found, "more": True}
+                found.append([name, version, "" if subject == HOST_SECRETS else text])
+            if not count % AT_ONCE:
+                await checkpoint()
         return {"settings": found, "more": False}
 
     async def _set(self, fields: Fields) -> Fields:
-        await self._vdis.settings.change(requested_changes(fields.get("changes")))
+        changes = requested_changes(fields.get("changes"))
+        # A revocation waits for the commands that have passed their check, and so are in the middle of a change.
+        locked = "bearer" in fields or any(change.subject == TOKEN for change in changes)
+        await self._vdis.settings.complete()
+        async with self._vdis.sections.exclusive() if locked else nullcontext():
+            await self._vdis.settings.change(changes)
         await self._vdis.barrier.wait()
         return {}
 
@@ -290,7 +307,8 @@ def _refusal(error: SheepdogError) -> Response:
     return Response(body=cbor2.dumps({"result": error.result, "why": why, **unwritten}))
 
 
-def _which(fields: Fields) -> Which:
+def which_of(fields: Fields) -> Which:
+    """The volume or snapshot that a command names."""
     return Which(messages.octets(fields, "name"), messages.octets(fields, "tag"), _number(fields, "id"))
 
 

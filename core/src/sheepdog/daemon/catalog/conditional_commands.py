@@ -42,6 +42,8 @@ from sheepdog.model.settings import ANY_VOLUME, INCOMPLETE
 from sheepdog.model.vdi_lookup import Outcome
 from sheepdog.wire.payloads import VdiRequest
 
+EXPECTED_MAX = 4096
+
 Prepare = Callable[[Section], Awaitable[None]]
 
 
@@ -77,7 +79,7 @@ class ConditionalCommands:
 
     async def serve(self, fields: Fields) -> Fields:
         """The answer to the order."""
-        expected = _expected(fields.get("expect"))
+        expected = expectations(fields.get("expect"))
         changes = requested_changes(fields.get("changes", []))
         step = self._steps.get(messages.text(fields, "then") if "then" in fields else None)
         if step is None:
@@ -169,10 +171,15 @@ class ConditionalCommands:
         return {"vids": [[twin.child.vdi_id, twin.frozen.vdi_id] for twin in twins]}
 
 
-def _expected(value: object) -> list[_Expected]:
-    """:raises ProtocolError: this is no list of expectations, or an empty one."""
+def expectations(value: object) -> list[_Expected]:
+    """The field ``expect``.
+
+    :raises ProtocolError: this is no list of expectations, or an empty one.
+    """
     if not isinstance(value, list) or not value:
         raise ProtocolError("the management command has no preconditions")
+    if len(value) > EXPECTED_MAX:
+        raise InvalidParameters(f"a management command has at most {EXPECTED_MAX} preconditions")
     found = []
     for one in value:
         match one:

@@ -7,13 +7,17 @@ An *exclusive section* is a turn in a queue that all members keep alike: claims 
 acts, and its last broadcast (or its ``Left``) ends its turn. A change that belongs to a section counts only while its
 claim is the head, so nothing of a holder that lost its turn is ever applied. The same goes for its changes of
 objects (``LOCK_STANDS``): its task may still be running after the sheep has joined again, beside the next holder.
+
+When a turn begins, this sheep has applied every earlier change. That is where the caller's permission is checked again
+(``toolkit.permits``), and where a ``guarded`` command is examined. A change outside a section is checked as it is sent.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
@@ -23,6 +27,7 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.requests.client import LOCK_STANDS
 from sheepdog.errors import ClusterUnavailable, ProtocolError, RequestError, SessionLost
 from sheepdog.model.node import NodeId
+from sheepdog.toolkit import permits
 
 logger = logging.getLogger(__name__)
 
@@ -73,6 +78,20 @@ class Section:
         result = await self._sections.send(name, fields, claim=self.token, release=True)
         self.finished = True  # not before: until then a release is needed, and one too many does no harm
         return result
+
+
+Guard: TypeAlias = Callable[[Section], Awaitable[None]]
+_GUARD: ContextVar[Guard | None] = ContextVar("guard", default=None)
+
+
+@contextmanager
+def guarded(guard: Guard) -> Iterator[None]:
+    """Each section that the block enters begins with ``await guard(section)``, which refuses by raising."""
+    outer = _GUARD.set(guard)
+    try:
+        yield
+    finally:
+        _GUARD.reset(outer)
 
 
 class Sections:
@@ -133,6 +152,8 @@ class Sections:
     async def send(self, name: str, fields: messages.Fields, *, claim: int, release: bool) -> Any:
         """As ``submit``, as part of the section whose claim has that token (0: of none)."""
         assert name in self._appliers, f"nobody applies {name}"
+        if LOCK_STANDS.get() is None:
+            permits.confirm()
         token = self._token()
         payload = messages.message(messages.CHANGE, token, n=name, f=fields, c=claim, r=release)
         waiter = self._waiters[token] = _Waiter()
@@ -173,6 +194,9 @@ class Sections:
             running = True
             outer = LOCK_STANDS.set(lambda: not running or section.finished or sessions == self._sessions_ended)
             try:
+                permits.confirm()
+                if (guard := _GUARD.get()) is not None:
+                    await guard(section)
                 yield section
             finally:
                 running = False

@@ -149,6 +149,17 @@ class Settings:
             return
         raise ClusterUnavailable("the cluster is starting, and its members have not merged their settings; try again")
 
+    async def current(self) -> None:
+        """Waits until this sheep has every change that was acknowledged, which one that was frozen may lack.
+
+        :raises ClusterUnavailable: that takes too long.
+        """
+        with anyio.move_on_after(COMPLETE_S):
+            while not (self._state.serving and self._state.settings_complete):
+                await anyio.sleep(0.05)
+            return
+        raise ClusterUnavailable("this sheep is not certain that it is a member of a running cluster; try again")
+
     def volume_gone(self, name: bytes) -> None:
         """Every member knows by now, in the order of all changes, that there is no such volume."""
         text = decode_name(name)

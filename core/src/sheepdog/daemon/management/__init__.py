@@ -1,6 +1,7 @@
 """The sheep's side of the management API (``sheepdog.management``): the commands that ``catalog.commands`` lacks.
 
 ``listing`` describes volumes and snapshots, ``creation`` makes and grows them, and ``status`` reports nodes, health and
-jobs. ``channel`` lets front ends send commands without a connection, and ``orders`` offers them the interface of
+jobs. Every command passes ``tenants``, which applies the ``terms`` of a scope, and its quota from ``holdings``.
+``channel`` lets front ends send commands without a connection, and ``orders`` offers them the interface of
 API 1.1 on top. ``control.Control`` constructs all of them.
 """

@@ -12,13 +12,16 @@ from contextlib import suppress
 from dataclasses import replace
 
 from sheepdog.daemon.catalog.commands import Commands, How, Which
+from sheepdog.daemon.catalog.group_snapshots import VOLUMES_MAX
 from sheepdog.daemon.catalog.header_writes import HeaderWrites
 from sheepdog.daemon.catalog.interface import ListedVdi, VolumeContents
 from sheepdog.daemon.catalog.vdi import Vdis, child_of
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section
-from sheepdog.daemon.management.listing import Listing, visible_bytes
+from sheepdog.daemon.management.holdings import Holdings, Sized, is_reserved
+from sheepdog.daemon.management.listing import Listing, requested_labels, visible_bytes
+from sheepdog.daemon.management.terms import Terms
 from sheepdog.encryption.luks import Header
 from sheepdog.encryption.mark import payload_bytes, stored_bytes
 from sheepdog.errors import (
@@ -35,10 +38,23 @@ from sheepdog.model.disk_classes import class_name
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import ENCRYPTED, ENCRYPTION_OFFSET, InodeHeader, check_name
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, HYPERVOLUME_SHIFT, flat_bytes_max
+from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.scopes import Scope
-from sheepdog.model.settings import CACHE, IDENTITY, INCOMPLETE, LABELS, REPLICATED_ONLY, WRITE_BACK, Change
+from sheepdog.model.settings import (
+    CACHE,
+    IDENTITY,
+    INCOMPLETE,
+    LABELS,
+    LIMIT,
+    REPLICATED_ONLY,
+    TENANT_CACHE,
+    TENANT_LABELS,
+    WRITE_BACK,
+    Change,
+)
 from sheepdog.model.sizes import format_size
 from sheepdog.model.stable_ids import random_id
+from sheepdog.model.trash import check_not_reserved
 from sheepdog.model.vdi_lookup import Outcome
 from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire.payloads import VdiRequest
@@ -64,6 +80,8 @@ class Creation:
         commands: Commands,
         header_writes: HeaderWrites,
         listing: Listing,
+        holdings: Holdings,
+        terms: Terms,
         contents: Callable[[], VolumeContents],
         dice: random.Random,
     ) -> None:
@@ -72,6 +90,8 @@ class Creation:
         self._commands = commands
         self._header_writes = header_writes
         self._listing = listing
+        self._holdings = holdings
+        self._terms = terms
         self._contents = contents
         self._dice = dice
 
@@ -94,12 +114,18 @@ class Creation:
             store_policy=int(hyper),
             block_size_shift=messages.integer(fields, "shift") or (HYPERVOLUME_SHIFT if hyper else 0),
         )
+        scope = Scope.unpack(fields.get("scope"))
+        if scope.restricted:
+            policy = self._terms.redundancy(scope, CopyPolicy(wanted.copies, wanted.copy_policy))
+            wanted = replace(wanted, copies=policy.copies, copy_policy=policy.policy)
+            self._terms.check_object_size(wanted.block_size_shift)
+            self._choose_class(scope, fields, "")
         _check_size(wanted.vdi_size, hyper, min(wanted.block_size_shift, 63) or state.block_size_shift)
         if fields.get("write_back") and (wanted.copy_policy if wanted.copies else state.copy_policy):
             raise InvalidParameters(REPLICATED_ONLY)
         size = size if luks is None else payload_bytes(wanted.vdi_size, luks.payload_offset)
         name = _name(fields)
-        await self._remove_interrupted(name, Scope.unpack(fields.get("scope")))
+        await self._remove_interrupted(name, scope)
         try:
             header, identity = await self._make(name, wanted, size, fields, BEING_ENCRYPTED if start else None)
         except _Exists as exists:
@@ -123,6 +149,9 @@ class Creation:
         luks = await self._contents().luks(ListedVdi(base.vdi_id, base))
         stored = self._stored_size(base, luks, messages.integer(fields, "size") or visible_bytes(base, luks))
         wanted = replace(child_of(base), vdi_size=stored)
+        if scope.restricted:
+            self._terms.check_redundancy(scope, CopyPolicy(base.nr_copies, base.copy_policy))
+            self._choose_class(scope, fields, self._vdis.state.class_of(base.vdi_id))
         size = visible_bytes(replace(base, vdi_size=stored), luks)
         try:
             _, identity = await self._make(
@@ -135,6 +164,10 @@ class Creation:
             )
         return await self._listing.describe({"identity": identity})
 
+    def _choose_class(self, scope: Scope, fields: Fields, default: str) -> None:
+        if (name := self._terms.disk_class(scope, _class(fields), default)) is not None:
+            fields["class"] = name
+
     async def _make(
         self,
         name: bytes,
@@ -142,7 +175,7 @@ class Creation:
         size: int,
         fields: Fields,
         note: str | None,
-        check: Callable[[], Awaitable[object]] | None = None,
+        parent: Callable[[], Awaitable[InodeHeader]] | None = None,
     ) -> tuple[InodeHeader, str]:
         """Makes a volume with its settings. Returns its header and its id.
 
@@ -150,28 +183,38 @@ class Creation:
 
         :param size: as a guest sees it.
         :param note: why the volume is incomplete.
-        :param check: runs under the cluster-wide lock, and may refuse by raising.
+        :param parent: returns the snapshot of a clone. It runs under the cluster-wide lock, and may refuse by raising.
         :raises _Exists: a volume has the name.
         """
         scope, identity = Scope.unpack(fields.get("scope")), random_id(self._dice)
         texts = {
             IDENTITY: identity,
-            LABELS: labels.pack(labels.unpack(messages.text(fields, "labels") or None)),
+            LABELS: labels.pack(requested_labels(fields)),
             CACHE: WRITE_BACK if fields.get("write_back") else None,
         }
 
         async def prepare(section: Section) -> None:
             found = await self._vdis.lookup(section, name)
+            if scope.restricted:
+                self._terms.check_place(scope, name, requested_labels(fields))
             if found.outcome is Outcome.FOUND and found.header is not None:
                 raise _Exists(found.header) if found.unreadable is None else _taken(name)
+            if found.outcome is Outcome.FOUND:
+                raise _taken(name)
+            if scope.restricted and name in self._settings.of(INCOMPLETE):
+                raise _taken(name)  # an operator's restore or import is about to make it
             if found.vid and scope.labels:
                 raise VdiExists("snapshots of that name exist")  # the labels would bring them into the scope
-            if check is not None:
-                await check()
-            await self._listing.check_quota(scope, size)
+            base = None if parent is None else await parent()
+            records = []
+            if scope.restricted:
+                await self._holdings.grow(scope, identity, 0, size)
+                texts[LIMIT] = self._terms.first_limit(scope, None if base is None else base.name)
+                own = ((TENANT_LABELS, texts[LABELS]), (TENANT_CACHE, texts[CACHE]))
+                records = [Change(subject, identity.encode(), text) for subject, text in own if text]
             if note and name not in self._settings.of(INCOMPLETE):  # an import has closed the name with its own note
                 texts[INCOMPLETE] = note
-            await self._store(name, texts)
+            await self._store(name, texts, *records)
 
         await self._settings.complete()
         try:
@@ -182,9 +225,11 @@ class Creation:
                     await self._forget(name, identity, dict.fromkeys(texts))
             raise
 
-    async def _store(self, name: bytes, texts: dict[str, str | None]) -> None:
+    async def _store(self, name: bytes, texts: dict[str, str | None], *more: Change) -> None:
         changed = [subject for subject, text in texts.items() if text != self._settings.text(subject, name)]
-        await self._settings.change_even_if_full([Change(subject, name, texts[subject]) for subject in changed])
+        await self._settings.change_even_if_full(
+            [*(Change(subject, name, texts[subject]) for subject in changed), *more]
+        )
 
     async def _forget(self, name: bytes, identity: str, nothing: dict[str, str | None]) -> None:
         """Removes the settings of a volume that was not made, so that no later volume inherits them."""
@@ -199,7 +244,7 @@ class Creation:
         if alike and not fields.get("exclusive"):
             with suppress(VdiNotFound):
                 row = await self._listing.describe({"name": header.name, "scope": fields.get("scope")})
-                its, wanted = row["settings"], labels.unpack(messages.text(fields, "labels") or None)
+                its, wanted = row["settings"], requested_labels(fields)
                 if INCOMPLETE not in its and labels.matches(labels.unpack(its.get(LABELS)), wanted):
                     return row
         raise _taken(header.name)
@@ -238,6 +283,8 @@ class Creation:
         """The command ``take``."""
         volumes, tag = _volumes(fields), check_name(messages.octets(fields, "tag"), "tag")
         scope = Scope.unpack(fields.get("scope"))
+        if scope.restricted and is_reserved(tag):
+            raise InvalidParameters("tags of that form belong to the operator's backups and schedules; choose another")
 
         async def prepare(section: Section) -> None:
             working = [await self._working(section, name, identity, scope) for name, identity in volumes]
@@ -245,9 +292,10 @@ class Creation:
             taken = [one.found()[1] for one in found if one.outcome is Outcome.FOUND]
             if len(taken) == len(volumes) and not fields.get("exclusive"):
                 raise _Exists(*taken)
-            if scope.quota_bytes is not None and not taken:
+            if scope.restricted and not taken:
                 luks = await self._listing.encryption([ListedVdi(one.vdi_id, one) for one in working])
-                await self._listing.check_quota(scope, sum(visible_bytes(one, luks.get(one.vdi_id)) for one in working))
+                sized = [Sized(one, visible_bytes(one, luks.get(one.vdi_id))) for one in working]
+                await self._holdings.add_snapshots(scope, sized, tag)
 
         try:
             twins = await self._commands.together.make(
@@ -276,14 +324,18 @@ class Creation:
 
     async def resize(self, fields: Fields) -> Fields:
         """The command ``resize``."""
-        name = _name(fields)
+        name, scope = messages.octets(fields, "name"), Scope.unpack(fields.get("scope"))
         async with self._vdis.sections.exclusive() as section:
-            vid, header = (await self._vdis.lookup(section, name)).found()
+            found = await self._vdis.lookup(section, name)
+            self._terms.check_visible(scope, name)
+            vid, header = found.found()
             How(vid=messages.integer(fields, "vid")).check(vid)
             self._vdis.refuse_incomplete(name, b"", 0)
             luks = await self._contents().luks(ListedVdi(vid, header))
             stored = self._stored_size(header, luks, messages.integer(fields, "size"))
-            await self._listing.check_quota(Scope.unpack(fields.get("scope")), stored - header.vdi_size)
+            if scope.restricted:
+                sizes = (visible_bytes(one, luks) for one in (header, replace(header, vdi_size=stored)))
+                await self._holdings.grow(scope, self._terms.identity_of(name).decode(), *sizes)
             identity = self._settings.text(IDENTITY, name)
             await self._header_writes.grow(section, vid, header, stored)
         await self._vdis.barrier.wait()
@@ -303,6 +355,7 @@ def _name(fields: Fields) -> bytes:
     name = check_name(messages.octets(fields, "name"))
     if not name:
         raise InvalidParameters("a volume needs a name")
+    check_not_reserved(name)
     return name
 
 
@@ -312,7 +365,7 @@ def _class(fields: Fields) -> str | None:
 
 def _volumes(fields: Fields) -> Sequence[tuple[bytes, str]]:
     found = []
-    for one in messages.sequence(fields, "volumes"):
+    for one in messages.sequence(fields, "volumes")[: VOLUMES_MAX + 1]:  # one more is enough to be refused
         match one:
             case [bytes(name), str(identity)] if name:
                 found.append((check_name(name), identity))

@@ -7,12 +7,12 @@ it is first described. A command with ``scope`` treats everything outside it as 
 
 from __future__ import annotations
 
-import heapq
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 import anyio
 import cbor2
+from anyio.lowlevel import checkpoint
 
 from sheepdog.daemon.admin.headers import VolumeHeaders
 from sheepdog.daemon.catalog.interface import ListedVdi, VolumeContents
@@ -26,6 +26,7 @@ from sheepdog.errors import InvalidParameters, RequestError, SheepdogError, TagN
 from sheepdog.model import labels, trash
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.scopes import Scope
+from sheepdog.model.setting_texts import check_requested
 from sheepdog.model.settings import ATTACHED, CACHE, IDENTITY, INCOMPLETE, LABELS, LIMIT, TRASHED, Change, batches
 from sheepdog.model.stable_ids import stable_id, vid_in
 from sheepdog.model.vdi_state import VdiState
@@ -34,6 +35,8 @@ from sheepdog.wire.results import Result
 
 ROWS_MAX = 1000
 PAGE_BYTES_MAX = 240 * 1024
+AT_ONCE = 1024  # entries of the table that are looked at without a break
+ROWS_AT_ONCE = 128
 LOOKS_MAX = 32  # volumes whose first bytes are read at once
 ATTEMPTS_MAX = 20  # to describe a volume that keeps changing
 SUBJECTS = (IDENTITY, LABELS, LIMIT, CACHE, ATTACHED, INCOMPLETE)
@@ -82,9 +85,9 @@ class Listing:
         if self._vdis.half_done.known:  # a volume is between two vids, and the table shows neither as working
             async with self._vdis.sections.exclusive() as section:
                 await self._vdis.half_done.settle(section)
-                chosen = heapq.nsmallest(limit + 1, self._matching(fields))
+                chosen = await self._matching(fields, limit + 1)
         else:
-            chosen = heapq.nsmallest(limit + 1, self._matching(fields))
+            chosen = await self._matching(fields, limit + 1)
         return _page(await self._rows_of_page(chosen[:limit], fields), chosen, limit)
 
     async def changes(self, fields: Fields) -> Fields:
@@ -98,6 +101,12 @@ class Listing:
 
     def contains(self, scope: Scope, name: bytes) -> bool:
         """Whether the volume of that name is in the scope, and with it its snapshots."""
+        if (
+            name.startswith(trash.NAME_PREFIX)
+            and scope.restricted
+            and trash.identity_in(name) in self._settings.of(TRASHED)
+        ):
+            return False  # a tenant reaches the trash only through its entries
         its = labels.unpack(self._settings.text(LABELS, name)) if scope.labels else {}
         return scope.contains(decode_name(name), its)
 
@@ -150,26 +159,38 @@ class Listing:
             table.get(vid) if vid in table.in_use and vid not in table.deleted and vid not in table.half_done else None
         )
 
-    def members(self, scope: Scope) -> Iterator[VdiState]:
-        """The volumes and snapshots in the scope, without those in the trash."""
-        for known in self._state.vdis.states():
-            if known.name and self._live(known.vid) and self.contains(scope, known.name) and not self._trashed(known):
-                yield known
+    async def members(self, scope: Scope) -> list[VdiState]:
+        """The volumes and snapshots that were in the scope at the call, without those in the trash."""
+        table, found = self._state.vdis, []
+        half_done = set(table.half_done)
+        for count, known in enumerate(table.states(), 1):
+            live = known.name and not known.deleted and known.vid not in half_done and known.vid in table.in_use
+            if live and self.contains(scope, known.name) and not self._trashed(known):
+                found.append(known)
+            if not count % AT_ONCE:
+                await checkpoint()
+        return found
 
     def _trashed(self, known: VdiState) -> bool:
-        before, prefix, identity = known.name.partition(trash.NAME_PREFIX)
-        return bool(prefix) and not before and known.snapshot and identity in self._settings.of(TRASHED)
+        identity = trash.identity_in(known.name)
+        entry = trash.Trashed.unpack(self._settings.text(TRASHED, identity)) if identity else None
+        return entry is not None and entry.vid == known.vid
 
-    def _matching(self, fields: Fields) -> Iterator[tuple[bytes, int]]:
-        """The sort key and the vid of everything that a command ``list`` selects."""
+    async def _matching(self, fields: Fields, count: int) -> list[tuple[bytes, int]]:
+        """The sort key and the vid of the first ``count`` that a command ``list`` selects."""
         after, prefix, name = (messages.octets(fields, key) for key in ("after", "prefix", "name"))
-        labelled = Scope(labels=labels.unpack(messages.text(fields, "labels") or None))
+        labelled = Scope(labels=requested_labels(fields))
         snapshots = bool(fields.get("snapshots"))
-        for known in self.members(Scope.unpack(fields.get("scope"))):
+        first: list[tuple[bytes, int]] = []
+        for number, known in enumerate(await self.members(Scope.unpack(fields.get("scope"))), 1):
             if known.snapshot == snapshots and known.name.startswith(prefix) and name in (b"", known.name):
                 key = known.name + b"\0" + (known.snap_id.to_bytes(4) + known.vid.to_bytes(3) if snapshots else b"")
                 if key > after and self.contains(labelled, known.name):
-                    yield key, known.vid
+                    first.append((key, known.vid))
+            if not number % AT_ONCE:
+                first = sorted(first)[:count]
+                await checkpoint()
+        return sorted(first)[:count]
 
     async def _learn_names(self, vids: Sequence[int]) -> None:
         """Completes the table for those among these that a client has loaded, or a sheep of the original has made."""
@@ -183,7 +204,12 @@ class Listing:
     async def _rows_of_page(self, chosen: Sequence[tuple[bytes, int]], fields: Fields) -> dict[bytes, Fields]:
         """The rows by their sort keys, without those that were deleted or renamed meanwhile."""
         scope, snapshots = Scope.unpack(fields.get("scope")), bool(fields.get("snapshots"))
-        by_vid = {row["vid"]: row for row in await self.rows([vid for _, vid in chosen])}
+        by_vid: dict[int, Fields] = {}
+        for start in range(0, len(chosen), ROWS_AT_ONCE):
+            by_vid |= {
+                row["vid"]: row for row in await self.rows([vid for _, vid in chosen[start : start + ROWS_AT_ONCE]])
+            }
+            await checkpoint()
         found = {}
         for key, vid in chosen:
             row, name = by_vid.get(vid), key.partition(b"\0")[0]
@@ -282,24 +308,18 @@ class Listing:
             "settings": {subject: text for subject, text in texts.items() if text is not None},
         }  # fmt: skip
 
-    async def check_quota(self, scope: Scope, more_bytes: int) -> None:
-        """Checks that the scope can grow by so much. The caller holds the cluster-wide lock.
 
-        :raises RequestError: QUOTA_EXCEEDED.
-        """
-        if scope.quota_bytes is None or not more_bytes:
-            return
-        vdis = await self.read([known.vid for known in self.members(scope)])
-        if not all(vdi.header.create_time for vdi in vdis):
-            raise InvalidParameters("the quota cannot be checked while volumes are unavailable")
-        luks = await self.encryption(vdis)
-        used = sum(visible_bytes(vdi.header, luks.get(vdi.vid)) for vdi in vdis)
-        if used + more_bytes > scope.quota_bytes:
-            raise RequestError(
-                f"volumes and snapshots use {used} bytes of a quota of {scope.quota_bytes}, which leaves no room for "
-                f"{more_bytes} more; delete some, or ask for a larger quota",
-                result=Result.QUOTA_EXCEEDED,
-            )
+def requested_labels(fields: Fields) -> dict[str, str]:
+    """The field ``labels`` of a command.
+
+    :raises InvalidParameters: it is invalid.
+    """
+    text = messages.text(fields, "labels") or None
+    check_requested(Change(LABELS, b"", text))
+    found = labels.unpack(text)
+    if len(found) > labels.LABELS_MAX:
+        raise InvalidParameters(f"a vdi has at most {labels.LABELS_MAX} labels")
+    return found
 
 
 def visible_bytes(header: InodeHeader, luks: Header | None) -> int:

@@ -27,7 +27,7 @@ from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section
 from sheepdog.daemon.management.listing import Listing, visible_bytes
 from sheepdog.errors import InvalidParameters, SheepdogError, VdiExists, VdiNotFound
-from sheepdog.model.attachments import Attachments
+from sheepdog.model.attachments import Attachments, TenantHosts
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.features import Feature
 from sheepdog.model.health import Member
@@ -43,6 +43,7 @@ from sheepdog.model.settings import (
     LIMIT,
     RENAMED,
     SCHEDULE,
+    TENANT_HOSTS,
     TRASH_RETENTION,
     TRASHED,
     TRASHED_SETTING,
@@ -51,7 +52,7 @@ from sheepdog.model.settings import (
 )
 from sheepdog.model.stable_ids import stable_id
 from sheepdog.model.timestamps import pack_time
-from sheepdog.model.trash import RETENTION_MAX_S, Trashed, retention_of, stored_name
+from sheepdog.model.trash import RETENTION_MAX_S, Trashed, check_not_reserved, retention_of, setting_key, stored_name
 from sheepdog.model.vdi_lookup import LookupResult, Outcome
 from sheepdog.model.vid_lists import pack_numbers
 from sheepdog.toolkit.volume_info import decode_name, encode_name
@@ -127,17 +128,30 @@ class Trash:
         if earlier := Trashed.unpack(self._settings.text(TRASHED, identity.encode())):
             await self._purge(section, earlier)  # an interrupted restore has left it
         kept = {subject: self._settings.text(subject, name) for subject in KEPT}
+        released = self._released(identity, kept[ATTACHED])
         kept[ATTACHED] = kept[ATTACHED] and Attachments().pack()  # no former host may write after a restore
         await self._settings.change_even_if_full(
             [
                 Change(TRASHED, identity.encode(), entry.pack()),
                 Change(TRASHING, name, identity),
                 Change(RENAMED, stored_name(identity), pack_numbers([vid])),
-                *(Change(TRASHED_SETTING, _key(identity, subject), text) for subject, text in kept.items() if text),
+                *(
+                    Change(TRASHED_SETTING, setting_key(identity, subject), text)
+                    for subject, text in kept.items()
+                    if text
+                ),
+                *released,
             ]
         )
         await self._move(section, entry)
         return True
+
+    def _released(self, identity: str, attached: str | None) -> list[Change]:
+        """Records that the deletion, and not an operator, has detached the hosts of a tenant."""
+        before = TenantHosts.unpack(self._settings.text(TENANT_HOSTS, identity.encode()))
+        hosts = Attachments.unpack(attached or "").hosts
+        after = replace(before, hosts=tuple(host for host in before.hosts if host not in hosts))
+        return [Change(TENANT_HOSTS, identity.encode(), after.pack())] * (after != before)
 
     async def _move(self, section: Section, entry: Trashed) -> None:
         """Can be repeated."""
@@ -174,6 +188,7 @@ class Trash:
     async def restore(self, fields: Fields) -> Fields:
         """The command ``restore``."""
         identity, wanted = messages.text(fields, "identity"), check_name(messages.octets(fields, "name"))
+        check_not_reserved(wanted)
         await self._settings.complete()
         async with self._vdis.sections.exclusive() as section:
             entry = Trashed.unpack(self._settings.text(TRASHED, identity.encode()))
@@ -185,7 +200,7 @@ class Trash:
             if entry is not None:
                 await self._purge(section, entry)
         await self._vdis.barrier.wait()
-        return await self._listing.describe({"identity": identity})
+        return await self._listing.describe({"identity": identity, "scope": fields.get("scope")})
 
     async def _is_restored(self, section: Section, identity: str) -> bool:
         """Whether a volume has that id. Removes the settings that an interrupted restore has left without a volume."""
@@ -200,7 +215,7 @@ class Trash:
         found = await self._vdis.lookup(section, name)
         if found.outcome is Outcome.FOUND or name in self._settings.of(INCOMPLETE):
             raise VdiExists(f"another volume has the name {decode_name(name)}; restore this one under a new name")
-        kept = [Change(one, name, self._settings.text(TRASHED_SETTING, _key(entry.id, one))) for one in KEPT]
+        kept = [Change(one, name, self._settings.text(TRASHED_SETTING, setting_key(entry.id, one))) for one in KEPT]
         await self._settings.change_even_if_full([Change(IDENTITY, name, entry.id), *kept])
         await self._vdis.continue_from(section, replace(header, name=name), found)
 
@@ -233,7 +248,7 @@ class Trash:
         if found is not None:
             await self._vdis.deletions.begin(section, found)
         keys = [(TRASHED, entry.id.encode()), (RENAMED, stored_name(entry.id))]
-        keys += [(TRASHED_SETTING, _key(entry.id, subject)) for subject in KEPT]
+        keys += [(TRASHED_SETTING, setting_key(entry.id, subject)) for subject in KEPT]
         await self._settings.change_even_if_full(
             [Change(subject, name, None) for subject, name in keys if name in self._settings.of(subject)]
         )
@@ -259,7 +274,3 @@ class Trash:
                     if self._settings.text(TRASHED, entry.id.encode()) == entry.pack():
                         logger.info("purging %s (id %s) from the trash", entry.name, entry.id)
                         await self._purge(section, entry)
-
-
-def _key(identity: str, subject: str) -> bytes:
-    return f"{identity}/{subject}".encode()

@@ -40,7 +40,7 @@ AUDITED = frozenset(
 _QUERIES = (
     "users", "wait", "attributes", "find-attributes", "objects", "job", "settings", "status", "hosts", "describe",
     "list", "changes", "defaults", "health", "nodes", "jobs", "nvme-target", "node-states", "capacity",
-    "classes", "versions", "stage", "staged", "stage-shard",
+    "classes", "versions", "stage", "staged", "stage-shard", "quota", "tenants",
 )  # fmt: skip
 _FIELDS = (
     "then", "name", "names", "new", "tag", "id", "force", "policy", "plugin", "step", "keys", "mode", "group", "host",

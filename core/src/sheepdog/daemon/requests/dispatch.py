@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Protocol, TypeAlias
 
@@ -21,6 +22,8 @@ from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.runtime.unexpected import failure_result
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.clusterinfo import ClusterStatus
+from sheepdog.toolkit import permits
+from sheepdog.toolkit.net.tls import TlsChannel
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.opcodes import OP_TABLE, PROTO_VER, SHEEP_PROTO_VER, Op, op_name
 from sheepdog.wire.results import Result
@@ -155,7 +158,8 @@ class Dispatcher:
         ASKED_OVER.set(connection.number)
         ASKED_FROM.set(connection.host)
         try:
-            response = await handler(request)
+            with _permit(connection, request):
+                response = await handler(request)
         except Exception as error:
             response = self.failed(request.opcode, error)
         finally:
@@ -238,3 +242,11 @@ class Dispatcher:
             "req=0x%x, fd=%d, client=%s, op=%s, data=%s%s",
             id(request), connection.number, remote, self._admin[request.opcode], data, tail,
         )  # fmt: skip
+
+
+def _permit(connection: ClientConnection, request: Request) -> AbstractContextManager[None]:
+    """Makes an administrative request depend on its certificate until its change takes effect."""
+    channel = connection.channel
+    if request.opcode in auditing.AUDITED and isinstance(channel, TlsChannel):
+        return permits.requiring(channel.check_certificate)
+    return nullcontext()

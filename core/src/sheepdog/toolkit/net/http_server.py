@@ -21,6 +21,7 @@ import sys
 from collections.abc import Awaitable, Callable, MutableMapping, Sequence
 from dataclasses import dataclass
 from email.utils import formatdate
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 import anyio
@@ -31,7 +32,7 @@ from uvicorn.server import ServerState
 from sheepdog.contracts.services import Services
 from sheepdog.contracts.transport import Address, Channel, Listener, Receiver
 from sheepdog.errors import ProtocolError
-from sheepdog.model.identity import Identity
+from sheepdog.toolkit import permits
 from sheepdog.toolkit.net import fastcgi
 from sheepdog.toolkit.net.tls import TlsChannel
 from sheepdog.toolkit.pki.server_certificate import ServerCertificate
@@ -51,6 +52,7 @@ LINGER_BYTES: Final = 256 * KiB
 HEADERS_MAX: Final = 1024  # an empty header takes four bytes on the wire and a hundred in memory
 RECEIVE_BYTES_MIN: Final = 8 * KiB
 RECEIVE_BYTES_MAX: Final = 256 * KiB  # while the application reads a large body
+_CHECK: Final = "check_certificate"
 
 _silent = logging.getLogger(f"{__name__}.uvicorn")  # it would log every malformed request
 _silent.setLevel(logging.CRITICAL)
@@ -97,8 +99,9 @@ class HttpServer:
         :param certificate: ``None`` for plain HTTP.
         """
         self._config = uvicorn.Config(
-            application, http=HttpToolsProtocol, ws="none", lifespan="off", log_config=None, access_log=False,
-            server_header=False, date_header=False, proxy_headers=False, timeout_keep_alive=limits.idle_s,
+            partial(_permitted, application), interface="asgi3", http=HttpToolsProtocol, ws="none", lifespan="off",
+            log_config=None, access_log=False, server_header=False, date_header=False, proxy_headers=False,
+            timeout_keep_alive=limits.idle_s,
         )  # fmt: skip
         self._config.load()
         self._state = ServerState()
@@ -152,7 +155,11 @@ class HttpServer:
 
         def begin(channel: Channel) -> Receiver:
             identity = None if self._certificate is None else channel.identity
-            connection.begin(channel, _Protocol(self._config, self._state, connection, identity))
+            known = {
+                "identity": identity,
+                _CHECK: channel.check_certificate if isinstance(channel, TlsChannel) else None,
+            }
+            connection.begin(channel, _Protocol(self._config, self._state, connection, known))
             return connection
 
         if self._certificate is None:
@@ -181,13 +188,25 @@ class HttpServer:
             await anyio.sleep(0.005)
 
 
+async def _permitted(
+    application: _Application,
+    scope: _Message,
+    receive: Callable[[], Awaitable[_Message]],
+    send: Callable[[_Message], Awaitable[None]],
+) -> None:
+    """Runs one request, which changes nothing in the cluster once its certificate is revoked."""
+    with permits.requiring(scope["state"].pop(_CHECK) or (lambda: None)):
+        await application(scope, receive, send)
+
+
 class _Protocol(HttpToolsProtocol):
     """Counts the bytes of a request that are not its body, and tells the connection what it waits for."""
 
     def __init__(
-        self, config: uvicorn.Config, state: ServerState, connection: _Connection, identity: Identity | None
+        self, config: uvicorn.Config, state: ServerState, connection: _Connection, known: dict[str, Any]
     ) -> None:
-        super().__init__(config, state, {"identity": identity})
+        """:param known: the ``state`` of each request."""
+        super().__init__(config, state, known)
         self.logger = _silent
         self.receiving = False  # from the first to the last byte of a request
         self._connection = connection

@@ -19,7 +19,7 @@ import anyio
 
 from sheepdog.contracts.access import AccessPolicy
 from sheepdog.contracts.transport import Accept, Address, Buffer, Channel, Listener, Receiver, Transport
-from sheepdog.errors import NotTrusted, TransportError
+from sheepdog.errors import NotTrusted, RequestError, TransportError
 from sheepdog.model.identity import Identity, revocation_keys
 from sheepdog.toolkit.net.streams import call_soon, split_address
 from sheepdog.toolkit.pki.credentials import reason
@@ -58,6 +58,9 @@ class Switch:
         self.receiver.writable()
 
 
+_NOT_PERMITTED = 0xD0  # the result code
+
+
 class TlsChannel(Channel, Receiver):
     """TLS over the channel ``plain``, for which this object is the receiver.
 
@@ -82,6 +85,7 @@ class TlsChannel(Channel, Receiver):
         policy: AccessPolicy | None = None,
     ) -> None:
         self._policy = policy
+        self._keys: frozenset[str] = frozenset()  # that revoke the other side's certificate
         self._plain = plain
         self._accept = accept
         self._failed = failed
@@ -173,6 +177,14 @@ class TlsChannel(Channel, Receiver):
         """The identity in a certificate of the cluster's authority; ``None`` for a certificate without a role."""
         return Identity.of(self.peer_certificate())
 
+    def check_certificate(self) -> None:
+        """Refuses if the other side's certificate is revoked by now, even if it has disconnected (since API 1.3).
+
+        :raises RequestError: it is revoked.
+        """
+        if self._policy is not None and not self._keys.isdisjoint(self._policy.revoked):
+            raise RequestError("the caller's certificate is revoked", result=_NOT_PERMITTED)
+
     # what the channel below calls
 
     def get_buffer(self, size_hint: int) -> memoryview:
@@ -230,7 +242,8 @@ class TlsChannel(Channel, Receiver):
                 self._established = True
                 self._send_records()
                 if self._policy is not None and (certificate := self.peer_certificate()):
-                    self._policy.admit(self, revocation_keys(certificate))
+                    self._keys = revocation_keys(certificate)
+                    self._policy.admit(self, self._keys)
                 self._receiver = self._accept(self)
             self._decrypt(self._receiver)
         except ssl.SSLWantReadError:

@@ -8,7 +8,19 @@ from pydantic import Field
 
 from sheepdog.client.management import NotPermitted, Page, Token
 from sheepdog_frontend_rest.access import Caller
-from sheepdog_frontend_rest.routes.common import LIMIT, After, Api, Body, Limit, Number, Routes, paged
+from sheepdog_frontend_rest.routes.common import (
+    LIMIT,
+    After,
+    Api,
+    Body,
+    DiskClass,
+    Limit,
+    Number,
+    Redundancy,
+    Routes,
+    Size,
+    paged,
+)
 
 routes = Routes("access")
 
@@ -22,7 +34,17 @@ class NewToken(Body):
     prefix: Annotated[str, Field(max_length=255)] = ""
     labels: dict[str, str] = Field(default_factory=dict)
     quota_bytes: Number | None = None
-    """Limits the sizes of its volumes and their snapshots together."""
+    """Limits the sizes of the volumes and snapshots that it makes, with those in the trash."""
+    iops_max: Number = 0
+    """Its new volumes get this limit, and it cannot raise it."""
+    bandwidth_max: Number = 0
+    """Likewise, in bytes per second."""
+    redundancies: Annotated[list[Redundancy], Field(max_length=32)] = Field(default_factory=list)
+    """Those that its new volumes may have; by default any."""
+    disk_classes: Annotated[list[DiskClass], Field(max_length=32)] = Field(default_factory=list)
+    """Likewise; `any` stands for no class."""
+    lifetime_s: Size | None = None
+    """It expires after so many seconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +65,19 @@ class Rights:
     labels: dict[str, str]
     names: list[str] | None
     quota_bytes: int | None
+    iops_max: int
+    bandwidth_max: int
+    redundancies: tuple[str, ...]
+    disk_classes: tuple[str, ...]
+    expires: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class Quota:
+    """How much the caller holds, and how much it may hold. What an operator has made does not count."""
+
+    held_bytes: int
+    quota_bytes: int | None
 
 
 @routes("GET", "/whoami")
@@ -51,12 +86,21 @@ async def whoami(request: Request) -> Rights:
     caller: Caller = request.state.caller
     scope = caller.scope
     names = None if scope.names is None else sorted(scope.names)
-    return Rights(caller.who, caller.role, scope.prefix, dict(scope.labels), names, scope.quota_bytes)
+    return Rights(
+        caller.who, caller.role, scope.prefix, dict(scope.labels), names, scope.quota_bytes, scope.iops_max,
+        scope.bandwidth_max, scope.redundancies, scope.disk_classes, caller.expires,
+    )  # fmt: skip
+
+
+@routes("GET", "/quota")
+async def quota(request: Request, api: Api) -> Quota:
+    """Returns the size of the caller's volumes, snapshots and trash, and its quota."""
+    return Quota(await api.held_bytes(), request.state.caller.scope.quota_bytes)
 
 
 @routes("GET", "/tokens")
 async def list_tokens(request: Request, api: Api, after: After = "", limit: Limit = LIMIT) -> Page[Token]:
-    """Lists the valid tokens, without their secrets."""
+    """Lists the tokens that are not revoked, without their secrets."""
     if request.state.caller.role != "administrator":
         raise NotPermitted("only an administrator may list tokens")
     return paged(await api.list_tokens(), lambda token: token.name, after, limit)

@@ -20,6 +20,7 @@ from sheepdog_frontend_rest.routes.common import (
     Name,
     Number,
     Passphrase,
+    Redundancy,
     Routes,
     Size,
     VolumeInPath,
@@ -27,7 +28,6 @@ from sheepdog_frontend_rest.routes.common import (
 )
 
 routes = Routes("volumes")
-Redundancy = Annotated[str, Field(pattern=r"^([0-9]{1,2}(:[0-9]{1,2})?)?$")]
 Host = Annotated[str, Path(description="The IP address of the host, or its NQN for NVMe.")]
 
 

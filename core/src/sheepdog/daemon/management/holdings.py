@@ -1,0 +1,257 @@
+"""What a tenant holds, and its quota (docs/tenants.md#the-quota).
+
+A tenant is whoever sends commands with a restricted scope. Operators have many ways to make volumes and snapshots, and
+tenants have one, so the cluster records what tenants make. Whatever has no record is the operator's.
+
+A record is stored before the change that it describes, and is written so that it does no harm if the change never
+happens. Records of what no longer exists are removed from time to time. All changes run under the cluster-wide lock.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import NamedTuple
+
+from anyio.lowlevel import checkpoint
+
+from sheepdog.daemon.catalog.interface import ListedVdi
+from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.management.listing import Listing, visible_bytes
+from sheepdog.errors import RequestError
+from sheepdog.management.errors import QuotaExceeded
+from sheepdog.model import labels
+from sheepdog.model.attachments import Attachments, TenantHosts
+from sheepdog.model.features import Feature
+from sheepdog.model.inode import InodeHeader
+from sheepdog.model.schedule import time_of
+from sheepdog.model.scopes import Scope
+from sheepdog.model.settings import (
+    ATTACHED,
+    CACHE,
+    IDENTITY,
+    LABELS,
+    OF_TENANTS_VOLUMES,
+    TENANT_ADOPTED,
+    TENANT_BYTES,
+    TENANT_CACHE,
+    TENANT_HOSTS,
+    TENANT_LABELS,
+    TENANT_SNAPSHOT,
+    TRASHED,
+    TRASHED_SETTING,
+    Change,
+    batches,
+)
+from sheepdog.model.stable_ids import stable_id, vid_in
+from sheepdog.model.temporary_snapshots import is_temporary
+from sheepdog.model.trash import Trashed, setting_key
+from sheepdog.model.vdi_lookup import Outcome
+from sheepdog.model.vdi_state import VdiState
+from sheepdog.toolkit.volume_info import decode_name
+from sheepdog.wire.results import Result
+
+AT_ONCE = 256  # volumes or records that are looked at without a break
+
+
+class Sized(NamedTuple):
+    """A volume or snapshot, and the size that a guest sees."""
+
+    header: InodeHeader
+    size_bytes: int
+
+
+def is_reserved(tag: bytes) -> bool:
+    """Whether backups, mirrors, exports or an operator's schedules would take a snapshot with that tag for theirs."""
+    text = decode_name(tag)
+    return is_temporary(text) or time_of(text) is not None
+
+
+class Holdings:
+    """Computes what a scope holds, and admits every change that adds to it."""
+
+    def __init__(self, vdis: Vdis, listing: Listing) -> None:
+        self._vdis = vdis
+        self._state = vdis.state
+        self._settings = vdis.settings
+        self._listing = listing
+        self._records_kept = 0  # by the last sweep
+
+    # ---- counting
+
+    async def held_bytes(self, scope: Scope) -> int:
+        """The bytes that count against the quota of the scope: volumes, snapshots and the trash.
+
+        :raises RequestError: AGAIN, an inode that counts cannot be read now.
+        """
+        held = sum([self._charge(entry.id, entry.size_bytes) async for entry in self._trash(scope)])
+        snapshots = {int(name[:6], 16) for name in self._settings.of(TENANT_SNAPSHOT)}
+        volumes = self._settings.of(TENANT_BYTES)
+
+        def has_record(known: VdiState) -> bool:
+            if known.snapshot:
+                return known.vid in snapshots
+            return (self._settings.text(IDENTITY, known.name) or "").encode() in volumes
+
+        async for header, size in self._members(scope, has_record):
+            if not header.create_time:
+                raise RequestError("the quota cannot be checked while a volume is unavailable", result=Result.AGAIN)
+            if not header.is_snapshot:
+                held += self._charge(self._settings.text(IDENTITY, header.name) or "", size)
+            elif self.is_tenants(header):
+                held += size
+        return held
+
+    def is_tenants(self, snapshot: InodeHeader) -> bool:
+        """Whether a tenant has taken the snapshot."""
+        return self._settings.text(TENANT_SNAPSHOT, _id_of(snapshot)) == snapshot.tag.hex()
+
+    def _charge(self, identity: str, size: int) -> int:
+        """The part of a volume's size that tenants have asked for."""
+        low, high = map(int, (self._settings.text(TENANT_BYTES, identity.encode()) or "0 0").split())
+        return max(min(size, high) - low, 0)
+
+    def holds_trashed(self, scope: Scope, entry: Trashed) -> bool:
+        """Whether the volume was in the scope when it went into the trash."""
+        return scope.contains(entry.name, self.labels_of(entry))
+
+    def labels_of(self, entry: Trashed) -> dict[str, str]:
+        """Those that a restore brings back."""
+        return labels.unpack(self._settings.text(TRASHED_SETTING, setting_key(entry.id, LABELS)))
+
+    async def _trash(self, scope: Scope) -> AsyncIterator[Trashed]:
+        for count, setting in enumerate(list(self._settings.of(TRASHED).values()), 1):
+            entry = Trashed.unpack(setting.text)
+            if entry is not None and entry.vid not in self._state.vdis.deleted and self.holds_trashed(scope, entry):
+                yield entry
+            if not count % AT_ONCE:
+                await checkpoint()
+
+    async def _members(self, scope: Scope, wanted: Callable[[VdiState], bool] = bool) -> AsyncIterator[Sized]:
+        members = await self._listing.members(scope)
+        for start in range(0, len(members), AT_ONCE):
+            vdis = await self._listing.read([known.vid for known in members[start : start + AT_ONCE] if wanted(known)])
+            luks = await self._listing.encryption(vdis)
+            for vdi in vdis:
+                yield Sized(vdi.header, visible_bytes(vdi.header, luks.get(vdi.vid)))
+            await checkpoint()
+
+    # ---- changes
+
+    async def grow(self, scope: Scope, identity: str, size: int, new_size: int) -> None:
+        """Admits that a volume is about to grow. A new one grows from 0.
+
+        :raises QuotaExceeded: the scope has no room for it.
+        """
+        if scope.restricted and (new_size > size or not size):
+            text = f"{size - self._charge(identity, size)} {new_size}"
+            await self._admit(scope, new_size - size, [Change(TENANT_BYTES, identity.encode(), text)])
+
+    async def shrunk(self, name: bytes) -> None:
+        """After a rollback, keeps the bytes that the volume has lost from counting again if an operator adds them.
+
+        It takes the lock.
+        """
+        if (self._settings.text(IDENTITY, name) or "").encode() not in self._settings.of(TENANT_BYTES):
+            return
+        async with self._vdis.sections.exclusive() as section:
+            found, identity = await self._vdis.lookup(section, name), self._settings.text(IDENTITY, name)
+            if identity is not None and found.outcome is Outcome.FOUND:
+                vid, header = found.found()
+                size = visible_bytes(header, (await self._listing.encryption([ListedVdi(vid, header)])).get(vid))
+                await self._store(
+                    [Change(TENANT_BYTES, identity.encode(), f"{size - self._charge(identity, size)} {size}")]
+                )
+
+    async def add_snapshots(self, scope: Scope, volumes: Sequence[Sized], tag: bytes) -> None:
+        """Admits that the present states of these volumes are about to become snapshots.
+
+        :raises QuotaExceeded: the scope has no room for them.
+        """
+        records = [Change(TENANT_SNAPSHOT, _id_of(one.header), tag.hex()) for one in volumes]
+        await self._admit(scope, sum(one.size_bytes for one in volumes), records)
+
+    async def _admit(self, scope: Scope, more_bytes: int, records: Sequence[Change]) -> None:
+        if scope.quota_bytes is not None and more_bytes:
+            held = await self.held_bytes(scope)
+            if held + more_bytes > scope.quota_bytes:
+                raise QuotaExceeded(
+                    f"volumes, snapshots and the trash use {held} bytes of a quota of {scope.quota_bytes}, which "
+                    f"leaves no room for {more_bytes} more; delete or purge some, or ask for a larger quota"
+                )
+        await self._sweep()
+        await self._store(records)
+
+    async def _store(self, changes: Sequence[Change]) -> None:
+        for batch in batches(changes):
+            await self._settings.change_even_if_full(batch)
+
+    async def _sweep(self) -> None:
+        """Removes the records of what no longer exists, whenever their number has doubled."""
+        subjects, table = (*OF_TENANTS_VOLUMES, TENANT_SNAPSHOT), self._state.vdis
+        total = sum(len(self._settings.of(subject)) for subject in subjects)
+        if total <= 2 * self._records_kept + AT_ONCE:
+            return
+        identities, stale = {setting.text for setting in self._settings.of(IDENTITY).values()}, []
+        for subject in subjects:
+            for count, name in enumerate(list(self._settings.of(subject)), 1):
+                if subject == TENANT_SNAPSHOT:
+                    alive = (vid := vid_in(name.decode())) in table.in_use and vid not in table.deleted
+                else:
+                    alive = name.decode() in identities or name in self._settings.of(TRASHED)
+                if not alive:
+                    stale.append(Change(subject, name, None))
+                if not count % AT_ONCE:
+                    await checkpoint()
+        await self._store(stale)
+        self._records_kept = total - len(stale)
+
+    # ---- clusters of earlier releases
+
+    async def adopt(self, scope: Scope) -> None:
+        """Gives records to what is in the scope, if an earlier release may have made it for the tenant.
+
+        That is repeated until the upgrade is finished, because older members store no records. It takes the lock.
+        """
+        features, mark = self._state.features, hashlib.sha256(scope.key.encode()).hexdigest()[:32].encode()
+        if Feature.TENANTS in features.allowed or mark in self._settings.of(TENANT_ADOPTED):
+            return
+        async with self._vdis.sections.exclusive():
+            complete, records = Feature.TENANTS in features.on, []
+            async for entry in self._trash(scope):
+                texts = {one: self._settings.text(TRASHED_SETTING, setting_key(entry.id, one)) for one in _ADOPTED}
+                records += self._adopted(entry.id, entry.size_bytes, texts)
+            async for header, size in self._members(scope):
+                if not header.create_time:
+                    complete = False
+                elif not header.is_snapshot:
+                    if (identity := self._settings.text(IDENTITY, header.name)) is None:
+                        identity = _id_of(header).decode()
+                        records.append(Change(IDENTITY, header.name, identity))
+                    records += self._adopted(
+                        identity, size, {one: self._settings.text(one, header.name) for one in _ADOPTED}
+                    )
+                elif not is_reserved(header.tag) and not self.is_tenants(header):
+                    records.append(Change(TENANT_SNAPSHOT, _id_of(header), header.tag.hex()))
+            await self._store(records + [Change(TENANT_ADOPTED, mark, "")] * complete)
+
+    def _adopted(self, identity: str, size: int, texts: dict[str, str | None]) -> list[Change]:
+        """The records of a volume that has none, from its size and its settings."""
+        key, attached = identity.encode(), texts[ATTACHED]
+        if key in self._settings.of(TENANT_BYTES):
+            return []
+        hosts = attached and TenantHosts(True, Attachments.unpack(attached).hosts).pack()
+        records = {
+            TENANT_BYTES: f"0 {size}",
+            TENANT_LABELS: texts[LABELS],
+            TENANT_CACHE: texts[CACHE],
+            TENANT_HOSTS: hosts,
+        }
+        return [Change(subject, key, text) for subject, text in records.items() if text is not None]
+
+
+_ADOPTED = (LABELS, CACHE, ATTACHED)
+
+
+def _id_of(header: InodeHeader) -> bytes:
+    return stable_id(header.vdi_id, header.create_time).encode()

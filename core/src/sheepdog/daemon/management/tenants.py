@@ -1,0 +1,380 @@
+"""The gate that every management command passes (docs/tenants.md).
+
+A command with ``bearer`` is carried out only while that token is valid. One with a restricted ``scope`` is a
+tenant's, and is refused unless this module has a rule for it. A rule decides under the cluster-wide lock, in the same
+section as the change. ``terms`` says what a tenant may ask for, and ``holdings`` keeps its quota.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext, suppress
+from functools import partial
+from typing import TypeAlias
+
+from anyio.lowlevel import checkpoint
+
+from sheepdog.contracts.services import Clock
+from sheepdog.daemon.catalog.attachments import Review, VolumeAttachments
+from sheepdog.daemon.catalog.commands import Commands, Handler, How, Which, which_of
+from sheepdog.daemon.catalog.conditional_commands import expectations
+from sheepdog.daemon.catalog.deletions import to_delete
+from sheepdog.daemon.catalog.interface import ListedVdi
+from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.cluster.sections import Section, guarded
+from sheepdog.daemon.cluster.settings import requested_changes
+from sheepdog.daemon.management.holdings import Holdings
+from sheepdog.daemon.management.listing import Listing, visible_bytes
+from sheepdog.daemon.management.terms import WIDE_SCHEDULES_MAX, Terms
+from sheepdog.errors import (
+    InvalidParameters,
+    ProtocolError,
+    RequestError,
+    SheepdogError,
+    VdiExists,
+    VdiLocked,
+    VdiNotFound,
+)
+from sheepdog.management.errors import NotPermitted
+from sheepdog.model import trash
+from sheepdog.model.features import Feature
+from sheepdog.model.inode import InodeHeader
+from sheepdog.model.reshaping import Intent
+from sheepdog.model.schedule import is_pattern
+from sheepdog.model.scopes import Scope
+from sheepdog.model.settings import (
+    CACHE,
+    DETAILS,
+    FLATTENING,
+    INCOMPLETE,
+    LABELS,
+    LIMIT,
+    MOVING,
+    RUN,
+    SCHEDULE,
+    STREAM_RESTORE,
+    TOKEN,
+    TRASH_RETENTION,
+    TRASHED,
+)
+from sheepdog.model.temporary_snapshots import is_temporary
+from sheepdog.model.tokens import Token, has_terms, unpack_token, valid_token
+from sheepdog.model.vdi_lookup import Outcome
+from sheepdog.toolkit import permits
+from sheepdog.toolkit.volume_info import decode_name, encode_name
+
+Rule: TypeAlias = Callable[[Scope, Fields, Handler], Awaitable[Fields]]
+
+AT_ONCE = 256
+WHOLE_CLUSTER = "this concerns the whole cluster, and the caller is restricted to some volumes"
+_LOOKING = ("describe", "list", "changes", "defaults", "wait", "tenants")  # their handlers apply the scope
+_MAKING = ("create", "clone", "take", "resize")  # theirs apply the terms and the quota too
+
+
+class _NotTheirs(Exception):
+    """The entry of the trash is outside the scope."""
+
+
+class Tenants:
+    """Is ``Commands.gate``, and serves ``quota`` and ``tenants``."""
+
+    def __init__(
+        self,
+        vdis: Vdis,
+        commands: Commands,
+        attachments: VolumeAttachments,
+        listing: Listing,
+        holdings: Holdings,
+        terms: Terms,
+        clock: Clock,
+    ) -> None:
+        self._vdis = vdis
+        self._settings = vdis.settings
+        self._commands = commands
+        self._listing = listing
+        self._holdings = holdings
+        self._terms = terms
+        self._clock = clock
+        self._queries: dict[str, Rule] = {
+            **dict.fromkeys(_LOOKING, _unchanged),
+            "settings": self._read_settings,
+            "users": self._on_a_volume,
+            "nvme-target": self._nvme_target,
+            "jobs": self._jobs,
+        }
+        self._changes: dict[str, Rule] = {
+            **dict.fromkeys((*_MAKING, "quota"), _unchanged),
+            "delete": self._delete,
+            "rollback": self._roll_back,
+            "rename": self._rename,
+            "flatten": self._on_a_volume,
+            "if": self._change_settings,
+            "set": self._set_schedules,
+            "attach": partial(self._attachment, attachments.attach),
+            "detach": partial(self._attachment, attachments.detach),
+            "unrestrict": partial(self._attachment, attachments.unrestrict),
+            "restore": self._restore,
+            "purge": self._purge,
+        }
+        commands.gate = self._serve
+        commands.add("quota", self._quota)
+        commands.add("tenants", self._supported)
+
+    async def _serve(self, command: str, fields: Fields, handler: Handler) -> Fields:
+        permits.confirm()
+        token = None
+        if "bearer" in fields:
+            await self._settings.current()
+            token = self._token(fields)
+        with nullcontext() if token is None else permits.requiring(partial(self._token, fields)):
+            answer = await self._apply_scope(command, fields, handler, token)
+        if command == "rollback":
+            with suppress(SheepdogError):  # the rollback stands, and must not be repeated
+                await self._holdings.shrunk(messages.octets(fields, "name"))
+        return answer
+
+    def _token(self, fields: Fields) -> Token:
+        """The caller's token, by what this node knows now."""
+        match fields["bearer"]:
+            case [str(name), str(digest)] if len(name) + len(digest) < 256:
+                token = valid_token(name, self._settings.text(TOKEN, name.encode()), digest, self._clock.time())
+                if token is None:
+                    raise NotPermitted("the caller's token is revoked or has expired")
+                return token
+        raise ProtocolError("the token of the command is not valid")
+
+    async def _apply_scope(self, command: str, fields: Fields, handler: Handler, token: Token | None) -> Fields:
+        if token is not None:
+            fields["scope"] = token.scope.pack()
+        scope = Scope.unpack(fields.get("scope"))
+        if not scope.restricted:
+            if command == "set":
+                await self._check_new_tokens(fields, token)
+            return await handler(fields)
+        if command in self._queries:
+            return await self._queries[command](scope, fields, handler)
+        if command not in self._changes:
+            raise NotPermitted(WHOLE_CLUSTER)
+        await self._settings.complete()
+        await self._holdings.adopt(scope)
+        return await self._changes[command](scope, fields, handler)
+
+    async def _check_new_tokens(self, fields: Fields, caller: Token | None) -> None:
+        for change in requested_changes(fields.get("changes")):
+            new = unpack_token("", change.text) if change.subject == TOKEN else None
+            if new is not None and caller is not None and caller.expires and not new.is_expired(caller.expires):
+                raise NotPermitted("a token that expires cannot create one that is valid for longer")
+            if new is not None and has_terms(new):
+                await self._vdis.state.require(Feature.TENANTS)
+
+    # ---- commands of their own
+
+    async def _quota(self, fields: Fields) -> Fields:
+        await self._settings.complete()
+        return {"held": await self._holdings.held_bytes(Scope.unpack(fields.get("scope")))}
+
+    async def _supported(self, fields: Fields) -> Fields:
+        """Does nothing. An older node, which would ignore the restrictions of the next command, does not know it."""
+        return {}
+
+    # ---- queries
+
+    async def _read_settings(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
+        subject = messages.text(fields, "subject")
+
+        def visible(name: bytes, text: str) -> bool:
+            if subject == TRASHED:
+                return (entry := trash.Trashed.unpack(text)) is not None and self._holdings.holds_trashed(scope, entry)
+            if subject in (SCHEDULE, SCHEDULE + RUN):
+                return self._terms.owns_schedule(scope, name)
+            return subject == TRASH_RETENTION or self._listing.contains(scope, name)
+
+        if subject not in (LABELS, LIMIT, CACHE, INCOMPLETE, SCHEDULE, SCHEDULE + RUN, TRASHED, TRASH_RETENTION):
+            raise NotPermitted(WHOLE_CLUSTER)
+        return await self._commands.settings(fields, visible)
+
+    async def _nvme_target(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
+        await self._listing.describe({"identity": messages.text(fields, "identity"), "scope": fields["scope"]})
+        return await handler(fields)
+
+    async def _jobs(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
+        jobs = (await handler(fields))["jobs"]
+        own = {
+            intent.job_id
+            for subject in (FLATTENING, MOVING)
+            for name, setting in self._settings.of(subject).items()
+            if self._listing.contains(scope, name) and (intent := Intent.unpack(setting.text))
+        }
+        return {"jobs": [job for job in jobs if job["id"] in own]}
+
+    # ---- volumes
+
+    async def _working(self, section: Section, scope: Scope, name: bytes) -> int:
+        """The vid of a working volume in the scope."""
+        found = await self._vdis.lookup(section, name)  # first, because it finishes an interrupted rename
+        self._terms.check_visible(scope, name)
+        if found.outcome is not Outcome.FOUND:
+            raise VdiNotFound(f"there is no volume {decode_name(name)}")
+        return found.vid
+
+    def _visible(self, scope: Scope, name: bytes) -> Callable[[Section], Awaitable[None]]:
+        async def guard(section: Section) -> None:
+            await self._vdis.lookup(section, name)
+            self._terms.check_visible(scope, name)
+
+        return guard
+
+    async def _on_a_volume(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
+        with guarded(self._visible(scope, messages.octets(fields, "name"))):
+            return await handler(fields)
+
+    async def _attachment(
+        self, change: Callable[[Fields, Review], Awaitable[Fields]], scope: Scope, fields: Fields, handler: Handler
+    ) -> Fields:
+        return await self._on_a_volume(scope, fields, lambda same: change(same, self._terms.attachments))
+
+    async def _snapshots_of(self, name: bytes) -> list[InodeHeader]:
+        members = await self._listing.members(Scope(names=frozenset([decode_name(name)])))
+        return [vdi.header for vdi in await self._listing.read([known.vid for known in members if known.snapshot])]
+
+    async def _delete(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
+        which = which_of(fields)
+        left: list[InodeHeader] = []
+
+        async def guard(section: Section) -> None:
+            found = await self._vdis.lookup(section, *which)
+            self._terms.check_visible(scope, which.name)
+            if self._vdis.state.vdis.readonly(to_delete(found)):
+                if not self._holdings.is_tenants(found.found()[1]):
+                    raise NotPermitted("the operator has taken this snapshot; it does not count against the quota")
+                return
+            left[:] = await self._snapshots_of(which.name)
+            if scope.labels and any(not one.create_time or self._holdings.is_tenants(one) for one in left):
+                # They have no labels of their own, and would leave scope and quota.
+                raise VdiLocked("the volume has snapshots; delete them first")
+
+        with guarded(guard):
+            answer = await handler(fields)
+        for one in left:
+            temporary = is_temporary(decode_name(one.tag)) and not self._holdings.is_tenants(one)
+            if temporary and not fields.get("keep_temporary"):
+                with suppress(RequestError):  # a backup still reads it, and removes it later
+                    await self._commands.delete(Which(which.name, b"", one.snap_id), How(vid=one.vdi_id))
+        return answer
+
+    async def _roll_back(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
+        which = which_of(fields)
+
+        async def guard(section: Section) -> None:
+            await self._working(section, scope, which.name)
+            note = self._settings.text(INCOMPLETE, which.name) or STREAM_RESTORE
+            if not note.startswith(STREAM_RESTORE):
+                raise VdiLocked(f"it {note.partition(DETAILS)[0]}")
+            found = [(await self._vdis.lookup(section, *one)).found() for one in (Which(which.name), which)]
+            luks = await self._listing.encryption([ListedVdi(*one) for one in found])
+            size, new_size = (visible_bytes(header, luks.get(vid)) for vid, header in found)
+            await self._holdings.grow(scope, self._terms.identity_of(which.name).decode(), size, new_size)
+
+        with guarded(guard):
+            return await handler(fields)
+
+    async def _rename(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
+        name, new = messages.octets(fields, "name"), messages.octets(fields, "new")
+
+        async def guard(section: Section) -> None:
+            await self._working(section, scope, name)
+            its = self._terms.labels_of(name)
+            self._terms.check_place(scope, new, its, (decode_name(name), its))
+
+        with guarded(guard):
+            return await handler(fields)
+
+    async def _change_settings(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
+        """The command ``if``, for the settings of one volume."""
+        expected, changes = expectations(fields.get("expect")), requested_changes(fields.get("changes", []))
+        name, vid, note = expected[0]
+        if "then" in fields or len(expected) != 1 or len(changes) != 1 or changes[0].name != name:
+            raise NotPermitted("the caller may change only one setting of one volume at a time")
+        async with self._vdis.sections.exclusive() as section:
+            now = await self._working(section, scope, name)
+            if vid not in (None, now) or note not in (None, self._settings.text(INCOMPLETE, name) or ""):
+                return {"differ": [name]}
+            await self._settings.change(self._terms.setting(scope, changes[0]))
+        await self._vdis.barrier.wait()
+        return {}
+
+    async def _set_schedules(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
+        """The command ``set``, for schedules of snapshots."""
+        changes = requested_changes(fields.get("changes"))
+        if any(one.subject != SCHEDULE and (one.subject != SCHEDULE + RUN or one.text is not None) for one in changes):
+            raise NotPermitted(WHOLE_CLUSTER)
+        await self._vdis.state.require(Feature.TENANTS)
+        async with self._vdis.sections.exclusive() as section:
+            stored = []
+            for change in changes:
+                if change.text is not None and not _is_wide(change.name):
+                    await self._working(section, scope, change.name)
+                stored.append(self._terms.schedule(scope, change, by_token="bearer" in fields))
+                await checkpoint()
+            if wide := {one.name for one in stored if one.text is not None and _is_wide(one.name)}:
+                for count, name in enumerate(list(self._settings.of(SCHEDULE)), 1):
+                    if _is_wide(name) and self._terms.owns_schedule(scope, name):
+                        wide.add(name)
+                    if not count % AT_ONCE:
+                        await checkpoint()
+                if len(wide) > WIDE_SCHEDULES_MAX:
+                    raise InvalidParameters(f"a tenant has at most {WIDE_SCHEDULES_MAX} schedules by pattern or label")
+            await self._settings.change(stored)
+        await self._vdis.barrier.wait()
+        return {}
+
+    # ---- the trash
+
+    def _entry(self, scope: Scope, fields: Fields) -> trash.Trashed | None:
+        """:raises _NotTheirs: it is another tenant's."""
+        entry = trash.Trashed.unpack(self._settings.text(TRASHED, messages.text(fields, "identity").encode()))
+        if entry is not None and not self._holdings.holds_trashed(scope, entry):
+            raise _NotTheirs
+        return entry
+
+    async def _restore(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
+        async def guard(section: Section) -> None:
+            if (entry := self._entry(scope, fields)) is None:
+                return
+            name, its = messages.octets(fields, "name") or encode_name(entry.name), self._holdings.labels_of(entry)
+            self._terms.check_place(scope, name, its, (entry.name, its))
+            if scope.labels and (snapshots := await self._snapshots_of(name)):
+                # The labels bring them into the scope, so they must be the volume's own.
+                header = await self._vdis.header(entry.vid)
+                older = all(
+                    one.snap_id < header.snap_id and 0 < one.create_time <= header.create_time for one in snapshots
+                )
+                if not (older and name == encode_name(entry.name)):
+                    raise VdiExists("snapshots of that name exist; restore the volume under a new name")
+
+        try:
+            with guarded(guard):
+                return await handler(fields)
+        except _NotTheirs:
+            raise VdiNotFound(f"the trash has no volume with the id {fields['identity'][:64]}") from None
+
+    async def _purge(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
+        async def guard(section: Section) -> None:
+            self._entry(scope, fields)
+
+        try:
+            with guarded(guard):
+                return await handler(fields)
+        except _NotTheirs:
+            return {"vid": 0}  # as for an id that is not in the trash
+
+
+async def _unchanged(scope: Scope, fields: Fields, handler: Handler) -> Fields:
+    return await handler(fields)
+
+
+def _is_wide(name: bytes) -> bool:
+    """Whether the name of a schedule can mean several volumes."""
+    return name.startswith(b"--label ") or is_pattern(decode_name(name))
