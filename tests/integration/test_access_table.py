@@ -306,7 +306,7 @@ def test_audit_log(scene):
 
 
 def test_names_on_a_terminal(scene):
-    """A terminal gets no control character of a name, a tag or a message. A pipe gets the name as it is."""
+    """A terminal gets no control character of a name, a tag or a message. JSON has the exact name."""
     name = "t\x1b]0;x\x07\r\n\u202e"
     scene.cluster.dog("vdi", "create", name, "1M")
     scene.cluster.dog("vdi", "snapshot", "-s", "\x1b[2J", name)
@@ -326,4 +326,4 @@ def test_names_on_a_terminal(scene):
 
     assert rb"t\u001b]0;x\u0007\u000d\u000a\u202e" in shown
     assert re.sub("\n|\x1b\\[[01]m", "", shown.decode()).isprintable()
-    assert name.encode() in scene.cluster.dog("vdi", "list").stdout
+    assert name in {row["name"] for row in json.loads(scene.cluster.dog("vdi", "list", "--json").stdout)}

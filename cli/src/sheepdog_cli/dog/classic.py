@@ -60,7 +60,8 @@ def _choose(words: Sequence[str]) -> tuple[Command, Sequence[str]]:
     except PluginError as error:
         fail(f"'dog {words[0]}' is not available: {error}")
     if found is None:
-        complain(f"Invalid command '{words[0]}'\n{TRY}")
+        complain(f"Invalid command '{words[0]}'")
+        complain(TRY)
         raise Quit(EXIT_USAGE)
     if "" in found.sources:
         return found.command(""), words[1:]
@@ -72,7 +73,8 @@ def _choose(words: Sequence[str]) -> tuple[Command, Sequence[str]]:
         raise Quit(EXIT_SUCCESS)
     if name != "help":
         complain(f"Invalid command '{found.name} {name}'")
-    complain(subject_commands(found))
+    for line in subject_commands(found).splitlines():
+        complain(line)
     raise Quit(EXIT_USAGE)
 
 
@@ -117,7 +119,8 @@ class _Line:
                 else:
                     self._given[option.name] = accepted[option].convert(text)
         except GetoptError as error:
-            complain(f"{error}\n{TRY}")
+            complain(str(error))
+            complain(TRY)
             raise Quit(EXIT_USAGE) from None
 
     def _take_nested_words(self) -> None:

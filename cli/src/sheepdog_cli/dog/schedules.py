@@ -27,6 +27,7 @@ from sheepdog_cli.dog.session import (
     Quit,
     Session,
     Usage,
+    as_text,
     fail,
     misuse,
     name_text,
@@ -98,7 +99,7 @@ def show(session: Session, *, raw: bool, as_json: bool) -> None:
     for one in planned:
         out(f"{pad(_name(one), 20)}  {_when(one.last) if one.last else 'never':16}  {_when(one.next)}  {_what(one)}\n")
         if one.error:
-            out(f"  ! failed at {_when(one.ended)}, and will be retried: {one.error}\n")
+            out(f"  ! failed at {_when(one.ended)}, and will be retried: {as_text(one.error)}\n")
 
 
 def _name(schedule: Schedule) -> str:

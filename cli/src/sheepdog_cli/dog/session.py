@@ -18,9 +18,9 @@ from sheepdog.client.connection import (
     open_socket,
 )
 from sheepdog.errors import ProtocolError, RequestError, TransportError
-from sheepdog.model.inert import inert
 from sheepdog.model.limits import NAME_BYTES_MAX
 from sheepdog.wire.results import Result
+from sheepdog_cli.dog.terminal import printable
 
 if TYPE_CHECKING:
     import socket
@@ -58,9 +58,9 @@ class Usage(Quit):
 
 
 def complain(text: str) -> None:
-    """One line on stderr, after everything that stdout got before."""
+    """One line on stderr, after everything that stdout got before. A name in it cannot begin another line."""
     sys.stdout.flush()
-    sys.stderr.write(text + "\n")
+    sys.stderr.write(printable(text, "\t", terminal=sys.stderr.isatty()) + "\n")
     sys.stderr.flush()
 
 
@@ -257,6 +257,7 @@ def pad(text: str, width: int) -> str:
     """The text in a column of so many bytes, as printf counts them; to the right of it if ``width`` is negative."""
     import os
 
+    text = as_text(text)
     blanks = " " * (abs(width) - len(os.fsencode(text)))
     return blanks + text if width < 0 else text + blanks
 
@@ -275,8 +276,12 @@ def name_bytes(text: str) -> bytes:
 
 
 def name_text(raw: bytes) -> str:
-    """The stored form for people. A terminal gets no control characters; a pipe or a file gets the bytes unchanged."""
+    """The stored form for people, without control characters."""
     import os
 
-    text = os.fsdecode(raw)
-    return inert(text) if sys.stdout.isatty() else text
+    return as_text(os.fsdecode(raw))
+
+
+def as_text(text: str) -> str:
+    """A user's text for a line on stdout: its control characters, line ends among them, are spelled out."""
+    return text if text.isprintable() else printable(text, terminal=sys.stdout.isatty())

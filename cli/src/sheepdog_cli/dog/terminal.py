@@ -3,26 +3,48 @@
 from __future__ import annotations
 
 import io
+import os
 import re
 import sys
 
 from sheepdog.model.inert import inert
 
 _OURS = re.compile(r"(^\r|\033\[[01]m)")  # a progress line that starts again, and bold type
+_STRAY_BYTES = "".join(map(chr, range(0xDC80, 0xDCA0)))
 
 
-class _Terminal(io.TextIOWrapper):
+def printable(text: str, keep: str = "", *, terminal: bool = True) -> str:
+    """The text with its control characters spelled out, except for those in ``keep``.
+
+    A pipe or a file also keeps tabs, and the bytes of names that are in another encoding than its own.
+    """
+    if text.isprintable():
+        return text
+    if terminal:
+        return inert(text, keep)
+    try:
+        as_utf8 = os.fsencode(text).decode("utf-8", "surrogateescape")
+    except UnicodeEncodeError:
+        return inert(text, keep)
+    return os.fsdecode(inert(as_utf8, f"{keep}\t{_STRAY_BYTES}").encode("utf-8", "surrogateescape"))
+
+
+class _Protected(io.TextIOWrapper):
+    terminal = False
+
     def write(self, text: str, /) -> int:
-        parts = _OURS.split(text)
-        parts[::2] = [inert(part, keep="\n\t") for part in parts[::2]]
+        parts = _OURS.split(text) if self.terminal else [text]
+        parts[::2] = [printable(part, "\n\t", terminal=self.terminal) for part in parts[::2]]
         super().write("".join(parts))
         return len(text)
 
 
 def protect_terminal() -> None:
-    """Where stdout or stderr is a terminal, control characters that are written to it are spelled out."""
+    """Spells out the control characters in the text on stdout and stderr. A pipe may lead to a terminal too."""
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
-        if stream.isatty():
-            buffer = open(stream.fileno(), "wb", closefd=False)  # noqa: SIM115  for the life of the process
-            setattr(sys, name, _Terminal(buffer, stream.encoding, stream.errors, line_buffering=True))
+        buffer = open(stream.fileno(), "wb", closefd=False)  # noqa: SIM115  for the life of the process
+        at_once = stream.isatty() or stream.line_buffering or stream.write_through
+        protected = _Protected(buffer, stream.encoding, stream.errors, line_buffering=at_once)
+        protected.terminal = stream.isatty()
+        setattr(sys, name, protected)

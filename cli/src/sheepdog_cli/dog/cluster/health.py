@@ -20,7 +20,7 @@ from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.node.health import health
 from sheepdog_cli.dog.options import Json, Raw, Verbose
 from sheepdog_cli.dog.output import print_json
-from sheepdog_cli.dog.session import EXIT_SYSTEM, Quit, Session
+from sheepdog_cli.dog.session import EXIT_SYSTEM, Quit, Session, as_text
 from sheepdog_cli.dog.vdi.walk import absent, walk
 
 SPEED_S = 1.0  # between two looks at a recovery
@@ -72,15 +72,15 @@ def _print(
     if raw:
         out(f"{WORDS[severity]}\n")
         for problem in problems:
-            out(f"{problem.severity} {problem.about} {problem.text}\n")
+            out(f"{problem.severity} {problem.about} {as_text(problem.text)}\n")
         print_ages(found, raw=raw, verbose=verbose)
         return
     when = time.strftime("%H:%M:%S ") if watch else ""
     out(f"{when}The cluster is {WORDS[severity]}.\n")
     for problem in problems:
-        out(f"{' *!'[problem.severity]} {problem.text}\n")
+        out(f"{' *!'[problem.severity]} {as_text(problem.text)}\n")
         if problem.advice:
-            out(f"      {problem.advice}\n")
+            out(f"      {as_text(problem.advice)}\n")
     print_ages(found, raw=raw, verbose=verbose)
 
 

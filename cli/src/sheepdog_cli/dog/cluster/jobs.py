@@ -15,7 +15,7 @@ from sheepdog_cli.dog.cluster.options import Watch
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
-from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, complain, fail, pad
+from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, as_text, complain, fail, pad
 
 WATCH_S = 2.0
 
@@ -48,7 +48,7 @@ def _print(jobs: Sequence[Job], *, raw: bool, as_json: bool) -> None:
     out = sys.stdout.write
     if raw:
         for row in jobs:
-            out(f"{row.done} {row.total} {row.unit} {round(row.began)} {row.who} {row.what}\n")
+            out(as_text(f"{row.done} {row.total} {row.unit} {round(row.began)} {row.who} {row.what}") + "\n")
         return
     if not jobs:
         out("No jobs are running.\n")
@@ -58,4 +58,4 @@ def _print(jobs: Sequence[Job], *, raw: bool, as_json: bool) -> None:
         share = f"{100 * row.done // row.total:3d} %" if row.total else "?"
         size = str(row.total) if row.unit == "objects" else format_size(row.total)
         since = time.strftime("%Y-%m-%d %H:%M", time.localtime(row.began)) if row.began else ""
-        out(f"{share:>7}  {size if row.total else '?':<12} {since:16}  {pad(row.who, 24)}  {row.what}\n")
+        out(f"{share:>7}  {size if row.total else '?':<12} {since:16}  {pad(row.who, 24)}  {as_text(row.what)}\n")

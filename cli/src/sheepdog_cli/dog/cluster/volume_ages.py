@@ -11,7 +11,7 @@ from sheepdog.client.orders import settings
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.plural import plural
 from sheepdog.model.protection import KINDS, LastGood, format_age, unpack_last_good
-from sheepdog_cli.dog.session import Session, name_text
+from sheepdog_cli.dog.session import Session, as_text, name_text
 
 SHOWN_MAX = 10  # without -v
 AHEAD_S = 60.0  # by which a time may lie in the future
@@ -28,7 +28,7 @@ class Age(NamedTuple):
     def text(self, now: float) -> str:
         seconds = now - self.last.time
         when = f"{format_age(seconds)} ago" if seconds > -AHEAD_S else "of unknown age: a clock was wrong"
-        return f"{self.name}: {_WORDS[self.kind]} {when}, {self.last.where}"
+        return f"{self.name}: {_WORDS[self.kind]} {when}, {as_text(self.last.where)}"
 
     def document(self, now: float) -> dict[str, object]:
         last = self.last

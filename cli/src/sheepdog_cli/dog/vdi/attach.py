@@ -19,7 +19,17 @@ from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.management import api_name, cluster
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
-from sheepdog_cli.dog.session import EXIT_MISSING, EXIT_USAGE, Session, fail, misuse, name_bytes, name_text, pad
+from sheepdog_cli.dog.session import (
+    EXIT_MISSING,
+    EXIT_USAGE,
+    Session,
+    as_text,
+    fail,
+    misuse,
+    name_bytes,
+    name_text,
+    pad,
+)
 from sheepdog_cli.dog.vdi.listing import escaped
 from sheepdog_cli.dog.vdi.options import OptionalName, VolumeName
 
@@ -99,7 +109,7 @@ def _print(shown: str, its: Attachments | None, *, as_json: bool) -> None:
     if as_json:
         print_json({"name": shown, **document(its)})
     else:
-        sys.stdout.write(f"{shown} {_sentence(its)}\n")
+        sys.stdout.write(f"{as_text(shown)} {_sentence(its)}\n")
 
 
 def _host(given: str | None) -> str | None:

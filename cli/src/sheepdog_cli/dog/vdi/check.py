@@ -17,7 +17,7 @@ from sheepdog.wire.results import Result
 from sheepdog_cli.dog import management
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.output import Progress
-from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, complain, describe, fail, name_text
+from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, as_text, complain, describe, fail, name_text
 from sheepdog_cli.dog.values import NO_SELECTOR
 from sheepdog_cli.dog.vdi.common import open_inode
 from sheepdog_cli.dog.vdi.options import DryRun, Snapshot, VolumeName
@@ -73,7 +73,7 @@ def check_objects(session: Session, header: InodeHeader, oids: list[int], locato
     def found(finding: Finding) -> None:
         progress.end()
         if finding.repairable:
-            sys.stdout.write(finding.text + "\n")
+            sys.stdout.write(as_text(finding.text) + "\n")
         else:
             complain(finding.text)
 
@@ -117,6 +117,6 @@ def _check_existence(session: Session, shown: str, header: InodeHeader, oids: li
                 sys.stdout.write(f"[{node.id.text}] oid {format_oid(oid)} is missing.\n")
                 lost += 1
     if lost:
-        sys.stdout.write(f"{shown} lost {lost} object(s).\n")
+        sys.stdout.write(f"{as_text(shown)} lost {lost} object(s).\n")
         raise Quit(EXIT_FAILURE)
-    sys.stdout.write(f"{shown} is fine, no object is missing.\n")
+    sys.stdout.write(f"{as_text(shown)} is fine, no object is missing.\n")

@@ -26,6 +26,7 @@ from sheepdog_cli.dog.session import (
     EXIT_USAGE,
     Quit,
     Session,
+    as_text,
     complain,
     fail,
     misuse,
@@ -120,7 +121,7 @@ def run(
     if as_json:
         print_json({"vdis": names, "objects": sent.objects, "sent": sent.sent_bytes})
     else:
-        sys.stdout.write(f"{what}: {format_size(sent.sent_bytes)} sent\n")
+        sys.stdout.write(f"{as_text(what)}: {format_size(sent.sent_bytes)} sent\n")
 
 
 def _quit(errors: Collection[RequestError]) -> NoReturn:
@@ -159,7 +160,7 @@ def list_mirrors(session: Session, to: To = None, to_certificate: ToCertificate 
         lag = format_age(now - copy.since) if copy.since else ""
         more = "  a newer state is being transferred" if copy.arriving else ""
         size = format_size(copy.size_bytes)
-        sys.stdout.write(f"{pad(copy.name, 24)}  {size:>7}  {since:<16}  {lag:>6}{more}\n")
+        sys.stdout.write(f"{pad(copy.name, 24)}  {size:>7}  {since:<16}  {lag:>6}{as_text(more)}\n")
 
 
 @app.command("promote")
@@ -172,6 +173,6 @@ def promote(
     for name, copy in results.items():
         if not isinstance(copy, RequestError):
             when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(copy.since))
-            sys.stdout.write(f"{name} is now an ordinary volume of this cluster, in its state of {when}\n")
+            sys.stdout.write(f"{as_text(name)} is now an ordinary volume of this cluster, in its state of {when}\n")
     if errors := [error for error in results.values() if isinstance(error, RequestError)]:
         _quit(errors)

@@ -13,7 +13,7 @@ from sheepdog_cli.dog.management import api_name, cluster, failing
 from sheepdog_cli.dog.node.hosts import Obstacles
 from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import Progress, print_json
-from sheepdog_cli.dog.session import Session, complain, fail, misuse
+from sheepdog_cli.dog.session import Session, as_text, complain, fail, misuse
 from sheepdog_cli.dog.vdi.options import Copies, DiskClass, VolumeName
 
 NoWait = Annotated[bool, Option("--no-wait", help="return as soon as the work has started")]
@@ -85,4 +85,4 @@ def _print(job: Job, *, as_json: bool) -> None:
         print_json(asdict(job))
     else:
         outcome = "has finished." if job.finished else "has started. 'dog cluster jobs' shows the progress."
-        sys.stdout.write(f"The {job.what} {outcome}\n")
+        sys.stdout.write(f"The {as_text(job.what)} {outcome}\n")

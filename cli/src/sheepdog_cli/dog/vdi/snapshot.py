@@ -22,7 +22,7 @@ from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.management import api_name, classic_words, cluster
 from sheepdog_cli.dog.options import Raw, Verbose
-from sheepdog_cli.dog.session import Session, Usage, complain, describe, fail, misuse, name_bytes
+from sheepdog_cli.dog.session import Session, Usage, as_text, complain, describe, fail, misuse, name_bytes
 from sheepdog_cli.dog.values import NO_SELECTOR, Selector
 from sheepdog_cli.dog.vdi import old_sheep
 from sheepdog_cli.dog.vdi.common import complain_object, failing_with, open_inode
@@ -81,7 +81,7 @@ def _of_several(
         fail(f"No snapshot was made of {shown}: {error}")
     if verbose:
         for name, (vid, frozen) in zip(names, vids, strict=True):
-            sys.stdout.write(("" if raw else f"{name}: ") + _made(vid, frozen, raw=raw))
+            sys.stdout.write(("" if raw else f"{as_text(name)}: ") + _made(vid, frozen, raw=raw))
 
 
 def _take(session: Session, names: Sequence[str], tag: bytes) -> list[tuple[int, int]]:

@@ -147,7 +147,7 @@ def _node(header: InodeHeader) -> str:
     name = name_text(header.name)
     snap_id = header.snap_id if header.is_snapshot else 0
     label = (
-        f"Name: {pad(name, -10)}\\n"
+        f"Name: {_quoted(pad(name, -10))}\\n"
         f"Tag:  {snap_id:10x}\\n"
         f"Size: {format_size(header.vdi_size):>10}\\n"
         f"Date: {time.strftime('%Y-%m-%d', created):>10}\\n"
@@ -157,7 +157,12 @@ def _node(header: InodeHeader) -> str:
     return (
         f'  "{header.parent_vdi_id:x}" -> "{header.vdi_id:x}";\n'
         f'  "{header.vdi_id:x}" [\n'
-        f'    group = "{name}",\n'
+        f'    group = "{_quoted(name)}",\n'
         f'    label = "{label}"{color}\n'
         "  ];\n\n"
     )
+
+
+def _quoted(text: str) -> str:
+    """The text as it must stand between the quotes of Graphviz."""
+    return text.replace("\\", "\\\\").replace('"', '\\"')

@@ -27,6 +27,7 @@ from sheepdog_cli.api import (
     PassphraseFile,
     Quit,
     Raw,
+    as_text,
     classic,
     complain,
     fail,
@@ -114,7 +115,7 @@ def _print_all(found: list[tuple[Backup, int]], *, raw: bool, as_json: bool) -> 
     for backup, count in found:
         size, used = (format_size(number, raw) for number in (backup.size_bytes, backup.used_bytes))
         if raw:
-            sys.stdout.write(f"{backup.name} {size} {used} {count} {round(backup.time)} {backup.run}\n")
+            sys.stdout.write(f"{as_text(backup.name)} {size} {used} {count} {round(backup.time)} {backup.run}\n")
         else:
             line = f"{pad(backup.name, 24)}  {size:>7}  {used:>7}  {count:>7}  {shown_time(backup.time)}  {backup.run}"
             sys.stdout.write(f"{line}{column(backup.cluster)}\n")

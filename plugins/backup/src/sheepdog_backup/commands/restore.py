@@ -37,6 +37,7 @@ from sheepdog_cli.api import (
     Progress,
     Quit,
     Session,
+    as_text,
     classic,
     complain,
     fail,
@@ -100,7 +101,7 @@ def restore(
                 work.progress.end()
                 states.close()
     for line in work.told:
-        sys.stdout.write(line + "\n")
+        sys.stdout.write(as_text(line) + "\n")
     for line in work.complaints:
         complain(line)
     if errors:
