@@ -14,12 +14,13 @@ import socket
 import sys
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 
 from sheepdog.encryption.luks import HEAD_BYTES
 from sheepdog.encryption.mark import MARK_BYTES
 from sheepdog.testing.vectors import Frame, frames, pattern
+from sheepdog.wire.results import Result
 from sheepdog_cli.dog import classic
 
 OP_CREATE_OBJ = 0x01
@@ -36,8 +37,11 @@ INODE_BYTES = 12587576
 REFUSAL = bytes([0, 0]) + bytes(14) + (0x01).to_bytes(4, "little") + bytes(28)
 
 
-OP_OWN = 0xD0  # from here on, the original has no opcodes
-UNKNOWN = bytes(16) + (0x05).to_bytes(4, "little") + bytes(28)
+OP_OWN = 0xCE  # from here on, the original has no opcodes
+OP_TRACE_STATUS = 0x95
+NO_SUPPORT = bytes(16) + Result.NO_SUPPORT.to_bytes(4, "little") + bytes(28)
+OUR_TRACERS = b"graph\tdisabled\nloop_checker\tdisabled\n\0"
+WHICH_KIND = bytes([0x0A, OP_TRACE_STATUS]) + bytes(10) + (4096).to_bytes(4, "little")
 
 
 @dataclass
@@ -158,7 +162,10 @@ class Script:
 
     def _answer(self, port: int, header: bytes, data: bytes) -> bytes:
         if header[1] >= OP_OWN:
-            return UNKNOWN  # whatever is asked of an original sheep by such an opcode, this is its answer
+            self.unexpected.append(f"{port}: the original may crash on {show(header, data)}")
+            return REFUSAL
+        if header[1] == OP_TRACE_STATUS:  # our dog asks which kind of sheep this is
+            return NO_SUPPORT
         wanted = normal_request(header, data)
         look = looks_for_encryption(header)
         with self._lock:
@@ -205,8 +212,17 @@ class Died(Exception):
 class Answers:
     """A sheep made of one function: ``answer(opcode, header, data)`` gives (result, body, variant)."""
 
-    def __init__(self, answer: Callable[[int, bytes, bytes], tuple[int, bytes, bytes]]) -> None:
+    def __init__(
+        self,
+        answer: Callable[[int, bytes, bytes], tuple[int, bytes, bytes]],
+        *,
+        ours: bool = True,
+        closed: Callable[[], object] = lambda: None,
+    ) -> None:
+        """:param ours: it says by itself that it is of this project. ``closed()`` follows the end of a connection."""
         self._answer = answer
+        self._ours = ours
+        self._closed = closed
         self.epoch = 1
         self.opcodes: list[int] = []
 
@@ -216,10 +232,14 @@ class Answers:
         return mine
 
     def _serve(self, stream: socket.socket) -> None:
-        with stream, stream.makefile("rb") as reader:
+        with stream, stream.makefile("rb") as reader, ExitStack() as ending:
+            ending.callback(self._closed)
             while len(header := reader.read(48)) == 48:
                 length = int.from_bytes(header[12:16], "little")
                 data = reader.read(length) if header[2] & 1 else b""
+                if self._ours and header.startswith(WHICH_KIND):
+                    stream.sendall(header[:12] + len(OUR_TRACERS).to_bytes(4, "little") + bytes(32) + OUR_TRACERS)
+                    continue
                 self.opcodes.append(header[1])
                 try:
                     result, body, variant = self._answer(header[1], header, data)

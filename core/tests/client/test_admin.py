@@ -96,6 +96,7 @@ def test_vids_of_a_name(sheep: MemorySheep, connection: Connection) -> None:
     sheep.answers[0xC9] = lambda header, body: (0, VidBitmap([first + 1]).pack(), b"")
     flags = ClusterFlag.USE_LOCK
     renamed = {"settings": [[b"beta", 1, "5-7"]], "more": False}
+    sheep.answers[0x95] = lambda header, body: (0, b"graph\tdisabled\nloop_checker\tdisabled\n", b"")
     sheep.answers[0xD8] = lambda header, body: (0, cbor2.dumps(renamed), b"")
     sheep.answers[0xBE] = lambda header, body: (0, ClusterInfo(flags=flags).pack(), b"")
 

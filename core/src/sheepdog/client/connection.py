@@ -5,6 +5,9 @@ of one connection never overlap; whoever wants several in flight opens several c
 slow is waited for without limit, as the original's tools do; a peer that died or became unreachable is noticed through
 the socket's end or TCP keep-alive, so a caller never hangs on a dead sheep.
 
+The original's daemon may crash on an opcode above its table. Before the first such request, a connection therefore asks
+which kind of daemon it has reached. For the original it sends nothing, and answers INVALID_PARMS itself.
+
 Addresses are ``host:port``, ``[v6]:port`` or ``unix:/path/of/the/socket``.
 """
 
@@ -20,6 +23,7 @@ from typing import TypeAlias
 from sheepdog.errors import ProtocolError, TransportError
 from sheepdog.wire.header import FLAG_WRITE, HEADER_BYTES, REQUEST, RESPONSE
 from sheepdog.wire.opcodes import INTERNAL_OPCODE_MIN, PROTO_VER, SHEEP_PROTO_VER, Op
+from sheepdog.wire.results import Result
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
@@ -33,6 +37,9 @@ PROTO_SHEEP = SHEEP_PROTO_VER
 OP_READ_OBJ = Op.READ_OBJ
 
 _COMMON = Struct("<BBHIII")
+_ORIGINAL_OPCODE_MAX = Op.GET_VNODES
+_TRACERS_BYTES_MAX = 4096
+_UNDECIDED = (Result.VER_MISMATCH, Result.SHUTDOWN, Result.KILLED)  # either kind refuses any request so
 
 JOINED_BYTES_MAX = 128 * 1024  # a body up to this size is copied behind its header, and sent with it
 CONNECT_S = 3.0  # a host that does not answer by then has no network, or no power
@@ -151,7 +158,7 @@ def _reason(error: OSError) -> str:
 class Connection:
     """One open connection. Use it from one thread at a time, as a context manager or with ``close``."""
 
-    __slots__ = ("_stream", "address", "broken")
+    __slots__ = ("_extended", "_stream", "address", "broken")
 
     def __init__(self, address: str, *, connect: Callable[[str], socket.socket] = open_socket) -> None:
         """Connected when it returns.
@@ -162,6 +169,7 @@ class Connection:
         self.address = address
         self.broken = False
         self._stream = connect(address)
+        self._extended: bool | None = True if hasattr(self._stream, "cipher") else None  # the original has no TLS
 
     @property
     def private(self) -> bool:
@@ -199,6 +207,8 @@ class Connection:
         :raises ConnectionLost: the sheep closed or died; the connection is unusable.
         :raises ProtocolError: it answered with more than was asked for; the connection is unusable.
         """
+        if opcode > _ORIGINAL_OPCODE_MAX and not self._extended and (refusal := self._refusal_of_extensions()):
+            return Response(RESPONSE.pack(0, opcode, 0, 0, request_id, 0, refusal, b""), bytearray())
         if body is not None:
             flags |= FLAG_WRITE
             data_length = len(body)
@@ -221,6 +231,20 @@ class Connection:
         except OSError as error:
             self.broken = True
             raise ConnectionLost("failed to read a response") from error
+
+    def _refusal_of_extensions(self) -> int:
+        """The result for an extension that must not be sent; 0 if the daemon is one of this project.
+
+        TRACE_STATUS changes nothing, and every daemon answers it in any status. All releases of this project list the
+        same two tracers. The original refuses it, or lists a third one if it was built with tracing.
+        """
+        if self._extended is None:
+            answer = self.request(Op.TRACE_STATUS, data_length=_TRACERS_BYTES_MAX)
+            if answer.result in _UNDECIDED:
+                return answer.result
+            tracers = {line.partition(b"\t")[0] for line in bytes(answer.body).rstrip(b"\0").splitlines()}
+            self._extended = answer.result == Result.NOT_PERMITTED or tracers == {b"graph", b"loop_checker"}
+        return 0 if self._extended else Result.INVALID_PARMS
 
     def read_all(self, reads: Sequence[tuple[int, int, int]], *, flags: int = 0) -> list[Response]:
         """The answers to reads of (oid, offset, length), in this order.

@@ -1,6 +1,6 @@
 """Opcodes of our own, spoken only between sheep of this project.
 
-They lie in 0xd0..0xfb, which the original never assigned: it answers INVALID_PARMS; 0xf0 is in ``remote_volumes``. All
+They lie in 0xd0..0xfb, on which the original may crash (see ``client.connection``); 0xf0 is in ``remote_volumes``. All
 are peer operations with the internal protocol version; those from 0xe0 on use the object variant.
 """
 

@@ -25,7 +25,7 @@ from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
-GRAPH, LOOP_CHECKER = "graph", "loop_checker"
+GRAPH, LOOP_CHECKER = "graph", "loop_checker"  # clients tell us from the original by exactly these two
 ITEMS_MAX = 1 << 17  # 10 MB; the oldest go first
 LOOP_S_MAX = 0.001
 ENTRY, RETURN = 0, 1
