@@ -26,7 +26,7 @@ if __name__ == "__main__":
     import atheris
 
     OURS = ["sheepdog", "sheepdog_cli", "sheepdog_backup", "sheepdog_frontend_http", "sheepdog_frontend_nbd"]
-    OURS += ["sheepdog_frontend_nvme"]
+    OURS += ["sheepdog_frontend_nvme", "sheepdog_frontend_rest"]
     instrumented = atheris.instrument_imports(include=OURS)
 else:
     instrumented = nullcontext()
@@ -34,6 +34,7 @@ else:
 with instrumented:
     import anyio
     import cbor2
+    import management_targets
 
     from sheepdog.api import (
         ChapSecret,
@@ -175,7 +176,7 @@ def nvme(data):
 
     def connect(target, first):
         ignore = dict.fromkeys(("write", "close", "abort", "pause_reading", "resume_reading"), lambda *_: None)
-        channel = SimpleNamespace(**ignore, congested=False, remote="a:1", is_there=lambda: True)
+        channel = SimpleNamespace(**ignore, congested=False, remote="a:1", local="b:1", is_there=lambda: True)
         queues.append(admission.Connection(target, controllers, channel, lambda _: None, lambda _: None).queue)
         feed(queues[-1].get_buffer, queues[-1].buffer_updated, first, 1 << 20)
 
@@ -197,6 +198,10 @@ def nvme(data):
 
     with mock.patch.object(logging.Logger, "exception", side_effect=AssertionError("an unexpected failure")):
         asyncio.run(talk())
+
+
+target(*management_targets.COMMANDS)(management_targets.management)
+target(*management_targets.REQUESTS)(management_targets.rest)
 
 
 def luks_seed(kdf):
@@ -345,6 +350,7 @@ if __name__ == "__main__":
     corpus.mkdir(parents=True, exist_ok=True)
     for number, seed in enumerate(seeds):
         (corpus / f"seed-{number}").write_bytes(seed)
-    logging.disable()
+    logging.disable(logging.WARNING)  # a simulation looks for errors
+    logging.getLogger().addHandler(logging.NullHandler())
     atheris.Setup([*sys.argv, "-timeout=60", f"-artifact_prefix={corpus}-"], function)
     atheris.Fuzz()

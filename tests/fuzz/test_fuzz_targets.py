@@ -1,10 +1,13 @@
 """The fuzz targets: on their seeds and former findings in every run, and under atheris with ``./check --soak``."""
 
+import copy
+import json
 import os
 import subprocess
 import sys
 from pathlib import Path
 
+import cbor2
 import fuzz_targets
 import pytest
 
@@ -23,6 +26,44 @@ def test_known_inputs(name):
     assert seeds and {found for found, _ in FINDINGS} <= set(fuzz_targets.TARGETS)
     for data in (b"", *seeds, *(bytes.fromhex(data) for found, data in FINDINGS if found == name)):
         target(data)
+    fuzz_targets.management_targets.NODE.stop()
+
+
+def confused(value, odd):
+    """Copies of the value in which one item, at any depth, is replaced by one of ``odd``."""
+    yield from odd
+    if isinstance(value, dict | list):
+        for key in [key for key in value if key != "do"] if isinstance(value, dict) else range(len(value)):
+            for other in confused(value[key], odd):
+                changed = copy.copy(value)
+                changed[key] = other
+                yield changed
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("name", ["management", "rest"])
+def test_wrong_types(name):
+    """Each field of each seed gets values of other types and extreme sizes, which random bytes rarely make."""
+    target, seeds = fuzz_targets.TARGETS[name]
+    odd = [None, True, -1, 0, 255, (1 << 64) - 1, float("nan"), "", "x" * 300, "\0", "[" * 300, [[]], {"a": 1}]
+    failures = []
+    for seed in seeds:
+        line, _, body = seed.partition(b"\n")
+        if name == "management":
+            inputs = map(cbor2.dumps, confused(cbor2.loads(seed), [*odd, b"", b"\xff\0" * 200]))
+        else:
+            inputs = (
+                line + b"\n" + json.dumps(one).encode() for one in confused(json.loads(body or "0"), [*odd, "\ud800"])
+            )
+        for data in inputs:
+            try:
+                target(data)
+            except Exception as error:
+                failures.append(f"{error}: {data!r:.200}")
+    fuzz_targets.management_targets.NODE.stop()
+
+    assert not failures, "\n".join(failures)
 
 
 @pytest.mark.soak

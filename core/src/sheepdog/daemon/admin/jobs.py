@@ -69,7 +69,10 @@ class Jobs:
             self.ended(number)
             return {}
         now = self._clock.monotonic()
-        began = self._clock.time() - float(fields.get("seconds", 0))
+        seconds = fields.get("seconds", 0)
+        if not isinstance(seconds, int | float) or not abs(seconds) < 1 << 32:
+            raise InvalidParameters("the field seconds of a job is not a duration")
+        began = self._clock.time() - seconds
         done, total = _number(fields, "done"), _number(fields, "total")
         job = Job(_text(fields, "what"), _text(fields, "who"), began, _text(fields, "unit"), done, total, now)
         self.report(number, job)
