@@ -136,3 +136,33 @@ def test_multipath(guest: LinuxGuest, fresh_cluster) -> None:
 
     cluster.dog("vdi", "detach", "data", NQN)
     guest.until(f"[ ! -e {device} ]")
+
+
+KERNEL_EVENTS = (  # as udev receives them
+    "import socket; s = socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, 15); s.bind((0, 1)); "
+    'print("listening"); [print(s.recv(8192)) for _ in range(1000)]'
+)
+
+
+def test_persistent_discovery(guest: LinuxGuest, fresh_cluster) -> None:
+    """Linux is told of new volumes. Of four nodes it connects three for each, and writes through the preferred one."""
+    cluster = fresh_cluster(4, nvme=f"advertise={HOST}")
+    cluster.format()
+    portal = f"-t tcp -a {HOST} -s {port(cluster.sheep[0])}"
+    guest.boot(systemd=False)
+    guest.run(f"echo {NQN} >/etc/nvme/hostnqn; nvme connect-all {portal} {PATIENT} --persistent")
+    guest.run(f"/usr/bin/python3 -uc '{KERNEL_EVENTS}' >/run/events 2>&1 &")
+    guest.until("grep -q listening /run/events")
+
+    with cluster.connect(timeout_s=ANSWER_S) as connection:
+        api = Client(connection.request)
+        for name in "abcd":
+            api.attach(api.create_volume(name, MiB), NQN)
+        targets = [api.nvme_target(name) for name in "abcd"]
+    guest.until("grep -q NVME_AEN=0x70f002 /run/events")  # on which the udev rule of nvme-cli runs the next command
+    guest.run(f"nvme connect-all {portal} {PATIENT} --device nvme0")
+
+    guest.until("[ $(ls -d /sys/block/nvme*c* | wc -l) = 12 ]")
+    paths = "for p in /sys/block/nvme*c*; do echo $(cat $p/uuid $p/ana_state $p/device/address); done"
+    active = re.findall(r"(\S+) optimized \S*trsvcid=(\d+)", guest.run(paths))
+    assert sorted(active) == sorted((target.uuid, str(target.portals[0].port)) for target in targets)
