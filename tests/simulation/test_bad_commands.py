@@ -10,7 +10,7 @@ from sheepdog.errors import InvalidParameters
 from sheepdog.model.schedule import Schedule
 from sheepdog.wire import extensions
 from sheepdog.wire.header import FLAG_WRITE, Request
-from sheepdog.wire.opcodes import SHEEP_PROTO_VER
+from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op
 
 from .managing import MiB, on_cluster
 
@@ -35,6 +35,19 @@ def test_odd_values(caplog):
 
     on_cluster(scenario, nodes=2)
     assert not [record for record in caplog.records if record.exc_info]
+
+
+def test_long_bodies():
+    """A classic control request with a body of megabytes is refused before its handler sees it."""
+
+    async def scenario(simulation, one, two):
+        for opcode in (Op.NEW_VDI, Op.TRACE_ENABLE, extensions.VOLUMES_AWAY):
+            proto = SHEEP_PROTO_VER if opcode >= 0x80 else 2
+            request = Request(opcode, proto=proto, flags=FLAG_WRITE, body=b"name".ljust(3 * MiB, b"\0"))
+
+            assert (await simulation.client("admin").request(request)).result == InvalidParameters.result
+
+    on_cluster(scenario, nodes=2)
 
 
 def test_odd_settings():

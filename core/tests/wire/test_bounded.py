@@ -54,12 +54,14 @@ def test_other_values(data):
 def test_limits():
     """A value at a limit passes in many steps, and one beyond it is refused, also if it only announces its items."""
     scan(nested(bounded.DEPTH_MAX))
+    scan(cbor2.dumps({"name": bytes(bounded.STRING_BYTES_MAX), "room": bytes(1 << 20)}))
     assert scan(cbor2.dumps([0] * (bounded.ITEMS_MAX - 1))) == bounded.ITEMS_MAX // bounded.STEP_ITEMS
 
     for data in (
         nested(bounded.DEPTH_MAX + 1),
         cbor2.dumps([0] * bounded.ITEMS_MAX),
         cbor2.dumps([[0] * 1000] * 100),
+        cbor2.dumps({"room": b"", "name": [bytes(bounded.STRING_BYTES_MAX + 1)]}),
         b"\x9b" + b"\xff" * 8,
     ):
         with pytest.raises(InvalidParameters, match="at most"):

@@ -217,12 +217,13 @@ def test_bad_requests(site, admin):
         admin("POST", "/volumes", {**new, "size": 1, "passphrase": "hunter2"}),
         admin("POST", "/volumes", {**new, "redundancy": "3:1"}),
         admin("POST", "/volumes", b" " * 300_000),
+        admin("POST", "/volumes", dict.fromkeys(map(str, range(5000)))),
         admin("GET", "/volumes?limit=5000"),
         admin("GET", "/nothing"),
         admin("PUT", "/health"),
     ]
 
-    assert [status for status, _ in answers] == [401, 422, 400, 422, 422, 422, 413, 422, 404, 405]
+    assert [status for status, _ in answers] == [401, 422, 400, 422, 422, 422, 413, 413, 422, 404, 405]
     assert all(body["message"] and not body["retryable"] for _, body in answers)
     assert "body.size" in answers[4][1]["message"]
     assert "hunter2" not in json.dumps([answers, audited(site)])

@@ -13,6 +13,8 @@ from sheepdog.errors import InvalidParameters, ProtocolError
 BYTES_MAX = 2 << 20
 ITEMS_MAX = 65_536
 DEPTH_MAX = 8
+STRING_BYTES_MAX = 16 * 1024
+LONG_FIELDS = (b"room", b"luks", b"runs")  # their strings are padding or data, and may be longer
 STEP_ITEMS = 4096  # about 2 ms
 
 _BYTES, _TEXT, _ARRAY, _MAP, _TAG, _SIMPLE = range(2, 8)  # the major types of RFC 8949; 0 and 1 are integers
@@ -31,11 +33,12 @@ def scan(data: bytes | bytearray | memoryview) -> Iterator[None]:
     A plain value has no tags and no items of indefinite length, and the keys of its maps are strings or integers.
 
     :raises ProtocolError: it does not.
-    :raises InvalidParameters: the value has too many items, or is nested too deeply.
+    :raises InvalidParameters: the value has too many items, or a string that is too long, or is nested too deeply.
     """
     at, end, count = 0, len(data), 0
     left, in_map = 1, False  # the items that the innermost container still lacks
     outer: list[tuple[int, bool]] = []
+    long_allowed = False
     while left or outer:
         if not left:
             left, in_map = outer.pop()
@@ -58,6 +61,10 @@ def scan(data: bytes | bytearray | memoryview) -> Iterator[None]:
         left -= 1
         count += 1
         if major in (_BYTES, _TEXT):
+            if is_key and len(outer) == 1:
+                long_allowed = data[at : at + min(size, 8)] in LONG_FIELDS
+            if size > STRING_BYTES_MAX and at + size <= end and not long_allowed:
+                raise InvalidParameters(f"a string in a management command has at most {STRING_BYTES_MAX} bytes")
             at += size
         elif major in (_ARRAY, _MAP):
             outer.append((left, in_map))

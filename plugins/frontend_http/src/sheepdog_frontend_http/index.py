@@ -16,6 +16,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 import anyio
+from anyio.lowlevel import checkpoint
 
 from sheepdog.api import ClusterUnavailable, HeldMap, SheepdogError, plural
 from sheepdog_frontend_http.container import Container, Gone
@@ -224,6 +225,7 @@ async def listing(index: Index, *, prefix: bytes, delimiter: bytes, start: bytes
     rows: list[Row] = []
     begin = max(prefix, _behind(start) if common(start) == start else start + b"\0" if start else b"")
     while entries := await index.entries(begin):
+        await checkpoint()  # the leaf may have come from memory
         at = 0
         while at < len(entries):
             entry = entries[at]

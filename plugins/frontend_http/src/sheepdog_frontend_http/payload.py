@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import binascii
 import hmac
+import itertools
 import re
 from base64 import b64decode
 from collections.abc import AsyncIterator, Mapping
 from hashlib import md5, sha256
 from typing import Final
+
+from anyio.lowlevel import checkpoint
 
 from sheepdog.api import Buffer
 from sheepdog_frontend_http.checksums import KINDS, PREFIX, Checksum, checksum, encoded, kind_of
@@ -140,7 +143,9 @@ class Payload:
     async def _unpacked(self) -> AsyncIterator[Buffer]:
         source = _Pieces(self._body)
         before = self._signed.seed if self._signed else ""
-        while True:
+        for count in itertools.count(1):
+            if not count % 64:  # tiny chunks arrive by the thousand
+                await checkpoint()
             line = await source.line()
             size_text, _, extension = line.partition(b";")
             if not re.fullmatch(rb"[0-9a-fA-F]{1,15}", size_text.strip()):

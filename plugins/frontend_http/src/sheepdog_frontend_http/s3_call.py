@@ -18,7 +18,7 @@ from sheepdog_frontend_http.payload import Payload
 from sheepdog_frontend_http.s3_errors import S3Error
 from sheepdog_frontend_http.signature import Signed
 from sheepdog_frontend_http.users import Identity
-from sheepdog_frontend_http.xmltext import Value, document, parse
+from sheepdog_frontend_http.xmltext import Value, document_in_steps, parse_in_steps
 
 XML: Final = "application/xml"
 
@@ -66,13 +66,13 @@ class Call:
 
     async def document(self, name: str, limit: int = DOCUMENT_BYTES_MAX, *, own_checksums: bool = True) -> Element:
         """The body, which matches its checksums, as an XML document with that root."""
-        return parse(await self.payload(own_checksums=own_checksums).whole(limit), name)
+        return await parse_in_steps(await self.payload(own_checksums=own_checksums).whole(limit), name)
 
     async def reply(
         self, name: str, value: Iterable[tuple[str, Value]], headers: Iterable[tuple[str, str]] = ()
     ) -> None:
         """The answer is this document."""
-        await self.answer.whole(200, document(name, value), headers, XML)
+        await self.answer.whole(200, await document_in_steps(name, value), headers, XML)
 
     def number(self, name: str, default: int = 1000, most: int = 1000) -> int:
         """A number of the query, cut down to ``most``.

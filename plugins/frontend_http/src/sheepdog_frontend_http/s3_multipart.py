@@ -17,6 +17,8 @@ from itertools import groupby, pairwise
 from typing import Final
 from xml.etree.ElementTree import Element
 
+from anyio.lowlevel import checkpoint
+
 from sheepdog.api import Buffer
 from sheepdog_frontend_http import checksums, s3_copy
 from sheepdog_frontend_http.accounts import Bucket
@@ -187,9 +189,12 @@ async def _commit_part(
 async def complete(call: Call) -> None:
     """CompleteMultipartUpload: the parts are one object, and the upload is over."""
     root = only(await call.document("CompleteMultipartUpload", own_checksums=False), "Part")
-    wanted = [_listed(part) for part in root]
-    if not 0 < len(wanted) <= PARTS_MAX:
+    if not 0 < len(root) <= PARTS_MAX:
         raise S3Error("MalformedXML", f"An upload must be completed with 1 to {PARTS_MAX} parts")
+    wanted: list[Listed] = []
+    for at in range(0, len(root), 1000):
+        wanted += map(_listed, root[at : at + 1000])
+        await checkpoint()
     if any(one.number >= following.number for one, following in pairwise(wanted)):
         raise S3Error("InvalidPartOrder", "The parts must be listed in ascending order")
     made = None

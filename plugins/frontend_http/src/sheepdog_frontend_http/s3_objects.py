@@ -24,6 +24,7 @@ from sheepdog_frontend_http.upload import Content, received
 from sheepdog_frontend_http.xmltext import Value, only
 
 DELETES_MAX: Final = 1000
+NAMED_MAX: Final = 4096  # characters of a key that is too long, as the answer repeats it
 PARTS_MAX: Final = 10_000
 DELETE_CONDITIONS: Final = {
     "ETag": "if-match", "Size": "x-amz-if-match-size", "LastModifiedTime": "x-amz-if-match-last-modified-time",
@@ -149,7 +150,7 @@ async def _remove(container: Container, key: bytes, conditions: Mapping[str, str
 async def delete_many(call: Call) -> None:
     """DeleteObjects."""
     root = only(await call.document("Delete"), "Object", "Quiet")
-    objects = [only(one, "Key", "VersionId", *DELETE_CONDITIONS) for one in root.findall("Object")]
+    objects = [only(one, "Key", "VersionId", *DELETE_CONDITIONS) for one in root.findall("Object")[: DELETES_MAX + 1]]
     if not 0 < len(objects) <= DELETES_MAX:
         raise S3Error("MalformedXML", f"1 to {DELETES_MAX} objects can be deleted at once")
     errors: dict[Element, S3Error] = {}
@@ -173,7 +174,7 @@ async def delete_many(call: Call) -> None:
     quiet = root.findtext("Quiet", "").strip().lower() == "true"
     rows: list[tuple[str, Value]] = []
     for one in objects:
-        named = [(name, text) for name in ("Key", "VersionId") if (text := one.findtext(name)) is not None]
+        named = [(name, text[:NAMED_MAX]) for name in ("Key", "VersionId") if (text := one.findtext(name)) is not None]
         if one in errors:
             rows.append(("Error", [*named, ("Code", errors[one].code), ("Message", str(errors[one]))]))
         elif not quiet:

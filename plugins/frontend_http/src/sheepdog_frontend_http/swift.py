@@ -13,6 +13,8 @@ from hashlib import sha256
 from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
+from anyio.lowlevel import checkpoint
+
 from sheepdog.api import Buffer, SheepdogError, StoreFull
 from sheepdog_frontend_http.accounts import Accounts, BadName, NoAccount, NoContainer, NotEmpty
 from sheepdog_frontend_http.container import Changed, Container, Found
@@ -192,7 +194,9 @@ class Swift:
             limit = _limit(query.get("limit"))
             rows, _ = await listing(bucket.index, prefix=prefix, delimiter=delimiter, start=marker, limit=limit)
         shown: list[dict[str, Any]] = []
-        for row in rows:
+        for count, row in enumerate(rows, 1):
+            if not count % 1000:
+                await checkpoint()
             if end and row.name >= end:
                 break
             if row.entry is None:
@@ -285,7 +289,11 @@ async def _answer_list(
 ) -> None:
     wanted = request.query.get("format") or ("json" if "json" in request.headers.get("accept", "") else "plain")
     if wanted == "json":
-        await answer.whole(200, json.dumps(rows).encode(), headers, "application/json; charset=utf-8")
+        parts = []
+        for at in range(0, len(rows), 500):
+            parts.append(json.dumps(rows[at : at + 500])[1:-1])
+            await checkpoint()
+        await answer.whole(200, f"[{', '.join(parts)}]".encode(), headers, "application/json; charset=utf-8")
         return
     if wanted != "plain":
         raise Refused(406, "The listing format must be plain or json")

@@ -20,6 +20,7 @@ logger = logging.getLogger(__name__)
 
 DOCUMENT_PATH = "/v1/openapi.json"  # the only path that needs no credentials
 BODY_BYTES_MAX = 256 * 1024
+BODY_COMMAS_MAX = 4096
 BODY_S = 30.0
 AUDITED_CHARACTERS_MAX = 2000
 _CHALLENGE = {"WWW-Authenticate": "Bearer"}
@@ -110,6 +111,8 @@ class Guard:
                 if len(body) > BODY_BYTES_MAX:
                     return failure(413, "InvalidParameters", f"a request body has at most {BODY_BYTES_MAX} bytes")
                 if not message.get("more_body"):
+                    if body.count(b",") > BODY_COMMAS_MAX:  # the framework reports each wrong item, which takes long
+                        return failure(413, "InvalidParameters", f"a request body has at most {BODY_COMMAS_MAX} items")
                     return bytes(body)
         return failure(408, "TransportError", f"the request body did not arrive within {BODY_S:.0f} s")
 

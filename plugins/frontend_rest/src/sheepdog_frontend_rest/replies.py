@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import Any
 
 from starlette.responses import JSONResponse
@@ -42,11 +42,16 @@ class Error:
     """Whether the same request can succeed later."""
 
 
+def _fields(record: Any) -> dict[str, Any]:  # Any: a dataclass
+    """As ``dataclasses.asdict``, which would copy every value and take most of the time of a long page."""
+    return {name: getattr(record, name) for name in record.__dataclass_fields__}
+
+
 class Json(JSONResponse):
     """Renders records. Its output is ASCII, because names that are not UTF-8 have no other form in JSON."""
 
     def render(self, content: Any) -> bytes:  # Any: records, and what JSON has
-        return json.dumps(content, default=asdict, separators=(",", ":"), allow_nan=False).encode() + b"\n"
+        return json.dumps(content, default=_fields, separators=(",", ":"), allow_nan=False).encode() + b"\n"
 
 
 def failure(status: int, name: str, message: str, headers: dict[str, str] | None = None) -> Json:

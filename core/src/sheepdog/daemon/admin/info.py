@@ -11,6 +11,7 @@ from bisect import bisect_left
 from collections.abc import Iterable
 
 import cbor2
+from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.services import Clock
 from sheepdog.contracts.store import REPLICA, ObjectStore, ShardKey
@@ -291,8 +292,11 @@ class Info:
 
     async def oids_exist(self, request: Request) -> Response:
         """OIDS_EXIST: those of the listed objects that this sheep does not hold."""
-        missing = await self._missing(unpack_oids(request.body))
-        return Response(Result.NO_OBJ if missing else Result.SUCCESS, body=pack_oids(missing))
+        body, missing, step = memoryview(request.body), bytearray(), 64 * 1024
+        for at in range(0, len(body), step):
+            missing += pack_oids(await self._missing(unpack_oids(body[at : at + step])))
+            await checkpoint()
+        return Response(Result.NO_OBJ if missing else Result.SUCCESS, body=missing)
 
     async def _missing(self, oids: list[int]) -> list[int]:
         if self._backend.store is None:

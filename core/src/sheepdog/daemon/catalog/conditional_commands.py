@@ -26,6 +26,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
+from anyio.lowlevel import checkpoint
+
 from sheepdog.daemon.catalog.group_snapshots import GroupSnapshots
 from sheepdog.daemon.catalog.unmapped_objects import UnmappedObjects
 from sheepdog.daemon.catalog.vdi import CHANGED, Vdis
@@ -100,6 +102,7 @@ class ConditionalCommands:
         return answer
 
     async def _holds(self, section: Section, expected: _Expected, unused: bool) -> bool:
+        await checkpoint()
         found = await self._vdis.lookup(section, expected.name)
         vid = found.vid if found.outcome is Outcome.FOUND else 0
         if expected.vid not in (None, vid) and not (expected.vid == ANY_VOLUME and vid):

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
+from itertools import islice, takewhile
 from struct import iter_unpack
 
 import cbor2
@@ -28,6 +29,7 @@ from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result
 
 EPOCHS_MAX = 256  # that are looked through for absent replica nodes, the newest first
+VIDS_MAX = 1024  # in one request
 
 
 def presumed(known: VdiState) -> InodeHeader:
@@ -111,9 +113,11 @@ class Absence:
         """
         if len(request.body) % 4:
             raise InvalidParameters(f"{len(request.body)} bytes are not a valid list of vids")
-        vids = [vid for (vid,) in iter_unpack("<I", bytes(request.body))]
         # Behind the list is room for the answer.
-        told = await self.away(vids[: vids.index(0)] if 0 in vids else vids)
+        vids = list(islice(takewhile(bool, (vid for (vid,) in iter_unpack("<I", request.body))), VIDS_MAX + 1))
+        if len(vids) > VIDS_MAX:
+            raise InvalidParameters(f"at most {VIDS_MAX} vids can be asked for at once")
+        told = await self.away(vids)
         body = cbor2.dumps({"volumes": [volume._asdict() for volume in told]})
         return Response(Result.BUFFER_SMALL) if len(body) > request.data_length else Response(body=body)
 

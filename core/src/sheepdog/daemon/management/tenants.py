@@ -162,8 +162,9 @@ class Tenants:
         return await self._changes[command](scope, fields, handler)
 
     async def _check_new_tokens(self, fields: Fields, caller: Token | None) -> None:
-        for change in requested_changes(fields.get("changes")):
-            new = unpack_token("", change.text) if change.subject == TOKEN else None
+        tokens = [one for one in messages.sequence(fields, "changes") if isinstance(one, list) and one[:1] == [TOKEN]]
+        for change in requested_changes(tokens):
+            new = unpack_token("", change.text)
             if new is not None and caller is not None and caller.expires and not new.is_expired(caller.expires):
                 raise NotPermitted("a token that expires cannot create one that is valid for longer")
             if new is not None and has_terms(new):

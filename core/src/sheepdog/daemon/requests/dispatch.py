@@ -21,9 +21,12 @@ from sheepdog.daemon.requests.failures import FailureLog
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.runtime.unexpected import failure_result
 from sheepdog.daemon.state import SheepState
+from sheepdog.errors import InvalidParameters
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.toolkit import permits
 from sheepdog.toolkit.net.tls import TlsChannel
+from sheepdog.wire.bounded import BYTES_MAX
+from sheepdog.wire.extensions import OWN_OPCODES, START_REFUSED, VOLUME_HEADERS_HERE, VOLUMES_AWAY
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.opcodes import OP_TABLE, PROTO_VER, SHEEP_PROTO_VER, Op, op_name
 from sheepdog.wire.results import Result
@@ -31,6 +34,7 @@ from sheepdog.wire.results import Result
 logger = logging.getLogger(__name__)
 
 TASKS_MAX = 256
+OIDS_BYTES_MAX = 16 << 20
 CLIENT_IO = (Op.READ_OBJ, Op.WRITE_OBJ, Op.CREATE_AND_WRITE_OBJ)
 _OBJECT_IO = frozenset({Op.CREATE_AND_WRITE_OBJ, Op.READ_OBJ, Op.WRITE_OBJ, Op.DISCARD_OBJ})
 OBJECT_OPERATIONS = frozenset({Op.CREATE_AND_WRITE_OBJ, Op.READ_OBJ, Op.WRITE_OBJ, Op.REMOVE_OBJ, Op.FLUSH_VDI})
@@ -130,6 +134,7 @@ class Dispatcher:
 
         def run(connection: ClientConnection, request: Request) -> None:
             try:
+                _check_length(request)
                 response = handler(request)
             except Exception as error:
                 response = self.failed(request.opcode, error)
@@ -145,6 +150,7 @@ class Dispatcher:
         """
 
         def run(connection: ClientConnection, request: Request) -> None:
+            _check_length(request)
             if unlimited or self._tasks < TASKS_MAX:
                 self._tasks += 1
                 self._spawn(self._run_task, connection, request, handler)
@@ -242,6 +248,14 @@ class Dispatcher:
             "req=0x%x, fd=%d, client=%s, op=%s, data=%s%s",
             id(request), connection.number, remote, self._admin[request.opcode], data, tail,
         )  # fmt: skip
+
+
+def _check_length(request: Request) -> None:
+    """Refuses a control request whose body is longer than any that its handler is made for."""
+    if request.opcode < OWN_OPCODES or request.opcode in (VOLUMES_AWAY, VOLUME_HEADERS_HERE, START_REFUSED):
+        most = OIDS_BYTES_MAX if request.opcode == Op.OIDS_EXIST else BYTES_MAX
+        if len(request.body) > most:
+            raise InvalidParameters(f"the body of this request has at most {most} bytes")
 
 
 def _permit(connection: ClientConnection, request: Request) -> AbstractContextManager[None]:
