@@ -76,3 +76,19 @@ def test_odd_settings():
         assert await two.list_volumes() == [volume]
 
     on_cluster(scenario, nodes=2)
+
+
+def test_a_bucket_does_not_replace_a_disk():
+    """The object service deletes leftovers of its own by name. A disk volume of such a name stays."""
+
+    async def scenario(simulation, one, two):
+        hypervolumes, disk = simulation.nodes[0].sheep.hypervolumes, await one.create_volume("s3/data", MiB)
+        await hypervolumes.create("s3/left")
+
+        await hypervolumes.delete("s3/left")
+        with pytest.raises(InvalidParameters):
+            await hypervolumes.delete("s3/data")
+
+        assert await two.list_volumes() == [disk]
+
+    on_cluster(scenario, nodes=2)

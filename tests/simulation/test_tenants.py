@@ -36,6 +36,11 @@ async def with_token(simulation, name, number=2, **terms):
     return Management(simulation.nodes[number].sheep.control.channel, scope, token=secret)
 
 
+async def back_up(simulation, name):
+    """Takes a snapshot as a backup does."""
+    await simulation.nodes[0].sheep.control.channel.send("snapshot", {"names": [name.encode()], "tag": BACKUP.encode()})
+
+
 async def refused(error, *calls):
     for call in calls:
         with pytest.raises(error):
@@ -53,14 +58,15 @@ def test_the_quota_counts_what_the_tenant_made(where):
         disk = await tenant.create_volume("t-a", MiB)
         small = await tenant.take_snapshot(disk, "small")
         await one.resize_volume(disk, 20 * MiB)
-        large, _ = await one.take_snapshot(disk, "large"), await one.take_snapshot(disk, BACKUP)
+        large, _ = await one.take_snapshot(disk, "large"), await back_up(simulation, "t-a")
         await tenant.resize_volume("t-gift", 53 * MiB)
         assert await tenant.held_bytes() == 5 * MiB
 
         await tenant.roll_back(small)
         await refused(QuotaExceeded, tenant.roll_back(large), tenant.clone_snapshot(large, "t-c"))
         await refused(NotPermitted, tenant.delete_snapshot(large))
-        await refused(InvalidParameters, tenant.take_snapshot(disk, BACKUP[:-1] + "x"))
+        await refused(InvalidParameters, *(who.take_snapshot(disk, BACKUP[:-1] + "x") for who in (one, tenant)))
+        await refused(InvalidParameters, tenant.take_snapshot(disk, "auto-2030-01-01T00:00Z"))
         await tenant.delete_snapshot(small)
         await tenant.delete_volume(disk)
         assert ([one.tag for one in await one.list_snapshots()], await tenant.held_bytes()) == (["large"], 4 * MiB)
@@ -258,7 +264,7 @@ def test_a_cluster_of_the_former_release():
         for node in simulation.nodes:
             node.sheep.state.features = FeatureSet(node.sheep.state.features.on & former, former)
         disk = await one.create_volume("t-a", 2 * MiB, labels={"old": ""})
-        old, _ = await one.take_snapshot(disk, "old"), await one.take_snapshot(disk, BACKUP)
+        old, _ = await one.take_snapshot(disk, "old"), await back_up(simulation, "t-a")
         tenant = await with_token(simulation, "t", prefix="t-", quota_bytes=5 * MiB)
         await refused(MemberTooOld, one.create_token("x", lifetime_s=5), tenant.schedule_snapshots("t-a", every="day"))
         await refused(QuotaExceeded, tenant.take_snapshot(disk, "new"))

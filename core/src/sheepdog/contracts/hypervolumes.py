@@ -125,4 +125,5 @@ class Hypervolumes(Protocol):
         """Deletes the volume, even if it is open. Its space is freed in the background.
 
         :raises VdiNotFound: no such name.
+        :raises InvalidParameters: an ordinary volume has the name. It stays.
         """

@@ -42,7 +42,7 @@ from sheepdog.daemon.cluster.codings import Codings
 from sheepdog.daemon.cluster.disk_list import DiskList
 from sheepdog.daemon.cluster.features import Features
 from sheepdog.daemon.cluster.membership import Membership
-from sheepdog.daemon.cluster.sections import Sections
+from sheepdog.daemon.cluster.sections import Section, Sections, guarded
 from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.cluster.transfer import BARRIER, FETCH_STATE
 from sheepdog.daemon.interfaces import Backend, Gateway, Lifecycle, Objects, PeerCaller, Spawn
@@ -64,7 +64,7 @@ from sheepdog.daemon.requests.trust import distrusted
 from sheepdog.daemon.schemes import Schemes
 from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import ClusterUnavailable, SheepdogError
+from sheepdog.errors import ClusterUnavailable, InvalidParameters, SheepdogError
 from sheepdog.management.api import Management
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.health import Member
@@ -75,6 +75,7 @@ from sheepdog.model.node import Node
 from sheepdog.model.ring import Ring
 from sheepdog.model.schedule import Schedule
 from sheepdog.model.vdi_state import LockState, LockType
+from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire.extensions import (
     ATTACHMENTS,
     DRIVER_REPLACE,
@@ -390,11 +391,19 @@ class Control:
         await self.vdis.make(name, wanted)
 
     async def delete_volume(self, name: bytes) -> None:
-        """The volume does not exist any more, even if somebody has it open.
+        """The hypervolume does not exist any more, even if somebody has it open.
 
         :raises VdiNotFound: no such name.
+        :raises InvalidParameters: an ordinary volume has the name.
         """
-        await self.commands.delete(Which(name), How(force=True))
+
+        async def guard(section: Section) -> None:
+            _, header = (await self.vdis.lookup(section, name)).found()
+            if not header.is_hypervolume:
+                raise InvalidParameters(f"volume {decode_name(name)} is not a hypervolume")
+
+        with guarded(guard):
+            await self.commands.delete(Which(name), How(force=True))
 
     async def open_elsewhere(self, vid: int) -> bool:
         """See ``Users.elsewhere``."""

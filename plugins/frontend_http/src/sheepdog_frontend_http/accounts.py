@@ -222,8 +222,11 @@ class Accounts:
         try:
             await self._hypervolumes.create(volume)
         except VdiExists:
+            try:
+                await self._hypervolumes.delete(volume)
+            except InvalidParameters:
+                raise BadName(f"{volume} is a disk volume: choose another name") from None
             logger.info("volume %s belongs to no container and is replaced", volume)
-            await self._hypervolumes.delete(volume)
             await self._hypervolumes.create(volume)
 
     async def delete_container(self, account_name: str, name: str) -> None:
@@ -251,7 +254,7 @@ class Accounts:
                     account.directory.placed(found[0])
             try:
                 for one in (f"{account_name}/{name}/allocator", f"{account_name}/{name}"):
-                    with suppress(VdiNotFound):  # an earlier attempt came this far
+                    with suppress(VdiNotFound, InvalidParameters):  # an earlier attempt came this far
                         await self._hypervolumes.delete(one)
             finally:
                 await self._close((account_name, name))

@@ -17,6 +17,7 @@ from sheepdog.errors import (
     TransportError,
 )
 from sheepdog.model.overlays import volume_of
+from sheepdog.model.temporary_snapshots import is_temporary
 from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
@@ -50,6 +51,8 @@ def snapshot(
         raise Usage
     if selector.snap_id:
         misuse("Please specify a non-integer value for a snapshot tag name")
+    if is_temporary(decode_name(selector.tag)):
+        misuse("Tags of that form belong to backups, mirrors and exports; choose another")
     if len(names) == 1:
         _of_one(session, names[0], selector, if_changed=if_changed, raw=raw, verbose=verbose)
         return

@@ -54,6 +54,7 @@ from sheepdog.model.settings import (
 )
 from sheepdog.model.sizes import format_size
 from sheepdog.model.stable_ids import random_id
+from sheepdog.model.temporary_snapshots import is_temporary
 from sheepdog.model.trash import check_not_reserved
 from sheepdog.model.vdi_lookup import Outcome
 from sheepdog.toolkit.volume_info import decode_name
@@ -283,8 +284,10 @@ class Creation:
         """The command ``take``."""
         volumes, tag = _volumes(fields), check_name(messages.octets(fields, "tag"), "tag")
         scope = Scope.unpack(fields.get("scope"))
+        if is_temporary(decode_name(tag)):  # such snapshots are deleted without a question
+            raise InvalidParameters("tags of that form belong to backups, mirrors and exports; choose another")
         if scope.restricted and is_reserved(tag):
-            raise InvalidParameters("tags of that form belong to the operator's backups and schedules; choose another")
+            raise InvalidParameters("tags of that form belong to the operator's schedules; choose another")
 
         async def prepare(section: Section) -> None:
             working = [await self._working(section, name, identity, scope) for name, identity in volumes]
