@@ -10,7 +10,15 @@ from contextlib import contextmanager
 
 import pytest
 
-from sheepdog_cluster_raft.journal import FRAME, DurableJournal, JournalDamaged, pack_snapshot, without_padding
+from sheepdog_cluster_raft.journal import (
+    FRAME,
+    DurableJournal,
+    JournalDamaged,
+    note_voters,
+    pack_snapshot,
+    stored_voters,
+    without_padding,
+)
 from sheepdog_cluster_raft.voters import Voters
 
 ME = "10.0.0.1:4"
@@ -247,3 +255,38 @@ def test_snapshot_lost(tmp_path, damage):
         (tmp_path / "snapshot").write_bytes(b"x" * 40)
     with pytest.raises(JournalDamaged, match=damage):
         opened(tmp_path)
+
+
+@pytest.mark.parametrize("name", ["journal", "snapshot"])
+def test_an_unreadable_file_is_damage(tmp_path, name):
+    """It does not pass by itself as a full disk does, so the sheep must say what to do."""
+    filled(tmp_path).close()
+    (tmp_path / name).unlink(missing_ok=True)
+    (tmp_path / name).mkdir()
+
+    with pytest.raises(JournalDamaged, match=f"{name} cannot be read"):
+        opened(tmp_path)
+
+
+def test_an_unusable_spare_is_replaced(tmp_path):
+    """Nobody needs its content."""
+    filled(tmp_path).close()
+    (tmp_path / "journal.spare").unlink()
+    (tmp_path / "journal.spare").mkdir()
+
+    journal = opened(tmp_path)
+    journal.deleteEntriesTo(0)
+
+    assert journal.sync() and entries(opened(tmp_path)) == [1, 2, 3, 4, 5, 6]
+
+
+@pytest.mark.parametrize("damage", [os.unlink, lambda path: os.truncate(path, 0), lambda path: path.write_text("junk")])
+def test_a_lost_log_does_not_bring_back_the_first_voters(tmp_path, damage):
+    """The first host would take itself for the only voter."""
+    DurableJournal(tmp_path, ME, [ME]).close()
+    note_voters(str(tmp_path), ME, today := Voters(9, (ME, "10.0.0.2:4", "10.0.0.3:4")))
+
+    damage(tmp_path / "journal")
+
+    assert stored_voters(str(tmp_path), ME) == today
+    assert stored_voters(str(tmp_path), "10.0.0.2:4") != today

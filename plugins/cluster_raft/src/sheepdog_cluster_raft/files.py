@@ -35,9 +35,23 @@ def write_at(descriptor: int, data: bytes, offset: int) -> None:
         rest, offset = rest[count:], offset + count
 
 
+def open_expendable(path: Path, mode: int) -> int:
+    """Opens or creates a file whose content nobody needs. A new one replaces one that is damaged."""
+    flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
+    try:
+        return os.open(path, flags, mode)
+    except IsADirectoryError:
+        path.rmdir()
+    except OSError as error:
+        if error.errno not in (errno.EIO, errno.EBADMSG):
+            raise
+        path.unlink()
+    return os.open(path, flags, mode)
+
+
 @contextmanager
-def _opened(path: Path) -> Iterator[int]:
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+def _opened(path: Path, *, expendable: bool) -> Iterator[int]:
+    descriptor = open_expendable(path, 0o666) if expendable else os.open(path, os.O_RDWR | os.O_CLOEXEC)
     try:
         yield descriptor
     finally:
@@ -71,7 +85,7 @@ class ReservedFile:
         size = self._size_for(content_bytes)
         try:
             for path in (self.path if self.path.exists() else self._first, self._spare):
-                with _opened(path) as descriptor:
+                with _opened(path, expendable=path != self.path) as descriptor:
                     status = os.fstat(descriptor)
                     # On a full disk XFS refuses even a range that is allocated already.
                     if min(status.st_size, status.st_blocks * STAT_BLOCK_BYTES) < size:
@@ -91,7 +105,7 @@ class ReservedFile:
         exists = self.path.exists()
         source = self._spare if exists else self._first
         sync_directory(directory)  # after an exchange that was not flushed, the disk still takes the spare for the file
-        with _opened(source) as descriptor:
+        with _opened(source, expendable=True) as descriptor:
             size = os.fstat(descriptor).st_size
             kept = min(size, self._size_for(len(content)))
             write_at(descriptor, content.ljust(kept, b"\0"), 0)

@@ -22,10 +22,14 @@ flush failed may be lost though the next flush succeeds, so the file is written 
 
 The snapshot beside it is a frame of the same kind, and one with the voters of that moment. It is durable before the
 entries that it replaces go. A third file has the voters that the cluster began with: a frame as that one.
+
+``voters.latest`` has a header and the voters of today. Without it, a voter whose log is lost or older would go by the
+first list: the first host would begin a second cluster, and a host that has no list would wait for ever.
 """
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import struct
@@ -39,13 +43,14 @@ from typing import Any, overload
 
 import cbor2
 
-from sheepdog_cluster_raft.files import VoterFiles, write_at
+from sheepdog_cluster_raft.files import VoterFiles, open_expendable, write_at
 from sheepdog_cluster_raft.library import Entry, Journal, MemoryJournal
 from sheepdog_cluster_raft.voters import VoterLists, Voters
 
 logger = logging.getLogger(__name__)
 
 FILE_VERSION = 1
+LATEST = "voters.latest"
 FRAME = struct.Struct(">II")
 FRAME_BYTES_MAX = 64 << 20
 RETRY_S = 0.5  # between attempts to store what the disk did not take
@@ -124,6 +129,15 @@ def unpack_voters(data: bytes, at: int) -> Voters | None:
     return Voters(found[0][1], tuple(found[0][2]))
 
 
+def _read(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):  # that passes
+            raise
+        raise JournalDamaged(f"{path} cannot be read: {error.strerror}") from error
+
+
 class FollowersJournal(MemoryJournal):  # type: ignore[misc]  # the library is not typed
     """The log of a server without a vote. It has nothing to remember, except who votes."""
 
@@ -197,7 +211,9 @@ class DurableJournal(Journal):
 
     def _first_voters(self, voters: Sequence[str], reading: bool) -> Voters:
         path = self._files.voters.path
-        found = unpack_voters(path.read_bytes(), 0) if path.exists() else None
+        found = None
+        with suppress(OSError):
+            found = unpack_voters(path.read_bytes(), 0)
         if found is None:
             found = Voters(0, tuple(voters))
             if voters and not reading:
@@ -205,7 +221,7 @@ class DurableJournal(Journal):
         return found
 
     def _load(self) -> None:
-        data = self._path.read_bytes()
+        data = _read(self._path)
         at = 0
         for fields, at in frames(data):
             try:
@@ -256,7 +272,7 @@ class DurableJournal(Journal):
             if self._entries and self._entries[0][1] != 1:
                 raise JournalDamaged(f"{self._path} begins at entry {self._entries[0][1]}, but its snapshot is missing")
             return
-        self.snapshot = without_padding(self._snapshot.read_bytes())
+        self.snapshot = without_padding(_read(self._snapshot))
         (before, last, *_), voters = unpack_snapshot(self.snapshot, str(self._snapshot))
         if voters is not None:
             self.lists.first = voters
@@ -455,12 +471,30 @@ class DurableJournal(Journal):
         self._close()
 
 
+def note_voters(directory: str, address: str, voters: Voters) -> None:
+    """Records who votes now, for a start with a damaged log. A failure only leaves the record older or missing."""
+    with suppress(OSError):
+        descriptor = open_expendable(Path(directory) / LATEST, 0o666)
+        try:
+            write_at(descriptor, pack([Frame.HEADER, FILE_VERSION, address]) + pack_voters(voters), 0)
+        finally:
+            os.close(descriptor)
+
+
+def _noted_voters(directory: Path, address: str) -> Voters | None:
+    with suppress(OSError):
+        data = (directory / LATEST).read_bytes()
+        if (header := unpack(data, 0)) is not None and header[0] == [Frame.HEADER, FILE_VERSION, address]:
+            return unpack_voters(data, header[1])
+    return None
+
+
 def stored_voters(directory: str | None, address: str | None) -> Voters | None:
-    """The voters that the log in this directory says; None if it does not, or is none of that address."""
-    if directory is None or address is None or not (Path(directory) / "journal").exists():
+    """The newest voters that this directory knows of; None if it knows none, or belongs to another address."""
+    if directory is None or address is None:
         return None
-    try:
-        found = DurableJournal(Path(directory), address, reading=True).lists.newest
-    except (JournalDamaged, OSError):
-        return None  # who wants to use it will say what is wrong
-    return found if found.addresses else None
+    found = [_noted_voters(Path(directory), address)]
+    if (Path(directory) / "journal").exists():
+        with suppress(JournalDamaged, OSError):  # the server that uses it will say what is wrong
+            found.insert(0, DurableJournal(Path(directory), address, reading=True).lists.newest)
+    return max((one for one in found if one is not None and one.addresses), key=lambda one: one.index, default=None)

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any
 
 from sheepdog.api import ClusterUnavailable, ConfigError
-from sheepdog_cluster_raft.files import LOCK
-from sheepdog_cluster_raft.journal import JournalDamaged
+from sheepdog_cluster_raft.files import LOCK, open_expendable
+from sheepdog_cluster_raft.journal import JournalDamaged, note_voters
 from sheepdog_cluster_raft.library import FAIL_REASON
 from sheepdog_cluster_raft.log import TICK_S, Applied, ReplicatedLog, voters_entry
 from sheepdog_cluster_raft.options import NONE, RaftOptions
@@ -36,7 +36,7 @@ def lock(directory: Path) -> int:
 
     :raises OSError: one does, or the directory cannot be written.
     """
-    descriptor = os.open(directory / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    descriptor = open_expendable(directory / LOCK, 0o600)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
@@ -67,6 +67,7 @@ class Server:
     def __init__(self, options: RaftOptions) -> None:
         self._options = options
         self._stopping = False
+        self._noted: Voters | None = None
         self._log: ReplicatedLog | None = None
         self._claimed = ExitStack()
         self._started = threading.Event()
@@ -88,7 +89,8 @@ class Server:
         self._started.wait()
         if isinstance(self._failure, JournalDamaged):
             raise ConfigError(
-                f"{self._failure}. While all other voters run, this one can start again with an empty {directory}"
+                f"{self._failure}. While all other voters run, this one can start again with an empty log: "
+                f"rm -rf {directory}/journal {directory}/snapshot"
             ) from self._failure
         if isinstance(self._failure, OSError):  # a full disk, most often; that passes
             raise ClusterUnavailable(f"cannot write to {directory}: {self._failure.strerror}") from self._failure
@@ -127,6 +129,10 @@ class Server:
         except Exception:
             # The library goes on after its own errors as well; a dead server would help nobody.
             logger.exception("raft server %s", log.address)
+        if log.voters != self._noted and log.votes and log.is_up_to_date:
+            assert self._options.directory is not None and log.address is not None, "a voter has both"
+            self._noted = log.voters
+            note_voters(self._options.directory, log.address, log.voters)
         if log.misplaced and (log.votes or self._options.directory is not None):
             try:
                 self._log = self._successor(log)

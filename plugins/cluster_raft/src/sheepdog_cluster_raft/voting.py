@@ -52,6 +52,11 @@ class VotingLog(LibraryServer):
         return self._is_current is True and (self.address in self.voters.addresses) != self.votes
 
     @property
+    def is_up_to_date(self) -> bool:
+        """``voters`` is the list of today."""
+        return bool(self.is_leader or self._is_current)
+
+    @property
     def _is_current(self) -> bool | None:
         """Whether we have all that the others agreed upon; None if we have not heard yet.
 
