@@ -270,3 +270,17 @@ def test_asked_to_end_again_and_again(fresh_cluster: Callable[..., SheepCluster]
     assert sheep.process.returncode == 0
     assert sheep.log_tail().rstrip().endswith(") shutdown")
     assert not sheep.pid_path.exists()
+
+
+@pytest.mark.slow
+def test_unusable_logs_and_socket(tmp_path: Path) -> None:
+    """The sheep sets them aside, and starts with new ones."""
+    with daemon(tmp_path) as one:
+        for name in ("sheep.log", "audit.log"):
+            (one.base / name).mkdir(parents=True)
+        (one.base / "sock").write_text("no socket")
+
+        assert one.start().returncode == 0
+        one.read_pid()
+        assert (one.base / "sock").is_socket() and len(list(one.base.glob("*.unusable-*"))) == 3
+        wait_until(lambda: "started" in one.log(), "the line about the start")

@@ -6,6 +6,7 @@ start: then with an exit code that says so. Until then it shows warnings and err
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import logging
 import os
@@ -14,7 +15,9 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import NoReturn
 
 from sheepdog.daemon.config import SheepConfig
@@ -207,6 +210,7 @@ def run(config: SheepConfig, early: logging.Handler, writer: int | None, *, term
     except ConfigError as error:
         _log_lines(error)
         return 1
+    _set_aside_unusable(config.base)
     try:
         log_file = sheep_log.start(config.log, config.port, early, terminal=terminal)
     except OSError as error:
@@ -231,6 +235,25 @@ def run(config: SheepConfig, early: logging.Handler, writer: int | None, *, term
     finally:
         pid_file.remove()
         directory.unlock()
+
+
+def _set_aside_unusable(base: str) -> None:
+    """The logs and the socket of the base directory get new files if the old ones cannot be used."""
+    for name in (LOG_NAME, sheep_log.AUDIT_NAME, "sock"):
+        path = os.path.join(base, name)
+        if not os.path.lexists(path) or (Path(path).is_socket() if name == "sock" else _opens(path)):
+            continue
+        with suppress(OSError):
+            os.rename(path, aside := f"{path}.unusable-{time.strftime('%Y-%m-%d-%H-%M-%S')}")
+            logger.warning("%s cannot be used, and is now %s", path, aside)
+
+
+def _opens(path: str) -> bool:
+    try:
+        os.close(os.open(path, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK))
+    except OSError as error:
+        return error.errno not in (errno.EISDIR, errno.EIO, errno.EBADMSG, errno.EACCES)
+    return True
 
 
 def rotate(log_file: sheep_log.RotatingFile | None) -> None:

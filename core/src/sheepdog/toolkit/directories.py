@@ -5,8 +5,10 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+import shutil
 
 _UNSUPPORTED = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.ENODEV})
+_UNUSABLE = frozenset({errno.EISDIR, errno.EIO, errno.ELOOP, errno.ENXIO, errno.EBADMSG})
 _AT_FDCWD, _RENAME_EXCHANGE = -100, 2  # linux/fcntl.h, linux/fs.h
 
 _renameat2 = getattr(ctypes.CDLL(None, use_errno=True), "renameat2", None)  # glibc has it since 2.28
@@ -29,6 +31,42 @@ def sync_directory(path: str | os.PathLike[str], *, if_supported: bool = False) 
             raise
     finally:
         os.close(fd)
+
+
+def remove_path(path: str | os.PathLike[str]) -> None:
+    """Nothing has this name, also if a directory has taken the place of a file.
+
+    :raises OSError: it cannot be removed.
+    """
+    try:
+        os.unlink(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return
+    except IsADirectoryError:
+        shutil.rmtree(path)
+
+
+def replace_file(source: str | os.PathLike[str], target: str | os.PathLike[str]) -> None:
+    """As ``os.rename``, also if a directory has taken the place of the target."""
+    try:
+        os.rename(source, target)
+    except IsADirectoryError:
+        remove_path(target)
+        os.rename(source, target)
+
+
+def open_or_replace(path: str | os.PathLike[str], flags: int, mode: int) -> int:
+    """Opens or creates a file whose content can be done without. A new one replaces one that is unusable.
+
+    :raises OSError: the directory does not take a new file either.
+    """
+    try:
+        return os.open(path, flags | os.O_CREAT, mode)
+    except OSError as error:
+        if error.errno not in _UNUSABLE:
+            raise
+    remove_path(path)
+    return os.open(path, flags | os.O_CREAT, mode)
 
 
 def exchange_names(one: str | os.PathLike[str], other: str | os.PathLike[str]) -> bool:

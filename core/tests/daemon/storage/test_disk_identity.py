@@ -173,6 +173,26 @@ def test_foreign_and_copied_disks(host, tmp_path):
     host.refused("has lost its label")
 
 
+@pytest.mark.parametrize("damage", ["garbled", "unreadable"])
+def test_a_damaged_label_costs_no_object(host, damage):
+    """The only disk is not taken for a foreign one, and the advice keeps its objects."""
+    host.config = replace(host.config, disks=(str(host.one),))
+    host.serve()
+    label = host.one / "sheepdog.id"
+    text = label.read_text()
+    if damage == "garbled":
+        label.write_text(f"{text[:20]}{int(text[20], 16) ^ 1:x}{text[21:]}")
+    else:
+        label.unlink()
+        label.mkdir()
+
+    host.refused(f"To use its objects where no other host has them: touch {host.one}/sheepdog-accept")
+    (host.one / "sheepdog-accept").touch()
+    assert survey(host.config).disk_outdated
+    host.serve()
+    assert host.used() == {"one"} and read_label(str(host.one)) is not None
+
+
 def test_empty_base_directory(host):
     """The file beside the configuration tells that it was in use, and so do the labels of the disks."""
     empty(host.base)

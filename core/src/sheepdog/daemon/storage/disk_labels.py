@@ -14,7 +14,7 @@ from typing import NamedTuple
 from sheepdog.daemon.identity import ACCEPT_FILE
 from sheepdog.daemon.storage.storedir import FILE_MODE
 from sheepdog.toolkit import linux
-from sheepdog.toolkit.directories import sync_directory
+from sheepdog.toolkit.directories import open_or_replace, sync_directory
 from sheepdog.toolkit.filestore.disk import LABEL_FILE
 from sheepdog.toolkit.filestore.io import write_all
 
@@ -55,7 +55,7 @@ def create_label(path: str, label: Label) -> None:
 
     :raises OSError: it may have either label or none.
     """
-    fd = os.open(os.path.join(path, LABEL_FILE), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
+    fd = open_or_replace(os.path.join(path, LABEL_FILE), os.O_WRONLY | os.O_CLOEXEC, FILE_MODE)
     try:
         content = memoryview(label.pack())
         write_all(fd, content, 0)

@@ -132,7 +132,7 @@ class _Comparison:
             drop = f"to start without the disks that are refused: touch {config.base}/{DROP_FILE}"
             raise DirectoryRefused("\n".join([*self._problems, drop] if found.paths else self._problems))
         if not found.paths:
-            lines = [f"{path} is not used: {disk.out}. {_replace_it(path)}" for path, disk in found.disks.items()]
+            lines = [f"{path} is not used: {disk.out}. {_ways_back(path)}" for path, disk in found.disks.items()]
             raise DirectoryRefused("\n".join([*lines, NO_DISK]))
         before = {path: disk.id for path, disk in self._known.items() if not disk.out}
         now = {path: found.disks[path].id for path in found.paths}
@@ -147,7 +147,11 @@ class _Comparison:
         try:
             label = read_label(path)
         except OSError as error:
-            return replace(expected or new_disk(path), out=f"it cannot be read: {error.strerror}")
+            if not _has(path, ACCEPT_FILE):
+                return replace(expected or new_disk(path), out=f"it cannot be read: {error.strerror}")
+            label = None
+        if label is not None and any(_is_garbled(label.id, known) for known in self._by_id):
+            label = None
         if label is not None and label.id in self._by_id:
             return self._own(path, label)
         if expected is not None and not (expected.generation or expected.out or _is_unmounted(path, expected)):
@@ -216,6 +220,15 @@ class _Comparison:
 
 def _is_unmounted(path: str, disk: DiskRecord) -> bool:
     return is_unmounted(disk.mount, mount_point(os.path.realpath(path)))
+
+
+def _is_garbled(found: str, known: str) -> bool:
+    """Random ids differ in most of their digits, so this is a damaged label and not that of another host."""
+    return 0 < sum(one != other for one, other in zip(found, known, strict=False)) <= 2
+
+
+def _ways_back(path: str) -> str:
+    return _replace_it(path) if is_empty(path) else f"{_use_it(path)} {_replace_it(path)}"
 
 
 def _use_it(path: str) -> str:
