@@ -29,7 +29,7 @@ _INNER_ENTRY_BYTES = 16
 class WalkedVdi:
     """A vdi as far as it was read, or as the sheep told of it."""
 
-    __slots__ = ("_call", "_counts", "_first", "buffer", "header")
+    __slots__ = ("_call", "_counts", "_first", "buffer", "header", "parent_listed")
 
     def __init__(self, call: Call, buffer: bytearray, told: VolumeHeader | None = None) -> None:
         """:param told: instead of ``buffer``."""
@@ -38,6 +38,7 @@ class WalkedVdi:
         self.header = InodeHeader.unpack(buffer) if told is None else told.header
         self._counts = None if told is None else told.counts
         self._first = None if told is None else told.first
+        self.parent_listed = True
 
     def read_map(self) -> None:
         """The part of the map that the size of the vdi needs is in memory.
@@ -88,7 +89,13 @@ class WalkedVdi:
             owners = [owner for _, owner in self.items()]
         else:
             owners = map_view(self.buffer).tolist()
-        return count_objects(vid, owners)
+        counts = count_objects(vid, owners)
+        if counts[1] and not self.parent_listed:  # the sheep knows whether it is the only heir of a deleted snapshot
+            from sheepdog.client.headers import volume_headers
+
+            told = (volume_headers(self._call, vid, vid, room=1) or {}).get(vid)
+            counts = counts if told is None else told.counts or counts
+        return counts
 
 
 class ReadAll(Protocol):
@@ -123,7 +130,7 @@ def walk(
     """
     failed = failed or _raise
     vids = admin.used_vids(call) if name is None else vids_named(call, name)
-    many = len(vids) > AT_ONCE
+    many, listed = len(vids) > AT_ONCE, set(vids)
     parts = _told(call, vids, failed, maps=maps) if many and not entries else [(vids, {})]
     for some, told in parts:
         reads = _first_reads(read_all, [vid for vid in some if vid not in told], maps=maps, many=many)
@@ -134,6 +141,7 @@ def walk(
             response, length = next(reads)
             try:
                 walked = WalkedVdi(call, volume.bytes_read(response, inode_oid(vid), length))
+                walked.parent_listed = walked.header.parent_vdi_id in listed
                 if walked.header.name and maps:
                     walked.read_map()
             except (volume.ObjectReadError, ProtocolError) as error:

@@ -455,6 +455,14 @@ class Control:
         """The map entry for the volume's copy of an object of ``source``: its vid, or that of an overlay."""
         return self.state.owner_of_copy(vid, source)
 
+    def copy_shares(self, vid: int, source: int) -> bool:
+        """See ``SheepState.copy_shares``."""
+        return self.state.copy_shares(vid, source)
+
+    def inherited(self, vid: int) -> set[int]:
+        """See ``VdiTable.inherited``."""
+        return self.state.vdis.inherited(vid)
+
     def thin(self) -> bool:
         """Whether the cluster is thin."""
         return self.state.thin

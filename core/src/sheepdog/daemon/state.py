@@ -135,6 +135,12 @@ class SheepState:
             return vid
         return owner if self.class_of(vid) == self.class_of(parent) else vid
 
+    def copy_shares(self, vid: int, source: int) -> bool:
+        """Whether the volume's copy of an object of ``source`` is placed and coded like that object."""
+        parent, schemes, placed = volume_of(source), self.vdis.schemes, self.placement_oid
+        alike = schemes.get(vid) == schemes.get(parent) and self.class_of(vid) == self.class_of(parent)
+        return alike and placed(self.owner_of_copy(vid, source) << 32) == placed(source << 32)
+
     def disks_for(self, oid: int) -> tuple[str, ...]:
         """The paths of this sheep's disks that have the class of the object. None means that any disk will do."""
         name = self.vdis.placing.class_of_object(self.ring, oid)

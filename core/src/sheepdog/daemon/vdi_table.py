@@ -378,6 +378,17 @@ class VdiTable:
         """Those volumes, the nearest first, without the descendants of those that are in ``past`` by then."""
         return self._families.living(vid, past)
 
+    def inherited(self, vid: int) -> set[int]:
+        """The deleted ancestors whose objects only this volume and its descendants can still name."""
+        found: set[int] = set()
+        child = self.get(vid)
+        while child is not None and (parent := self.get(child.parent_vid)) is not None and parent.vid not in found:
+            if not parent.deleted or any(one != child.vid for one in self.living(parent.vid, (child.vid,))):
+                break
+            found.add(parent.vid)
+            child = parent
+        return found
+
     def dead_families(self) -> list[int]:
         """All vids, ascending, of families of which every member is deleted and holds nothing any more."""
         families = self._families.extinct()

@@ -11,7 +11,7 @@ overlays reads them correctly. It takes them for objects of a snapshot, and copi
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from sheepdog.model.ids import TYPE_BITS, VID_MASK, VID_SHIFT
 
@@ -42,8 +42,11 @@ def is_overlay_of(vid: int, owner: int) -> bool:
     return owner > VID_MASK and owner & VID_MASK == vid
 
 
-def count_objects(vid: int, owners: Iterable[int]) -> tuple[int, int]:
-    """How many of the map entries name objects that the vid has made, and how many name those of its ancestors."""
+def count_objects(vid: int, owners: Iterable[int], inherited: Container[int] = ()) -> tuple[int, int]:
+    """How many of the map entries name objects that the vid has made, and how many name those of its ancestors.
+
+    :param inherited: ancestors whose objects count as its own.
+    """
     counts = Counter(filter(None, owners))
-    own = sum(count for owner, count in counts.items() if volume_of(owner) == vid)
+    own = sum(count for owner, count in counts.items() if volume_of(owner) == vid or volume_of(owner) in inherited)
     return own, counts.total() - own

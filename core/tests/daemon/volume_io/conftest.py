@@ -359,6 +359,12 @@ class Control:
     def owner_of_copy(self, vid, source):
         return vid
 
+    def copy_shares(self, vid, source):
+        return False
+
+    def inherited(self, vid):
+        return ()
+
     def thin(self):
         return self.cluster.thin
 

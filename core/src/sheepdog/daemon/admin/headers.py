@@ -8,7 +8,7 @@ What nobody tells (one is an old sheep, or a primary lacks the inode) is left ou
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 
 import anyio
@@ -120,15 +120,19 @@ class VolumeHeaders:
             return []
         found: list[bytes] = []
         for start in range(0, len(vids), AT_ONCE):
-            found += await backend.use(partial(_read_all, vids[start : start + AT_ONCE]))
+            inherited = self._state.vdis.inherited if self._state.thin else lambda _: set()
+            found += await backend.use(
+                partial(_read_all, {vid: inherited(vid) for vid in vids[start : start + AT_ONCE]})
+            )
         return found
 
 
-def _read_all(vids: Sequence[int], store: ObjectStore) -> list[bytes]:
+def _read_all(vids: Mapping[int, set[int]], store: ObjectStore) -> list[bytes]:
+    """:param vids: each with the deleted ancestors whose objects count as its own."""
     found = []
-    for vid in vids:
+    for vid, ancestors in vids.items():
         try:
-            entry = _read(vid, store)
+            entry = _read(vid, ancestors, store)
         except (StoreError, ProtocolError):
             continue  # the client finds out by itself what it is
         if entry is not None:
@@ -136,7 +140,7 @@ def _read_all(vids: Sequence[int], store: ObjectStore) -> list[bytes]:
     return found
 
 
-def _read(vid: int, store: ObjectStore) -> bytes | None:
+def _read(vid: int, ancestors: set[int], store: ObjectStore) -> bytes | None:
     """The entry of one volume, ``None`` if it was deleted."""
     key = ShardKey(inode_oid(vid))
     begin = memoryview(bytearray(FIRST_BYTES))
@@ -151,7 +155,7 @@ def _read(vid: int, store: ObjectStore) -> bytes | None:
         end = MAP_OFFSET + min(header.objects, MAP_ENTRIES) * MAP_ENTRY_BYTES
         for part in _parts(key, begin, end, store):
             if bytes(part) != _ZEROS[: len(part)]:
-                made, inherited = count_objects(vid, part.cast("I"))
+                made, inherited = count_objects(vid, part.cast("I"), ancestors)
                 own, shared = own + made, shared + inherited
     return VOLUME_HEADER.pack(own, shared, first, bytes(begin[:FIELDS_BYTES]))
 

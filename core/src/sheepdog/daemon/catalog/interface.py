@@ -6,7 +6,7 @@ Open volumes call ``VdiControl``, which ``control.Control`` implements. The cata
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Collection, Container, Sequence
 from typing import NamedTuple, Protocol
 
 from sheepdog.contracts.services import VolumeInfo
@@ -104,6 +104,12 @@ class VdiControl(Protocol):
 
     def owner_of_copy(self, vid: int, source: int) -> int:
         """The map entry for the volume's copy of an object of ``source``: its vid, or that of an overlay."""
+
+    def copy_shares(self, vid: int, source: int) -> bool:
+        """Whether that copy is placed like its source, so that a thin cluster shares all its blocks."""
+
+    def inherited(self, vid: int) -> Collection[int]:
+        """The deleted ancestors whose objects no other volume can name, except the volume's own descendants."""
 
     def thin(self) -> bool:
         """Whether the cluster is thin."""

@@ -29,6 +29,7 @@ from sheepdog.daemon.requests.client import Client, Clients
 from sheepdog.daemon.requests.failures import FailureLog
 from sheepdog.daemon.requests.retries import Retries
 from sheepdog.daemon.state import always
+from sheepdog.daemon.volume_io.adoptions import Adoptions
 from sheepdog.daemon.volume_io.block_map import FlatMap, Owners
 from sheepdog.daemon.volume_io.creations import SMALL_BYTES, Creations
 from sheepdog.daemon.volume_io.discards import Discard, PunchHole, replay_discards
@@ -36,6 +37,7 @@ from sheepdog.daemon.volume_io.object_io import ObjectIO, error_of, read_object
 from sheepdog.daemon.volume_io.object_requests import (
     PAUSE,
     ZEROS,
+    Adopting,
     ChangeStored,
     Free,
     Part,
@@ -122,6 +124,7 @@ class BlockDevice:
         self.busy: dict[int, list[Waiting]] = {}  # index -> what waits
         self.changing: set[int] = set()  # busy indexes whose entries are on their way into the inode
         self.shared_discards = SharedDiscards()
+        self.adoptions: Adopting = Adoptions(control)
         self.overlay_writes = OverlayWrites(self._signal_idle)
         self.overlay_written: Callable[[int, int], None] = OverlayMoves(self).written
         self.owner_of_copy: Callable[[int, int], int] = control.owner_of_copy

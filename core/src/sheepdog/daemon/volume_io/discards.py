@@ -4,10 +4,10 @@ For an object that the volume owns, the object's primary does the work (``object
 entry, so the gateway needs the map lease. The index is busy meanwhile, so that the gateway neither releases the lease
 nor creates the object again before the map in memory shows the hole.
 
-An object that is shared with a snapshot cannot be changed, and copying it to hold the zeros would take space on disks
-that may be full. The discard is therefore only recorded, and the volume drops its reference once no data is left in the
-object. If a write copies the object first, the recorded discards are replayed on the copy. The records are in memory
-only: losing them costs space, not data.
+An inherited object cannot be changed. In a thin cluster the volume adopts it first (``adoptions``), which takes no
+space. Elsewhere a copy would take space on disks that may be full. The discard is then only recorded, and the volume
+drops its reference once no data is left in the object. If a write copies the object first, the recorded discards are
+replayed on the copy. The records are in memory only: losing them costs space, not data.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Any
 
 from sheepdog.daemon.volume_io.object_io import error_of
 from sheepdog.daemon.volume_io.object_requests import ZEROS, Free, Write, Zero
+from sheepdog.errors import StoreFull
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import MAP_ENTRY_BYTES, map_offset
 from sheepdog.wire.results import Result
@@ -33,12 +34,20 @@ class PunchHole(Zero):
 
     def start(self) -> None:
         device, index = self.device, self.index
+        if index not in device.busy and device.exact and device.adoptions.adopt(self, self._adopted):
+            return
         if index in device.busy or not self.in_place:
             super().start()
         elif device.exact:
             self._alone(self._submit)
         else:
             device.wait_for_lease(self)
+
+    def _adopted(self, error: Exception | None, _: object) -> None:
+        if error is None:
+            self.resume()
+        else:
+            self.done(error, None)
 
     def _submit(self) -> None:
         device = self.device
@@ -86,9 +95,19 @@ class Discard(PunchHole):
         owner = device.owners[index]
         if index in device.busy or not owner or self.in_place or not device.exact:
             super().start()
-            return
-        self.vid, self.owner, self._reads = device.vid, owner, 0
-        device.shared_discards.add(index, (self.vid, owner), self.begin, self.begin + len(self.data))
+        elif not device.adoptions.adopt(self, self._adopted):
+            self._record()
+
+    def _adopted(self, error: Exception | None, _: object) -> None:
+        if isinstance(error, StoreFull):
+            self.done(None, None)  # a discard may do nothing
+        else:
+            super()._adopted(error, None)
+
+    def _record(self) -> None:
+        device, index = self.device, self.index
+        self.vid, self.owner, self._reads = device.vid, device.owners[index], 0
+        device.shared_discards.add(index, (self.vid, self.owner), self.begin, self.begin + len(self.data))
         self._scan()
 
     def _scan(self) -> None:

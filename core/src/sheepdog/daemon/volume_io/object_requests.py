@@ -47,6 +47,13 @@ ChangeStored: TypeAlias = Callable[[int], None]
 """Told the result code of one map change; READONLY: it does not count, begin again."""
 
 
+class Adopting(Protocol):
+    """See ``adoptions.Adoptions``."""
+
+    def adopt(self, part: Write, done: Done) -> bool: ...
+    def make_room(self, part: Write) -> bool: ...
+
+
 class Device(Protocol):
     """The open volume, as its parts see it (``block_device.BlockDevice``)."""
 
@@ -67,6 +74,7 @@ class Device(Protocol):
     spawn: Callable[..., None]
     ended: Exception | None
     shared_discards: SharedDiscards
+    adoptions: Adopting
     overlay_writes: OverlayWrites
     overlay_written: Callable[[int, int], None]  # as ``OverlayMoves.written``
     owner_of_copy: Callable[[int, int], int]  # as in ``VdiControl``
@@ -282,6 +290,10 @@ class Write(Part):
             client=self.client, cacheable=True,
         )  # fmt: skip
 
+    def failed(self, result: int) -> None:
+        if not (result == Result.NO_SPACE and len(self.data) and self.device.adoptions.make_room(self)):
+            super().failed(result)
+
     def _overlay_written(self, result: int, _: object) -> None:
         device, length = self.device, len(self.data)
         leased = self.generation == device.generation and device.still_exact(self.exact)
@@ -372,9 +384,12 @@ class Unshare(Write):
             device.wait_for_lease(self)
         elif device.owners[self.index] == self.source:
             self.generation, self.vid, self.owner = device.generation, device.vid, self.source
-            self._alone(self._submit_create, self.vid, 0, b"", self.source)
+            self._alone(self._submit_create, self._owner_of_copy(), 0, b"", self.source)
         else:
             self.done(None, None)
+
+    def _owner_of_copy(self) -> int:
+        return self.vid
 
 
 class Zero(Write):
