@@ -84,6 +84,7 @@ nav:
           - Behaviour under faults: faults.md
           - Recovery: recovery.md
           - Checksums and scrub: scrub.md
+          - Damaged files: damaged-files.md
           - Performance: performance.md
       - Protocols and formats:
           - NBD server: reference/nbd-server.md

@@ -17,6 +17,7 @@ from sheepdog_cli.sheep.main import main, parse
 from sheepdog_cli.sheep.setup import addresses, choices, command, driver, files, first
 from sheepdog_cli.sheep.setup.choices import Given
 from sheepdog_cli.sheep.setup.files import Settings
+from sheepdog_cli.sheep.setup.host import Host
 from sheepdog_cli.sheep.setup.questions import Questions
 from sheepdog_cli.sheep.setup.token import Token
 
@@ -343,3 +344,13 @@ def test_gateway(host) -> None:
     assert config.gateway and config.cluster.endswith(",self=none")
     assert files.read(path) == (settings, "join")
     assert driver.shared(settings.cluster) == "raft:10.0.0.1:7100"
+
+
+@pytest.mark.parametrize(("filesystem", "warns"), [("btrfs", True), ("zfs", True), ("ext4", False)])
+def test_copy_on_write_file_systems(monkeypatch, capsys, filesystem, warns) -> None:
+    """The summary warns of them, and names the disk."""
+    monkeypatch.setattr("sheepdog_cli.sheep.setup.host.filesystem_of", lambda _: filesystem)
+
+    Host("init", "/etc/sheep.toml", None).say(Settings("local", HERE, 7007, "/base", ("/d1",), 5, ""))
+
+    assert (f"Warning: the file system of /d1 is {filesystem}" in capsys.readouterr().out) == warns

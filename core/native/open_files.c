@@ -1,7 +1,7 @@
 /* Transfers through a file that stays open, each after a look whether its name still leads to it.
 
    os.stat cannot take that look: making its result costs what opening does, and it asks for the file's times, after
-   which Linux logs the inode with the next write. statx is asked for the number alone.
+   which Linux logs the inode with the next write. statx is asked for the number and the size alone.
 
    Writes that were asked for together share a look: where the directory is the same one, and no name in it has changed
    since a name was last found right, that name is still right.
@@ -73,14 +73,16 @@ static const struct stamp *stamp_of(const char *path, struct look *look, size_t 
     return look->stamp.inode && look->length == length && !memcmp(look->directory, path, length) ? &look->stamp : NULL;
 }
 
-static int has_its_name(struct ticket *file, const struct stamp *stamp)
+/* And at least `bytes`, unless the stamp spares the look: a write must not extend a file that was cut short. */
+static int has_its_name(struct ticket *file, const struct stamp *stamp, uint64_t bytes)
 {
     if (stamp != NULL && !memcmp(stamp, &file->right_at, sizeof *stamp))
         return 1;
     struct statx found;
     /* Where a link leads can change outside of the directory. */
-    if (statx(AT_FDCWD, file->path, stamp == NULL ? 0 : AT_SYMLINK_NOFOLLOW, STATX_INO, &found) != 0 ||
-        found.stx_ino != file->inode || found.stx_dev_major != file->major || found.stx_dev_minor != file->minor)
+    if (statx(AT_FDCWD, file->path, stamp == NULL ? 0 : AT_SYMLINK_NOFOLLOW, STATX_INO | STATX_SIZE, &found) != 0 ||
+        found.stx_ino != file->inode || found.stx_dev_major != file->major || found.stx_dev_minor != file->minor ||
+        found.stx_size < bytes)
         return 0;
     if (stamp != NULL)
         file->right_at = *stamp;
@@ -129,7 +131,7 @@ static PyObject *transfer(PyObject *const *arguments, Py_ssize_t count, int read
     ssize_t moved = -1;
     int uncached = 0;
     Py_BEGIN_ALLOW_THREADS
-    if (has_its_name(file, stamp_of(file->path, look, look_bytes))) {
+    if (has_its_name(file, stamp_of(file->path, look, look_bytes), reads ? 0 : offset + view.len)) {
         moved = reads ? preadv2(file->fd, &part, 1, offset, RWF_NOWAIT) : pwrite(file->fd, view.buf, view.len, offset);
         uncached = reads && moved < 0 && errno == EAGAIN;
     }
@@ -169,7 +171,7 @@ static int read_in_order(const struct part *parts, Py_ssize_t count, char *buffe
 {
     int complete = 1;
     for (Py_ssize_t i = 0; i < count; i++) {
-        if (!has_its_name(parts[i].file, NULL))
+        if (!has_its_name(parts[i].file, NULL, 0))
             return 0;
         if (complete && read_part(&parts[i], buffer, RWF_NOWAIT))
             continue;

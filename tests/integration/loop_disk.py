@@ -123,6 +123,13 @@ class SharingDisk(LoopDisk):
         _run("mkfs.xfs", "-q", "-m", "reflink=1", str(self._image))
 
 
+class BtrfsDisk(LoopDisk):
+    """A btrfs, which never overwrites in place. It has 256 MB at least."""
+
+    def _format(self) -> None:
+        _run("mkfs.btrfs", "-q", "-f", str(self._image))
+
+
 class ThinDisk(LoopDisk):
     """An ext4 that promises more than there is: while ``starved``, what was not written before fails with I/O errors.
 

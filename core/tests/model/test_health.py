@@ -13,6 +13,7 @@ from sheepdog.model.health import BROKEN, DEGRADED, HEALTHY, Facts, Member, judg
 GiB = 1 << 30
 WHOLE = {"active": False, "unfinished": False, "disabled": False, "finished": 0, "total": 0, "object_bytes": 4 << 20}
 
+DAMAGE = {"disk": "/d", "reasons": ["/d/x is missing"], "lost": 2, "kept": 1}
 CERTIFICATE = {"file": "/n.pem", "due": 5.0, "ends": 8.0}
 
 
@@ -57,6 +58,12 @@ def test_nothing_is_wrong() -> None:
         (Facts([member(stuck_s=20.0)]), DEGRADED, "stuck", "have been waiting for 20 s"),
         (Facts([member(divergent=1)]), DEGRADED, "replicas", "the replicas of 1 object may differ"),
         (Facts([member(damaged=2)]), DEGRADED, "damaged", "cannot repair 2 damaged replicas"),
+        (
+            Facts([member(store_damage=[DAMAGE])]),
+            DEGRADED, "damaged", "a:7000 has a damaged store: /d/x is missing; 2 replicas are lost; 1 file is kept",
+        ),
+        (Facts([member(store_damage=[DAMAGE], store_lacks=[b"vm"])]), DEGRADED, "damaged", "has all data of vm"),
+        (Facts([member(copy_on_write={"/d": "zfs"})]), HEALTHY, "filesystem", "the file system of /d on a:7000 is zfs"),
         (Facts([member(), Member("b:7000", None)]), DEGRADED, "silent", "b:7000 does not answer"),
         (Facts([member(), Member("b:7000", {})]), HEALTHY, "unknown", "b:7000 runs a release"),
         (Facts([member(), Member("b:7000", None, why="it ran out")]), DEGRADED, "silent", "not answer: it ran out"),

@@ -145,6 +145,8 @@ async def _run_sheep(
             plugins.make_object_store, notes.mark_durably,
         )  # fmt: skip
         store = stores.first
+        if stores.has_lost:
+            directories.disk_lost = directories.disks_moved = True
         space = (disk_config.space if disk_config is not None else 0) or store.usage().weight_bytes
     vnodes = 0 if config.gateway else config.vnodes or 128
     zone = config.zone if config.zone is not None else default_zone(identity.address)
@@ -174,6 +176,7 @@ async def _run_sheep(
             access=read_access(config.base),
             supervisor=supervisor,
             scrub_notes=ScrubNotes(config.base),
+            corrupt=() if stores is None else stores.corrupt,
             resting=give_back,
             passphrases=passphrases,
             disk_watch=DiskWatch(

@@ -56,6 +56,7 @@ from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.runtime.pulse import Pulse
 from sheepdog.daemon.runtime.spawner import Spawner
 from sheepdog.daemon.schemes import Schemes
+from sheepdog.daemon.scrub.damage import DamageWatch
 from sheepdog.daemon.scrub.notes import ScrubNotes
 from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.scrub.scrub import Scrubber
@@ -72,7 +73,7 @@ from sheepdog.daemon.volume_io.remote_opens import RemoteOpens
 from sheepdog.daemon.volume_io.throttles import Throttles
 from sheepdog.daemon.volume_io.tracing import TracedVolumes
 from sheepdog.encryption.passphrases import Passphrases
-from sheepdog.errors import SheepdogError, TransportError
+from sheepdog.errors import ShardCorrupt, SheepdogError, TransportError
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.health import LOOPBACK_NOTICE
 from sheepdog.model.node import Node, NodeId
@@ -139,6 +140,7 @@ class SheepParts:
     run_dog: RunDog | None = None
     identity: Identity = field(default_factory=Identity)  # has to outlive the sheep, as ``storedir`` does
     access: AccessRecord = field(default_factory=AccessRecord)  # as the base directory has it
+    corrupt: Sequence[ShardCorrupt] = ()  # found while the store was opened
 
 
 class Sheep:
@@ -228,9 +230,12 @@ class Sheep:
         self.connectivity = Connectivity(self.state, membership, self.peers, probes, self.spawn)
         if parts.driver.expels:
             CrashWatch(self.state, membership, services.transport, clock, self.spawn)
+        self.damage = DamageWatch(
+            self.state, shards, self.placer, self.recovery, self.objects, services.executor, clock, parts.corrupt
+        )
         self.scrubber = Scrubber(
             config.scrub, parts.scrub_notes, self.state, shards, self.placer, repairs, self.recovery,
-            services.executor, clock, services.random, self.stats, parts.announcer.object_corrupt,
+            services.executor, clock, services.random, self.stats, parts.announcer.object_corrupt, self.damage,
         )  # fmt: skip
         self.dispatcher.task(SCRUB, self.scrubber.serve, force=True)
         ClientRequests(
@@ -337,6 +342,7 @@ class Sheep:
             "damaged": len(scrub["unrepairable"]),
             "slow": {node.text: tuple(slowness) for node, slowness in self.peers.latencies.slow.items()},
             "open_volumes": len({vid for vid, _ in self.volumes.hosts()}),
+            **self.damage.facts(),
         }
 
     def _state_changed(self) -> None:

@@ -16,6 +16,7 @@ from sheepdog.model.host_health import refused_hosts, waiting_advice
 from sheepdog.model.hosts import host_of
 from sheepdog.model.plural import plural
 from sheepdog.model.sizes import format_size
+from sheepdog.model.store_health import damage_findings, filesystem_notices
 
 HEALTHY, DEGRADED, BROKEN = 0, 1, 2  # exit codes
 WORDS = ("healthy", "degraded", "broken")
@@ -98,7 +99,7 @@ def judge(facts: Facts) -> list[Problem]:
     """The worst first."""
     looks = (
         _status, _members, _data_path, _slow, _volumes, _recovery, _awaited, _drains, _replicas, _disks, _refused,
-        _voters, _certificates, _schedules, _hosts, _local_access, _classes,
+        _voters, _certificates, _schedules, _hosts, _local_access, _classes, _stores,
     )  # fmt: skip
     found = [problem for look in looks for problem in look(facts)]
     assert all(problem.about in WRONG for problem in found if problem.severity), "an unknown kind of problem"
@@ -363,6 +364,13 @@ def _drains(facts: Facts) -> Iterator[Problem]:
 def _classes(facts: Facts) -> Iterator[Problem]:
     for text, advice in class_findings(dict(_answers(facts))):
         yield Problem(DEGRADED, "class", text, advice)
+
+
+def _stores(facts: Facts) -> Iterator[Problem]:
+    for text, advice in damage_findings(dict(_answers(facts))):
+        yield Problem(DEGRADED, "damaged", text, advice)
+    for text, advice in filesystem_notices(dict(_answers(facts))):
+        yield Problem(HEALTHY, "filesystem", text, advice)
 
 
 def duration_text(seconds: float) -> str:

@@ -11,7 +11,8 @@ import os
 from typing import NamedTuple
 
 from sheepdog.errors import ConfigError
-from sheepdog.toolkit.textfiles import read_text, write_text
+from sheepdog.toolkit.state_files import read_state_file, refresh_copy
+from sheepdog.toolkit.textfiles import write_text
 
 NAME = "access"
 SOCKET, LOOPBACK = "socket", "loopback"
@@ -31,12 +32,13 @@ def read_access(base: str) -> AccessRecord:
     :raises ConfigError: the file cannot be read or is damaged.
     """
     path = os.path.join(base, NAME)
-    if not os.path.exists(path):
-        return AccessRecord()
     try:
-        found = json.loads(read_text(path))
+        data = read_state_file(base, NAME)
+        if data is None:
+            return AccessRecord()
+        found = json.loads(data)
         return AccessRecord(frozenset(map(str, found["revoked"])), str(found["local-access"]))
-    except (ConfigError, ValueError, LookupError, TypeError) as error:
+    except (OSError, ValueError, LookupError, TypeError) as error:
         raise ConfigError(f"{path} cannot be used ({error}). Copy it from another host of the cluster") from None
 
 
@@ -47,3 +49,4 @@ def write_access(base: str, record: AccessRecord) -> None:
     """
     fields = {"revoked": sorted(record.revoked), "local-access": record.local_access}
     write_text(os.path.join(base, NAME), json.dumps(fields, indent=1) + "\n")
+    refresh_copy(base, NAME)

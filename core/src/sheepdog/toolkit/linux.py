@@ -105,6 +105,16 @@ def mount_source(real_path: str) -> str:
     return sources.get(max(sources, key=len, default=""), "")
 
 
+def filesystem_of(path: str) -> str:
+    """The type of the file system that the path lies on, or would lie on; empty if that cannot be found out."""
+    real_path = os.path.realpath(path)
+    try:
+        kinds = {at: kind for at, kind in mounts() if f"{real_path}/".startswith(f"{at.rstrip('/')}/")}
+    except OSError:
+        return ""
+    return kinds.get(max(kinds, key=len, default=""), "")
+
+
 def _mount_table() -> Iterator[list[str]]:
     with open("/proc/self/mountinfo", "rb") as table:
         for line in table:

@@ -12,6 +12,7 @@ import os
 from contextlib import suppress
 
 from sheepdog.errors import ConfigError
+from sheepdog.toolkit.directories import replace_file
 
 
 def read_text(path: str) -> str:
@@ -66,7 +67,7 @@ def write_text(path: str, text: str, *, mode: int = 0o644) -> None:
             file.write(text)
             file.flush()
             os.fsync(file.fileno())
-        os.rename(new, path)
+        replace_file(new, path)
     except UnicodeEncodeError:
         raise ConfigError(f"a path in it is not valid UTF-8, so {path} cannot name it") from None
     except OSError as error:

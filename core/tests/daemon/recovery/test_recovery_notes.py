@@ -54,3 +54,15 @@ def test_a_damaged_list_of_removals_is_harmless(tmp_path):
         file.write(b"\xff" * 8)
 
     assert FileNotes(str(tmp_path)).removed == {}
+
+
+def test_a_wrong_bit_does_not_remove_another_object(tmp_path):
+    """Recovery would not rebuild that one."""
+    notes = FileNotes(str(tmp_path))
+    notes.note_removal(0x10, 5)
+    notes.note_removal(0x20, 5)
+    with (tmp_path / "recovery.removed").open("r+b") as file:
+        file.seek(16)
+        file.write(b"\x11")
+
+    assert FileNotes(str(tmp_path)).removed == {0x20: 5}

@@ -194,6 +194,7 @@ def test_writes_that_share_a_look(tmp_path):
         path.parent.mkdir()
         path.with_name("other").touch()
         path.symlink_to(tmp_path / "target") if path is paths["link"] else path.touch()
+        path.write_bytes(NEW)
         files.keep(str(path), os.open(path, os.O_WRONLY | os.O_CREAT))
     time.sleep(3.1)  # until the times of the directories can be trusted
 

@@ -183,7 +183,7 @@ def test_lock(directory):
 
 def test_lock_that_cannot_be_made(directory):
     """A lock file that cannot be opened is an error of its own, not another daemon."""
-    os.mkdir(os.path.join(directory.base, "lock"))
+    os.symlink("missing/lock", os.path.join(directory.base, "lock"))
 
     with pytest.raises(ConfigError, match="failed to open lock file") as caught:
         directory.lock()
@@ -274,7 +274,7 @@ def test_writes_are_durable(directory, monkeypatch):
     directory.write_epoch(3, EpochRecord((node(7000),), 5))
 
     epoch = os.path.join(directory.base, "epoch")
-    assert order == [f"{epoch}/00000003.0.tmp", "rename", epoch]
+    assert order[0].startswith(f"{epoch}/00000003.") and order[0].endswith(".tmp") and order[1:] == ["rename", epoch]
 
 
 # ---- epochs

@@ -171,7 +171,7 @@ def test_bounds(tmp_path, monkeypatch):
 
 def test_unwritable_intents(node):
     """Without a durable intent, writes stay durable."""
-    (node.base / INTENTS_FILE).mkdir()
+    (node.base / INTENTS_FILE).symlink_to("missing/intents")
     node.cache.accepts(1)
     node.run()
 

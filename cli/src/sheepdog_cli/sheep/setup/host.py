@@ -10,7 +10,9 @@ from typing import Any
 from sheepdog.client.connection import format_address
 from sheepdog.daemon.storage.identity_files import forget_host_files
 from sheepdog.errors import ConfigError
+from sheepdog.model.store_health import COPY_ON_WRITE, COPY_ON_WRITE_ADVICE, copy_on_write_text
 from sheepdog.toolkit import textfiles
+from sheepdog.toolkit.linux import filesystem_of
 from sheepdog.toolkit.net.socket_paths import UNIX_PATH_BYTES_MAX
 from sheepdog_cli.dog.session import Session
 from sheepdog_cli.places import CONFIG_VARIABLE, config_path, nbd_socket
@@ -173,6 +175,9 @@ class Host:
             out(f"  volumes        nbd://{settings.nbd}/NAME\n")
         if settings.nvme:
             out(f"  NVMe/TCP       {settings.nvme}, for hosts that 'dog vdi attach VOLUME NQN' names\n")
+        for path in settings.disks or (settings.directory,):
+            if (filesystem := filesystem_of(path)) in COPY_ON_WRITE:
+                out(f"\nWarning: {copy_on_write_text(path, filesystem)}; {COPY_ON_WRITE_ADVICE}.\n")
 
 
 def without_sockets(settings: Settings, given: Given) -> Settings:

@@ -25,8 +25,8 @@ import json
 import logging
 import os
 import threading
+import zlib
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from dataclasses import asdict, dataclass, field, fields
 from itertools import islice
 from struct import Struct
@@ -36,6 +36,7 @@ from sheepdog.daemon.storage.reserve import NoteFile, Reserve
 from sheepdog.daemon.storage.write_cache import INTENTS_BYTES
 from sheepdog.errors import ConfigError, StoreError
 from sheepdog.toolkit.directories import sync_directory
+from sheepdog.toolkit.state_files import read_state_file, write_state_file
 
 logger = logging.getLogger(__name__)
 
@@ -47,9 +48,17 @@ REMOVED_FILE = "recovery.removed"
 REMOVALS_MAX = 1 << 20  # entries; half as many are noted at once, the rest is for changes
 _WORD = Struct("<Q")
 _REMOVAL = Struct("<QQ")  # oid; the epoch it was removed in, 0: it was made again
-_REMOVED_BYTES = _REMOVAL.size * (1 + REMOVALS_MAX)  # a count and what it counts
+_CHECK = Struct("<I")  # of one removal; 0 if an earlier release has written it
+_CHECKS_AT = _REMOVAL.size * (
+    1 + REMOVALS_MAX
+)  # behind a count and what it counts, where earlier releases cut the file
+_REMOVED_BYTES = _CHECKS_AT + _CHECK.size * REMOVALS_MAX
 _HALF_BYTES = 8 * (1 + MARKS_MAX)  # a count and the oids
 REMOVED_BYTES_MIN = 64 << 10  # of the list of removals have their space in any case
+
+
+def _check(oid: int, epoch: int) -> int:
+    return zlib.crc32(_REMOVAL.pack(oid, epoch))
 
 
 @dataclass(slots=True)
@@ -149,20 +158,24 @@ class FileNotes(Notes):
     def __init__(self, base: str) -> None:
         """Reads what an earlier process left; a damaged file is taken for none."""
         super().__init__()
+        self._base = base
         self._path = os.path.join(base, STATE_FILE)
         self._saving = threading.Lock()
         self._counts = [0, 0]
         self._turns = self._flushed_turns = 0
-        with suppress(FileNotFoundError):
-            self._load()
+        self._load()
         self._reserve = Reserve(base)
         self._active = NoteFile(os.path.join(base, ACTIVE_FILE), 2 * _HALF_BYTES)
         self._removed = NoteFile(os.path.join(base, REMOVED_FILE), _REMOVED_BYTES, reserved=REMOVED_BYTES_MIN)
         self._intents_path = os.path.join(base, INTENTS_FILE)
         self._intent_file = NoteFile(self._intents_path, INTENTS_BYTES) if os.path.exists(self._intents_path) else None
         self._removals = min(_WORD.unpack(self._removed.read(0, 8))[0], REMOVALS_MAX)
-        for oid, epoch in _REMOVAL.iter_unpack(self._removed.read(_REMOVAL.size, _REMOVAL.size * self._removals)):
-            if epoch:
+        entries = _REMOVAL.iter_unpack(self._removed.read(_REMOVAL.size, _REMOVAL.size * self._removals))
+        checks = _CHECK.iter_unpack(self._removed.read(_CHECKS_AT, _CHECK.size * self._removals))
+        for (oid, epoch), (check,) in zip(entries, checks, strict=True):
+            if epoch >> 32 or check not in (0, _check(oid, epoch)):  # it could keep another object from being rebuilt
+                logger.warning("a damaged entry of %s is ignored", REMOVED_FILE)
+            elif epoch:
                 self.removed[oid] = epoch
             else:
                 self.removed.pop(oid, None)
@@ -171,19 +184,18 @@ class FileNotes(Notes):
             self._counts[half] = min(count, MARKS_MAX)
 
     def _load(self) -> None:
-        with open(self._path, encoding="ascii") as file:
-            try:
-                found = json.load(file)
-                known = {row.name: found[row.name] for row in fields(Progress) if row.name in found}
-                disks = known.pop("disks", [])
-                gathered_with = dict(known.pop("gathered_with", {}))
-                if not all(isinstance(value, int) for value in (*known.values(), *gathered_with.values())):
-                    raise ValueError("not a number")
-                if not (isinstance(disks, list) and all(isinstance(path, str) for path in disks)):
-                    raise ValueError("not a list of disks")
-                self.progress = Progress(**known, disks=disks, gathered_with=gathered_with)
-            except (ValueError, TypeError) as error:
-                logger.warning("%s is ignored: %s", self._path, error)
+        try:
+            found = json.loads(read_state_file(self._base, STATE_FILE) or b"{}")
+            known = {row.name: found[row.name] for row in fields(Progress) if row.name in found}
+            disks = known.pop("disks", [])
+            gathered_with = dict(known.pop("gathered_with", {}))
+            if not all(isinstance(value, int) for value in (*known.values(), *gathered_with.values())):
+                raise ValueError("not a number")
+            if not (isinstance(disks, list) and all(isinstance(path, str) for path in disks)):
+                raise ValueError("not a list of disks")
+            self.progress = Progress(**known, disks=disks, gathered_with=gathered_with)
+        except (OSError, ValueError, TypeError) as error:
+            logger.warning("%s is ignored: %s", self._path, error)
 
     def save(self) -> None:
         # Two threads may be here at once; what is older must not come last.
@@ -191,17 +203,9 @@ class FileNotes(Notes):
             self._save()
 
     def _save(self) -> None:
-        temporary = f"{self._path}.tmp"
-
-        def write() -> None:
-            with open(temporary, "w", encoding="ascii") as file:
-                json.dump(asdict(self.progress), file)
-                file.flush()
-                os.fsync(file.fileno())
-            os.rename(temporary, self._path)
-
+        data = json.dumps(asdict(self.progress)).encode()
         try:
-            self._reserve.use(write)
+            self._reserve.use(lambda: write_state_file(self._base, STATE_FILE, data))
         except OSError as error:
             # Without it a later start searches more and trusts less, nothing else.
             logger.error("cannot write %s: %s", self._path, error.strerror)
@@ -212,7 +216,7 @@ class FileNotes(Notes):
             start = half * _HALF_BYTES + 8
             words = self._active.read(start, 8 * self._counts[half])
             found.update(oid for (oid,) in _WORD.iter_unpack(words))
-        return sorted(found)
+        return sorted(found - {0})  # zeros lie behind the marks, where a damaged count reaches
 
     def mark(self, oid: int) -> None:
         half = self._current
@@ -259,6 +263,7 @@ class FileNotes(Notes):
                 return
             self._compact()
         elif self._removed.write(_REMOVAL.size * (1 + self._removals), _REMOVAL.pack(oid, epoch)):
+            self._removed.write(_CHECKS_AT + _CHECK.size * self._removals, _CHECK.pack(_check(oid, epoch)))
             self._removals += 1
             # The count last: a process that is killed in between leaves a list that is whole.
             self._removed.write(0, _WORD.pack(self._removals))
@@ -269,7 +274,9 @@ class FileNotes(Notes):
         # superseded by a later one. So a process that is killed in the middle leaves a list that says the same.
         entries = list(islice(self.removed.items(), REMOVALS_MAX // 2))
         packed = b"".join(_REMOVAL.pack(oid, epoch) for oid, epoch in entries)
+        self._removed.write(_CHECKS_AT, bytes(_CHECK.size * len(entries)))
         self._removed.write(_REMOVAL.size, packed)
+        self._removed.write(_CHECKS_AT, b"".join(_CHECK.pack(_check(*entry)) for entry in entries))
         self._removals = len(entries)
         self._removed.write(0, _WORD.pack(self._removals))
 

@@ -392,6 +392,16 @@ class Recovery:
         self._save_soon()
         self.disks_changed()
 
+    async def listed_elsewhere(self) -> set[int]:
+        """The objects that other members hold, live or stale.
+
+        :raises RequestError: OLD_NODE_VER, the epoch ended before all had answered.
+        """
+        pages = await self._lister.others()
+        if pages is None:
+            raise RequestError("the epoch changed", result=Result.OLD_NODE_VER)
+        return set(await self._lister.together(pages))
+
     def disks_changed(self) -> None:
         """Objects are to be looked for anew."""
         self._look_for_disks()

@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
 from sheepdog.daemon.storage.reserve import Reserve
+from sheepdog.toolkit.directories import replace_file
 
 logger = logging.getLogger(__name__)
 
@@ -34,6 +35,19 @@ class ScrubState:
     repaired: int = 0
     unrepairable: list[list[Any]] = field(default_factory=list)  # Any: two numbers and a text
 
+    def checked(self) -> ScrubState:
+        """:raises ValueError: it was read from a damaged file."""
+        oid, index = self.cursor
+        for key in ((oid, index, ""), *self.unrepairable):
+            match key:
+                case [int(oid), int(index), str()] if 0 <= oid < 1 << 64 and -1 <= index < 128:
+                    pass
+                case _:
+                    raise ValueError("not a shard")
+        if not all(0 <= number < 1 << 40 for number in (self.started, self.finished)):
+            raise ValueError("not a time")
+        return self
+
     @property
     def unfinished(self) -> bool:
         return self.started > self.finished
@@ -52,8 +66,8 @@ class ScrubNotes:
                 known = {item.name: found[item.name] for item in fields(ScrubState) if item.name in found}
                 blank = asdict(self.state)
                 if all(type(value) is type(blank[name]) for name, value in known.items()):
-                    self.state = ScrubState(**known)
-            except (OSError, ValueError, TypeError):
+                    self.state = ScrubState(**known).checked()
+            except (OSError, ValueError, TypeError, RecursionError):
                 pass  # none yet, or damaged: the next pass begins at the front
 
     def save(self) -> None:
@@ -66,7 +80,7 @@ class ScrubNotes:
         def write() -> None:
             with open(temporary, "w", encoding="ascii") as file:
                 json.dump(asdict(self.state), file)
-            os.rename(temporary, path)
+            replace_file(temporary, path)
 
         try:
             Reserve(os.path.dirname(path)).use(write)

@@ -20,7 +20,7 @@ from array import array
 from collections.abc import Callable, Iterator
 from functools import partial
 from struct import Struct
-from typing import Any
+from typing import Any, TypeVar
 
 import anyio
 
@@ -30,18 +30,22 @@ from sheepdog.daemon.config import ScrubConfig
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.requests.stats import Stats
+from sheepdog.daemon.scrub.damage import DamageWatch
 from sheepdog.daemon.scrub.notes import ScrubNotes, ScrubState
 from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
+from sheepdog.daemon.storage.damage import StoreDamaged
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.errors import ObjectNotFound, ShardCorrupt, SheepdogError, StoreDeviceError
+from sheepdog.errors import ObjectNotFound, ShardCorrupt, SheepdogError, StoreBusy, StoreDeviceError
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.plural import plural
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 UPKEEP_S = 30.0  # a shard that did not change for one to two of these has its checksums written down
 FIRST_S = 600.0  # after its start a sheep that never scrubbed begins, so that old stores get checksums soon
@@ -92,6 +96,7 @@ class Scrubber:
         rng: random.Random,
         stats: Stats,
         announce: Callable[[int, int, str], None],
+        damage: DamageWatch,
     ) -> None:
         """:param announce: told of each corrupt shard: oid, strip or -1, what is wrong."""
         self._config = config
@@ -106,6 +111,8 @@ class Scrubber:
         self._random = rng
         self._stats = stats
         self._announce = announce
+        self._damage = damage
+        damage.repairing = lambda: bool(self._queue or self._notes.state.unrepairable)
         self._running = False
         self._rate = config.rate_bytes
         self._total = 0
@@ -219,6 +226,7 @@ class Scrubber:
         # All sheep of a cluster are often started together; they need not read together.
         self._due += self._random.random() * 0.1 * (self._due - now)
         async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self._damage.run)
             tasks.start_soon(self._upkeep)
             tasks.start_soon(self._repair_all)
             if self._config.interval_s:
@@ -242,6 +250,8 @@ class Scrubber:
             store = self._shards.store
             try:
                 await self._executor.run(store.upkeep)
+            except StoreDamaged:
+                self._shards.damaged()
             except SheepdogError as error:
                 if isinstance(error, StoreDeviceError) and error.path is not None:
                     self._shards.disk_failed(error)
@@ -264,10 +274,8 @@ class Scrubber:
             return found
 
         await self._calm()
-        try:
-            unknown = await self._executor.run(look_up)
-        except StoreDeviceError as error:
-            self._shards.disk_failed(error)
+        unknown = await self._from_store(look_up)
+        if unknown is None:
             return
         self._unknown = len(unknown)
         logger.info("scrub: objects without checksums: %d", len(unknown))
@@ -276,11 +284,26 @@ class Scrubber:
             await self._calm()
             if self._shards.store is not store:
                 break
-            if not await self._executor.run(partial(store.known, key)):
+            if await self._from_store(partial(store.known, key)) is False:
                 await self._look_at(key, ScrubState())
         self._unknown = 0
         if unknown:
             logger.info("scrub: compared the objects that had no checksums")
+
+    async def _from_store(self, work: Callable[[], T]) -> T | None:
+        """The result of ``work()``, which waits for a disk that is busy or being repaired; ``None`` after a failure."""
+        assert self._shards is not None
+        while True:
+            try:
+                return await self._executor.run(work)
+            except StoreBusy:
+                await anyio.sleep(RETRY_S)
+            except StoreDeviceError as error:
+                self._shards.disk_failed(error)
+                return None
+            except SheepdogError as error:
+                logger.warning("scrub: %s", error)
+                return None
 
     async def _calm(self) -> None:
         while self._running or self._waits():
@@ -327,21 +350,21 @@ class Scrubber:
         assert shards is not None
         store = shards.store
         position = (state.cursor[0], state.cursor[1])
-        keys = _Keys()
         listed: set[ShardKey] = set()
         candidates = {ShardKey(entry[0], entry[1]) for entry in state.unrepairable}
 
-        def look_up() -> None:
+        def look_up() -> _Keys:
+            keys = _Keys()
             for key in store.keys():  # noqa: SIM118  # no mapping
                 if key in candidates:
                     listed.add(key)
                 if key > position or position == (0, 0):
                     keys.add(key)
+            return keys
 
-        try:
-            await self._executor.run(look_up)
-        except StoreDeviceError as error:
-            shards.disk_failed(error)
+        await self._damage.verify()
+        keys = await self._from_store(look_up)
+        if keys is None:
             return False
         gone = candidates - listed
         state.unrepairable = [entry for entry in state.unrepairable if ShardKey(entry[0], entry[1]) not in gone]

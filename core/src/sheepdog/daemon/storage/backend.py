@@ -16,6 +16,7 @@ from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.interfaces import Lifecycle, Recovery, StoreDirectory
 from sheepdog.daemon.requests.stats import Stats
 from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.damage import StoreDamaged
 from sheepdog.daemon.storage.disk_classes import class_of_disk, record_class
 from sheepdog.daemon.storage.packs.store import PackedStore
 from sheepdog.daemon.storage.shards import Shards
@@ -29,6 +30,7 @@ from sheepdog.wire.results import Result
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+REPAIR_S = 0.1  # between attempts while a disk waits for its repair
 MakeStore = Callable[[str], ObjectStore]
 
 
@@ -127,7 +129,7 @@ class LocalBackend:
     async def use(self, work: Callable[[ObjectStore], T]) -> T:
         """``work(store)`` on a worker thread; again without the disk that failed in it, as long as one is left.
 
-        What it finds corrupt is reported.
+        It waits for the repair of a damaged disk. What it finds corrupt is reported.
 
         :raises StoreError: what ``work`` raised.
         """
@@ -138,6 +140,10 @@ class LocalBackend:
             except StoreDeviceError as error:
                 if not self.device_failed(error):
                     raise
+            except StoreDamaged:
+                assert self.shards is not None, "whoever has a store has shards"
+                self.shards.damaged()
+                await anyio.sleep(REPAIR_S)
             except ShardCorrupt as error:
                 assert self.shards is not None, "whoever has a store has shards"
                 self.shards.corrupt(error)

@@ -42,7 +42,7 @@ from sheepdog.daemon.storage.block_sums import with_last_zeros, without_last_zer
 from sheepdog.daemon.storage.checksum_names import ASIDE, FORMER_ASIDE, FormerNames, name_of
 from sheepdog.daemon.storage.reserve import Reserve
 from sheepdog.errors import ConfigError, StoreBusy, StoreDeviceError, StoreError, StoreFull
-from sheepdog.toolkit.directories import sync_directory
+from sheepdog.toolkit.directories import remove_path, replace_file, sync_directory
 
 logger = logging.getLogger(__name__)
 
@@ -106,6 +106,8 @@ class ChecksumFiles:
             os.makedirs(os.path.join(self._root, ASIDE), 0o770, exist_ok=True)
         except OSError as error:
             raise ConfigError(f"cannot create {self._root}: {error.strerror}") from error
+        self.run, self.previous_run = secrets.randbits(63), 0
+        """Identify this process, and the last one whose checksums still count (``recent_sums``)."""
         self.generation = 0
         self._former_generation = 0  # of the files that a sheep of 0.1.0 left
         self._next: list[int] = []  # identity of a config file that is about to get its name
@@ -118,7 +120,7 @@ class ChecksumFiles:
     # ---- the generation
 
     def _open(self, used_elsewhere: Callable[[], None]) -> None:
-        state = self._read_state()
+        state = _read_state(self._state_path)
         reason = ""
         if state is not None:
             found, ours = self._config_identity(), (state["config"], state["next"])
@@ -137,7 +139,7 @@ class ChecksumFiles:
                 logger.info("recomputing the checksums: %s", reason)
             self.generation = self._former_generation = secrets.randbits(63)
         else:
-            self._former_generation = state["generation"]
+            self._former_generation, self.previous_run = state["generation"], state["run"]
             self.generation = state["own"] or secrets.randbits(63)
             if self.durable and state["boot"] == self._boot_id:
                 # A former process may have died between a removal and its flush.
@@ -148,24 +150,11 @@ class ChecksumFiles:
                     raise ConfigError(str(error)) from error
         self._write_state()
 
-    def _read_state(self) -> dict[str, Any] | None:  # Any: checked here
-        try:
-            with open(self._state_path, encoding="ascii") as file:
-                state = json.load(file)
-        except (OSError, ValueError):
-            return None
-        known = {"generation": int, "own": int, "durable": bool, "boot": str, "config": list, "next": list}
-        if isinstance(state, dict):
-            state = {"next": [], "own": 0, **state}
-        if not isinstance(state, dict) or any(not isinstance(state.get(name), kind) for name, kind in known.items()):
-            return None
-        return state
-
     def _write_state(self) -> None:
         """Without it the next start drops all checksums, nothing else."""
         state = {
             "generation": self._former_generation, "own": self.generation, "durable": self.durable,
-            "boot": self._boot_id, "config": self._config_identity(), "next": self._next,
+            "boot": self._boot_id, "config": self._config_identity(), "next": self._next, "run": self.run,
         }  # fmt: skip
         temporary = f"{self._state_path}.tmp"
 
@@ -174,7 +163,7 @@ class ChecksumFiles:
                 json.dump(state, file)
                 file.flush()
                 os.fsync(file.fileno())
-            os.rename(temporary, self._state_path)
+            replace_file(temporary, self._state_path)
             sync_directory(self._root)
 
         try:
@@ -272,6 +261,8 @@ class ChecksumFiles:
             os.unlink(path)
         except (FileNotFoundError, NotADirectoryError):
             return
+        except IsADirectoryError:
+            shutil.rmtree(path, ignore_errors=True)
         except OSError as error:
             raise _trouble(error, f"{path} cannot be removed") from error
         self._note(path)
@@ -292,6 +283,9 @@ class ChecksumFiles:
         try:
             try:
                 os.rename(old, new)
+            except (IsADirectoryError, NotADirectoryError):  # one of the two is no file, and so has no checksums
+                self.drop(key, source)
+                self.drop(key, target)
             except FileNotFoundError:
                 if not os.path.exists(old):
                     self.drop(key, target)
@@ -307,8 +301,7 @@ class ChecksumFiles:
         for directory in (os.path.join(self._root, ASIDE), os.path.join(self._root, FORMER_ASIDE)):
             with suppress(OSError):
                 for name in os.listdir(directory):
-                    with suppress(FileNotFoundError):
-                        os.unlink(os.path.join(directory, name))
+                    remove_path(os.path.join(directory, name))
 
     def flush(self) -> None:
         """Whatever was dropped so far does not come back after power loss. Cheap if there is nothing to do.
@@ -334,6 +327,32 @@ class ChecksumFiles:
         if self.durable:
             with self._noting:
                 self._unflushed.update(map(os.path.dirname, paths))
+
+
+def _read_state(path: str) -> dict[str, Any] | None:  # Any: checked here
+    try:
+        with open(path, encoding="ascii") as file:
+            state = json.load(file)
+    except (OSError, ValueError, RecursionError):
+        return None
+    known = {"generation": int, "own": int, "durable": bool, "boot": str, "config": list, "next": list, "run": int}
+    if isinstance(state, dict):
+        state = {"next": [], "own": 0, "run": 0, **state}
+    if not isinstance(state, dict) or any(not isinstance(state.get(name), kind) for name, kind in known.items()):
+        return None
+    numbers = (state["generation"], state["own"], state["run"], *state["config"], *state["next"])
+    return state if all(isinstance(number, int) and 0 <= number < 1 << 64 for number in numbers) else None
+
+
+def stored_generation(base: str) -> int:
+    """That of the checksum files of a stopped sheep; 0 if they cannot be trusted."""
+    state = _read_state(os.path.join(base, DIRECTORY, STATE_FILE))
+    return state["own"] if state is not None and (state["durable"] or state["boot"] == _boot_id()) else 0
+
+
+def read_saved(base: str, key: ShardKey, epoch: int | None, generation: int) -> Saved | None:
+    """As ``ChecksumFiles.load``, for a stopped sheep."""
+    return _read(os.path.join(base, DIRECTORY, name_of(key, epoch)), key, generation) if generation else None
 
 
 def _read(path: str, key: ShardKey, generation: int) -> Saved | None:

@@ -6,11 +6,11 @@ was given, so nothing is read back and nothing more is written: it costs the has
 Of a block that is written in part the old bytes are checked first; they do not become right by being written beside.
 
 On disk (``checksum_files``) the sums of a shard exist only while it *rests*: they are removed before its first change,
-and written down by ``upkeep`` when none came for one or two of its periods. After ``kill -9`` the shards that did not
-rest have no sums; the scrub compares them with other holders' before it trusts them (``repair``). The removal is on
-stable storage before the change is even begun: what is in the page cache may reach the disk at any moment, and if the
-power fails right then, sums that come back must not find other bytes than theirs. ``ready`` says when that is to be
-waited for.
+and written down by ``upkeep`` when none came for one or two of its periods. After a crash the shards that did not
+rest have no sums, unless ``recent_sums`` has kept them; the scrub compares them with other holders' before it trusts
+them (``repair``). The removal is on stable storage before the change is even begun: what is in the page cache may reach
+the disk at any moment, and if the power fails right then, sums that come back must not find other bytes than theirs.
+``ready`` says when that is to be waited for.
 
 Somebody may edit an object's file while no sheep runs, on purpose: a restore, an original sheep, an administrator. So
 beside the sums lies the time when the file was last changed. Another one that lies before our start voids them. Damage
@@ -23,7 +23,9 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
+from struct import Struct
 
 from xxhash import xxh3_64_intdigest
 
@@ -43,22 +45,94 @@ from sheepdog.daemon.storage.block_sums import (
 from sheepdog.daemon.storage.checked_reads import MEMORY_BYTES_MAX, CheckedReads
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles, Saved
 from sheepdog.daemon.storage.known_sums import KnownSums
+from sheepdog.daemon.storage.packs.layout import LIVE, Name
 from sheepdog.daemon.storage.packs.store import PackedStore
+from sheepdog.daemon.storage.recent_sums import RecentSums
 from sheepdog.daemon.storage.summed_incoming import SummedIncoming
 from sheepdog.errors import StoreDeviceError, StoreError
 from sheepdog.toolkit.filestore.open_files import Look, native
 
 _NOTHING = memoryview(b"")
+_SUM = Struct("I")
 
 
 class ChecksummedStore(CheckedReads):
     """``inner`` with checksums. Raises ``ShardCorrupt`` instead of handing out other bytes than were stored."""
 
-    def __init__(self, inner: ObjectStore, files: ChecksumFiles, *, memory_bytes_max: int = MEMORY_BYTES_MAX) -> None:
+    def __init__(
+        self,
+        inner: ObjectStore,
+        files: ChecksumFiles,
+        *,
+        memory_bytes_max: int = MEMORY_BYTES_MAX,
+        recent: RecentSums | None = None,
+    ) -> None:
+        """:param recent: keeps the checksums of busy shards in packs across a crash."""
         super().__init__(inner, files, memory_bytes_max=memory_bytes_max)
         self._try_write_inner = inner.try_write
         self._packs = inner if isinstance(inner, PackedStore) else None
         self._staged: dict[tuple[ShardKey, int], array[int]] = {}  # sums of contents that are not live yet
+        self._recent = recent if self._packs is not None else None
+        self._table.renewed = self._renewed
+        if self._packs is not None:
+            self._packs.sums_of = self._peek
+
+    def _peek(self, name: Name) -> array[int] | None:
+        """See ``relatives.SumsOf``. The caller has a lock of the packs, which comes after that of the table."""
+        epoch = None if name.epoch == LIVE else name.epoch
+        found = (self._states.get(name.key) if epoch is None else None) or self._files.load(name.key, epoch)
+        return None if found is None else found.sums
+
+    # ---- across a crash
+
+    def _renewed(self, key: ShardKey, state: KnownSums) -> None:
+        recent, packs = self._recent, self._packs
+        if recent is None or packs is None or not packs.thin:
+            return
+        recent.begin()
+        if not recent.active:
+            return
+        serial = None
+        with suppress(StoreError):
+            serial = packs.serial(key)
+        if serial is None:
+            recent.forget(key)
+        else:
+            recent.version(key, serial, state.size, state.sums)
+
+    def _announce(self, key: ShardKey, first: int, sums: array[int]) -> None:
+        """Blocks are about to get these checksums."""
+        if self._recent is not None and self._recent.active:
+            self._recent.change(key, first, sums.tobytes())
+
+    def _failed(self, key: ShardKey, state: KnownSums, offset: int, length: int) -> None:
+        """Some of the range may have been written."""
+        if state.sums is not None and (blocks := touched_blocks(offset, length, len(state.sums))):
+            state.sums[blocks.start : blocks.stop] = unknown = array("I", bytes(4 * len(blocks)))
+            self._announce(key, blocks.start, unknown)
+
+    def _forget_recent(self, key: ShardKey) -> None:
+        if self._recent is not None and self._recent.active:
+            self._recent.forget(key)
+
+    def adopt(self, key: ShardKey, size: int, sums: array[int]) -> None:
+        """At the start: the shard has these checksums, whatever a file says."""
+        self._files.drop(key)
+        self._table.replace(key, size, sums)
+
+    def save_all(self) -> None:
+        """At the start: all adopted checksums are in their files."""
+        self._table.rest_all()
+
+    def doubt(self, key: ShardKey) -> None:
+        self._forget_recent(key)
+        super().doubt(key)
+
+    def accept(self, key: ShardKey, digest: bytes) -> bool:
+        accepted = super().accept(key, digest)
+        if accepted:
+            self._forget_recent(key)
+        return accepted
 
     @property
     def distrust(self) -> bool:
@@ -94,24 +168,26 @@ class ChecksummedStore(CheckedReads):
                     self._table.begin(key, state)
                 else:
                     state.period = now  # not with the lock, which is held while files are written: see _rest
+                    self._renewed(key, state)
             if durable:
                 self._files.flush()
             length = len(data)
             if length == BLOCK_BYTES and not offset_bytes & INSIDE and offset_bytes + length <= state.size:
+                new = array("I", (xxh3_64_intdigest(data) & MASK or 1,))
+                self._announce(key, offset_bytes >> 12, new)
                 self.inner.write(key, data, offset_bytes=offset_bytes, durable=durable)
                 sums = state.sums
                 if sums is None:
                     sums = self._table.blank(key, state)
-                sums[offset_bytes >> 12] = xxh3_64_intdigest(data) & MASK or 1
+                sums[offset_bytes >> 12] = new[0]
             elif length:
                 self._write_range(key, state, memoryview(data), offset_bytes, durable)
             else:
                 self.inner.write(key, data, offset_bytes=offset_bytes, durable=durable)
+            if durable and self._recent is not None and self._recent.active:
+                self._recent.settled((key,), self._recent.now())
         except BaseException:
-            # Some of it may have been written.
-            if state.sums is not None:
-                for block in touched_blocks(offset_bytes, len(data), len(state.sums)):
-                    state.sums[block] = 0
+            self._failed(key, state, offset_bytes, len(data))
             raise
         finally:
             state.end_change()
@@ -132,21 +208,27 @@ class ChecksummedStore(CheckedReads):
                 return False
             handle = state.writing
             ticket = handle.ticket
+            one = length == BLOCK_BYTES
+            new = (xxh3_64_intdigest(data) & MASK or 1) if one else 0
+            several = None if one else sums_of(memoryview(data))
+            recent = self._recent
+            if recent is not None and recent.active:
+                recent.change(key, offset >> 12, _SUM.pack(new) if several is None else several.tobytes())
             try:
                 if ticket is None:
                     if not self._try_write_inner(key, data, offset_bytes=offset):
+                        self._announce(key, offset >> 12, sums[offset >> 12 : (offset + length) >> 12])
                         return False
                     state.writing = self._open_file(key, writing=True)
                 elif not native.write_cached(ticket, data, offset, look) or handle.ticket is None:
                     self.inner.write(key, data, offset_bytes=offset, durable=False)  # knows what the matter is
             except BaseException:
-                for block in touched_blocks(offset, length, len(sums)):
-                    sums[block] = 0  # some of it may have been written
+                self._failed(key, state, offset, length)
                 raise
-            if length == BLOCK_BYTES:
-                sums[offset >> 12] = xxh3_64_intdigest(data) & MASK or 1
+            if several is None:
+                sums[offset >> 12] = new
             else:
-                sums[offset >> 12 : (offset + length) >> 12] = sums_of(memoryview(data))
+                sums[offset >> 12 : (offset + length) >> 12] = several
             return True
         finally:
             state.end_change()
@@ -182,6 +264,7 @@ class ChecksummedStore(CheckedReads):
             done = change()
             if done:
                 self._table.set_sums(key, state, sums)
+                self._renewed(key, state)
             return done
         finally:
             state.end_change()
@@ -221,11 +304,15 @@ class ChecksummedStore(CheckedReads):
             self._table.begin(key, state)
             if durable:
                 self._files.flush()
+            zeros = sums_of_new(_NOTHING, 0, length)
+            self._announce(key, first, zeros)
+            try:
+                self.inner.discard(key, offset_bytes=begin, length_bytes=length, durable=durable)
+            except BaseException:
+                self._failed(key, state, begin, length)
+                raise
             if state.sums is not None:
-                state.sums[first:last] = array("I", bytes(4 * (last - first)))  # for the case that it fails
-            self.inner.discard(key, offset_bytes=begin, length_bytes=length, durable=durable)
-            if state.sums is not None:
-                state.sums[first:last] = sums_of_new(_NOTHING, 0, length)
+                state.sums[first:last] = zeros
         finally:
             state.end_change()
 
@@ -243,28 +330,28 @@ class ChecksummedStore(CheckedReads):
             begin = block << 12
             if begin < offset or min(begin + BLOCK_BYTES, state.size) > end:
                 ends[block] = self._old_block(key, state, block)
-        self.inner.write(key, data, offset_bytes=offset, durable=durable)
         first_block, last_block = offset >> 12, (end - 1) >> 12
         if not ends and not end & INSIDE:
-            sums[first_block : last_block + 1] = sums_of(data)
-            return
-        for block in range(first_block, last_block + 1):
-            begin = block << 12
-            if block not in ends:
-                sums[block] = sum_of(data[begin - offset : begin - offset + BLOCK_BYTES])
-                continue
-            old = ends[block]
-            if old is None:
-                continue
-            first, last = max(begin, offset), min(begin + len(old), end)
-            old[first - begin : last - begin] = data[first - offset : last - offset]
-            sums[block] = sum_of(old)
+            new = sums_of(data)
+        else:
+            new = sums[first_block : last_block + 1]
+            for block in range(first_block, last_block + 1):
+                begin = block << 12
+                if block not in ends:
+                    new[block - first_block] = sum_of(data[begin - offset : begin - offset + BLOCK_BYTES])
+                elif (old := ends[block]) is not None:
+                    first, last = max(begin, offset), min(begin + len(old), end)
+                    old[first - begin : last - begin] = data[first - offset : last - offset]
+                    new[block - first_block] = sum_of(old)
+        self._announce(key, first_block, new)
+        self.inner.write(key, data, offset_bytes=offset, durable=durable)
+        sums[first_block : last_block + 1] = new
 
     def _old_block(self, key: ShardKey, state: KnownSums, block: int) -> bytearray | None:
         """The bytes of the block if they are at hand, known and right.
 
-        ``None`` leaves the sum alone: unknown stays unknown, and a block that is wrong already stays wrong. One that is
-        not at hand is not known any more.
+        ``None`` leaves the sum alone: unknown stays unknown, and a block that is wrong already stays wrong. In an
+        object file, one that is not at hand is not known any more.
         """
         sums = state.sums
         assert sums is not None
@@ -272,7 +359,10 @@ class ChecksummedStore(CheckedReads):
             return None
         begin = block << 12
         old = bytearray(min(BLOCK_BYTES, state.size - begin))
-        if self.inner.try_read_into(key, memoryview(old), offset_bytes=begin) != len(old):
+        count = self.inner.try_read_into(key, memoryview(old), offset_bytes=begin)
+        if count is None and self._packs is not None and self._packs.thin:
+            count = self.inner.read_into(key, memoryview(old), offset_bytes=begin)  # the write needs the block anyway
+        if count != len(old):
             sums[block] = 0
             return None
         return old if sum_of(old) == sums[block] else None
@@ -360,9 +450,15 @@ class ChecksummedStore(CheckedReads):
 
     def sync(self, keys: Iterable[ShardKey]) -> None:
         self._files.flush()
-        keys = tuple(keys)
+        keys, recent = tuple(keys), self._recent
+        moment, complete = 0, []
+        if recent is not None and recent.active:
+            moment = recent.now()  # before the look at ``changes``, so that an earlier change has ended or shows
+            complete = [key for key in keys if (state := self._states.get(key)) is not None and not state.changes & 1]
         try:
             self.inner.sync(keys)
+            if recent is not None and recent.active:
+                recent.settled(complete, moment)
         except StoreDeviceError:
             self._table.keep((key, state) for key in keys if (state := self._states.get(key)) is not None)
             raise
@@ -402,10 +498,17 @@ class ChecksummedStore(CheckedReads):
     # ---- rest
 
     def upkeep(self) -> None:
-        self._table.upkeep()
-        self.inner.upkeep()
+        try:
+            self._table.rest_idle()
+            self.inner.upkeep()
+            if self._recent is not None:
+                self._recent.turn()
+        finally:
+            self._table.period = object()
 
     def close(self) -> None:
         self._closed.set()
         self._table.rest_all()
         self.inner.close()
+        if self._recent is not None:
+            self._recent.close()

@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.identity import HostRecord, Seen
 from sheepdog.errors import ConfigError
+from sheepdog.toolkit.state_files import read_state_file
 
 IDENTITY_FILE = "identity"
 UNPLUGGED = "it was unplugged"
@@ -63,13 +64,13 @@ def read_identity(base: str) -> tuple[HostRecord, dict[str, DiskRecord]] | None:
     """
     path = os.path.join(base, IDENTITY_FILE)
     try:
-        with open(path, "rb") as file:
-            found = json.load(file)
+        data = read_state_file(base, IDENTITY_FILE)
+        if data is None:
+            return None
+        found = json.loads(data)
         seen = {address: Seen(int(one[0]), str(one[1])) for address, one in found["host"]["seen"].items()}
         disks = {name: _build(DiskRecord, disk) for name, disk in found["disks"].items()}
         return _build(HostRecord, found["host"] | {"seen": seen}), disks
-    except (FileNotFoundError, NotADirectoryError):
-        return None
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from error
     except (ValueError, TypeError, LookupError, AttributeError) as error:

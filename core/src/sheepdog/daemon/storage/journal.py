@@ -26,6 +26,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -33,6 +34,7 @@ from itertools import chain
 
 from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.storage.journal_files import JOURNAL, TAIL_ENTRIES, JournalFile, Left, file_paths
+from sheepdog.daemon.storage.log_ends import LogEnds
 from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemory, pack_known
 from sheepdog.errors import ConfigError, StoreDeviceError, StoreError
 from sheepdog.model.journal_entry import JournalEntry, JournalKind, entry_bytes
@@ -60,6 +62,7 @@ class Journal:
         synced: bool = True,
         left: Left | None = None,
         flush_marks: Callable[[], None] = lambda: None,
+        ends: LogEnds | None = None,
     ) -> None:
         """Both files exist and are empty, but for what ``left`` says of strips.
 
@@ -67,13 +70,19 @@ class Journal:
         :param synced: entries survive power loss, otherwise the end of the process.
         :param left: from the replay of the same files.
         :param flush_marks: see ``small_writes``.
+        :param ends: the record of how far the files reach.
         :raises ConfigError: the directory is missing, or has no space for them.
         """
         if not os.path.isdir(directory):
             raise ConfigError(f"the journal directory {directory} does not exist")
         left = left or Left()
         self._strips = self._collecting(left.strips)
-        self._number = left.number  # of the last entry that was added
+        self._ends = ends = ends or LogEnds(directory, name)
+        self._first_place = left.first
+        # Of the last entry that was added. The clock keeps numbers apart from those of logs that are gone.
+        self._number = max(left.number, ends.highest, time.time_ns() if ends.wanted() else 0)
+        replayed = self._number
+        ends.emptying((0, 1))
         self._active = 0
         self.synced = synced
         self.failed = False
@@ -94,7 +103,7 @@ class Journal:
         self._durable = 0  # entries up to this number are on stable storage
         self._flush_store: Callable[[Iterable[ShardKey]], None] = lambda _: None
         self._flush_marks = flush_marks
-        self._marked = left.number  # the marks of the entries up to this one are flushed
+        self._marked = self._number  # the marks of the entries up to this one are flushed
         paths = file_paths(directory, name)
         zeroed = name == JOURNAL  # what the original may replay
         self._files = [JournalFile(paths[left.first], size_bytes // 2, synced=synced, zeroed=zeroed)]
@@ -105,11 +114,20 @@ class Journal:
             if not self._strips.records:  # what is known of strips must not go with the files
                 self._remove_files()
             raise
+        ends.obsolete_up_to(replayed)
 
     @property
     def made(self) -> Journal:
         """This journal; a ``SmallWriteLog`` makes its one later."""
         return self
+
+    def _place(self, file: JournalFile) -> int:
+        """The number in its name."""
+        return self._first_place ^ (file is not self._files[0])
+
+    def _clear(self, file: JournalFile) -> None:
+        self._ends.emptying((self._place(file),), file.last_number)
+        file.clear()
 
     def serve(self, flush_store: Callable[[Iterable[ShardKey]], None]) -> None:
         """``flush_store`` makes everything durable that was applied to some shards."""
@@ -345,6 +363,7 @@ class Journal:
                 done += 1
             if buffers:
                 file.append(buffers, length)
+                self._ends.appended(self._place(file), batch[done - 1].number)
                 with self._lock:
                     file.keys.update(keys)
                     file.last_number = self._durable = batch[done - 1].number
@@ -426,7 +445,7 @@ class Journal:
                     self._news.wait(RETRY_S)
                 continue
             try:
-                file.clear()
+                self._clear(file)
             except OSError as error:
                 with self._lock:
                     self._broken = error  # who writes next takes the journal out of use
@@ -484,7 +503,7 @@ class Journal:
                     file = self._files[self._active]
                     self._flush_store(sorted(file.keys))
                     try:
-                        file.clear()
+                        self._clear(file)
                     except OSError as error:
                         self._fail(error, ())
                     return
@@ -509,7 +528,7 @@ class Journal:
             try:
                 with self._lock:
                     self._wait_clean()
-                self._files[self._active].clear()
+                self._clear(self._files[self._active])
             except OSError as error:
                 self._fail(error, ())
 
@@ -556,6 +575,7 @@ class Journal:
 
     def _remove_files(self) -> None:
         self.gone = True
+        self._ends.emptying((0, 1), max(file.last_number for file in self._files))
         for file in self._files:
             try:
                 file.remove()

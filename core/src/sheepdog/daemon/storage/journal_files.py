@@ -20,7 +20,9 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 
 from sheepdog.contracts.store import ObjectStore, ShardKey, Staged
+from sheepdog.daemon.storage.damage import StoreDamaged
 from sheepdog.daemon.storage.direct_appends import PAGE_BYTES, DirectAppender
+from sheepdog.daemon.storage.log_ends import LogDamaged, LogEnds
 from sheepdog.daemon.storage.packs.store import PackedStore
 from sheepdog.daemon.storage.store_wrapper import layer_of
 from sheepdog.daemon.storage.strip_memory import StripChange, StripMemory
@@ -37,7 +39,7 @@ from sheepdog.model.ids import inode_oid, is_sparse, object_bytes, vid_of
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.journal_entry import REPLICA, UNIT_BYTES, JournalEntry, JournalKind, PlacedEntry, scan
 from sheepdog.model.plural import plural
-from sheepdog.toolkit.directories import sync_directory
+from sheepdog.toolkit.directories import remove_path, sync_directory
 
 logger = logging.getLogger(__name__)
 
@@ -210,8 +212,7 @@ class JournalFile:
     def remove(self) -> None:
         """The file is gone."""
         self.close()
-        with suppress(FileNotFoundError):
-            os.unlink(self.path)
+        remove_path(self.path)
         sync_directory(os.path.dirname(self.path))
 
 
@@ -244,7 +245,13 @@ def refuse_if_used(directory: str) -> None:
 
 
 def replay(
-    directory: str, store: ObjectStore, *, block_size_shift: int, name: str = JOURNAL, left: Left | None = None
+    directory: str,
+    store: ObjectStore,
+    *,
+    block_size_shift: int,
+    name: str = JOURNAL,
+    left: Left | None = None,
+    ends: LogEnds | None = None,
 ) -> int:
     """The store has, on stable storage, what the journal in ``directory`` says; returns how many entries were applied.
 
@@ -254,31 +261,11 @@ def replay(
     :param block_size_shift: of volumes whose inode says none; the original did not note the size of what it created.
     :param left: is filled with what the next journal has to know.
     :raises ConfigError: the journal cannot be read, or the disks have no space for it.
+    :raises LogDamaged: as ``read_entries``.
     """
-    files = []
-    for place, path in enumerate(file_paths(directory, name)):
-        try:
-            with open(path, "rb") as file:
-                status = os.fstat(file.fileno())
-                if not status.st_size:
-                    continue
-                view = _contents(file.fileno(), status.st_size)
-        except FileNotFoundError:
-            continue
-        except OSError as error:
-            raise ConfigError(f"cannot read the journal file {path} ({error.strerror})") from error
-        entries = _in_use(list(scan(memoryview(view))))
-        if entries:
-            files.append((entries[0].number, status.st_mtime_ns, entries, place))
-    if all(file[0] for file in files):
-        files.sort(key=lambda file: file[0])
-    else:
-        files.sort(key=lambda file: file[1])
-    entries = [entry for file in files for entry in file[2]]
+    entries = read_entries(directory, name, ends, left)
     if not entries:
         return 0
-    if left is not None:
-        left.first = files[0][3] if len(files) > 1 else 1 - files[0][3]
     try:
         return _replay_entries(entries, store, block_size_shift, left)
     except (struct.error, InvalidParameters, ProtocolError) as error:
@@ -286,6 +273,39 @@ def replay(
             f"the journal in {directory} has an invalid entry ({error}); to discard the most recent writes, remove "
             "the files journal_file* and strip_log*"
         ) from error
+
+
+def read_entries(directory: str, name: str, ends: LogEnds | None, left: Left | None = None) -> list[JournalEntry]:
+    """The entries that a replay applies, in order.
+
+    :raises ConfigError: a file cannot be read, and the store is not thin.
+    :raises LogDamaged: the store is thin, and the files lack entries.
+    """
+    files = []
+    for place, path in enumerate(file_paths(directory, name)):
+        placed: list[PlacedEntry] = []
+        modified_ns = 0
+        try:
+            with open(path, "rb") as file:
+                status = os.fstat(file.fileno())
+                if status.st_size:
+                    placed = _in_use(list(scan(memoryview(_contents(file.fileno(), status.st_size)))))
+                    modified_ns = status.st_mtime_ns
+        except FileNotFoundError:
+            pass
+        except OSError as error:
+            if ends is not None and ends.wanted():
+                raise LogDamaged(f"{path} cannot be read: {error.strerror}") from error
+            raise ConfigError(f"cannot read the journal file {path} ({error.strerror})") from error
+        if (ends is None or ends.counts(place, path, placed)) and placed:
+            files.append((placed[0].entry.number, modified_ns, [one.entry for one in placed], place))
+    if all(file[0] for file in files):
+        files.sort(key=lambda file: file[0])
+    else:
+        files.sort(key=lambda file: file[1])
+    if left is not None and files:
+        left.first = files[0][3] if len(files) > 1 else 1 - files[0][3]
+    return [entry for file in files for entry in file[2]]
 
 
 def _replay_entries(entries: list[JournalEntry], store: ObjectStore, block_size_shift: int, left: Left | None) -> int:
@@ -315,12 +335,12 @@ def _contents(fd: int, size: int) -> mmap.mmap:
     return made
 
 
-def _in_use(placed: Sequence[PlacedEntry]) -> list[JournalEntry]:
+def _in_use(placed: Sequence[PlacedEntry]) -> list[PlacedEntry]:
     """What counts of the entries that a file has: those that were added since it was emptied last."""
     if not placed or (placed[0].at and placed[0].entry.checked):
         return []  # it was being emptied, or never had more than an entry that was cut short
     use = placed[0].entry.use
-    return [one.entry for one in takewhile(lambda one: one.entry.use == use, placed)]
+    return list(takewhile(lambda one: one.entry.use == use, placed))
 
 
 _REPLACED = frozenset({JournalKind.FORGET, JournalKind.REMOVE})
@@ -390,6 +410,8 @@ class _Replay:
     def _exchange(self, exchanges: Sequence[Staged], kept: Iterable[tuple[ShardKey, int]]) -> list[ShardKey]:
         try:
             return self._store.finish_exchanges(exchanges, kept)
+        except StoreDamaged:
+            raise
         except StoreError as error:
             logger.error("journal: %s", error)
             return []
@@ -405,6 +427,8 @@ class _Replay:
     def _flush(self, keys: list[ShardKey]) -> None:
         try:
             self._store.sync(keys)
+        except StoreDamaged:
+            raise
         except StoreError as error:
             self._refuse_if_last(error)
             logger.error("journal: %s", error)

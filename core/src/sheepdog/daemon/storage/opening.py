@@ -9,25 +9,28 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Iterable
-from contextlib import nullcontext
+from functools import partial
 from typing import TypeAlias
 
 from sheepdog.contracts.store import ObjectStore, StoreOptions
 from sheepdog.daemon.config import SheepConfig
-from sheepdog.daemon.storage import journal_files
+from sheepdog.daemon.storage import crash_sums, journal_files
 from sheepdog.daemon.storage.block_sums import IN_C
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.daemon.storage.journal import DEFAULT_SHIFT, Journal
-from sheepdog.daemon.storage.journal_files import Left, file_paths, left_journal
+from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, Left, file_paths, left_journal
 from sheepdog.daemon.storage.journaled_store import JournaledStore
+from sheepdog.daemon.storage.log_ends import LogDamaged, LogEnds
 from sheepdog.daemon.storage.packs.store import PackedStore
+from sheepdog.daemon.storage.recent_sums import RecentSums
 from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWriteStore
 from sheepdog.daemon.storage.storedir import StoreDirectory, same_device, usable_disks
-from sheepdog.errors import ConfigError
-from sheepdog.model.clusterinfo import DiskConfig
+from sheepdog.errors import ConfigError, ShardCorrupt
+from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 from sheepdog.model.limits import NODE_DISKS_MAX
 from sheepdog.model.node import NodeId, VnodeMode
+from sheepdog.toolkit.directories import remove_path
 from sheepdog.toolkit.filestore.store import FileStore
 
 logger = logging.getLogger(__name__)
@@ -37,6 +40,8 @@ OpenPlugin: TypeAlias = Callable[[str, StoreOptions], ObjectStore]
 
 class LocalStores:
     """Of a process that is no gateway."""
+
+    _packs: PackedStore | None = None
 
     def __init__(
         self,
@@ -69,36 +74,87 @@ class LocalStores:
         self._open_plugin = open_plugin
         self._reserved_bytes = storedir.reserved_bytes
         self._durable = not config.nosync or config.journal is not None
-        self._checksum_files = ChecksumFiles(
+        self._thin = disk_config is not None and bool(disk_config.flags & ClusterFlag.THIN)
+        self._checksum_files = files = ChecksumFiles(
             config.base,
             durable=self._durable,
             started_ns=started_ns,
-            used_elsewhere=small_writes.give_up,
+            used_elsewhere=(lambda: None) if self._thin else small_writes.give_up,  # no other program reads packs
         )
-        storedir.config_follows = self._checksum_files.config_follows
-        storedir.config_written = self._checksum_files.config_written
+        storedir.config_follows = files.config_follows
+        storedir.config_written = files.config_written
+        self._recent = RecentSums(config.base, files.run, files.previous_run)
+        self.corrupt: list[ShardCorrupt] = []
+        """The shards that have lost acknowledged writes with a damaged log."""
         inner = self._checksummed(store_name, replacing=disk_config is None or not disk_config.ctime)
+        self._journal_ends = LogEnds(_journal_directory(config), JOURNAL, self._is_thin)
+        small_writes.ends.wanted = lambda: small_writes.synced and self._is_thin()
         shift = disk_config.block_size_shift if disk_config is not None else 0
-        inner.distrust = True
-        with inner.inner.replaying() if isinstance(inner.inner, PackedStore) else nullcontext():
-            small_writes.replay(inner, block_size_shift=shift)
-            if isinstance(inner.inner, PackedStore) and inner.inner.thin:
-                mark(sorted(small_writes.left.tail))
-            left = Left(strips=small_writes.left.strips)
-            self._journal = start_journal(config, inner, block_size_shift=shift, left=left, leaving=small_writes.begin)
-        inner.distrust = False
+        replay = partial(self._replay, config, inner, shift, mark)
+        if self._packs is not None and self._packs.thin:
+            with self._packs.replaying():
+                self._packs.integrity.repairing(partial(self._restore_sums, config, inner, self._packs))
+                self._journal: Journal | None = self._packs.integrity.repairing(replay)
+        else:
+            inner.distrust = True
+            self._journal = replay()
+            inner.distrust = False
+        self._recent.remove_left()
         if self._journal is None:
             small_writes.begin()
         else:
             small_writes.remove()
         self.first = self._in_front(inner)
 
+    @property
+    def has_lost(self) -> bool:
+        """Damage may have cost shards that recovery has not brought back yet."""
+        return self._packs is not None and self._packs.integrity.has_lost
+
+    def _is_thin(self) -> bool:
+        return self._packs is not None and self._packs.thin
+
+    def _restore_sums(self, config: SheepConfig, store: ChecksummedStore, packs: PackedStore) -> None:
+        """The shards that were busy at a crash have checksums. Those that a damaged log has left outdated fail them."""
+        logs = [(config.base, SMALL_WRITES, self._small_writes.ends)]
+        if config.journal is None or not config.journal.skip:
+            logs.append((_journal_directory(config), JOURNAL, self._journal_ends))
+        damaged = {}
+        for directory, name, ends in logs:
+            try:
+                journal_files.read_entries(directory, name, ends)
+            except LogDamaged as error:
+                damaged[directory, name, ends] = str(error)
+        left = self._recent.left()
+        if not damaged:
+            crash_sums.restore(store, packs, left)
+            return
+        self.corrupt = crash_sums.distrust(store, packs, left)
+        for (directory, name, ends), reason in damaged.items():
+            logger.error("%s; the node does not replay this log, and other hosts repair what it had", reason)
+            packs.integrity.keep(reason, file_paths(directory, name))
+            ends.emptying((0, 1), ends.highest)
+            for path in file_paths(directory, name):
+                remove_path(path)
+
+    def _replay(
+        self, config: SheepConfig, store: ChecksummedStore, shift: int, mark: Callable[[Iterable[int]], None]
+    ) -> Journal | None:
+        small_writes = self._small_writes
+        small_writes.replay(store, block_size_shift=shift)
+        if self._is_thin():
+            mark(sorted(small_writes.left.tail))
+        left, ends = Left(strips=small_writes.left.strips), self._journal_ends
+        return start_journal(config, store, block_size_shift=shift, left=left, leaving=small_writes.begin, ends=ends)
+
     def _checksummed(self, name: str, *, replacing: bool) -> ChecksummedStore:
         options = StoreOptions(self._disks, self._direct_io, replacing, self._node, self._reserved_bytes)
         store = self._open_plugin(name, options)
+        self._packs = None
         if type(store) is FileStore:  # a subclass may store other bytes than it is given
-            store = PackedStore(store, durable=self._durable, direct=self._direct_io)
-        return ChecksummedStore(store, self._checksum_files)
+            thin = self._thin and not replacing
+            store = self._packs = PackedStore(store, durable=self._durable, direct=self._direct_io, thin=thin)
+        return ChecksummedStore(store, self._checksum_files, recent=self._recent if self._durable else None)
 
     def _in_front(self, inner: ObjectStore) -> ObjectStore:
         if self._journal is None:
@@ -118,6 +174,10 @@ class LocalStores:
         store.close()
 
 
+def _journal_directory(config: SheepConfig) -> str:
+    return config.base if config.journal is None else config.journal.directory or config.base
+
+
 def start_journal(
     config: SheepConfig,
     store: ObjectStore,
@@ -125,6 +185,7 @@ def start_journal(
     block_size_shift: int,
     left: Left | None = None,
     leaving: Callable[[Left], None] | None = None,
+    ends: LogEnds | None = None,
 ) -> Journal | None:
     """What a crash left in the journal is in the store, and an empty journal is ready if ``config`` asks for one.
 
@@ -138,7 +199,7 @@ def start_journal(
     """
     left = left or Left()
     options = config.journal
-    directory = config.base if options is None else options.directory or config.base
+    directory = _journal_directory(config)
     if not os.path.isdir(directory):
         raise ConfigError(f"the journal directory {directory} does not exist")
     if left_journal(directory):
@@ -146,9 +207,12 @@ def start_journal(
         if options is not None and options.skip:
             logger.warning("the journal in %s is not replayed", directory)
         else:
-            journal_files.replay(directory, store, block_size_shift=block_size_shift or DEFAULT_SHIFT, left=left)
+            shift = block_size_shift or DEFAULT_SHIFT
+            journal_files.replay(directory, store, block_size_shift=shift, left=left, ends=ends)
     if options is not None:
-        return Journal(directory, options.size_bytes, left=left)
+        return Journal(directory, options.size_bytes, left=left, ends=ends)
+    if ends is not None and left_journal(directory):
+        ends.emptying((0, 1))
     for path in file_paths(directory):
         if os.path.exists(path):
             if leaving is not None:

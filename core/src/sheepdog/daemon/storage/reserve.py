@@ -16,6 +16,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from sheepdog.errors import ConfigError, StoreDeviceError
+from sheepdog.toolkit.directories import open_or_replace
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +37,7 @@ class Reserve:
     def fill(self) -> None:
         """There is as much as there should be, unless that would take the last space from others."""
         with suppress(OSError):
-            fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o660)
+            fd = open_or_replace(self._path, os.O_WRONLY, 0o660)
             try:
                 missing = RESERVE_BYTES - os.fstat(fd).st_size
                 status = os.fstatvfs(fd)
@@ -87,7 +88,7 @@ class NoteFile:
         self._flushing = threading.Lock()
         self._lost: OSError | None = None
         try:
-            self._fd = self._reserve.use(lambda: os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o660))
+            self._fd = self._reserve.use(lambda: open_or_replace(path, os.O_RDWR, 0o660))
         except OSError as error:
             raise ConfigError(f"cannot open {path}: {error.strerror}") from error
         try:

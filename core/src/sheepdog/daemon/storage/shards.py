@@ -21,6 +21,7 @@ from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.runtime.spawner import AsyncFunction
 from sheepdog.daemon.runtime.unexpected import failure_result
 from sheepdog.daemon.storage.checked_reads import checked_reads_of
+from sheepdog.daemon.storage.damage import StoreDamaged
 from sheepdog.daemon.storage.gathering import Gathering
 from sheepdog.daemon.storage.group_commits import Done as Done
 from sheepdog.daemon.storage.group_commits import GroupCommits, Work
@@ -95,6 +96,8 @@ class Shards:
         self.before_flush: Callable[[], None] = _nothing
         self.before_log: Callable[[], None] = _nothing
         """As ``before_flush``, without the marks for which the small-write log stands in."""
+        self.damaged: Callable[[], None] = _nothing
+        """Called when a request has met a disk that waits for its repair."""
         self.corrupt: Callable[[ShardCorrupt], None] = _note
         """Told of every shard that was read and is not what was stored, also by those who read past this class."""
 
@@ -641,6 +644,8 @@ class Shards:
             return Result.NETWORK_ERROR
         if isinstance(error, ShardCorrupt):
             self.corrupt(error)
+        elif isinstance(error, StoreDamaged):
+            self.damaged()
         return failure_result(error, "a call of the store")
 
 

@@ -39,6 +39,7 @@ from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.daemon.storage.journal import DEFAULT_SHIFT, Journal
 from sheepdog.daemon.storage.journal_files import SMALL_WRITES, Left, file_paths, left_journal
 from sheepdog.daemon.storage.journaled_store import JournaledStore
+from sheepdog.daemon.storage.log_ends import LogEnds
 from sheepdog.daemon.storage.packs.store import PackedStore
 from sheepdog.daemon.storage.store_wrapper import layer_of
 from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemory
@@ -75,15 +76,17 @@ class SmallWriteLog:
         self._flush: Callable[[Iterable[ShardKey]], None] = _flush_nothing
         self.flush_marks: Callable[[], None] = lambda: None
         self.left = Left()
+        self.ends = LogEnds(directory, SMALL_WRITES)
 
     def replay(self, store: ObjectStore, *, block_size_shift: int) -> None:
         """What a crash left is in the store, and in ``left``.
 
         :raises ConfigError: it cannot be read, or there is no space.
         """
-        if left_journal(self._directory, SMALL_WRITES):
-            shift = block_size_shift or DEFAULT_SHIFT
-            journal_files.replay(self._directory, store, block_size_shift=shift, name=SMALL_WRITES, left=self.left)
+        self.left, shift = Left(), block_size_shift or DEFAULT_SHIFT
+        journal_files.replay(
+            self._directory, store, block_size_shift=shift, name=SMALL_WRITES, left=self.left, ends=self.ends
+        )
 
     def begin(self, left: Left | None = None) -> None:
         """What was left, here or (``left``) in a journal for everything, is in the new log, if it is anything.
@@ -105,6 +108,7 @@ class SmallWriteLog:
 
     def remove(self) -> None:
         """No file is there; for after something else has taken over what they say."""
+        self.ends.emptying((0, 1), self.left.number)
         for path in file_paths(self._directory, SMALL_WRITES):
             if os.path.exists(path):
                 os.unlink(path)
@@ -112,7 +116,7 @@ class SmallWriteLog:
     def _make(self) -> Journal:
         made = Journal(
             self._directory, self._size_bytes, name=SMALL_WRITES, synced=self.synced, left=self.left,
-            flush_marks=lambda: self.flush_marks(),
+            flush_marks=lambda: self.flush_marks(), ends=self.ends,
         )  # fmt: skip
         made.serve(self._flush)
         return made

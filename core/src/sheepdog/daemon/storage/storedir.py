@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import errno
 import fcntl
-import itertools
 import logging
 import os
+import re
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -25,7 +25,16 @@ from sheepdog.errors import ConfigError, ProtocolError
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig, mode_of_flags, pack_store_name, unpack_store_name
 from sheepdog.model.epochs import EpochRecord, epoch_file_name, parse_epoch_file_name
 from sheepdog.model.node import NodeId, VnodeMode
-from sheepdog.toolkit.directories import sync_directory
+from sheepdog.toolkit.directories import open_or_replace, remove_path, sync_directory
+from sheepdog.toolkit.state_files import (
+    COPIES,
+    PARSERS,
+    TEMPORARY,
+    protect,
+    read_state_file,
+    remove_copy,
+    write_state_file,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +49,8 @@ CREATE_CLUSTER_FAILED = "failed to create sheepdog cluster"
 UPGRADE_HINT = "use '-u' option to upgrade sheep store"
 UPGRADE_OFF_LINE = "sheep does not convert store layouts; use 'dog upgrade' for files of older releases"
 
-_TEMPORARY = ".tmp"
+_CONFIG, _KNOWN_VOLUMES = "config", "volumes.known"
+_EPOCH_COPY = re.compile(r"epoch-([0-9]{8,10})", re.ASCII)
 _NODE_CONFIG_BYTES = 16
 
 
@@ -134,14 +144,7 @@ class StoreDirectory:
         self.base = base
         self._mode = mode
         self._epochs = os.path.join(base, "epoch")
-        self._config = os.path.join(base, "config")
-        self._node_config = os.path.join(base, "node_config")
-        self._known_volumes = os.path.join(base, "volumes.known")
-        self._codings = os.path.join(base, "redundancy")
-        self._features = os.path.join(base, "features")
-        self._settings = os.path.join(base, "settings")
         self._lock_fd = -1
-        self._numbers = itertools.count()
         self._reserve = Reserve(base)
         self._config_lock = threading.Lock()  # held while the config file is replaced
         self.config_follows: Callable[[os.stat_result], None] = _nothing
@@ -160,7 +163,7 @@ class StoreDirectory:
         path = os.path.join(self.base, "lock")
         failed = f"locking directory: {self.base} failed"
         try:
-            fd = os.open(path, os.O_WRONLY | os.O_CREAT, FILE_MODE)
+            fd = open_or_replace(path, os.O_WRONLY, FILE_MODE)
         except OSError as error:
             raise ConfigError(f"failed to open lock file {path} ({error.strerror})\n{failed}") from error
         try:
@@ -179,18 +182,21 @@ class StoreDirectory:
             self._lock_fd = -1
 
     def prepare(self) -> None:
-        """The sub-directories exist, and what an interrupted write left is gone.
+        """The sub-directories exist, what an interrupted write left is gone, and damaged files are restored.
 
         :raises ConfigError: they cannot be made.
         """
         for name in ("epoch", "obj"):
             create_directory(os.path.join(self.base, name))
-        for directory in (self.base, self._epochs):
+        for directory in filter(os.path.isdir, (self.base, self._epochs, os.path.join(self.base, COPIES))):
             for name in os.listdir(directory):
-                if name.endswith(_TEMPORARY):
+                if name.endswith(TEMPORARY):
                     with suppress(OSError):
                         os.unlink(os.path.join(directory, name))
         self._reserve.fill()
+        with suppress(ConfigError):
+            if (config := self.read_config()) is not None:
+                self._protect(thin=bool(config.flags & ClusterFlag.THIN))
 
     def reserved_bytes(self, disk: str) -> int:
         """The space that the sheep holds for its own files on the file system of that disk."""
@@ -204,7 +210,7 @@ class StoreDirectory:
         :param upgrade: ``-u`` was given, so it is not what to advise.
         :raises ConfigError: unreadable, or of another format version.
         """
-        raw = self._read(self._config)
+        raw = self._read(_CONFIG)
         if not raw:
             return None  # the original, too, takes an empty file for none
         try:
@@ -217,7 +223,10 @@ class StoreDirectory:
     def write_config(self, config: DiskConfig) -> None:
         """The config file holds ``config``."""
         with self._config_lock:
-            self._write(self._config, config.pack(), follows=self.config_follows)
+            thin = bool(config.flags & ClusterFlag.THIN)
+            if thin != os.path.isdir(os.path.join(self.base, COPIES)):
+                self._protect(thin=thin)
+            self._write(_CONFIG, config.pack())
             self.config_written()
 
     # ---- epochs
@@ -237,9 +246,9 @@ class StoreDirectory:
         return next((epoch for epoch in reversed(self.epochs()) if self.read_epoch(epoch) is not None), 0)
 
     def read_epoch(self, epoch: int) -> EpochRecord | None:
-        """One epoch file; ``None`` when it is missing or its length does not fit."""
-        raw = self._read(os.path.join(self._epochs, epoch_file_name(epoch)))
-        if raw is None:
+        """One epoch file; ``None`` when it is missing or damaged."""
+        raw = self._read_replaceable(_epoch_name(epoch))
+        if not raw:
             return None
         try:
             return EpochRecord.unpack(raw, self._mode)
@@ -250,15 +259,15 @@ class StoreDirectory:
     def write_epoch(self, epoch: int, record: EpochRecord) -> None:
         """The epoch file holds ``record``."""
         self._reserve.fill()  # it may have been used up, and there may be space again
-        self._write(os.path.join(self._epochs, epoch_file_name(epoch)), record.pack(self._mode))
+        self._write(_epoch_name(epoch), record.pack(self._mode))
 
     def remove_epochs(self, after: int = 0) -> None:
         """No epoch file with a number above ``after`` is left."""
         doomed = [epoch for epoch in self.epochs() if epoch > after]
+        self._remove_epoch_copies(after)
         # From the newest, so that a crash in the middle leaves a log without gaps.
         for epoch in reversed(doomed):
-            with suppress(FileNotFoundError):
-                os.unlink(os.path.join(self._epochs, epoch_file_name(epoch)))
+            remove_path(os.path.join(self._epochs, epoch_file_name(epoch)))
         if doomed:
             sync_directory(self._epochs)
 
@@ -266,94 +275,106 @@ class StoreDirectory:
 
     def read_known_volumes(self) -> bytes:
         """What was written by ``write_known_volumes``, maybe without its end after a crash; empty for nothing."""
-        return self._read(self._known_volumes) or b""
+        return self._read_replaceable(_KNOWN_VOLUMES)
 
     def write_known_volumes(self, data: bytes, *, more: bool) -> None:
         """``data`` stands behind what was written before (``more``), or in its place."""
         if not more:
-            self._write(self._known_volumes, data)
+            self._write(_KNOWN_VOLUMES, data)
             return
+        path = os.path.join(self.base, _KNOWN_VOLUMES)
         try:
-            with open(self._known_volumes, "ab") as file:
+            with open(path, "ab") as file:
                 file.write(data)
         except OSError as error:
-            raise ConfigError(f"cannot write {self._known_volumes}: {error.strerror}") from error
+            raise ConfigError(f"cannot write {path}: {error.strerror}") from error
 
     # ---- what policy bytes mean
 
     def read_codings(self) -> bytes:
         """What was written by ``write_codings``; empty for nothing."""
-        return self._read(self._codings) or b""
+        return self._read_replaceable("redundancy")
 
     def write_codings(self, data: bytes) -> None:
         """``data`` is on disk, in the place of what was written before."""
-        self._write(self._codings, data)
+        self._write("redundancy", data)
 
     def read_features(self) -> bytes:
         """What was written by ``write_features``; empty for nothing."""
-        return self._read(self._features) or b""
+        return self._read_replaceable("features")
 
     def write_features(self, data: bytes) -> None:
         """``data`` is on disk, in the place of what was written before."""
-        self._write(self._features, data)
+        self._write("features", data)
 
     def read_settings(self) -> bytes:
         """What was written by ``write_settings``; empty for nothing."""
-        return self._read(self._settings) or b""
+        return self._read_replaceable("settings")
 
     def write_settings(self, data: bytes) -> None:
         """``data`` is on disk, in the place of what was written before."""
-        self._write(self._settings, data)
+        self._write("settings", data)
 
     def write_identity(self, data: bytes) -> None:
         """``data`` is the content of the identity file (``identity_files``)."""
-        self._write(os.path.join(self.base, IDENTITY_FILE), data)
+        self._write(IDENTITY_FILE, data)
 
     # ---- the store this node prefers
 
     def read_node_config(self) -> str | None:
         """The store that ``dog node format`` chose for this node; ``None`` without one."""
-        raw = self._read(self._node_config)
+        raw = self._read("node_config")
         return (unpack_store_name(raw[:_NODE_CONFIG_BYTES]) or None) if raw else None
 
     def write_node_config(self, store: str) -> None:
         """This node prefers ``store`` to the cluster's from its next start on."""
-        self._write(self._node_config, pack_store_name(store).ljust(_NODE_CONFIG_BYTES, b"\0"))
+        self._write("node_config", pack_store_name(store).ljust(_NODE_CONFIG_BYTES, b"\0"))
 
     # ---- files
 
-    def _read(self, path: str) -> bytes | None:
+    def _read(self, name: str) -> bytes | None:
         try:
-            with open(path, "rb") as file:
-                return file.read()
-        except FileNotFoundError:
-            return None
+            return read_state_file(self.base, name)
         except OSError as error:
-            raise ConfigError(f"cannot read {path}: {error.strerror}") from error
+            raise ConfigError(f"cannot read {os.path.join(self.base, name)}: {error.strerror}") from error
 
-    def _write(self, path: str, data: bytes, *, follows: Callable[[os.stat_result], None] | None = None) -> None:
-        """:param follows: called when the new file is whole and does not have its name yet."""
-        temporary = f"{path}.{next(self._numbers)}{_TEMPORARY}"  # two threads may write the same file
-
-        def write() -> None:
-            fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, FILE_MODE)
-            try:
-                with open(fd, "wb", closefd=False) as file:
-                    file.write(data)
-                os.fsync(fd)
-                if follows is not None:
-                    follows(os.fstat(fd))
-            finally:
-                os.close(fd)
-            os.rename(temporary, path)
-            sync_directory(os.path.dirname(path))
-
+    def _read_replaceable(self, name: str) -> bytes:
+        """For what the other members know too. Such a file must stop neither this node nor the cluster."""
         try:
-            self._reserve.use(write)
+            return self._read(name) or b""
+        except ConfigError as error:
+            logger.error("%s; the node takes its content from the other members", error)
+            return b""
+
+    def _write(self, name: str, data: bytes) -> None:
+        follows = self.config_follows if name == _CONFIG else None
+        try:
+            self._reserve.use(lambda: write_state_file(self.base, name, data, follows=follows))
         except OSError as error:
-            with suppress(OSError):
-                os.unlink(temporary)
-            raise ConfigError(f"cannot write {path}: {error.strerror}") from error
+            raise ConfigError(f"cannot write {os.path.join(self.base, name)}: {error.strerror}") from error
+
+    def _protect(self, *, thin: bool) -> None:
+        """In a thin cluster, each file is intact and has a copy. Other programs may change a classic directory."""
+        copies = os.path.join(self.base, COPIES)
+        with suppress(OSError):
+            if not thin:
+                remove_path(copies)
+                return
+            os.makedirs(copies, DIRECTORY_MODE, exist_ok=True)
+            epochs = [name.replace("-", "/") for name in os.listdir(copies) if _EPOCH_COPY.fullmatch(name)]
+            for name in dict.fromkeys((*PARSERS, *epochs, *map(_epoch_name, self.epochs()))):
+                with suppress(OSError, ConfigError):
+                    protect(self.base, name, self._write)
+
+    def _remove_epoch_copies(self, after: int) -> None:
+        with suppress(FileNotFoundError, NotADirectoryError):
+            for found in filter(None, map(_EPOCH_COPY.fullmatch, os.listdir(os.path.join(self.base, COPIES)))):
+                if int(found[1]) > after:
+                    remove_copy(self.base, _epoch_name(int(found[1])))
+
+
+def _epoch_name(epoch: int) -> str:
+    return f"epoch/{epoch_file_name(epoch)}"
 
 
 # ---- is what the store says compatible with how the sheep was started?

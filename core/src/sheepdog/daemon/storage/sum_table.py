@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 from array import array
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from sheepdog.contracts.store import ObjectStore, ShardKey
 from sheepdog.daemon.storage.block_sums import block_count
@@ -40,6 +40,8 @@ class SumTable:
         """What changes now has it; what changed in it does not rest before it is over."""
         self.distrust = False
         """Sums on disk are not believed of a shard that changes."""
+        self.renewed: Callable[[ShardKey, KnownSums], None] = lambda *_: None
+        """Called when a shard is new, and before its first change in each period."""
         self._changed: dict[ShardKey, KnownSums] = {}  # those that do not rest
 
     # ---- in memory
@@ -176,7 +178,9 @@ class SumTable:
                 state.saved = False  # only now: if one of the two failed, the next change tries both again
                 if self.distrust:
                     self.set_sums(key, state, None)
-            state.period = self.period
+            if state.period is not self.period:
+                state.period = self.period
+                self.renewed(key, state)
             self._changed[key] = state
 
     def hold(self, key: ShardKey) -> KnownSums | None:
@@ -197,6 +201,7 @@ class SumTable:
         with self.lock:
             state.period = self.period
             self._changed[key] = state
+            self.renewed(key, state)
         state.end_change()
 
     def drop_saved(self, key: ShardKey, state: KnownSums | None) -> None:
@@ -213,13 +218,13 @@ class SumTable:
             state.period = self.period
             self._put(key, state)
             self._changed[key] = state
+            self.renewed(key, state)
 
     # ---- rest
 
-    def upkeep(self) -> None:
-        """What did not change in the last period is written down, and a new period begins."""
-        last, self.period = self.period, object()
-        self._rest_all([entry for entry in list(self._changed.items()) if entry[1].period is not last])
+    def rest_idle(self) -> None:
+        """What has not changed in the present period is written down."""
+        self._rest_all([entry for entry in list(self._changed.items()) if entry[1].period is not self.period])
 
     def rest_all(self) -> None:
         """Nothing changes any more, and what is known is written down."""

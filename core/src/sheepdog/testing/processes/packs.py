@@ -8,7 +8,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
-from sheepdog.daemon.storage.packs import files, index
+from sheepdog.daemon.storage.packs import files, index, records, stamps
 from sheepdog.daemon.storage.packs.layout import HOLE, LIVE, Layout, Name, Row, layer_runs
 from sheepdog.toolkit.filestore.disk import PACKS
 
@@ -29,7 +29,7 @@ class PackedShard(NamedTuple):
         layer = self.layout.layers[offset >> 12]
         assert layer != HOLE, f"byte {offset} of {self.name} is in a hole"
         slot = self.layout.slots[layer]
-        return self.directory / f"{slot >> 32:08x}{files.SUFFIX}", (slot & files.OFFSET_MASK) + offset
+        return self.directory / f"{slot >> 32:08x}{stamps.SUFFIX}", (slot & files.OFFSET_MASK) + offset
 
     def read_bytes(self, length: int | None = None) -> bytes:
         """The content, or its beginning."""
@@ -47,8 +47,8 @@ def packed_shards(disk: Path) -> list[PackedShard]:
     directory = disk / PACKS
     try:
         with closing(sqlite3.connect(f"{(directory / index.FILE).as_uri()}?mode=ro", uri=True)) as connection:
-            rows = connection.execute("SELECT * FROM shards").fetchall()
-    except sqlite3.OperationalError:
+            rows = connection.execute(f"SELECT {records.NAME}, {records.ROW} FROM shards").fetchall()
+    except sqlite3.DatabaseError:
         return []  # there is no index, or it is just being created or wiped
     return [
         PackedShard(directory, Name(high << 32 | low, shard, epoch), Layout.of(Row(*row)))

@@ -63,8 +63,9 @@ def packs(*disks):
 
 
 def stored_blocks(*disks):
-    """How many blocks the packs have, by the file system."""
-    return sum(length for path in packs(*disks) for _, length in io.extents(str(path))) // BLOCK
+    """How many blocks the packs have besides their stamps, by the file system."""
+    found = packs(*disks)
+    return sum(length for path in found for _, length in io.extents(str(path))) // BLOCK - len(found)
 
 
 def allocated_bytes(disk):

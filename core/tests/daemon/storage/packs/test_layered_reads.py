@@ -5,8 +5,8 @@ import random
 
 import pytest
 
+from sheepdog.daemon.storage.damage import StoreDamaged
 from sheepdog.daemon.storage.packs import files
-from sheepdog.errors import ShardCorrupt
 from sheepdog.toolkit.filestore import open_files
 
 from .helpers import BLOCK, create, key, packs, snapshot, thin_store
@@ -65,7 +65,7 @@ def test_a_lost_layer_is_noticed(tmp_path, monkeypatch, damage):
     damage(packs(tmp_path)[-1])
 
     assert store.try_read_into(HEAD, buffer, offset_bytes=0) is None
-    with pytest.raises(ShardCorrupt):
+    with pytest.raises(StoreDamaged):
         store.read_into(HEAD, buffer, offset_bytes=0)
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from sheepdog.daemon.storage import crash_sums
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.daemon.storage.journal_files import JournalFile
@@ -22,6 +23,7 @@ from sheepdog.daemon.storage.packs.files import OFFSET_MASK, PackFiles
 from sheepdog.daemon.storage.packs.index import Index
 from sheepdog.daemon.storage.packs.layout import Name
 from sheepdog.daemon.storage.packs.oid_filter import OidFilter
+from sheepdog.daemon.storage.recent_sums import RecentSums
 from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWriteStore
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreFull
 from sheepdog.model.ring import DiskRing
@@ -46,6 +48,7 @@ class Cache:
         self._moment = moment
         self._wrap(monkeypatch, PackFiles, "write", lambda pack, at, data: self._changing(pack, at, len(data)))
         self._wrap(monkeypatch, PackFiles, "punch", self._changing)
+        self._wrap(monkeypatch, PackFiles, "_write_stamp", lambda pack, at, _: self._changing(pack, at << 32, BLOCK))
         self._wrap(monkeypatch, PackFiles, "remove")
         self._wrap(monkeypatch, PackFiles, "_flush", after=self._flushed)
         self._wrap(monkeypatch, Index, "commit")
@@ -59,10 +62,11 @@ class Cache:
         def call(*arguments):
             if before:
                 before(*arguments)
-            real(*arguments)
+            result = real(*arguments)
             if after:
                 after(*arguments)
             self._moment()
+            return result
 
         monkeypatch.setattr(owner, name, call)
 
@@ -77,7 +81,7 @@ class Cache:
         self.unflushed = {place: block for place, block in self.unflushed.items() if place[0] != path}
 
     def image(self, root, target, chance):
-        shutil.copytree(root, target, ignore=shutil.ignore_patterns("*-shm", "reserve"))
+        shutil.copytree(root, target, symlinks=True, ignore=shutil.ignore_patterns("*-shm", "reserve"))
         for (path, at), block in sorted(self.unflushed.items()):
             if path.is_relative_to(root) and path.exists() and chance.random() < 0.5:
                 with open(target / path.relative_to(root), "r+b") as file:
@@ -120,12 +124,15 @@ class World:
         self.store = self.packs = thin_store(self.paths, lineage=self.lineage)
         self.log = None
         if self._logged:
-            (self.root / "base").mkdir(exist_ok=True)
-            checked = ChecksummedStore(self.packs, ChecksumFiles(str(self.root / "base"), durable=True))
-            self.log = SmallWriteLog(str(self.root / "base"), synced=True, size_bytes=2 << 20)
-            checked.distrust = True
+            (base := self.root / "base").mkdir(exist_ok=True)
+            sums = ChecksumFiles(str(base), durable=True)
+            recent = RecentSums(str(base), sums.run, sums.previous_run, root=str(base))
+            checked = ChecksummedStore(self.packs, sums, recent=recent)
+            self.log = SmallWriteLog(str(base), synced=True, size_bytes=2 << 20)
+            self.log.ends.wanted = lambda: True
+            if self._images % 2:  # as after kill -9, or after the file system was mounted again
+                crash_sums.restore(checked, self.packs, recent.left())
             self.log.replay(checked, block_size_shift=22)
-            checked.distrust = False
             self.log.begin()
             self.store = SmallWriteStore(checked, self.log)
 
@@ -159,6 +166,7 @@ class World:
         self.close()
         self.root, self._image = self._image, None
         self._open()
+        assert not self.packs.integrity.has_lost, "a power loss is no damage"
         for name, allowed in self.states.items():
             found = self.read(name)
             assert self._is_possible(found, allowed), f"{name} is in no state that it has had since it was durable"

@@ -6,51 +6,31 @@ blocks that are equal. That is how sharing survives recovery: it depends on no r
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from array import array
+from collections.abc import Iterable, Sequence
+from operator import eq, mul
 from typing import TypeAlias
 
-from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE, block_count
+from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE, block_count, sums_of
 from sheepdog.daemon.storage.packs import transfers
-from sheepdog.daemon.storage.packs.disk import PackDisk, lock_number
-from sheepdog.daemon.storage.packs.files import BlocksLost
-from sheepdog.daemon.storage.packs.layout import HOLE, LAYERS_MAX, LIVE, Layout, Name, marked_runs, serial_of_spare
-from sheepdog.model.ids import INDEX_MASK, is_data, vid_of
+from sheepdog.daemon.storage.packs.disk import PackDisk
+from sheepdog.daemon.storage.packs.layout import (
+    HOLE,
+    LAYERS_MAX,
+    LIVE,
+    Layout,
+    Name,
+    lock_number,
+    marked_runs,
+    serial_of_spare,
+)
+from sheepdog.daemon.storage.packs.relatives import Relative
 
 PART_BYTES = 1 << 20  # compared at once
-RELATIVES_MAX = 2  # among the older volumes, and again among the newer ones
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
 _ZERO_PART = bytes(PART_BYTES)
 
-Relatives: TypeAlias = Sequence[tuple[Name, Layout]]
-
-
-def relatives_of(disk: PackDisk, name: Name, distances: Mapping[int, int]) -> Relatives:
-    """The versions on this disk that most probably have blocks in common with ``name``, the closest first.
-
-    Along a line of snapshots, each version of a block belongs to consecutive generations. If any stored shard has it,
-    the next older or the next newer one has.
-
-    :param distances: of the related volumes, in steps from parent to child.
-    """
-    vid = vid_of(name.oid)
-    pending = disk.pending()
-    stored = disk.index.names_like(name, min(distances), max(distances))
-    found = {other for other in stored if other not in pending}
-    found.update(
-        other
-        for other, layout in pending.items()
-        if layout is not None and (other.oid ^ name.oid) & INDEX_MASK == 0 and other.shard == name.shard
-    )
-    ranked = sorted(
-        (distances[vid_of(other.oid)], other.epoch != LIVE, -other.epoch, other)
-        for other in found
-        if is_data(other.oid) and vid_of(other.oid) in distances and other.epoch >= LIVE
-    )
-    older = [entry for entry in ranked if vid_of(entry[-1].oid) < vid][:RELATIVES_MAX]
-    newer = [entry for entry in ranked if vid_of(entry[-1].oid) > vid][:RELATIVES_MAX]
-    own = [entry for entry in ranked if vid_of(entry[-1].oid) == vid][:1]
-    layouts = ((other, disk.find(other)) for *_, other in sorted((*own, *older, *newer)))
-    return [(other, layout) for other, layout in layouts if layout is not None and not layout.reserved]
+Relatives: TypeAlias = Sequence[Relative]
 
 
 def share(
@@ -96,10 +76,10 @@ def build(
     :param reserve: allocate the space of all blocks, and share none.
     :raises StoreFull: nothing has changed.
     """
-    relatives = [] if reserve else [relative for relative in relatives if relative[1].size == size]
-    relatives = [relative for relative in relatives if relative[1].family == relatives[0][1].family]
+    relatives = [] if reserve else [relative for relative in relatives if relative.layout.size == size]
+    relatives = [relative for relative in relatives if relative.layout.family == relatives[0].layout.family]
     serial = disk.new_serial() if name.epoch == LIVE else serial_of_spare(name)
-    builder = _Builder(disk, name, Layout(size, relatives[0][1].family if relatives else serial, serial), relatives)
+    builder = _Builder(disk, name, Layout(size, relatives[0].layout.family if relatives else serial, serial), relatives)
     try:
         if reserve and size:
             builder.reserve()
@@ -172,8 +152,10 @@ class _Builder:
             return
         blocks = [data[at : at + BLOCK_BYTES] for at in range(0, len(data), BLOCK_BYTES)]
         wanted = bytearray(not _ZERO_BLOCK.startswith(block) for block in blocks)
-        for _, relative in self._relatives:
-            self._share_equal(relative, first, blocks, wanted)
+        sums = sums_of(data) if self._relatives else array("I")
+        for relative in self._relatives:
+            if 1 in wanted:
+                self._share_equal(relative, first, blocks, sums, wanted)
         layout = self.layout
         if not layout.reserved and (count := wanted.count(1)):
             self._disk.check_room(self._name, count << 12)
@@ -182,16 +164,18 @@ class _Builder:
             self._disk.files.write(layout.slots[layer] + ((first + begin) << 12), data[begin << 12 : end << 12])
             layout.layers[first + begin : first + end] = bytes([layer]) * (end - begin)
 
-    def _share_equal(self, relative: Layout, first: int, blocks: Sequence[memoryview], wanted: bytearray) -> None:
+    def _share_equal(
+        self, other: Relative, first: int, blocks: Sequence[memoryview], sums: array[int], wanted: bytearray
+    ) -> None:
         """Takes the wanted blocks that the relative has, and clears their marks."""
+        relative = other.layout
         theirs = relative.layers[first : first + len(blocks)]
-        common = bytes(map(min, wanted, theirs))
+        common = bytes(map(mul, wanted, theirs))
+        if other.sums is not None and 0 not in (known := other.sums[first : first + len(blocks)]):
+            common = bytes(map(mul, common, map(eq, sums, known)))
         for begin, end in marked_runs(common):
             stored = bytearray((end - begin) << 12)
-            try:
-                transfers.read(self._disk, relative, memoryview(stored), (first + begin) << 12)
-            except BlocksLost:
-                continue
+            transfers.read(self._disk, relative, memoryview(stored), (first + begin) << 12)
             for block in range(begin, end):
                 if stored.startswith(blocks[block], (block - begin) << 12):
                     layer = self._shared_layer(relative.slots[theirs[block]])
@@ -209,7 +193,7 @@ class _Builder:
     def publish(self, former: Layout | None) -> None:
         disk, layout = self._disk, self.layout
         with disk.lock:
-            for name, relative in self._relatives:
+            for name, relative, _ in self._relatives:
                 if layers := frozenset(n for n in relative.private if relative.slots[n] in self._layer_of):
                     _freeze(disk, name, relative, layers)
             if self._relatives:

@@ -10,8 +10,8 @@ from typing import NamedTuple, Protocol
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.storage.packs import building
-from sheepdog.daemon.storage.packs.disk import PackDisk, has_packs, lock_number
-from sheepdog.daemon.storage.packs.layout import Layout, Name
+from sheepdog.daemon.storage.packs.disk import PackDisk, had_packs, has_packs
+from sheepdog.daemon.storage.packs.layout import Layout, Name, lock_number
 from sheepdog.daemon.storage.packs.reclaim import Reclaimer
 from sheepdog.errors import ConfigError, StoreBusy, StoreError
 from sheepdog.toolkit.filestore.disk import Disk
@@ -63,9 +63,10 @@ class Found(NamedTuple):
 class PackDisks:
     """Thread-safe. The file store owns the disks, and this class follows it."""
 
-    def __init__(self, files: FileStore, *, durable: bool, direct: bool) -> None:
+    def __init__(self, files: FileStore, *, durable: bool, direct: bool, thin: bool) -> None:
         """Opens the packs that exist. A disk with unusable packs is dropped from the file store.
 
+        :param thin: the cluster is known to be, so a disk that has had packs must still have them.
         :raises ConfigError: no disk is left.
         """
         self._files = files
@@ -79,30 +80,32 @@ class PackDisks:
         """Grows before a shard disappears from one place after it has appeared in another."""
         for disk in files.paths.disks:
             try:
-                if has_packs(disk):
+                if has_packs(disk) or (thin and had_packs(disk)):
                     self._add(PackDisk(disk, durable=durable, direct=direct))
             except StoreError as error:
                 if len(files.paths.disks) == 1:
                     raise ConfigError(str(error)) from error
                 logger.error("%s", error)
                 files.remove_disk(disk.path)
-        if len(self.open) > 1:
-            self._drop_doubles()
 
     def _add(self, disk: PackDisk) -> PackDisk:
         self._reclaimers[disk] = Reclaimer(disk)
         self.open += (disk,)
         return disk
 
-    def _drop_doubles(self) -> None:
+    def drop_doubles(self) -> None:
         """A crash during a move leaves a shard on two disks, and so does a disk that returns. The newer one stays."""
+        if len(self.open) < 2:
+            return
         seen: set[Name] = set()
         doubles: set[Name] = set()
         for disk in self.open:
             for name in disk.names(live=True):
                 (doubles if name in seen else seen).add(name)
         for name in sorted(doubles):
-            serials = {disk: row.serial for disk in self.open if (row := disk.index.row(name)) is not None}
+            serials = {
+                disk: row.serial for disk in self.open if name not in disk.lost and (row := disk.index.row(name))
+            }
             logger.warning("oid=%016x is on several disks; keeping the newest", name.oid)
             self.remove(name, keep=max(serials, key=serials.__getitem__))
 
@@ -208,10 +211,11 @@ class PackDisks:
         number = lock_number(name.oid)
         with disk.lock_of(number):
             layout = disk.find(name)
-            if layout is None:
+            family = disk.lost.get(name) if layout is None else layout.family
+            if family is None:
                 return None
             if before is not None:
                 before.commit()
                 self.moves += 1
             building.replace(disk, name, None, layout)
-            return layout.family, number
+            return family, number

@@ -3,6 +3,9 @@
 An address is the number of a pack, shifted left by 32 bits, plus an offset in it. Addresses are never reused. As in the
 file store, every transfer first checks that the pack's name still leads to the open file, and a pack stays open from a
 write until its flush, so that the flush reports a failed writeback (``filestore.written``).
+
+A pack that is missing, too short, unreadable or outdated is recorded as a *loss*, and raises the disk's alarm. No write
+extends a short pack, because the gap would then read as zeros.
 """
 
 from __future__ import annotations
@@ -12,10 +15,15 @@ import os
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from typing import NamedTuple
 
 from sheepdog.daemon.storage.block_sums import INSIDE
-from sheepdog.errors import StoreBusy, StoreError
+from sheepdog.daemon.storage.damage import Alarm, StoreDamaged
+from sheepdog.daemon.storage.packs.records import Pack, State
+from sheepdog.daemon.storage.packs.stamps import STAMP_BYTES, Stamp, pack_numbers, pack_path, read_block, read_stamp
+from sheepdog.errors import StoreBusy, StoreError, StoreFull
 from sheepdog.toolkit import linux
+from sheepdog.toolkit.directories import remove_path
 from sheepdog.toolkit.filestore import io
 from sheepdog.toolkit.filestore.disk import BUSY, ROOM_BYTES, Disk
 from sheepdog.toolkit.filestore.incoming import FILE_MODE
@@ -24,58 +32,193 @@ from sheepdog.toolkit.filestore.open_files import Ticket, native, new_ticket
 PACK_BYTES = 1 << 30  # a larger slot has a pack of its own
 GROWTH_BYTES = 64 << 20
 OPEN_MAX = 512  # packs without unflushed writes
+READ_ERRORS_MAX = 16  # with more, the disk counts as failed
 OFFSET_MASK = (1 << 32) - 1
-SUFFIX = ".pack"
 _NO_NOWAIT = frozenset({errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS})
 
 
-class BlocksLost(StoreError):
-    """A pack is missing or too short, although its disk works."""
+class Loss(NamedTuple):
+    """A range of offsets in one pack whose content is gone."""
+
+    begin: int
+    end: int
+    reason: str
 
 
 class PackFiles:
-    """Thread-safe. Methods raise the errors of the store contract, and ``BlocksLost``."""
+    """Thread-safe. Methods raise the errors of the store contract, and ``StoreDamaged`` when they record a loss."""
 
-    def __init__(self, disk: Disk, directory: str, end: int, *, direct: bool) -> None:
-        """:param end: the index knows no slot at or above this address. What a crash left there is removed."""
+    def __init__(
+        self, disk: Disk, directory: str, alarm: Alarm, state: State, packs: dict[int, Pack], *, direct: bool
+    ) -> None:
+        """:param packs: as the index has them, which is current and has this state."""
         self._disk = disk
         self._directory = directory
+        self._alarm = alarm
         self._direct = direct
         self._nowait = not direct
         self._open: dict[int, Ticket] = {}
         self._dirty: dict[int, Ticket] = {}
         self._flushed: set[int] = set()  # of the others, an earlier process may have left writes in the page cache
+        self._unstamped: set[int] = set()  # changed and flushed since their stamp
+        self._seen: dict[int, tuple[int, int]] = {}  # the inode and the time of each pack at its last check
         self._flush_locks = tuple(threading.Lock() for _ in range(16))
         self._names_lock = threading.Lock()
         self._named = self._names_flushed = 0  # the last pack that was created, and the last one with a durable name
         self._grown = 0  # size of the pack that is being filled
+        self._read_errors = 0
         self._closed = False
         self.punching: list[int] = []
         """The packs in which a hole is being punched. Writes to them would wait."""
+        self.packs = packs
+        """Those in use."""
+        self.losses: dict[int, list[Loss]] = {}
+        self.commits = state.commits
+        """How many the index has durably had."""
         with self._errors("opening the packs"):
-            for name in os.listdir(directory):
-                if name.endswith(SUFFIX) and int(name.removesuffix(SUFFIX), 16) > end >> 32:
-                    os.unlink(os.path.join(directory, name))
-            if os.path.exists(self.path(end >> 32)):
-                os.truncate(self.path(end >> 32), end & OFFSET_MASK)
-        self.end = ((end >> 32) + 1) << 32
-        """The next slot begins here, or in the next pack."""
+            self.end = max([0, state.end - 1 >> 32, *pack_numbers(directory)]) + 1 << 32
+            """The next slot begins here, or in the next pack."""
 
     def path(self, pack: int) -> str:
-        return f"{self._directory}/{pack:08x}{SUFFIX}"
+        return pack_path(self._directory, pack)
 
     @contextmanager
     def _errors(self, what: str) -> Iterator[None]:
         try:
             yield
         except OSError as error:
-            raise self._trouble(error, what) from error
+            raise self._disk.trouble(error, what) from error
 
-    def _trouble(self, error: OSError, what: str) -> StoreError:
-        if isinstance(error, FileNotFoundError):
-            self._disk.check()
-            return BlocksLost(f"{error.filename} is missing")
-        return self._disk.trouble(error, what)
+    # ---- damage
+
+    def _lose(self, pack: int, why: str, begin: int = 0, end: int = OFFSET_MASK) -> StoreError:
+        """Records a loss, unless the whole disk has failed or the pack was removed."""
+        self._disk.check()
+        reason = f"{self.path(pack)} {why}"
+        if pack not in self.packs:
+            return StoreBusy(reason)
+        losses = self.losses.setdefault(pack, [])
+        if not any(loss.begin <= begin and end <= loss.end for loss in losses):
+            losses.append(Loss(begin, end, reason))
+        return self._alarm.ring(reason)
+
+    def _unusable(self, pack: int, error: OSError) -> StoreError:
+        """The pack cannot be opened."""
+        if error.errno in BUSY or error.errno == errno.EROFS:
+            return self._disk.trouble(error, f"opening {self.path(pack)}")
+        return self._lose(pack, "is missing" if error.errno == errno.ENOENT else f"cannot be used: {error.strerror}")
+
+    def is_gone(self, pack: int) -> bool:
+        """Whether nothing in the pack can be trusted. Such a pack stays as it is until its last slot is freed."""
+        return any(loss[:2] == (0, OFFSET_MASK) for loss in self.losses.get(pack, ()))
+
+    def check(self) -> None:
+        """Records the losses of all packs that are missing, too short or outdated. No commit may be running."""
+        for pack in list(self.packs):
+            if not self.is_gone(pack):
+                with suppress(StoreDamaged):
+                    self._check(pack)
+
+    def _check(self, pack: int) -> None:
+        known = self.packs[pack]  # before the file's size, which grows first
+        try:
+            status, ticket = os.stat(self.path(pack)), self._open.get(pack)
+            if ticket is not None and not os.path.samestat(status, os.fstat(ticket.fd)):
+                raise self._lose(pack, "was replaced")
+            if self._seen.get(pack) != (status.st_ino, status.st_mtime_ns):
+                self._check_stamp(pack, read_block(self._directory, pack, known.stamp_at))
+        except OSError as error:
+            raise self._unusable(pack, error) from error
+        cut = min((loss.begin for loss in self.losses.get(pack, ()) if loss.end == OFFSET_MASK), default=known.length)
+        if status.st_size < cut:
+            raise self._lose(pack, "is too short", status.st_size & ~INSIDE)
+        self._seen[pack] = status.st_ino, status.st_mtime_ns
+
+    def _check_stamp(self, pack: int, block: bytes) -> None:
+        stamp, version = Stamp.unpack(block, pack), self.packs[pack].version
+        if version and (stamp is None or stamp.version < version):
+            raise self._lose(pack, "has lost its stamp" if stamp is None else "is an older copy")
+
+    def forget_losses(self) -> None:
+        """No layout names a lost block any more, so a pack that is lost in part can be used as a whole again."""
+        for pack in [pack for pack in self.losses if not self.is_gone(pack)]:
+            with self._errors("extending a pack"):
+                ticket = self._checked(pack)
+                if os.fstat(ticket.fd).st_size < self.packs[pack].length:
+                    os.ftruncate(ticket.fd, self.packs[pack].length)
+                    self._dirty.setdefault(pack, ticket)
+            del self.losses[pack]
+
+    def unexplained(self) -> list[str]:
+        """The packs that the index does not account for."""
+        with self._errors("listing the packs"):
+            below = self.end >> 32  # a pack that is being created has no record yet
+            numbers = pack_numbers(self._directory)
+        return [self.path(pack) for pack in numbers if pack not in self.packs and pack < below]
+
+    def remove_uncommitted(self, state: State) -> None:
+        """At the start, removes what a crash has left behind the last committed slot. The stamps must prove that."""
+        with self._errors("opening the packs"):
+            last, length = state.end >> 32, state.end & OFFSET_MASK
+            known = self.packs.get(last)
+            if known is not None and (known.length, known.stamp_at) == (length, 0) and last not in self.losses:
+                stamp = read_stamp(self._directory, last, 0)
+                if stamp is not None and stamp.version <= state.commits + 1:
+                    os.truncate(self.path(last), length)
+            for pack in pack_numbers(self._directory):
+                if pack << 32 >= state.end and pack not in self.packs and self._is_uncommitted(pack, state):
+                    os.unlink(self.path(pack))
+
+    def _is_uncommitted(self, pack: int, state: State) -> bool:
+        stamp = read_stamp(self._directory, pack, 0)
+        if stamp is not None:
+            return stamp.version == 0 or stamp.version == state.commits + 1
+        with suppress(OSError):
+            return os.path.isfile(self.path(pack)) and not io.extents(self.path(pack))
+        return False
+
+    # ---- stamps
+
+    def changed(self) -> set[int]:
+        """The packs that have changed since their stamp."""
+        never = (pack for pack, known in list(self.packs.items()) if not known.version)
+        return {pack for pack in (*self._unstamped.copy(), *self._dirty.copy(), *never) if not self.is_gone(pack)}
+
+    def stamp(self, pack: int, version: int) -> bool:
+        """The pack has this version once it is flushed. False if it is gone, or has no space for its first stamp."""
+        if pack not in self.packs or self.is_gone(pack):
+            return False
+        try:
+            ticket = self._write_stamp(pack, version)
+        except StoreFull:
+            return False
+        self._dirty.setdefault(pack, ticket)
+        return True
+
+    def stamped(self, pack: int, version: int) -> None:
+        """The index has recorded that version. No ``allocate`` may be running."""
+        self.packs[pack] = self.packs[pack]._replace(version=version)
+        self._unstamped.discard(pack)
+
+    def stamp_commits(self, commits: int) -> None:
+        """The newest pack says that the index has durably had so many commits. Its next flush takes that along."""
+        self.commits = commits
+        newest = max((pack for pack in list(self.packs) if not self.is_gone(pack)), default=0)
+        if newest:
+            with suppress(StoreFull, StoreDamaged):
+                self._write_stamp(newest, 0)
+
+    def _write_stamp(self, pack: int, version: int) -> Ticket:
+        at, ticket = self.packs[pack].stamp_at, self._checked(pack)
+        with self._errors(f"stamping {self.path(pack)}"):
+            if os.fstat(ticket.fd).st_size < self.packs[pack].length:
+                self._check(pack)  # the write would hide that
+                if at:
+                    raise StoreFull(f"{self.path(pack)} is too short for its stamp")
+            self._check_stamp(pack, os.pread(ticket.fd, STAMP_BYTES, at))
+            stamp = Stamp(version or self.packs[pack].version, self.commits)
+            io.write_all(ticket.fd, memoryview(stamp.pack(pack)), at)
+        return ticket
 
     # ---- open files
 
@@ -86,20 +229,28 @@ class PackFiles:
             if self._closed:
                 raise StoreBusy(f"{self._disk.path} is no longer in use")
             path = self.path(pack)
-            with self._errors(f"opening {path}"):
+            try:
                 ticket = new_ticket(path, os.open(path, os.O_RDWR))
+            except OSError as error:
+                raise self._unusable(pack, error) from error
             if len(self._open) >= OPEN_MAX:
                 with suppress(StopIteration, RuntimeError):  # another thread changes the table
                     self._open.pop(next(iter(self._open)), None)
             ticket = self._open.setdefault(pack, ticket)
         return ticket
 
-    def _checked(self, pack: int) -> Ticket:
-        """:raises OSError: the name no longer leads to the open pack."""
+    def _checked(self, pack: int, end: int = 0) -> Ticket:
+        """The name still leads to the open pack, and that has at least ``end`` bytes."""
         ticket = self.ticket(pack)
-        if not os.path.samestat(os.stat(self.path(pack)), os.fstat(ticket.fd)):
-            self._open.pop(pack, None)
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), self.path(pack))
+        try:
+            status = os.stat(self.path(pack))
+            same = os.path.samestat(status, os.fstat(ticket.fd))
+        except OSError as error:
+            raise self._unusable(pack, error) from error
+        if not same:
+            raise self._lose(pack, "was replaced")
+        if status.st_size < end:
+            raise self._lose(pack, "is too short", status.st_size & ~INSIDE)
         return ticket
 
     def close_idle(self) -> None:
@@ -117,22 +268,39 @@ class PackFiles:
         size = (size + INSIDE) & ~INSIDE
         if self._closed:
             raise StoreBusy(f"{self._disk.path} is no longer in use")
-        if self.end & OFFSET_MASK and (self.end & OFFSET_MASK) + size > PACK_BYTES:
-            self.end, self._grown = ((self.end >> 32) + 1) << 32, 0
-        slot = self.end
-        if (slot & OFFSET_MASK) + size > self._grown:
-            self._grow(slot >> 32, (slot & OFFSET_MASK) + size)
+        filled = self.end & OFFSET_MASK
+        if filled and (filled + size > PACK_BYTES + STAMP_BYTES or self.end >> 32 in self.losses):
+            self.end, filled = ((self.end >> 32) + 1) << 32, 0
+        while not filled and os.path.lexists(self.path(self.end >> 32)):
+            self.end += 1 << 32
+        pack, filled = self.end >> 32, filled or self._create(self.end >> 32)
+        self.end = pack << 32 | filled
+        if filled + size > self._grown:
+            self._grow(pack, filled + size)
         self.end += size
-        return slot
+        self.packs[pack] = Pack(filled + size, 0, self.packs[pack].version)
+        return self.end - size
+
+    def _create(self, pack: int) -> int:
+        """Returns the offset of its first slot."""
+        with self._errors("creating a pack"):
+            self._disk.check()
+            fd = os.open(self.path(pack), os.O_WRONLY | os.O_CREAT | os.O_EXCL, FILE_MODE)
+            try:
+                io.write_all(fd, memoryview(Stamp(0, self.commits).pack(pack)), 0)
+            except OSError:
+                os.unlink(self.path(pack))
+                raise
+            finally:
+                os.close(fd)
+        self._named, self._grown = pack, STAMP_BYTES
+        self.packs[pack] = Pack(STAMP_BYTES)
+        return STAMP_BYTES
 
     def _grow(self, pack: int, needed: int) -> None:
         with self._errors("creating a pack"):
-            if not self._grown:
-                self._disk.check()
-                os.close(os.open(self.path(pack), os.O_WRONLY | os.O_CREAT, FILE_MODE))
-                self._named = pack
-            ticket = self._checked(pack)
-            grown = -(-needed // GROWTH_BYTES) * GROWTH_BYTES
+            ticket = self._checked(pack, self.end & OFFSET_MASK)
+            grown = -(-(needed - STAMP_BYTES) // GROWTH_BYTES) * GROWTH_BYTES + STAMP_BYTES
             os.ftruncate(ticket.fd, grown)
         self._grown = grown
         self._dirty.setdefault(pack, ticket)
@@ -142,23 +310,25 @@ class PackFiles:
         try:
             status = os.statvfs(self._directory)
         except OSError as error:
-            raise self._trouble(error, "measuring") from error
+            raise self._disk.trouble(error, "measuring") from error
         room = min(ROOM_BYTES, status.f_blocks * status.f_frsize // 20)
         return status.f_bavail * status.f_frsize >= length + room
 
     def reserve(self, address: int, length: int) -> None:
         """The range has its space, where the file system can do that."""
         with self._errors("reserving space"):
-            ticket = self._checked(address >> 32)
+            ticket = self._checked(address >> 32, (address & OFFSET_MASK) + length)
             io.reserve_range(ticket.fd, address & OFFSET_MASK, length)
         self._dirty.setdefault(address >> 32, ticket)
 
     def punch(self, address: int, length: int) -> None:
         """The range takes no space, where the file system can do that. Its content is undefined."""
         pack = address >> 32
+        if self.is_gone(pack):
+            return
         self.punching.append(pack)
         try:
-            with suppress(BlocksLost), self._errors("freeing space"):
+            with suppress(StoreDamaged), self._errors("freeing space"):
                 ticket = self._checked(pack)
                 io.punch_hole(ticket.fd, address & OFFSET_MASK, length)
                 self._dirty.setdefault(pack, ticket)
@@ -168,17 +338,24 @@ class PackFiles:
     def stored(self, address: int, length: int) -> list[tuple[int, int]]:
         """The ranges (begin, end), relative to ``address``, that may hold data."""
         start = address & OFFSET_MASK
-        with suppress(BlocksLost), self._errors("looking for data"):
+        if self.is_gone(address >> 32):
+            return []
+        with self._errors("looking for data"):
             ticket = self._checked(address >> 32)
             return [(begin - start, end - start) for begin, end in io.data_ranges(ticket.fd, start, start + length)]
-        return []
+
+    def retire(self, pack: int) -> None:
+        """The pack gets no more slots. No ``allocate`` may be running."""
+        if self.end >> 32 == pack:
+            self.end = pack + 1 << 32
 
     def remove(self, pack: int) -> None:
-        self._open.pop(pack, None)
-        self._dirty.pop(pack, None)
+        for table in (self.packs, self.losses, self._seen, self._open, self._dirty):
+            table.pop(pack, None)
         self._flushed.discard(pack)
+        self._unstamped.discard(pack)
         with self._errors("removing a pack"):
-            io.unlink_if_there(self.path(pack))
+            remove_path(self.path(pack))
 
     # ---- transfers
 
@@ -188,26 +365,29 @@ class PackFiles:
         try:
             quick = ticket and not self._direct and len(data) <= io.FOLIO_BYTES_MAX
             if ticket is None or not (quick and native.write_cached(ticket, data, offset, None)):
-                ticket = self._checked(pack)
+                ticket = self._checked(pack, offset + len(data))
                 direct = self._direct and io.direct_possible(offset, len(data))
                 if not (direct and io.write_direct(self.path(pack), data, offset, durable=False)):
                     io.write_all(ticket.fd, data, offset)
         except OSError as error:
-            raise self._trouble(error, f"writing {self.path(pack)}") from error
+            raise self._disk.trouble(error, f"writing {self.path(pack)}") from error
         self._dirty.setdefault(pack, ticket)
 
     def read(self, address: int, buffer: memoryview) -> None:
         pack, offset = address >> 32, address & OFFSET_MASK
         try:
-            ticket = self._checked(pack)
+            ticket = self._checked(pack, offset + len(buffer))
             direct = self._direct and io.direct_possible(offset, len(buffer))
             count = io.read_direct(self.path(pack), buffer, offset) if direct else None
             if count is None:
                 count = io.read_all(ticket.fd, buffer, offset)
         except OSError as error:
-            raise self._trouble(error, f"reading {self.path(pack)}") from error
+            self._read_errors += error.errno not in BUSY
+            if error.errno in BUSY or self._read_errors > READ_ERRORS_MAX:
+                raise self._disk.trouble(error, f"reading {self.path(pack)}") from error
+            raise self._lose(pack, f"cannot be read: {error.strerror}", offset, offset + len(buffer)) from error
         if count < len(buffer):
-            raise BlocksLost(f"{self.path(pack)} is too short")
+            raise self._lose(pack, "is too short", offset + count & ~INSIDE)
 
     def read_cached(self, address: int, buffer: memoryview) -> bool:
         """Whether the page cache has filled the buffer. If not, the kernel may have begun to read ahead."""
@@ -250,8 +430,10 @@ class PackFiles:
         """What was written to these packs so far survives a power loss, and so do their names."""
         for pack in sorted(packs):
             # A caller that finds the pack clean must not return before the flush that cleaned it has.
-            with self._flush_locks[pack % len(self._flush_locks)], suppress(BlocksLost):
-                if pack in self._dirty or pack not in self._flushed:
+            with self._flush_locks[pack % len(self._flush_locks)]:
+                if pack not in self.packs or self.is_gone(pack):
+                    self._dirty.pop(pack, None)
+                elif pack in self._dirty or pack not in self._flushed:
                     self._flush(pack)
         with self._names_lock:
             if self._names_flushed < (named := self._named):
@@ -263,6 +445,8 @@ class PackFiles:
     def _flush(self, pack: int) -> None:
         with self._errors(f"flushing {self.path(pack)}"):
             checked = self._checked(pack)
+            if pack in self._dirty:
+                self._unstamped.add(pack)
             ticket = self._dirty.pop(pack, checked)
             try:
                 os.fdatasync(ticket.fd)
@@ -274,6 +458,3 @@ class PackFiles:
                     os.posix_fadvise(ticket.fd, 0, 0, os.POSIX_FADV_DONTNEED)
                 raise self._disk.lose(error, f"flushing {self.path(pack)}") from error
         self._flushed.add(pack)
-
-    def unflushed(self) -> list[int]:
-        return list(self._dirty)

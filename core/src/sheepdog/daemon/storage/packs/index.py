@@ -12,51 +12,28 @@ import os
 import sqlite3
 import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, NamedTuple
 
+from sheepdog.daemon.storage.damage import Alarm, StoreDamaged
+from sheepdog.daemon.storage.packs import records
+from sheepdog.daemon.storage.packs.inspection import ERRORS, Inspection
 from sheepdog.daemon.storage.packs.layout import LIVE, Name, Row
+from sheepdog.daemon.storage.packs.records import NAME, ROW, Pack, Slot, State, columns, name_of, numbers_record
 from sheepdog.daemon.storage.reserve import Reserve
-from sheepdog.errors import ConfigError, StoreBusy, StoreDeviceError, StoreError
+from sheepdog.errors import StoreBusy, StoreDeviceError, StoreError
 from sheepdog.model.ids import INDEX_MASK, VID_MASK
 from sheepdog.model.overlays import OWNER_MASK
+from sheepdog.toolkit.directories import remove_path
 from sheepdog.toolkit.filestore.disk import Disk
 
 FILE = "index.db"
-FORMAT = 1
+LOG, SHARED_MEMORY = "-wal", "-shm"  # SQLite's files beside it
 ROWS_AT_ONCE = 64  # of one statement
 PAGE_ROWS = 4096  # of one query in a long listing
 
-_SCHEMA = f"""
-BEGIN;
-CREATE TABLE shards (
-    low INTEGER, shard INTEGER, high INTEGER, epoch INTEGER, family INTEGER, serial INTEGER, size INTEGER, used INTEGER,
-    shared INTEGER, reserved INTEGER, slots BLOB, layers BLOB
-);
-CREATE UNIQUE INDEX by_name ON shards (low, shard, high, epoch);
-CREATE INDEX by_family ON shards (family);
-CREATE INDEX not_live ON shards (epoch) WHERE epoch != {LIVE};
-CREATE TABLE slots (slot INTEGER PRIMARY KEY, family INTEGER, size INTEGER, reserved INTEGER, held INTEGER);
-CREATE INDEX slots_by_family ON slots (family);
-CREATE TABLE due (family INTEGER PRIMARY KEY, lock INTEGER);
-CREATE TABLE state (end INTEGER);
-INSERT INTO state VALUES (0);
-PRAGMA user_version = {FORMAT};
-COMMIT;
-"""
-_NAME = "low, shard, high, epoch"
-_ROW = ", ".join(Row._fields)
-_UPDATE = ", ".join(f"{field} = excluded.{field}" for field in Row._fields)
-
-
-class Slot(NamedTuple):
-    """What the index knows of a slot."""
-
-    family: int
-    size: int
-    reserved: bool = False
-    held: int = -1
-    """How many blocks were referenced when the others were last freed; -1 if that is not known."""
+_UPDATE = ", ".join(f"{field} = excluded.{field}" for field in (*Row._fields, "checksum"))
+_UNREADABLE = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, sqlite3.SQLITE_IOERR_CORRUPTFS)
 
 
 class Changes(NamedTuple):
@@ -65,62 +42,46 @@ class Changes(NamedTuple):
     shards: Mapping[Name, Row | None]
     slots: Mapping[int, Slot | None]
     due: Mapping[int, int | None]
-    end: int
-
-
-def _columns(name: Name) -> tuple[int, int, int, int]:
-    return name.oid & INDEX_MASK, name.shard, name.oid >> 32, name.epoch
-
-
-def _name(low: int, shard: int, high: int, epoch: int) -> Name:
-    return Name(high << 32 | low, shard, epoch)
+    packs: Mapping[int, Pack | None]
+    state: State
 
 
 class Index:
-    """Lookups are thread-safe. The caller runs one ``commit`` at a time."""
+    """Lookups are thread-safe. The caller runs one ``commit`` or ``check_files`` at a time.
 
-    def __init__(self, disk: Disk, directory: str, *, durable: bool, expected: bool) -> None:
-        """Opens or creates the database. What an earlier process committed is durable afterwards.
+    Every method raises ``StoreDamaged`` when it meets damage, and the errors of the store contract.
+    """
+
+    def __init__(self, disk: Disk, directory: str, alarm: Alarm, *, durable: bool) -> None:
+        """Opens the database that ``salvage.prepare`` has left. What an earlier process committed is durable then.
 
         :param durable: commits survive a power loss, otherwise only the end of the process.
-        :param expected: there are packs, so a new database would hide that their layouts are lost.
-        :raises ConfigError: the database has a newer format.
-        :raises StoreError: it cannot be used.
         """
         self._disk = disk
         self._path = os.path.join(directory, FILE)
+        self._alarm = alarm
         self.reserve = Reserve(directory)
         self._reading = threading.Lock()
+        self._inspecting = threading.Lock()
         self._closed = False
         with self._errors():
-            self._writer = self.reserve.use(lambda: self._open_writer(durable, expected))
-            self._reader = self._connect()
+            self._writer, self._reader, self._inspector = self.reserve.use(lambda: self._open(durable))
+            # SQLite has mapped this file, so the process would die of SIGBUS if somebody truncated it.
+            remove_path(self._path + SHARED_MEMORY)
+        self._signature = self._sign()
 
-    def _connect(self) -> sqlite3.Connection:
-        return sqlite3.connect(self._path, isolation_level=None, check_same_thread=False, cached_statements=512)
-
-    def _open_writer(self, durable: bool, expected: bool) -> sqlite3.Connection:
-        writer = self._connect()
-        try:
-            with _full_as_oserror():
-                writer.execute("PRAGMA journal_mode = WAL")
-                writer.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
-                ((found,),) = writer.execute("PRAGMA user_version").fetchall()
-                if not found and expected:
-                    raise StoreError(
-                        f"{self._path} is missing or empty; replace the disk, and recovery rebuilds its data"
-                    )
-                if not found:
-                    writer.executescript(_SCHEMA)
-                elif found != FORMAT:
-                    raise ConfigError(
-                        f"{self._path} has format {found}, but this sheep knows only {FORMAT}; upgrade it"
-                    )
-                writer.execute("PRAGMA wal_checkpoint").fetchall()
-        except BaseException:
-            writer.close()
-            raise
-        return writer
+    def _open(self, durable: bool) -> list[sqlite3.Connection]:
+        with ExitStack() as opened, full_as_oserror():
+            connections = []
+            for _ in range(3):
+                one = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False, cached_statements=512)
+                opened.callback(one.close)
+                one.execute("PRAGMA user_version").fetchall()  # opens the log and the shared memory
+                connections.append(one)
+            connections[0].execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
+            connections[0].execute("PRAGMA wal_checkpoint").fetchall()
+            opened.pop_all()
+        return connections
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
@@ -128,34 +89,99 @@ class Index:
             yield
         except OSError as error:
             raise self._disk.trouble(error, f"writing {self._path}") from error
-        except sqlite3.Error as error:
+        except ERRORS as error:
             raise self._trouble(error) from error
 
-    def _trouble(self, error: sqlite3.Error) -> StoreError:
-        code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-        if self._closed or code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_NOMEM):
+    def _trouble(self, error: Exception) -> StoreError:
+        code = getattr(error, "sqlite_errorcode", 0)
+        if self._closed or code & 0xFF == sqlite3.SQLITE_BUSY:
             return StoreBusy(f"{self._path}: {error}")
-        return StoreDeviceError(f"disk {self._disk.path} failed: {self._path}: {error}", path=self._disk.path)
+        if code & 0xFF == sqlite3.SQLITE_IOERR and code not in _UNREADABLE:
+            return StoreDeviceError(f"disk {self._disk.path} failed: {self._path}: {error}", path=self._disk.path)
+        return self.damaged(str(error) or "a length in it is absurd")
+
+    def damaged(self, why: str) -> StoreDamaged:
+        return self._alarm.ring(f"{self._path} is damaged: {why}", index=True)
 
     def _query(self, sql: str, *values: int) -> list[Any]:  # Any: rows as the statement selects them
         with self._reading:
             try:
                 return self._reader.execute(sql, values).fetchall()
-            except sqlite3.Error as error:
+            except ERRORS as error:
                 raise self._trouble(error) from error
+
+    def _integers(self, sql: str, *values: int) -> list[int]:
+        """:param sql: returns the numbers as one text, for the reason in the module's docstring."""
+        try:
+            return list(map(int, (self._query(sql, *values)[0][0] or "").split()))
+        except ValueError:
+            raise self.damaged("a number is none") from None
 
     def close(self) -> None:
         """No commit may be running."""
-        with self._reading:
+        with self._reading, self._inspecting:
             self._closed = True
-            self._reader.close()
-            self._writer.close()
+            for connection in (self._inspector, self._reader, self._writer):
+                connection.close()
+
+    # ---- damage
+
+    def _sign(self) -> list[tuple[int, int, int]]:
+        found = []
+        for path in (self._path, self._path + LOG):
+            with suppress(OSError):
+                status = os.stat(path)
+                found.append((status.st_ino, status.st_size, status.st_mtime_ns))
+        return found
+
+    def check_files(self) -> None:
+        """SQLite would go on with a file that was deleted, and mix its cached pages with those of an older copy."""
+        if self._sign() != self._signature:
+            self._disk.check()
+            raise self.damaged("something else has changed or removed its files")
+
+    @contextmanager
+    def inspected(self) -> Iterator[Inspection | None]:
+        """The last commit as the disk has it, also if the files have lost their names; ``None`` if it is unreadable."""
+        with self._inspecting:
+            found = None
+            with suppress(*ERRORS):
+                self._inspector.executescript("PRAGMA shrink_memory; BEGIN")
+                found = Inspection(self._inspector)
+            try:
+                yield found
+            finally:
+                with suppress(*ERRORS):
+                    self._inspector.execute("ROLLBACK")
+
+    def verify(self) -> None:
+        """Reads the whole database. Commits go on meanwhile."""
+        with self.inspected() as found:
+            if not self._closed and (fault := "it cannot be read" if found is None else found.fault()):
+                raise self.damaged(fault)
 
     # ---- lookups
 
-    def end(self) -> int:
-        """No committed slot lies at or above this address."""
-        return int(self._query("SELECT end FROM state")[0][0])
+    def _checked(self, sql: str, *values: int) -> list[Any]:  # Any: integers
+        """Rows of numbers, without their checksums."""
+        rows = self._query(sql, *values)
+        if not all(map(records.is_intact, rows)):
+            raise self.damaged("a row does not match its checksum")
+        return [row[:-1] for row in rows]
+
+    def state(self) -> State:
+        rows = self._checked("SELECT end, commits, checksum FROM state")
+        if len(rows) != 1:
+            raise self.damaged("its state is missing")
+        return State(*rows[0])
+
+    def packs(self) -> dict[int, Pack]:
+        rows = self._checked("SELECT pack, length, stamp_at, version, checksum FROM packs")
+        return {row[0]: Pack(*row[1:]) for row in rows}
+
+    def frozen(self) -> set[int]:
+        """The families that have lost rows (see ``salvage``)."""
+        return set(self._integers("SELECT group_concat(family, ' ') FROM frozen"))
 
     def is_empty(self) -> bool:
         return not self._query("SELECT 1 FROM shards LIMIT 1")
@@ -163,104 +189,153 @@ class Index:
     def count(self) -> int:
         return int(self._query("SELECT count(*) FROM shards")[0][0])
 
+    def _shard(self, record: Sequence[Any]) -> tuple[Name, Row]:  # Any: as SQLite returns them
+        found = records.read_shard(record)
+        if found is None:
+            raise self.damaged("a layout does not match its checksum")
+        return found
+
     def row(self, name: Name) -> Row | None:
-        sql = f"SELECT {_ROW} FROM shards WHERE low = ? AND shard = ? AND high = ? AND epoch = ?"
-        return next(map(Row._make, self._query(sql, *_columns(name))), None)
+        sql = f"SELECT {NAME}, {ROW}, checksum FROM shards WHERE low = ? AND shard = ? AND high = ? AND epoch = ?"
+        return next((self._shard(record)[1] for record in self._query(sql, *columns(name))), None)
 
     def _names(self, selection: str, *values: int) -> list[Name]:
-        """One row for all names, for the reason in the module's docstring."""
         sql = f"SELECT group_concat(low || ' ' || shard || ' ' || high || ' ' || epoch, ' ') FROM ({selection})"
-        numbers = map(int, (self._query(sql, *values)[0][0] or "").split())
-        return list(map(_name, numbers, numbers, numbers, numbers))
+        numbers = iter(self._integers(sql, *values))
+        names = list(map(name_of, numbers, numbers, numbers, numbers))
+        if names and not 0 <= min(names).oid <= max(names).oid < 1 << 64:
+            raise self.damaged("an object id is out of range")
+        return names
 
     def names(self) -> Iterator[Name]:
         """All versions, in no particular order."""
         after = (-1, 0, 0, 0)
-        sql = f"SELECT {_NAME} FROM shards WHERE ({_NAME}) > (?, ?, ?, ?) ORDER BY {_NAME} LIMIT {PAGE_ROWS}"
+        sql = f"SELECT {NAME} FROM shards WHERE ({NAME}) > (?, ?, ?, ?) ORDER BY {NAME} LIMIT {PAGE_ROWS}"
         while page := self._names(sql, *after):
             yield from page
-            after = max(map(_columns, page))
+            before, after = after, max(map(columns, page))
+            if after <= before:
+                raise self.damaged("its names are out of order")
 
     def names_not_live(self) -> list[Name]:
-        return self._names(f"SELECT {_NAME} FROM shards INDEXED BY not_live WHERE epoch != {LIVE}")
+        return self._names(f"SELECT {NAME} FROM shards INDEXED BY not_live WHERE epoch != {LIVE}")
 
-    def names_like(self, name: Name, first_vid: int, last_vid: int) -> list[Name]:
-        """The versions of the same shard and index in a range of volumes, with their overlays."""
-        sql = f"SELECT {_NAME} FROM shards WHERE low = ? AND shard = ? AND high BETWEEN ? AND ?"
-        where = name.oid & INDEX_MASK, name.shard
+    def like(self, name: Name, first_vid: int, last_vid: int) -> dict[Name, tuple[int, int]]:
+        """The versions of the same shard and index in a range of volumes, with their overlays.
+
+        Each has its number of shared blocks and its serial.
+        """
+        fields = "group_concat(high || ' ' || epoch || ' ' || shared || ' ' || serial, ' ')"
+        sql = f"SELECT {fields} FROM shards WHERE low = ? AND shard = ? AND high BETWEEN ? AND ?"
+        low, shard = where = name.oid & INDEX_MASK, name.shard
         overlays = f"{sql} AND (high & {VID_MASK}) BETWEEN ? AND ?"
-        return [
-            *self._names(sql, *where, first_vid, last_vid),
-            *self._names(overlays, *where, VID_MASK + 1, OWNER_MASK, first_vid, last_vid),
-        ]
+        numbers = self._integers(sql, *where, first_vid, last_vid)
+        numbers += self._integers(overlays, *where, VID_MASK + 1, OWNER_MASK, first_vid, last_vid)
+        rows = zip(*[iter(numbers)] * 4, strict=False)
+        return {name_of(low, shard, high, epoch): (shared, serial) for high, epoch, shared, serial in rows}
 
     def sizes(self) -> Iterator[tuple[Name, int, int]]:
         """The used and the shared blocks of each live shard."""
         fields = " || ' ' || ".join(("rowid", "low", "shard", "high", "used", "shared"))
         page = f"SELECT rowid, * FROM shards WHERE rowid > ? AND epoch = {LIVE} ORDER BY rowid LIMIT {PAGE_ROWS}"
         after = 0
-        while text := self._query(f"SELECT group_concat({fields}, ' ') FROM ({page})", after)[0][0]:
-            for rowid, low, shard, high, used, shared in zip(*[map(int, text.split())] * 6, strict=True):
-                after = max(after, rowid)
-                yield _name(low, shard, high, LIVE), used, shared
+        while numbers := self._integers(f"SELECT group_concat({fields}, ' ') FROM ({page})", after):
+            if max(numbers[::6]) <= after:
+                raise self.damaged("its rows are out of order")
+            after = max(numbers[::6])
+            for _, low, shard, high, used, shared in zip(*[iter(numbers)] * 6, strict=False):
+                yield name_of(low, shard, high, LIVE), used, shared
 
     def members(self, family: int) -> list[tuple[Name, Row]]:
-        rows = self._query(f"SELECT {_NAME}, {_ROW} FROM shards WHERE family = ?", family)
-        return [(_name(*row[:4]), Row._make(row[4:])) for row in rows]
+        """Certainly all of them, because a member that is overlooked would lose its blocks."""
+        digest = "SELECT digest FROM families WHERE family = ?1"
+        rows = self._query(  # one statement, so that no commit comes between
+            f"SELECT {NAME}, {ROW}, checksum FROM shards WHERE family = ?1 "
+            f"UNION ALL SELECT {'0, ' * 12} ifnull(({digest}), 0)",
+            family,
+        )
+        found = list(map(self._shard, rows[:-1]))
+        if sum(row[-1] for row in rows[:-1]) != rows[-1][-1]:
+            raise self.damaged("a layout is missing or outdated")
+        return found
 
-    def slots(self, family: int) -> dict[int, Slot]:
-        rows = self._query("SELECT slot, size, reserved, held FROM slots WHERE family = ?", family)
-        return {slot: Slot(family, size, bool(reserved), held) for slot, size, reserved, held in rows}
-
-    def _numbers(self, columns: str, table: str, families: Collection[int]) -> Iterator[int]:
-        """These columns of the families' rows, in one row, for the reason in the module's docstring."""
-        sql = f"SELECT group_concat({columns}, ' ') FROM {table} WHERE family IN ({','.join('?' * len(families))})"
-        return map(int, (self._query(sql, *families)[0][0] or "").split())
+    def slots(self, families: Collection[int]) -> dict[int, Slot]:
+        """By address."""
+        fields = " || ' ' || ".join(("slot", "family", "size", "reserved", "held", "checksum"))
+        numbers = self._integers(f"SELECT group_concat({fields}, ' ') FROM slots {_among(families)}", *families)
+        rows = list(zip(*[iter(numbers)] * 6, strict=False))
+        if not all(map(records.is_intact, rows)):
+            raise self.damaged("a slot does not match its checksum")
+        return {at: Slot(family, size, bool(reserved), held) for at, family, size, reserved, held, _ in rows}
 
     def families_with_members(self, among: Collection[int]) -> set[int]:
-        return set(self._numbers("family", "shards", among))
+        """By two tables, so that one damaged page cannot make a family look extinct."""
+        found = (f"SELECT family FROM {table} {_among(among)}" for table in ("shards", "families"))
+        return set(self._integers(f"SELECT group_concat(family, ' ') FROM ({' UNION '.join(found)})", *among, *among))
 
-    def slot_sizes(self, families: Collection[int]) -> dict[int, int]:
-        """By address."""
-        numbers = self._numbers("slot || ' ' || size", "slots", families)
-        return dict(zip(numbers, numbers, strict=True))
+    def families_in(self, pack: int) -> set[int]:
+        """Those that have a slot there."""
+        sql = "SELECT group_concat(family, ' ') FROM slots WHERE slot >= ? AND slot < ?"
+        return set(self._integers(sql, pack << 32, pack + 1 << 32))
 
     def pack_in_use(self, pack: int) -> bool:
         return bool(self._query("SELECT 1 FROM slots WHERE slot >= ? AND slot < ? LIMIT 1", pack << 32, pack + 1 << 32))
 
     def due(self, after: int) -> list[tuple[int, int]]:
         """Some families that wait for a reclaim pass, in order, each with the number of its lock."""
-        return self._query(f"SELECT family, lock FROM due WHERE family > ? ORDER BY family LIMIT {PAGE_ROWS}", after)
+        page = f"SELECT * FROM due WHERE family > ? ORDER BY family LIMIT {PAGE_ROWS}"
+        numbers = iter(self._integers(f"SELECT group_concat(family || ' ' || lock, ' ') FROM ({page})", after))
+        return sorted(zip(numbers, numbers, strict=False))
 
     # ---- changes
 
     def commit(self, changes: Changes) -> None:
         """All or nothing. On a full disk it uses the reserve, because removals must still be possible."""
-        with self._errors():
+        with self._changing():
             self.reserve.use(lambda: self._commit(changes))
 
-    def _commit(self, changes: Changes) -> None:
-        shards, slots, due, end = changes
+    def flush(self) -> None:
+        """The commits so far survive a power loss, also if the index is not durable."""
+        with self._changing(), full_as_oserror():
+            self._writer.execute("PRAGMA wal_checkpoint").fetchall()
+
+    def thaw(self) -> None:
+        """No family is frozen."""
+        with self._changing(), full_as_oserror():
+            self._writer.execute("DELETE FROM frozen")
+
+    @contextmanager
+    def _changing(self) -> Iterator[None]:
+        self.check_files()
         try:
-            with _full_as_oserror():
+            with self._errors():
+                yield
+        finally:
+            self._signature = self._sign()
+
+    def _commit(self, changes: Changes) -> None:
+        shards, slots, due, packs, state = changes
+        try:
+            with full_as_oserror():
                 self._writer.execute("BEGIN")
                 self._write(
-                    f"INSERT INTO shards VALUES {{}} ON CONFLICT ({_NAME}) DO UPDATE SET {_UPDATE}",
-                    [(*_columns(name), *row) for name, row in shards.items() if row is not None],
+                    f"INSERT INTO shards VALUES {{}} ON CONFLICT ({NAME}) DO UPDATE SET {_UPDATE}",
+                    [records.shard_record(name, row) for name, row in shards.items() if row is not None],
                 )
                 self._writer.executemany(
                     "DELETE FROM shards WHERE low = ? AND shard = ? AND high = ? AND epoch = ?",
-                    [_columns(name) for name, row in shards.items() if row is None],
+                    [columns(name) for name, row in shards.items() if row is None],
                 )
-                self._write("REPLACE INTO slots VALUES {}", [(at, *slot) for at, slot in slots.items() if slot])
-                self._write("DELETE FROM slots WHERE slot IN ({})", [(at,) for at, slot in slots.items() if not slot])
+                for table, key, rows in (("slots", "slot", slots), ("packs", "pack", packs)):
+                    kept = [numbers_record(at, *row) for at, row in rows.items() if row]
+                    self._write(f"REPLACE INTO {table} VALUES {{}}", kept)
+                    self._write(f"DELETE FROM {table} WHERE {key} IN ({{}})", [(at,) for at in rows if not rows[at]])
                 self._write("REPLACE INTO due VALUES {}", [item for item in due.items() if item[1] is not None])
                 self._write("DELETE FROM due WHERE family IN ({})", [(f,) for f, lock in due.items() if lock is None])
-                if slots:
-                    self._writer.execute("UPDATE state SET end = ?", (end,))
+                self._writer.execute("UPDATE state SET end = ?, commits = ?, checksum = ?", numbers_record(*state))
                 self._writer.execute("COMMIT")
         except BaseException:
-            with suppress(sqlite3.Error):  # SQLite has rolled back after most errors
+            with suppress(*ERRORS):  # SQLite has rolled back after most errors
                 self._writer.execute("ROLLBACK")
             raise
 
@@ -271,11 +346,16 @@ class Index:
             self._writer.execute(sql.format(marks), [value for row in some for value in row])
 
 
+def _among(families: Collection[int]) -> str:
+    return f"WHERE family IN ({','.join('?' * len(families))})"
+
+
 @contextmanager
-def _full_as_oserror() -> Iterator[None]:
+def full_as_oserror() -> Iterator[None]:
+    """SQLite's report of a full disk becomes that of the operating system."""
     try:
         yield
     except sqlite3.OperationalError as error:
-        if error.sqlite_errorcode in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE):
+        if getattr(error, "sqlite_errorcode", 0) in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)) from error
         raise

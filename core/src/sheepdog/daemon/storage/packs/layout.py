@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.storage.block_sums import block_count
+from sheepdog.model.ids import INDEX_MASK, TYPE_BITS
 
 HOLE = 0
 LAYERS_MAX = 254
@@ -32,6 +33,11 @@ class Name(NamedTuple):
     @property
     def key(self) -> ShardKey:
         return ShardKey(self.oid, self.shard)
+
+
+def lock_number(oid: int) -> int:
+    """The same for all members of a family: they are data objects with one index, or versions of one other object."""
+    return (oid >> 32) + (oid & INDEX_MASK) if oid & TYPE_BITS else oid & INDEX_MASK
 
 
 def spare_name(key: ShardKey, serial: int) -> Name:
@@ -111,6 +117,10 @@ class Layout:
         """An estimate that ignores later growth."""
         return 600 + len(self.layers) + 40 * len(self.slots)
 
+    def needed_layers(self) -> list[int]:
+        """Those that a block names, or that the next write may use. The slots of the others may have been freed."""
+        return [layer for layer in range(1, len(self.slots)) if layer in self.private or layer in self.layers]
+
     def add_layer(self, slot: int) -> int:
         assert len(self.slots) <= LAYERS_MAX, "the caller makes room for another layer"
         self.slots.append(slot)
@@ -118,7 +128,7 @@ class Layout:
 
     def compacted(self) -> Layout:
         """A copy without the layers that are neither private nor named by a block."""
-        kept = [n for n in range(len(self.slots)) if n == HOLE or n in self.private or n in self.layers]
+        kept = [HOLE, *self.needed_layers()]
         copy = Layout(self.size, self.family, self.serial)
         copy.slots = [self.slots[layer] for layer in kept]
         copy.layers = self.layers.translate(bytes.maketrans(bytes(kept), bytes(range(len(kept)))))

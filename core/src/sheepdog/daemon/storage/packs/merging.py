@@ -10,9 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from sheepdog.daemon.storage.packs import transfers
-from sheepdog.daemon.storage.packs.disk import PackDisk, lock_number
-from sheepdog.daemon.storage.packs.files import BlocksLost
-from sheepdog.daemon.storage.packs.layout import HOLE, LAYERS_MAX, LIVE, Layout, Name, marked_runs
+from sheepdog.daemon.storage.packs.disk import PackDisk
+from sheepdog.daemon.storage.packs.layout import HOLE, LAYERS_MAX, LIVE, Layout, Name, lock_number, marked_runs
 from sheepdog.errors import StoreFull
 from sheepdog.model.overlays import is_overlay
 
@@ -46,7 +45,7 @@ def merge(disk: PackDisk, members: Mapping[Name, Layout], placement_oid: Callabl
     moving = newest.layers.translate(bytes(layer in shared for layer in range(256)))
     try:
         slot = _copy(disk, name, newest, moving)
-    except (StoreFull, BlocksLost):
+    except StoreFull:
         return 0
     merged = {one: _redirected(layout, newest, moving, slot) for one, layout in members.items()}
     with disk.lock:

@@ -18,9 +18,10 @@ from dataclasses import dataclass, field
 
 from sheepdog.daemon.storage.block_sums import block_count
 from sheepdog.daemon.storage.packs.disk import PackDisk
-from sheepdog.daemon.storage.packs.index import Slot
-from sheepdog.daemon.storage.packs.layout import HOLE, Layout, Name, marked_runs
+from sheepdog.daemon.storage.packs.layout import HOLE, Layout, Name, lock_number, marked_runs
 from sheepdog.daemon.storage.packs.merging import is_long, merge
+from sheepdog.daemon.storage.packs.records import Slot
+from sheepdog.daemon.storage.packs.rewriting import rewrite_punched
 
 WORK_MAX = 200_000  # layers for each call of ``run_due``, which is about a second of CPU time
 FAMILY_WORK = 50  # what a pass costs besides, in the same unit
@@ -61,12 +62,12 @@ class Reclaimer:
         """
         disk = self._disk
         extinct = families - {layout.family for layout in disk.pending().values() if layout is not None}
-        extinct -= disk.families_with_new_slots()
+        extinct -= disk.families_with_new_slots() | disk.frozen
         extinct -= disk.index.families_with_members(extinct)
-        slots = disk.index.slot_sizes(extinct)
+        slots = disk.index.slots(extinct)
         ranges: dict[int, int] = {}  # the begin by the end, so that neighbours are freed together
-        for at, size in sorted(slots.items()):
-            ranges[at + size] = ranges.pop(at, at)
+        for at, slot in sorted(slots.items()):
+            ranges[at + slot.size] = ranges.pop(at, at)
         disk.reclaims += 1
         for end, begin in ranges.items():
             disk.files.punch(begin, end - begin)
@@ -120,16 +121,25 @@ class Reclaimer:
         """Returns its work. With ``placement_oid``, a merge may come first. Without it, a long chain stays due."""
         disk = self._disk
         with disk.lock_of(lock):
+            disk.alarm.check()
             pending = disk.pending()
             committed = {name: Layout.of(row) for name, row in disk.index.members(family)}
+            if any(lock_number(name.oid) != lock for name in committed):
+                raise disk.index.damaged("a family is due under the wrong lock")
             changed = {name: layout for name, layout in pending.items() if layout and layout.family == family}
             members = {name: layout for name, layout in committed.items() if name not in pending} | changed
+            if family in disk.frozen or not disk.lost.keys().isdisjoint(members):
+                return 0  # it stays due, and its blocks stay, until the cluster has what it has lost
             long = is_long(members)
             moved = merge(disk, members, placement_oid) if placement_oid and long else 0
             if not moved:
                 settled = not changed and pending.keys().isdisjoint(committed)
                 work = self._free(family, committed, changed, settled)
-                if settled and (placement_oid or not long):
+                slots = disk.index.slots([family]) if disk.punched else {}
+                punched = {at: slot for at, slot in slots.items() if at in disk.punched}
+                if placement_oid:
+                    work += BLOCK_WORK * rewrite_punched(disk, punched)
+                if settled and (placement_oid or not (long or punched)):
                     disk.set_due(family, None)
                 return work
         disk.commit()
@@ -142,7 +152,7 @@ class Reclaimer:
         """
         disk = self._disk
         pending_slots = disk.pending_slots(family)  # before the query, so that none is missed
-        slots = disk.index.slots(family) | pending_slots
+        slots = disk.index.slots([family]) | pending_slots
         # A name in both maps counts once: the blocks of its two layouts are joined.
         masks: dict[Name, dict[int, int]] = {}
         listed: set[int] = set()
@@ -177,7 +187,7 @@ class Reclaimer:
                 stored[begin >> 12 : block_count(end)] = b"\1" * (block_count(end) - (begin >> 12))
             for first, end in marked_runs(unused):
                 if slot.reserved or any(stored[first:end]):  # a file system shows reserved space as a hole
-                    disk.files.punch(at + (first << 12), (end - first) << 12)
+                    disk.punch(at, first, end)
         # A slot that is about to become private will gain blocks, and its count would mislead a later pass.
         held = -1 if len(use.names) == 1 else held
         if held != slot.held:

@@ -20,12 +20,14 @@ from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import Allocation, Buffer, ObjectStore, ShardKey, Staged
 from sheepdog.daemon.storage.held import held
 from sheepdog.daemon.storage.packs import building, transfers
-from sheepdog.daemon.storage.packs.disk import PackDisk, lock_number
+from sheepdog.daemon.storage.packs.disk import PackDisk, forget_packs
 from sheepdog.daemon.storage.packs.disks import Found, Lineage, PackDisks
 from sheepdog.daemon.storage.packs.exchanges import Exchanges
-from sheepdog.daemon.storage.packs.files import OFFSET_MASK, BlocksLost
+from sheepdog.daemon.storage.packs.files import OFFSET_MASK
 from sheepdog.daemon.storage.packs.incoming import IncomingShard, Pieces
-from sheepdog.daemon.storage.packs.layout import HOLE, LIVE, Layout, Name, byte_ranges, marked_runs
+from sheepdog.daemon.storage.packs.integrity import Integrity
+from sheepdog.daemon.storage.packs.layout import HOLE, LIVE, Layout, Name, byte_ranges, lock_number, marked_runs
+from sheepdog.daemon.storage.packs.relatives import SumsOf, relatives_of
 from sheepdog.daemon.storage.store_wrapper import StoreWrapper
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreBusy, StoreError, StoreFull
 from sheepdog.model.ids import is_data, vid_of
@@ -47,18 +49,25 @@ class PackedStore(StoreWrapper):
 
     inner: FileStore
 
-    def __init__(self, inner: FileStore, *, durable: bool, direct: bool = False) -> None:
+    def __init__(self, inner: FileStore, *, durable: bool, direct: bool = False, thin: bool = False) -> None:
         """
         :param durable: the caller flushes what must last. Otherwise every change is committed at once, without a flush,
             and so survives the end of the process.
+        :param thin: the cluster is known to be.
         :raises ConfigError: the packs of the only disk cannot be used.
         """
         super().__init__(inner)
-        self._disks = PackDisks(inner, durable=durable, direct=direct)
-        self._exchanges = Exchanges(self._disks)
+        self._disks = PackDisks(inner, durable=durable, direct=direct, thin=thin)
+        self.integrity = Integrity(self._disks)
+        self.sums_of: SumsOf = lambda _: None
         self._has_files = not self._disks.open or any(chain(inner.keys(), inner.stale_keys()))
+        self.integrity.repairing(self._finish_moves)
+        self._exchanges = self.integrity.repairing(partial(Exchanges, self._disks))
+
+    def _finish_moves(self) -> None:
+        self._disks.drop_doubles()
         if self._disks.open and self._has_files:
-            for key in inner.keys():  # noqa: SIM118  a store is no mapping
+            for key in self.inner.keys():  # noqa: SIM118  a store is no mapping
                 if self._disks.find(Name(*key)) is not None:
                     self._remove_file(key)
 
@@ -93,16 +102,12 @@ class PackedStore(StoreWrapper):
         disks = self._disks
         while True:
             moves = disks.moves
-            try:
-                if locked and disks.open:
-                    with disks.locked(name) as found:
-                        if found is not None:
-                            return packed(found)
-                elif disks.open and (found := disks.find(name)) is not None:
-                    return packed(found)
-            except BlocksLost as error:
-                epoch = None if name.epoch == LIVE else name.epoch
-                raise ShardCorrupt(name.oid, name.shard, str(error), epoch=epoch) from error
+            if locked and disks.open:
+                with disks.locked(name) as found:
+                    if found is not None:
+                        return packed(found)
+            elif disks.open and (found := disks.find(name)) is not None:
+                return packed(found)
             try:
                 if self._has_files:
                     return file()
@@ -140,6 +145,11 @@ class PackedStore(StoreWrapper):
             return found.layout.size
 
         return self._use(Name(*key), packed, partial(self.inner.size, key))
+
+    def serial(self, key: ShardKey) -> int | None:
+        """Identifies the content of the live shard from its creation on; ``None`` if the packs do not have it."""
+        found = self._disks.find(Name(*key))
+        return None if found is None else found.layout.serial
 
     def stale_size(self, key: ShardKey, epoch: int) -> int:
         return self._use(Name(*key, epoch), lambda found: found.layout.size, partial(self.inner.stale_size, key, epoch))
@@ -180,7 +190,8 @@ class PackedStore(StoreWrapper):
             return
         assert 0 <= offset_bytes <= offset_bytes + len(data) <= size_bytes, (key, offset_bytes, len(data), size_bytes)
         pieces = partial(iter, [(offset_bytes, memoryview(data))])
-        self._create(key, size_bytes, pieces, durable, reserve=not sparse, compare=len(data) == size_bytes)
+        compare = len(data) == size_bytes or key.index >= 0  # recovery sends a sparse erasure-coded shard without zeros
+        self._create(key, size_bytes, pieces, durable, reserve=not sparse, compare=compare)
 
     def receive(self, key: ShardKey, size_bytes: int, *, sparse: bool) -> Incoming:
         if not self.thin:
@@ -263,7 +274,7 @@ class PackedStore(StoreWrapper):
         self._commit_elsewhere(name, disk)
         with disk.lock_of(lock_number(key.oid)):
             former = disk.find(name)
-            relatives = self._relatives(disk, name) if compare and not reserve else ()
+            relatives = self._relatives(disk, name, self.sums_of) if compare and not reserve else ()
             building.build(disk, name, size, pieces(), reserve=reserve, relatives=relatives, former=former)
         self._created(disk, name, former, durable)
 
@@ -272,10 +283,10 @@ class PackedStore(StoreWrapper):
         if len(self._disks.open) > 1 and (found := self._disks.find(name)) is not None and found.disk is not disk:
             found.disk.commit()
 
-    def _relatives(self, disk: PackDisk, name: Name) -> building.Relatives:
+    def _relatives(self, disk: PackDisk, name: Name, sums_of: SumsOf | None = None) -> building.Relatives:
         if not is_data(name.oid):
             return ()
-        return building.relatives_of(disk, name, self._disks.lineage.relatives(vid_of(name.oid)))
+        return relatives_of(disk, name, self._disks.lineage.relatives(vid_of(name.oid)), sums_of)
 
     def _share(self, key: ShardKey, source: ShardKey, durable: bool) -> None:
         name = Name(*key)
@@ -363,8 +374,6 @@ class PackedStore(StoreWrapper):
                 return False
             transfers.write(disk, Name(*name), layout, memoryview(data), offset_bytes)
             return True
-        except BlocksLost as error:
-            raise ShardCorrupt(key[0], key[1], str(error)) from error
         finally:
             lock.release()
 
@@ -414,9 +423,9 @@ class PackedStore(StoreWrapper):
             if cached is not None:
                 return _read_unlocked(name, buffer, offset_bytes, False, cached)
             return self.inner.try_read_into(key, buffer, offset_bytes=offset_bytes) if self._has_files else None
-        except (ObjectNotFound, BlocksLost):
+        except ObjectNotFound:
             if self._disks.open:
-                return None  # the index may have it, or a read that waits says what is wrong
+                return None  # the index may have it
             raise
 
     def place_of(self, key: ShardKey, offset: int, length: int) -> tuple[Ticket, int] | None:
@@ -481,7 +490,7 @@ class PackedStore(StoreWrapper):
             return None
         disk = self._disks.home(key.oid)
         with disk.lock_of(lock_number(key.oid)):
-            names = [name for name, _ in self._relatives(disk, Name(*key))]
+            names = [relative.name for relative in self._relatives(disk, Name(*key))]
         return next((name.key for name in names if name.epoch == LIVE and name.key != key), None)
 
     def allocations(self) -> Iterator[Allocation]:
@@ -490,7 +499,8 @@ class PackedStore(StoreWrapper):
         for disk in self._disks.open:
             disk.commit()
             for name, used, shared in disk.index.sizes():
-                yield Allocation(name.key, used << 12, (used - shared) << 12)
+                if name not in disk.lost:
+                    yield Allocation(name.key, used << 12, (used - shared) << 12)
 
     # ---- the stale area
 
@@ -601,6 +611,10 @@ class PackedStore(StoreWrapper):
             finally:
                 incoming.discard()
 
+    def add_disk(self, path: str) -> None:
+        self.inner.add_disk(path)
+        forget_packs(path)
+
     def remove_disk(self, path: str) -> None:
         self.inner.remove_disk(path)
         self._disks.close(without_slashes(path))
@@ -613,14 +627,17 @@ class PackedStore(StoreWrapper):
 
     def wipe(self) -> None:
         self._disks.close()
+        for path in self.inner.weights():
+            forget_packs(path)
         self.inner.wipe()
         self._exchanges = Exchanges(self._disks)
         self._has_files = not self.thin
 
     def upkeep(self) -> None:
+        self.integrity.check()
         self._exchanges.upkeep()
         for disk in self._disks.open:
-            disk.files.flush(disk.files.unflushed())  # a failed writeback is noticed even if nobody asks
+            disk.seal()  # a failed writeback is noticed even if nobody asks
             self._disks.reclaimer(disk).run_due(self._disks.lineage.placement_oid)
             disk.files.close_idle()
             disk.index.reserve.fill()
@@ -630,11 +647,17 @@ class PackedStore(StoreWrapper):
     def close(self) -> None:
         for disk in self._disks.open:
             try:
-                disk.commit()
+                self.integrity.repairing(partial(_finish, disk))
             except StoreError as error:
                 logger.error("%s", error)
         self._disks.close()
         self.inner.close()
+
+
+def _finish(disk: PackDisk) -> None:
+    with disk.without_commits():
+        disk.index.check_files()  # the open connections may have the last copy of a deleted index
+    disk.seal()
 
 
 def _is_small(layout: Layout) -> bool:

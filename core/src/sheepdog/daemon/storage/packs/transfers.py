@@ -5,8 +5,17 @@ from __future__ import annotations
 from collections import Counter
 
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE, block_count
-from sheepdog.daemon.storage.packs.disk import PackDisk, lock_number
-from sheepdog.daemon.storage.packs.layout import HOLE, LAYERS_MAX, Layout, Name, layer_runs, marked_runs, runs_without
+from sheepdog.daemon.storage.packs.disk import PackDisk
+from sheepdog.daemon.storage.packs.layout import (
+    HOLE,
+    LAYERS_MAX,
+    Layout,
+    Name,
+    layer_runs,
+    lock_number,
+    marked_runs,
+    runs_without,
+)
 from sheepdog.errors import StoreError
 
 _ZEROS = memoryview(bytes(1 << 20))
@@ -161,4 +170,6 @@ def discard(disk: PackDisk, name: Name, layout: Layout, offset: int, length: int
     _set_layers(disk, name, layout, first, bytearray(last - first))
     disk.reclaims += 1
     for layer in sorted(layout.private.intersection(old)):
-        disk.files.punch(layout.slots[layer] + (first << 12), (last - first) << 12)
+        disk.punch(layout.slots[layer], first, last)
+        if layout.slots[layer] in disk.punched:
+            disk.set_due(layout.family, lock_number(name.oid))

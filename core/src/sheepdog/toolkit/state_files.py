@@ -1,0 +1,212 @@
+"""The small files of a base directory, each of which a thin node keeps twice.
+
+Their formats are released, and most have no room for a checksum. A *seal* in an extended attribute therefore has the
+checksum and a serial number, and the file in ``copies/`` has the same seal in front of the same content. A reader takes
+the copy if the file is missing, unreadable, damaged or older. A file without a seal counts if it can be parsed, because
+an earlier release or the operator has written it.
+
+Nothing is sealed or copied while the directory ``copies`` does not exist, as in a classic cluster.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import logging
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from struct import Struct
+
+import cbor2
+from xxhash import xxh3_64_intdigest
+
+from sheepdog.errors import SheepdogError
+from sheepdog.model.clusterinfo import DiskConfig
+from sheepdog.toolkit.directories import remove_path, replace_file, sync_directory
+
+logger = logging.getLogger(__name__)
+
+COPIES = "copies"
+ATTRIBUTE = "user.sheepdog.seal"
+TEMPORARY = ".tmp"
+FILE_MODE = 0o660
+PARSERS: dict[str, Callable[[bytes], object]] = {
+    "access": json.loads,
+    "config": DiskConfig.unpack,
+    "features": json.loads,
+    "identity": json.loads,
+    "node_config": bytes,
+    "recovery.state": json.loads,
+    "redundancy": cbor2.loads,
+    "settings": cbor2.loads,
+}
+"""The files that have copies, besides the epochs. Each parser raises an error for a damaged content."""
+
+_SEAL = Struct("<QQ")  # serial, checksum
+_numbers = itertools.count()
+
+
+def _copy_path(base: str, name: str) -> str:
+    return os.path.join(base, COPIES, name.replace("/", "-"))
+
+
+def _seal(serial: int, data: bytes) -> bytes:
+    return _SEAL.pack(serial, xxh3_64_intdigest(data, serial))
+
+
+def _serial(seal: bytes, data: bytes) -> int:
+    """0 unless the seal is that of the data."""
+    serial = _SEAL.unpack(seal)[0] if len(seal) == _SEAL.size else 0
+    return serial if seal == _seal(serial, data) else 0
+
+
+def _read_copy(base: str, name: str) -> tuple[int, bytes]:
+    """Its serial, which is 0 if there is no intact one, and its content."""
+    with suppress(OSError), open(_copy_path(base, name), "rb") as file:
+        seal, data = file.read(_SEAL.size), file.read()
+        return _serial(seal, data), data
+    return 0, b""
+
+
+def _read_file(path: str) -> tuple[bytes, bytes]:
+    """Its seal, which may be empty, and its content."""
+    with open(path, "rb") as file:
+        seal = b""
+        with suppress(OSError):
+            seal = os.getxattr(file.fileno(), ATTRIBUTE)
+        return seal, file.read()
+
+
+def _parses(name: str, data: bytes) -> bool:
+    try:
+        PARSERS.get(name, bytes)(data)
+    except (ValueError, RecursionError, cbor2.CBORError, SheepdogError):
+        return False
+    return bool(data)
+
+
+def _choose(base: str, name: str) -> tuple[bytes | None, str]:
+    """The content, and what is wrong with the file if that is the copy's."""
+    serial, copy = _read_copy(base, name)  # first, because a writer replaces it last
+    try:
+        seal, data = _read_file(os.path.join(base, name))
+    except (FileNotFoundError, NotADirectoryError):
+        return (copy, "is missing") if serial else (None, "")
+    except OSError as error:
+        if serial:
+            return copy, f"cannot be read ({error.strerror})"
+        raise
+    if not serial or data == copy:
+        return data, ""
+    if not seal:
+        whole = _parses(name, data) and (name in PARSERS or len(data) >= len(copy))
+        return (data, "") if whole else (copy, "is damaged")
+    return (data, "") if _serial(seal, data) >= serial else (copy, "is damaged or outdated")
+
+
+def read_state_file(base: str, name: str) -> bytes | None:
+    """The content of the file or of its copy; ``None`` if there is neither. Changes nothing.
+
+    :raises OSError: the file cannot be read, and has no copy.
+    """
+    return _choose(base, name)[0]
+
+
+def fault_of(base: str, name: str) -> str:
+    """A sentence on what is wrong with the file; empty if nothing is. Changes nothing."""
+    path = os.path.join(base, name)
+    try:
+        data, fault = _choose(base, name)
+    except OSError as error:
+        return f"{path} cannot be read: {error.strerror}"
+    if fault:
+        return f"{path} {fault}; the node restores it from its copy when it starts"
+    return "" if not data or _parses(name, data) else f"{path} is damaged"
+
+
+def write_state_file(
+    base: str,
+    name: str,
+    data: bytes,
+    *,
+    follows: Callable[[os.stat_result], None] | None = None,
+) -> None:
+    """The file has this content durably. Its copy is written without a flush.
+
+    :param follows: called when the new file is whole and does not have its name yet.
+    :raises OSError: the file has its old or its new content.
+    """
+    path, seal = os.path.join(base, name), b""
+    temporary = f"{path}.{next(_numbers)}{TEMPORARY}"  # two threads may write the same file
+    if (name in PARSERS or name.startswith("epoch/")) and os.path.isdir(os.path.join(base, COPIES)):
+        seal = _seal(_read_copy(base, name)[0] + 1, data)
+    try:
+        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, FILE_MODE), "wb") as file:
+            file.write(data)
+            file.flush()
+            if seal:
+                with suppress(OSError):
+                    os.setxattr(file.fileno(), ATTRIBUTE, seal)
+            os.fsync(file.fileno())
+            if follows is not None:
+                follows(os.fstat(file.fileno()))
+        replace_file(temporary, path)
+        sync_directory(os.path.dirname(path))
+    except OSError:
+        with suppress(OSError):
+            os.unlink(temporary)
+        raise
+    if seal:
+        _write_copy(base, name, seal + data)
+
+
+def _write_copy(base: str, name: str, sealed: bytes) -> None:
+    path = _copy_path(base, name)
+    temporary = f"{path}.{next(_numbers)}{TEMPORARY}"
+    try:
+        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, FILE_MODE), "wb") as file:
+            file.write(sealed)
+        replace_file(temporary, path)
+    except OSError:
+        for doomed in (temporary, path):  # no copy is better than an outdated one
+            with suppress(OSError):
+                remove_path(doomed)
+
+
+def remove_copy(base: str, name: str) -> None:
+    """The file is about to be removed on purpose.
+
+    :raises OSError: the copy may still exist.
+    """
+    if os.path.lexists(path := _copy_path(base, name)):
+        remove_path(path)
+        sync_directory(os.path.dirname(path))
+
+
+def protect(base: str, name: str, write: Callable[[str, bytes], None]) -> None:
+    """The file and its copy are intact and equal, if one of them was intact. No other thread may write them.
+
+    :param write: has ``write_state_file`` called.
+    :raises OSError: neither can be read.
+    """
+    data, fault = _choose(base, name)
+    if data is None or not _parses(name, data):
+        return
+    if fault:
+        logger.warning("%s %s; restoring it from %s", os.path.join(base, name), fault, _copy_path(base, name))
+        write(name, data)
+    else:
+        refresh_copy(base, name)
+
+
+def refresh_copy(base: str, name: str) -> None:
+    """The file, which is right, has a seal and a copy, if files have copies here."""
+    path, (serial, copy) = os.path.join(base, name), _read_copy(base, name)
+    with suppress(OSError):
+        former, data = _read_file(path)
+        if os.path.isdir(os.path.join(base, COPIES)) and not (serial and (former, data) == (_seal(serial, copy), copy)):
+            seal = _seal(serial + 1, data)
+            with suppress(OSError):
+                os.setxattr(path, ATTRIBUTE, seal)
+            _write_copy(base, name, seal + data)
