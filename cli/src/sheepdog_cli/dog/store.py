@@ -1,0 +1,206 @@
+"""``dog store``: looks into the directories of stopped nodes, without a cluster and without changing them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Annotated
+
+from typer import Argument, Option, Typer
+
+from sheepdog.errors import SheepdogError
+from sheepdog.model.inert import inert
+from sheepdog.model.plural import plural
+from sheepdog.model.policy import redundancy_text
+from sheepdog.model.sizes import format_size
+from sheepdog_cli.dog.declarations import classic
+from sheepdog_cli.dog.output import Progress
+from sheepdog_cli.dog.session import (
+    EXIT_EXISTS,
+    EXIT_FAILURE,
+    EXIT_MISSING,
+    EXIT_SYSTEM,
+    EXIT_USAGE,
+    complain,
+    fail,
+    name_bytes,
+    name_text,
+    pad,
+)
+from sheepdog_cli.dog.values import NO_SELECTOR, Selector, parse_snapshot
+
+if TYPE_CHECKING:
+    from sheepdog.daemon.storage.offline.node import StoppedNode
+    from sheepdog.daemon.storage.offline.volumes import Gathered, Piece, Volume
+
+app = Typer(name="store")
+
+Paths = Annotated[list[str], Argument(metavar="<path>...")]
+
+
+def _open(paths: Sequence[str]) -> list[StoppedNode]:
+    from sheepdog.daemon.storage.offline.node import StoppedNode
+
+    try:
+        return [StoppedNode(path) for path in paths]
+    except SheepdogError as error:
+        fail(str(error), EXIT_USAGE)
+
+
+def _gather(paths: Sequence[str]) -> Gathered:
+    from sheepdog import plugins
+    from sheepdog.daemon.storage.offline.volumes import Gathered
+
+    nodes = _open(paths)
+    for problem in (problem for node in nodes for problem in node.problems):
+        complain(inert(problem))
+    newest = max(node.epoch for node in nodes)
+    for node in nodes:
+        if 0 < node.epoch < newest:
+            complain(f"{node.base} has stopped in epoch {node.epoch} of {newest}, and may lack later writes")
+    try:
+        return Gathered(nodes, plugins.installed_redundancies())
+    except SheepdogError as error:
+        fail(str(error), EXIT_USAGE)
+
+
+@app.command("check", context_settings=classic("hT"))
+def check_store(paths: Paths) -> None:
+    """Verify the files and the data of stopped nodes.
+
+    Each path is that of one node, as given to ``sheep``: BASE or BASE,DISK,... If anything is damaged, it exits with 1.
+    """
+    from sheepdog.daemon.storage.offline.checking import check, live_keys
+    from sheepdog.toolkit.filestore.disk import file_name
+
+    damaged = False
+    for node in _open(paths):
+        progress, lines, unchecked = Progress(len(live_keys(node)), count=True), list(node.problems), 0
+        for key, unreadable, doubtful, without_checksums in check(node):
+            if unreadable:
+                lines.append(f"{file_name(key)}: {plural(unreadable, 'block is', 'blocks are')} missing or corrupt")
+            elif doubtful:
+                lines.append(f"{file_name(key)}: {plural(doubtful, 'block')} may be outdated")
+            unchecked += bool(without_checksums)
+            progress.advance(1)
+        for line in lines:
+            print(inert(line))
+        shards, verdict = (
+            plural(progress.total, "replica or shard", "replicas and shards"),
+            plural(len(lines), "problem"),
+        )
+        print(f"{node.base}: {shards}, {unchecked} without checksums, {verdict}")
+        damaged = damaged or bool(lines)
+    if damaged:
+        fail("A node repairs itself from the other hosts when it starts. 'dog store export' saves what is readable.")
+
+
+@app.command("list", context_settings=classic("hT"))
+def list_store(
+    paths: Paths,
+    objects: Annotated[bool, Option("--objects", help="list the replicas and shards instead")] = False,
+) -> None:
+    """List the volumes and snapshots in the directories of stopped nodes.
+
+    The last column says of how many of a volume's objects these directories have a replica or shard.
+    """
+    if objects:
+        _list_objects(_open(paths))
+        return
+    gathered = _gather(paths)
+    volumes, unreadable = gathered.volumes()
+    rows = [("Name", "Snapshot", "Tag", "Size", "VDI id", "Copies", "Objects")]
+    for volume in sorted(volumes, key=lambda one: (one.header.name, one.header.snap_id)):
+        header, found = volume.header, "?"
+        try:
+            named, unsure = gathered.block_map(volume)
+            if all(unsure.values()):
+                found = f"{len(gathered.oids.intersection(named.values()))}/{len(named)}"
+        except SheepdogError as error:
+            complain(f"{name_text(header.name)}: {error}")
+        snapshot, tag = (str(header.snap_id), name_text(header.tag)) if header.is_snapshot else ("-", "")
+        size, copies = format_size(header.vdi_size), redundancy_text(volume.copies, volume.policy)
+        rows.append((name_text(header.name), snapshot, tag or "-", size, f"{header.vdi_id:x}", copies, found))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        print("  ".join(map(pad, row, widths)).rstrip())
+    for vid in unreadable:
+        complain(f"the inode of the volume with the id {vid:x} cannot be read")
+
+
+def _list_objects(nodes: Iterable[StoppedNode]) -> None:
+    from sheepdog.toolkit.filestore.disk import file_name
+
+    for node in nodes:
+        for key, versions in sorted(node.versions.items()):
+            for one in versions:
+                state = "kept" if one.superseded else "live" if one.stale is None else f"stale.{one.stale}"
+                print(file_name(key), one.size, state, node.base)
+
+
+@app.command("export", context_settings=classic("sfhT"))
+def export_store(
+    name: Annotated[str, Argument(metavar="<vdiname>")],
+    target: Annotated[str, Argument(metavar="<file>")],
+    paths: Paths,
+    snapshot: Annotated[
+        Selector, Option("-s", "--snapshot", parser=parse_snapshot, help="snapshot, by id or tag")
+    ] = NO_SELECTOR,
+    force: Annotated[bool, Option("-f", "--force", help="overwrite an existing file")] = False,
+) -> None:
+    """Write what is readable of a volume to a raw image, from the directories of stopped nodes.
+
+    The command lists the ranges that are unreadable or may be outdated, and then exits with 1. Unreadable ranges are
+    zeros in the image.
+    """
+    gathered = _gather(paths)
+    volume = _find(gathered, name, snapshot)
+    if os.path.lexists(target) and not (force and os.path.isfile(target)):
+        fail(f"{target} exists; {'it must be a regular file' if force else '-f overwrites it'}", EXIT_EXISTS)
+    try:
+        named, unsure = gathered.block_map(volume)
+        total = min(volume.header.vdi_size, len(named.keys() | unsure.keys()) << volume.header.block_size_shift)
+        flaws = _write(target, volume.header.vdi_size, gathered.pieces(volume, named, unsure), Progress(total))
+    except SheepdogError as error:
+        fail(f"cannot export {name}: {error}")
+    except OSError as error:
+        fail(f"cannot write {target}: {error.strerror}", EXIT_SYSTEM)
+    if volume.encrypted:
+        print(f"{target} is encrypted with LUKS, and opens with the volume's passphrase")
+    for offset, end, unreadable in flaws:
+        print(f"bytes {offset} to {end - 1} {'are unreadable' if unreadable else 'may be outdated'}")
+    if flaws:
+        amount = format_size(sum(end - offset for offset, end, _ in flaws))
+        fail(f"{amount} of {target} cannot be trusted; add the directories of further hosts, if any", EXIT_FAILURE)
+
+
+def _find(gathered: Gathered, name: str, snapshot: Selector) -> Volume:
+    headers = [(one.header, one) for one in gathered.volumes()[0] if one.header.name == name_bytes(name)]
+    typed = snapshot.tag or snapshot.digits
+    tagged = [one for header, one in headers if header.is_snapshot and header.tag == typed]
+    numbered = [one for header, one in headers if header.is_snapshot and header.snap_id == snapshot.snap_id]
+    found = (numbered or tagged) if snapshot else [one for header, one in headers if not header.is_snapshot]
+    if not found:
+        what = f"the snapshot {name_text(typed)} of {name}" if snapshot else name
+        fail(f"these directories have no inode of {what}; 'dog store list' shows what they have", EXIT_MISSING)
+    return max(found, key=lambda one: one.header.create_time)
+
+
+def _write(target: str, size: int, pieces: Iterable[Piece], progress: Progress) -> list[tuple[int, int, bool]]:
+    """Returns the ranges that cannot be trusted: their begin and end, and whether they are unreadable."""
+    from sheepdog.daemon.storage.offline.content import Trust
+    from sheepdog.toolkit.filestore import io
+
+    flaws: list[tuple[int, int, bool]] = []
+    with open(os.open(target, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+        file.truncate(size)
+        for offset, length, trust, data in pieces:
+            for begin, end in io.nonzero_runs(memoryview(data), 0):
+                io.write_all(file.fileno(), memoryview(data)[begin:end], offset + begin)
+            if trust <= Trust.DOUBTFUL:
+                joined = flaws and flaws[-1][1:] == (offset, not trust)
+                flaws.append((flaws.pop()[0] if joined else offset, offset + length, not trust))
+            progress.advance(length)
+        os.fsync(file.fileno())
+    progress.end()
+    return flaws

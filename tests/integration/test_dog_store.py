@@ -1,0 +1,127 @@
+"""``dog store`` checks, lists and exports what stopped nodes hold, and changes nothing there."""
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+
+import pytest
+from recovery_scenes import fill
+from scenes import KiB, MiB, pattern, write
+
+from sheepdog.testing.processes.sheep import run_python
+
+pytestmark = pytest.mark.processes
+
+SIZE = 9 * MiB
+
+
+def store(*words, code=0):
+    done = subprocess.run(run_python("sheepdog_cli.dog", "store", *map(str, words)), capture_output=True, text=True)
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+def exported(tmp_path, name, *words, code=0):
+    """The image, and the ranges that the command distrusts."""
+    text = store("export", "-f", name, tmp_path / "image", *words, code=code)
+    ranges = [(int(first), int(last) + 1) for first, last in re.findall(r"bytes (\d+) to (\d+)", text)]
+    return (tmp_path / "image").read_bytes(), ranges
+
+
+def used(cluster):
+    """A volume with a snapshot. The nodes are killed while its last writes are only in their logs."""
+    cluster.format()
+    old = fill(cluster, "disk", 1, size=SIZE)
+    cluster.dog("vdi", "snapshot", "-s", "old", "disk")
+    new = bytearray(old)
+    for offset, length in ((4 * MiB - 64 * KiB, 128 * KiB), (512, 512), (8 * MiB, 4 * KiB)):
+        new[offset : offset + length] = pattern(offset, length)
+        write(cluster, "disk", offset, bytes(new[offset : offset + length]))
+    assert "is using" in store("check", cluster.sheep[0].directory, code=64)
+    for sheep in cluster.sheep:
+        sheep.process.send_signal(signal.SIGSTOP)  # none may see another one leave
+    for sheep in cluster.sheep:
+        sheep.end(signal.SIGKILL)
+    return old, bytes(new)
+
+
+def state_of(directory):
+    return {path: (path.stat().st_mtime_ns, path.stat().st_size) for path in directory.rglob("*")}
+
+
+def flip_data(directory, block):
+    """One bit of the block, wherever it is stored."""
+    for path in (path for path in (directory / "obj").rglob("*") if path.is_file()):
+        with open(path, "r+b") as file:
+            if (at := file.read(64 * MiB).find(block)) >= 0:
+                os.pwrite(file.fileno(), bytes([block[0] ^ 1]), at)
+                return
+    raise AssertionError("the block is not stored")
+
+
+def test_one_node(fresh_cluster, tmp_path):
+    """The export has the acknowledged writes. After damage, it is right outside the ranges that it names."""
+    cluster = fresh_cluster(1, redundancy="1", thin=True)
+    old, new = used(cluster)
+    directory = cluster.sheep[0].directory
+    before = state_of(directory)
+
+    assert "0 problems" in store("check", directory)
+    assert re.search(r"disk +1 +old +9.0 M\w* +\w+ +1 +3/3\n", store("list", directory))
+    assert exported(tmp_path, "disk", directory) == (new, [])
+    assert state_of(directory) == before
+
+    cluster.restart(0)
+    cluster.stop(0)
+    flip_data(directory, old[5 * MiB : 5 * MiB + 4 * KiB])
+    assert "1 block is missing or corrupt" in store("check", directory, code=1)
+    image, ranges = exported(tmp_path, "disk", "-s", "old", directory, code=1)
+    assert ranges == [(5 * MiB, 5 * MiB + 4 * KiB)]
+    assert image == old[: 5 * MiB] + bytes(4 * KiB) + old[5 * MiB + 4 * KiB :]
+
+
+def test_wrong_use(tmp_path):
+    """A directory that is none of a sheep is refused."""
+    assert "neither the base directory" in store("list", tmp_path, code=64)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("thin", [True, False], ids=["thin", "classic"])
+@pytest.mark.parametrize("redundancy", ["2", "2:1"])
+def test_several_nodes(fresh_cluster, tmp_path, redundancy, thin):
+    """Any two of three hosts have the whole volume. One alone says what it lacks."""
+    cluster = fresh_cluster(3, redundancy=redundancy, thin=thin)
+    old, new = used(cluster)
+    directories = [sheep.directory for sheep in cluster.sheep]
+
+    for absent in directories:
+        others = [one for one in directories if one != absent]
+        assert exported(tmp_path, "disk", *others) == (new, [])
+    assert exported(tmp_path, "disk", "-s", "1", *directories) == (old, [])
+    assert store("list", "--objects", *directories).count(" live ") >= 2 * 8
+    assert "-f overwrites it" in store("export", "disk", tmp_path / "image", *directories, code=3)
+    assert "no inode of other" in store("export", "other", tmp_path / "other", *directories, code=5)
+    if redundancy == "2:1":
+        assert exported(tmp_path, "disk", directories[0], code=1) == (bytes(SIZE), [(0, SIZE)])
+
+
+@pytest.mark.slow
+def test_damage_on_each_host(fresh_cluster, tmp_path):
+    """Two replicas with different bad blocks give the whole volume, and so does an index that a node has set aside."""
+    cluster = fresh_cluster(2, redundancy="2", thin=True)
+    cluster.format()
+    content = fill(cluster, "disk", 1, size=SIZE)
+    cluster.dog("cluster", "shutdown")
+    for number, sheep in enumerate(cluster.sheep):
+        sheep.end(signal.SIGCONT)
+        flip_data(sheep.directory, content[number * 8 * KiB :][: 4 * KiB])
+    first, second = (sheep.directory for sheep in cluster.sheep)
+
+    assert exported(tmp_path, "disk", first, second) == (content, [])
+
+    shutil.move(first / "obj/packs/index.db", first / "obj/packs/damaged-1.db")
+    assert "index.db is missing" in store("check", first, code=1)
+    image, ranges = exported(tmp_path, "disk", first, code=1)
+    assert image[4 * KiB :] == content[4 * KiB :] and ranges == [(0, 4 * KiB)]
