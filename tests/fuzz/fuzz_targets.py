@@ -7,17 +7,20 @@ hold for the result. Where a format has a checksum, the target adds it, so that 
 """
 
 import asyncio
+import atexit
 import base64
 import hashlib
 import io
 import json
 import logging
 import random
+import shutil
 import struct
 import sys
 import tempfile
 import zlib
 from contextlib import nullcontext, suppress
+from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -45,13 +48,22 @@ with instrumented:
         ProtocolError,
         StoreOptions,
     )
-    from sheepdog.daemon.storage import journal_files
+    from sheepdog.contracts.store import ShardKey
+    from sheepdog.daemon.storage import journal_files, recent_sums
+    from sheepdog.daemon.storage.offline.packed import PackedDisk
+    from sheepdog.daemon.storage.packs import records
+    from sheepdog.daemon.storage.packs.layout import Layout
+    from sheepdog.daemon.storage.packs.stamps import Stamp
+    from sheepdog.daemon.storage.packs.store import PackedStore
     from sheepdog.encryption import keyslots, luks
     from sheepdog.model import backup, journal_entry
     from sheepdog.testing import nvme_host
     from sheepdog.testing.fakes.host_paths import MemoryHostPaths
     from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
     from sheepdog.testing.fakes.volumes import MemoryVolumes
+    from sheepdog.testing.kits.store import get
+    from sheepdog.toolkit.filestore.store import FileStore
+    from sheepdog.toolkit.filestore.store import Layout as FileLayout
     from sheepdog.toolkit.net.fastcgi import FastCgi
     from sheepdog.wire.codec import request_decoder, response_decoder
     from sheepdog_backup.manifests import Backup
@@ -342,6 +354,113 @@ def journal_replay(data):
     with tempfile.TemporaryDirectory() as directory, suppress(ConfigError):
         Path(journal_files.file_paths(directory)[0]).write_bytes(file + data)
         journal_files.replay(directory, store, block_size_shift=12, left=journal_files.Left())
+
+
+ROW_NUMBERS = struct.Struct("<10qB")
+
+
+@target(
+    ROW_NUMBERS.pack(1, -1, 7, -1, 1, 1, 3 * 4096, 2, 0, 0, 16) + struct.pack("<2Q", 1 << 32, 2 << 32 | 1) + b"\1\0\2"
+)
+def pack_layout(data):
+    """A row that passes as a layout names only its own slots. With a checksum, no other row passes for it."""
+    if len(data) < ROW_NUMBERS.size:
+        return
+    *numbers, cut = ROW_NUMBERS.unpack_from(data)
+    rest = data[ROW_NUMBERS.size :]
+    fields = (*numbers, rest[:cut], rest[cut:])
+    if (found := records.read_unchecked_shard(fields)) is not None:
+        layout = Layout.of(found[1])
+        assert len(layout.layers) << 12 >= layout.size and max(layout.layers, default=0) < len(layout.slots)
+        assert layout.compacted().used == layout.row().used == found[1].used
+        record = records.shard_record(*found)
+        assert records.read_shard(record) == found
+        assert records.read_shard((*record[:11], record[11] + b"\1", record[12])) is None
+
+
+class Flat(FileLayout):
+    def directory(self, oid):
+        return ""
+
+    def directories(self):
+        return ("",)
+
+
+def open_packs(disk):
+    return PackedStore(FileStore(StoreOptions((str(disk),)), Flat()), durable=True, thin=True)
+
+
+@cache
+def crashed_disk():
+    """A disk with some shards in its index and more in the index's log, and their contents."""
+    root = Path(tempfile.mkdtemp(prefix="sheepdog-fuzz-"))
+    atexit.register(shutil.rmtree, root)
+    contents = {ShardKey(1 << 32 | index): random.Random(index).randbytes(5000) for index in range(6)}
+    for some in (list(contents)[:3], list(contents)[3:]):
+        store = open_packs(root / "disk")
+        store.follow(
+            SimpleNamespace(thin=True, disks_for=lambda _: (), placement_oid=int, relatives=lambda vid: {vid: 0})
+        )
+        for key in some:
+            store.create(key, contents[key], offset_bytes=0, size_bytes=5000, sparse=True, durable=True)
+        shutil.rmtree(root / "crashed", ignore_errors=True)
+        shutil.copytree(root / "disk", root / "crashed", ignore=shutil.ignore_patterns("*-shm", "reserve"))
+        store.close()
+    for pack in root.glob("crashed/packs/*.pack"):
+        pack.write_bytes(pack.read_bytes()[: 1 << 17])
+    return root / "crashed", contents
+
+
+CHANGE = struct.Struct("<BIB")
+
+
+@target(CHANGE.pack(0, 8191, 1), CHANGE.pack(0, 63, 4), CHANGE.pack(1, 60, 128) + CHANGE.pack(0, 4100, 255))
+def pack_index(data):
+    """Each record of the input changes one byte of the index or of its log. No shard is wrong, or lost unnoticed."""
+    original, contents = crashed_disk()
+    with tempfile.TemporaryDirectory() as directory:
+        disk = Path(shutil.copytree(original, f"{directory}/disk"))
+        files = {path: bytearray(path.read_bytes()) for path in (disk / "packs/index.db", disk / "packs/index.db-wal")}
+        for which, at, bits in CHANGE.iter_unpack(data[: len(data) // CHANGE.size * CHANGE.size]):
+            content = list(files.values())[which % 2]
+            content[at % len(content)] ^= bits
+        for path, content in files.items():
+            path.write_bytes(content)
+        with suppress(ConfigError):  # a newer format
+            for name, version in PackedDisk(f"{disk}/packs").versions():
+                assert version.read(0, version.size).data == contents[name.key]
+            store = open_packs(disk)
+            found = store.integrity.repairing(lambda: {key: get(store, key) for key in store.keys()})  # noqa: SIM118
+            assert found.items() <= contents.items() and (found == contents or store.integrity.has_lost)
+            store.close()
+
+
+@target(Stamp(3, 2).pack(1)[:32])
+def pack_stamp(data):
+    """A stamp is read as it was written, and is not that of another pack."""
+    if (stamp := Stamp.unpack(data, 1)) is not None:
+        assert Stamp.unpack(stamp.pack(1), 1) == stamp and Stamp.unpack(stamp.pack(1), 2) is None
+
+
+SUMS_HEAD = struct.Struct("<BBBBH")
+
+
+@target(
+    SUMS_HEAD.pack(0, 1, 1, 2, 8192)
+    + bytes(8)
+    + SUMS_HEAD.pack(1, 1, 2, 1, 1)
+    + b"sums"
+    + SUMS_HEAD.pack(2, 1, 3, 0, 0)
+)
+def recent_checksums(data):
+    """Any sequence of records gives versions whose earlier checksums can be listed."""
+    log, rest = b"", io.BytesIO(data)
+    while len(head := rest.read(SUMS_HEAD.size)) == SUMS_HEAD.size:
+        kind, oid, number, count, place = SUMS_HEAD.unpack(head)
+        log += recent_sums._record(kind, ShardKey(oid), number, place, rest.read(4 * count))
+    for versions in recent_sums.read_log([log, data]).values():
+        for version in versions.values():
+            assert all(version.earlier().values())
 
 
 if __name__ == "__main__":

@@ -1,0 +1,100 @@
+"""Any damage to any one file of a node costs at most that node's replicas.
+
+The files are those that the node has on its disk, so a new one takes part by itself. With three replicas and with 2:1,
+the guest sees neither an error nor a wrong byte, and the cluster returns to full redundancy, at most after the operator
+has done what the node says. With one replica, the guest gets the right bytes or an error.
+"""
+
+import os
+import random
+
+import pytest
+from file_damage import DAMAGES, MOMENTS, Scene
+from recovery_scenes import fill
+from scenes import MiB, read, read_all, write
+
+from sheepdog.testing.processes.cluster import wait_until
+
+pytestmark = pytest.mark.processes
+
+REDUNDANCIES = ("3", "2:1", "1")
+SEED = int(os.environ.get("SHEEPDOG_DAMAGE_SEED", "1"))
+SAMPLE = 10
+
+
+def scene_with(fresh_cluster, redundancy, *words):
+    cluster = fresh_cluster(1 if redundancy == "1" else 3, redundancy=redundancy, options=("-l", "dst=stdout"))
+    if not cluster.thin:
+        pytest.skip("only a thin store verifies its own files")
+    return Scene(cluster, f"{SEED} {redundancy} {words}")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_the_files_of_the_store(fresh_cluster):
+    """A pack that vanishes under a running node, and an index that is older than its packs."""
+    scene = scene_with(fresh_cluster, "3")
+
+    scene.round("obj/packs/N.pack", "deleted", "running")
+    scene.round("obj/packs/index.db-wal", "empty", "killed")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_the_advice_with_one_replica(fresh_cluster):
+    """Health names the volume. Putting the pack back restores it, and deleting the volume ends the finding too."""
+    cluster = fresh_cluster(1, redundancy="1", thin=True)
+    cluster.format()
+    packs = cluster.sheep[0].directory / "obj/packs"
+    cluster.dog("vdi", "create", "hit", "4M")
+    kept = fill(cluster, "kept", 1, size=4 * MiB)
+
+    def says(words):
+        wait_until(lambda: words in cluster.dog("cluster", "health", check=False).stdout.decode(), words, timeout_s=90)
+
+    def restart(change):
+        cluster.stop(0)
+        change()
+        cluster.restart(0)
+
+    restart(lambda: None)  # the next shard goes to a new pack
+    write(cluster, "hit", 0, b"x" * MiB)
+    pack = next(shard for shard in cluster.packed(0) if shard.read_bytes()[:1] == b"x").place(0)[0]
+    away = packs.parent.parent.parent / "away"
+
+    restart(lambda: pack.rename(away))
+    says("no node has all data of hit")
+    restart(lambda: away.rename(pack))
+    says("healthy")
+    assert read(cluster, "hit", 0, MiB) == b"x" * MiB
+
+    restart(pack.unlink)
+    says("no node has all data of hit")
+    cluster.dog("vdi", "delete", "hit")
+    says("healthy")
+    assert read_all(cluster, "kept") == kept
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("redundancy", REDUNDANCIES)
+def test_a_sample(fresh_cluster, redundancy):
+    """Some files, damages and moments, chosen by the seed."""
+    scene, chance = scene_with(fresh_cluster, redundancy), random.Random(f"{SEED} {redundancy}")
+    for kind in chance.sample(scene.kinds(), SAMPLE):
+        scene.round(kind, chance.choice(DAMAGES), chance.choice(MOMENTS))
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("how", DAMAGES, ids=lambda words: words.replace(" ", "_"))
+@pytest.mark.parametrize("moment", MOMENTS, ids=lambda words: words.replace(" ", "_"))
+@pytest.mark.parametrize("redundancy", REDUNDANCIES)
+def test_every_file(fresh_cluster, redundancy, moment, how):
+    """Each kind of file in turn. ``SHEEPDOG_DAMAGE_FILES`` limits that to the kinds with that text in their names."""
+    scene = scene_with(fresh_cluster, redundancy, moment, how)
+    kinds = [kind for kind in scene.kinds() if os.environ.get("SHEEPDOG_DAMAGE_FILES", "") in kind]
+
+    assert kinds
+    for kind in kinds:
+        scene.round(kind, how, moment)
