@@ -133,7 +133,11 @@ class Scene:
     # ---- the guest
 
     def work(self):
-        """Replaces the snapshot, changes a setting, and writes in every way that the store distinguishes."""
+        self.snapshot()
+        self.write()
+
+    def snapshot(self):
+        """Replaces the snapshot, and changes a setting."""
         self._snapshots += 1
         with self.management() as client:
             for name in [name for name in self.models if name != "disk"]:
@@ -142,9 +146,9 @@ class Scene:
             client.take_snapshot("disk", f"s{self._snapshots}")
             client.set_labels("disk", {"round": str(self._snapshots)})
         self.models[f"disk@s{self._snapshots}"] = bytes(self.models["disk"])
-        self.write()
 
     def write(self):
+        """In every way that the store distinguishes."""
         chance, model = self.chance, self.models["disk"]
         with self.nbd(chance.choice(self.cluster.live), "disk") as guest:
             for length in chance.sample([512, BLOCK, BLOCK, BLOCK, 4 * BLOCK, 32 * BLOCK, 64 * BLOCK] * 2, 14):
@@ -310,6 +314,18 @@ class Scene:
             shutil.rmtree(left)  # the node has not needed this file
         if self.lost:
             self._begin()
+
+    def flip_blocks(self, *, of_data):
+        """One bit in every block of the victim's data objects, or of its inodes and ledgers."""
+        places = {
+            shard.place(block * BLOCK)
+            for shard in self.cluster.packed(self.victim.index)
+            for block, layer in enumerate(shard.layout.layers)
+            if layer and is_data(shard.name.oid) == of_data
+        }
+        for path, at in places:
+            with open(path, "r+b") as file:
+                os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, at)[0] ^ 1]), at)
 
     def check(self):
         self.read()

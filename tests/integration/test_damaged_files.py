@@ -40,6 +40,23 @@ def test_the_files_of_the_store(fresh_cluster):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("redundancy", ["3", "2:1"])
+def test_writes_that_meet_wrong_bits(fresh_cluster, redundancy):
+    """No read or scrub has found them before. Each node has its turn, so one is the primary of the volume's inode."""
+    scene = scene_with(fresh_cluster, redundancy)
+    for sheep in scene.cluster.sheep:
+        scene.victim = sheep
+        for of_data in (False, True):
+            scene.snapshot()
+            scene.flip_blocks(of_data=of_data)
+            scene.write()
+            scene.check()
+
+    assert "could not release" not in "".join(sheep.log_path.read_text() for sheep in scene.cluster.sheep)
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_the_advice_with_one_replica(fresh_cluster):
     """Health names the volume. Putting the pack back restores it, and deleting the volume ends the finding too."""

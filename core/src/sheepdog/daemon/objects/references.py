@@ -159,7 +159,7 @@ class References:
             if result == Result.NO_OBJ:
                 self._primary.recovery.fetch(oid, REPLICA, fetched)
             elif result:
-                done(result)
+                done(self._unread(key, result))
             else:
                 replace()
 
@@ -170,6 +170,10 @@ class References:
             replace()
         else:
             shards.submit(lambda: read(False), have)
+
+    def _unread(self, key: ShardKey, result: int) -> int:
+        """The result of a change that could not read the local replica. A repair needs the queue, so it is retried."""
+        return Result.NETWORK_ERROR if result == Result.EIO and self._primary.shards.in_repair(key) else result
 
     def _replace(
         self,
@@ -324,7 +328,7 @@ class References:
 
         def loaded(result: int, ledger: Any) -> None:  # Any: what load() returned
             if result:
-                done(result)
+                done(self._unread(key, result))
                 return
             stored = ledger is not None
             try:

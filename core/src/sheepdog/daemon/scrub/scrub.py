@@ -128,6 +128,7 @@ class Scrubber:
         self._ring = state.ring
         if shards is not None:
             shards.corrupt = self.found
+            shards.in_repair = self._queue.__contains__
             state.observe(self._state_changed)
 
     def _state_changed(self) -> None:

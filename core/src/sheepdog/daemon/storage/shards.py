@@ -100,6 +100,8 @@ class Shards:
         """Called when a request has met a disk that waits for its repair."""
         self.corrupt: Callable[[ShardCorrupt], None] = _note
         """Told of every shard that was read and is not what was stored, also by those who read past this class."""
+        self.in_repair: Callable[[ShardKey], bool] = lambda _: False
+        """Whether the shard is corrupt, and another node may still replace it."""
 
     def replace(self, store: ObjectStore) -> None:
         """Another store takes over (format). Work under way still ends on the old one."""
