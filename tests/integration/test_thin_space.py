@@ -45,7 +45,8 @@ def trim_three_quarters(sheep, content):
         guest.flush()
 
 
-@pytest.mark.parametrize("redundancy", ["1", pytest.param("2:1", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("redundancy", ["1", "2:1"])
 def test_a_trim_after_a_deleted_snapshot(fresh_cluster, redundancy):
     """The objects count as the volume's own, and a trim frees their blocks."""
     cluster = fresh_cluster(1 if redundancy == "1" else 3, redundancy=redundancy, thin=True)

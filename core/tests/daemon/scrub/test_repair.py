@@ -10,6 +10,7 @@ from sheepdog.builtin.copies import CopiesFactory
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
 from sheepdog.daemon.config import ScrubConfig
 from sheepdog.daemon.objects.verdicts import Look, Outcome, Verdict, best_of, judge_strips
+from sheepdog.daemon.scrub.damage import DamageWatch
 from sheepdog.daemon.scrub.notes import ScrubNotes
 from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.scrub.scrub import Scrubber
@@ -213,6 +214,7 @@ async def scene(tmp_path):
                 ScrubConfig(0), ScrubNotes(), plane.state, plane.shards, plane.placer, repairs, plane.recovery,
                 plane.executor, plane.clock, random.Random(number), plane.stats,
                 lambda oid, index, reason, number=number: found.append((number, oid, index)),
+                DamageWatch(plane.state, plane.shards, plane.placer, plane.recovery, None, plane.executor, plane.clock),
             )  # fmt: skip
             tasks.start_soon(plane.scrubber.run)
         yield Scene(made, found)

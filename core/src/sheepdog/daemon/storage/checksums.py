@@ -49,7 +49,7 @@ from sheepdog.daemon.storage.packs.layout import LIVE, Name
 from sheepdog.daemon.storage.packs.store import PackedStore
 from sheepdog.daemon.storage.recent_sums import RecentSums
 from sheepdog.daemon.storage.summed_incoming import SummedIncoming
-from sheepdog.errors import StoreDeviceError, StoreError
+from sheepdog.errors import ObjectNotFound, StoreDeviceError, StoreError
 from sheepdog.toolkit.filestore.open_files import Look, native
 
 _NOTHING = memoryview(b"")
@@ -466,8 +466,18 @@ class ChecksummedStore(CheckedReads):
     # ---- set aside
 
     def retire(self, key: ShardKey, epoch: int) -> None:
+        replaces = False
+        with suppress(ObjectNotFound):
+            replaces = self.inner.stale_size(key, epoch) >= 0
         state = self._table.hold(key)
         try:
+            if replaces:  # a power loss may leave either version under that name, so it gets no checksums
+                self._files.drop(key)
+                self._files.drop(key, epoch)
+                self._files.flush()
+                self._table.flush_data([key])
+                self.inner.retire(key, epoch)
+                return
             with self._table.lock:
                 if state is None or state.saved:
                     self._files.move(key, None, epoch)
