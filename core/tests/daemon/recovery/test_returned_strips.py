@@ -90,3 +90,16 @@ async def test_marked_and_removed():
         await until(lambda: not made.sheep[1].settler.busy, "the primary to answer")
 
         assert not unsettled.oids
+
+
+async def test_a_shard_that_became_stale_in_the_current_epoch():
+    """That happens to a disk that the operator accepts after a shutdown of the cluster. The shard is made live."""
+    async with world(3, make_store, copies=3, factories=(sheepdog_redundancy(),), policy=TWO_ONE) as made:
+        oid = made.object_on(0, 1, 2, copies=3)
+        await made.sheep[0].objects.create(oid, 0, OLD)
+        plane = made.sheep[1]
+        await plane.recovery.retire_all(plane.state.epoch)
+
+        assert await result_of(plane.outbox, partial(plane.recovery.mend, oid)) == 0
+
+        assert plane.shards.store.exists(ShardKey(oid, 1))

@@ -469,6 +469,21 @@ async def test_corrupt_source_in_recovery(scene):
     assert scene.stored(0, lost) == good
 
 
+@pytest.mark.anyio
+async def test_a_corrupt_stale_version_does_not_stop_recovery(scene, monkeypatch):
+    """A node that returns compares its own version with the live one, and must fetch the object if it cannot."""
+    monkeypatch.setattr("sheepdog.daemon.recovery.missing.COMPARE_BYTES_MIN", 0)
+    made, good = scene.world, content_of(6)
+    oid = made.object_on(0, 1, 2, copies=3)
+    await scene.plane(0).objects.create(oid, 0, good)
+    scene.spoil(2, oid)
+    plane = scene.plane(2)
+    await plane.recovery.retire_all(plane.state.epoch)
+
+    assert await plane.recovery.missing.fetched(oid, -1) == 0
+    assert scene.stored(2, oid) == good
+
+
 def with_holes(self, key, *, epoch=None):
     """Where blocks of zeros are holes."""
     content = memoryview(bytearray(self.size(key)))

@@ -28,7 +28,7 @@ from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.held import digest
-from sheepdog.errors import ObjectNotFound, SheepdogError, StoreDeviceError
+from sheepdog.errors import ObjectNotFound, ShardCorrupt, SheepdogError, StoreDeviceError
 from sheepdog.wire.peer_messages import Resync
 from sheepdog.wire.results import Result
 
@@ -264,7 +264,7 @@ class Missing:
             try:
                 without_zeros = bool(theirs.without_zeros)
                 ours = await self._executor.run(partial(digest, store, key, epoch=newest, without_zeros=without_zeros))
-            except ObjectNotFound:
+            except (ObjectNotFound, ShardCorrupt):
                 return False
             if ours != theirs.digest or self._standing.generation != generation or self._standing.removed_here(key.oid):
                 return False

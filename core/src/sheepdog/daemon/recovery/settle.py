@@ -344,9 +344,13 @@ class Mender:
         """
         present, ask = {node.id for node in self._state.ring.storage}, partial(self._finder.ask, length=length)
         holders = ((index, node) for index, node in enumerate(placement.holders) if node in present)
-        return await each(
+        answers = await each(
             {at: partial(ask, node, ShardKey(oid, at), placement, self._state.epoch) for at, node in holders}
         )
+        for answer in answers.values():
+            if answer.version != LIVE:  # an accepted disk has become stale in the epoch that still continues
+                answer.content = None
+        return answers
 
     async def push_patch(self, oid: int, index: int, base: int, patch: Held, placement: Placement) -> int:
         """The node of that shard has it, made of its stale version of epoch ``base``."""
