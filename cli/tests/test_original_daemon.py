@@ -9,7 +9,7 @@ import pytest
 from replay import Answers, run_dog
 
 from sheepdog.client.connection import Connection
-from sheepdog.testing.processes.cluster import SheepCluster
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog.wire.extensions import HEALTH
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
@@ -26,7 +26,7 @@ vdi object location disk | vdi object map disk | vdi track disk | vdi check disk
 vdi lock list | vdi backup -F one -s two disk | vdi restore -s one disk | vdi rollback -f -s one disk
 vdi alter-copy -f -c 1 full | cluster check | cluster snapshot save first PLACE | cluster snapshot list PLACE
 cluster snapshot show first PLACE | vdi delete clone | vdi delete -s two disk | cluster alter-copy -f -c 1
-cluster snapshot load first PLACE | node kill 1 | cluster shutdown
+cluster snapshot load first PLACE | node kill OTHER | cluster shutdown
 """
 NEWER = "cluster health | cluster jobs | vdi rename disk other | token list | node scrub status | cluster thin status"
 
@@ -73,11 +73,14 @@ def test_classic_commands(tmp_path):
             assert original.fatal == [], words
             return done
 
-        for words in lines(CLASSIC.replace("PLACE", str(tmp_path / "saved"))):
+        other = int(cluster.sheep[1].port > cluster.sheep[0].port)  # nodes are numbered by address
+        for words in lines(CLASSIC.replace("PLACE", str(tmp_path / "saved")).replace("OTHER", str(other))):
             stdin = {"write": b"data", "restore": outputs.get("backup")}.get(words[1], b"yes\n")
             done = dog(words, stdin)
             assert done.code == 0, (words, done.stderr)
             outputs[words[1]] = done.stdout
+            if words[1] == "kill":
+                wait_until(lambda: dog(["node", "list", "-r"]).stdout.count(b"\n") == 1, "one member")
             if words[1] == "resize":
                 assert all(dog(newer).code for newer in lines(NEWER)[2:])
                 for newer in lines(NEWER)[:2]:

@@ -293,7 +293,7 @@ def test_copy_of_release_1_1(operators):
     tag = f"mirror.{there.site.identity}.20990101T000000-000000"
     for operator, values in ((here, (1, 0)), (there, (8, 9))):
         operator.make("a", *values)
-        operator("vdi", "snapshot", "-s", tag, "a")
+        orders.order(operator.site.states.call, "snapshot", names=[b"a"], tag=tag.encode())
     details = {"source": here.site.identity, "until": 0.0, "arriving": tag, "vid": 0}
     note = f"{Note('').pack().splitlines()[0]}\n{json.dumps(details)}"
     orders.change_settings(there.site.states.call, [Change(INCOMPLETE, b"a", note)])
