@@ -14,7 +14,7 @@ from sheepdog_cluster_raft.journal import (
     FRAME,
     DurableJournal,
     JournalDamaged,
-    note_voters,
+    Latest,
     pack_snapshot,
     stored_voters,
     without_padding,
@@ -284,9 +284,11 @@ def test_an_unusable_spare_is_replaced(tmp_path):
 def test_a_lost_log_does_not_bring_back_the_first_voters(tmp_path, damage):
     """The first host would take itself for the only voter."""
     DurableJournal(tmp_path, ME, [ME]).close()
-    note_voters(str(tmp_path), ME, today := Voters(9, (ME, "10.0.0.2:4", "10.0.0.3:4")))
+    Latest(today := Voters(9, (ME, "10.0.0.2:4", "10.0.0.3:4")), (1, 12)).write(str(tmp_path), ME)
 
     damage(tmp_path / "journal")
 
     assert stored_voters(str(tmp_path), ME) == today
     assert stored_voters(str(tmp_path), "10.0.0.2:4") != today
+    (tmp_path / "journal").unlink(missing_ok=True)
+    assert DurableJournal(tmp_path, ME, today.addresses).lists.newest == today

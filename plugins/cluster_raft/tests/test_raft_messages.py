@@ -8,8 +8,10 @@ import select
 import pytest
 
 from sheepdog.testing.processes.services import free_ports
+from sheepdog_cluster_raft.journal import Latest
 from sheepdog_cluster_raft.log import TICK_S, ReplicatedLog, beat_entry
 from sheepdog_cluster_raft.options import RaftOptions
+from sheepdog_cluster_raft.voters import Voters
 
 
 @pytest.fixture
@@ -123,3 +125,24 @@ def test_waking_ends_the_wait(log):
     log.tick(3600)
 
     assert not select.select([log.bell], [], [], 0)[0]
+
+
+def test_a_voter_that_has_lost_entries_does_not_vote(tmp_path):
+    """It could elect a candidate that lacks committed entries. It votes again when a leader has replaced them."""
+    addresses = tuple(f"127.0.0.1:{port}" for port in free_ports(3))
+    Latest(Voters(0, addresses), (1, 3)).write(str(tmp_path), addresses[0])
+    log = ReplicatedLog(RaftOptions(addresses, "for tests", addresses[0], str(tmp_path)), lambda _: None)
+    sent = []
+    log._SyncObj__transport.send = lambda _, message: sent.append(message["type"])
+
+    def votes_in(term):
+        request = {"type": "request_vote", "term": term, "last_log_index": 9, "last_log_term": 2}
+        log._SyncObj__onMessageReceived(max(log.otherNodes, key=lambda node: node.id), request)
+        return "response_vote" in sent
+
+    try:
+        assert not votes_in(2)
+        hear(log, 2, (1, 0), (2, 1), (3, 1))
+        assert votes_in(3)
+    finally:
+        log.destroy()

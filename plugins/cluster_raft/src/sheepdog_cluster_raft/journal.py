@@ -23,8 +23,8 @@ flush failed may be lost though the next flush succeeds, so the file is written 
 The snapshot beside it is a frame of the same kind, and one with the voters of that moment. It is durable before the
 entries that it replaces go. A third file has the voters that the cluster began with: a frame as that one.
 
-``voters.latest`` has a header and the voters of today. Without it, a voter whose log is lost or older would go by the
-first list: the first host would begin a second cluster, and a host that has no list would wait for ever.
+``latest`` follows the journal without a flush, and reveals a log that is lost, cut short or older. It has a header with
+the term and the index of the last entry, and the last committed voters. ``voting`` says what such a voter may do.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from enum import IntEnum
 from pathlib import Path
-from typing import Any, overload
+from typing import Any, NamedTuple, overload
 
 import cbor2
 
@@ -50,7 +50,7 @@ from sheepdog_cluster_raft.voters import VoterLists, Voters
 logger = logging.getLogger(__name__)
 
 FILE_VERSION = 1
-LATEST = "voters.latest"
+LATEST = "latest"
 FRAME = struct.Struct(">II")
 FRAME_BYTES_MAX = 64 << 20
 RETRY_S = 0.5  # between attempts to store what the disk did not take
@@ -195,6 +195,8 @@ class DurableJournal(Journal):
         self._retry_s = 0.0
         self._reserve_s = 0.0  # when to ask again for space that the disk refused
         self.lists = VoterLists(self._first_voters(voters, reading))
+        self.latest = Latest.read(directory, address)
+        self.lists.known = None if self.latest is None else self.latest.voters
         if self._path.exists():
             self._load()
         self._match_snapshot()
@@ -471,30 +473,44 @@ class DurableJournal(Journal):
         self._close()
 
 
-def note_voters(directory: str, address: str, voters: Voters) -> None:
-    """Records who votes now, for a start with a damaged log. A failure only leaves the record older or missing."""
-    with suppress(OSError):
-        descriptor = open_expendable(Path(directory) / LATEST, 0o666)
-        try:
-            write_at(descriptor, pack([Frame.HEADER, FILE_VERSION, address]) + pack_voters(voters), 0)
-        finally:
-            os.close(descriptor)
+class Latest(NamedTuple):
+    """What a voter's log has had.
 
+    :param voters: the last committed list.
+    :param end: the term and the index of the last durable entry.
+    """
 
-def _noted_voters(directory: Path, address: str) -> Voters | None:
-    with suppress(OSError):
-        data = (directory / LATEST).read_bytes()
-        if (header := unpack(data, 0)) is not None and header[0] == [Frame.HEADER, FILE_VERSION, address]:
-            return unpack_voters(data, header[1])
-    return None
+    voters: Voters
+    end: tuple[int, int]
+
+    def write(self, directory: str, address: str) -> None:
+        """Without a flush. A failure only leaves the record older or missing."""
+        with suppress(OSError):
+            descriptor = open_expendable(Path(directory) / LATEST, 0o666)
+            try:
+                header = pack([Frame.HEADER, FILE_VERSION, address, *self.end])
+                write_at(descriptor, header + pack_voters(self.voters), 0)
+            finally:
+                os.close(descriptor)
+
+    @classmethod
+    def read(cls, directory: Path, address: str) -> Latest | None:
+        with suppress(OSError):
+            data = (directory / LATEST).read_bytes()
+            match unpack(data, 0):
+                case ([Frame.HEADER, version, owner, term, index], at) if (version, owner) == (FILE_VERSION, address):
+                    voters = unpack_voters(data, at)
+                    return None if voters is None else cls(voters, (term, index))
+        return None
 
 
 def stored_voters(directory: str | None, address: str | None) -> Voters | None:
     """The newest voters that this directory knows of; None if it knows none, or belongs to another address."""
     if directory is None or address is None:
         return None
-    found = [_noted_voters(Path(directory), address)]
+    latest = Latest.read(Path(directory), address)
+    found = [] if latest is None else [latest.voters]
     if (Path(directory) / "journal").exists():
         with suppress(JournalDamaged, OSError):  # the server that uses it will say what is wrong
             found.insert(0, DurableJournal(Path(directory), address, reading=True).lists.newest)
-    return max((one for one in found if one is not None and one.addresses), key=lambda one: one.index, default=None)
+    return max((one for one in found if one.addresses), key=lambda one: one.index, default=None)

@@ -134,6 +134,7 @@ class ReplicatedLog(VotingLog):
         if options.votes:
             assert options.directory is not None, "a voter without a directory"
             self._store = self._journal = DurableJournal(Path(options.directory), options.self_address, options.voters)
+            self.had = (0, 0) if self._journal.latest is None else self._journal.latest.end
         else:
             self._store = FollowersJournal(options.voters, entries, snapshot)
         self.lists, self.address, self.votes = self._store.lists, options.answers_at, options.votes

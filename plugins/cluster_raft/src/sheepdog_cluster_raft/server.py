@@ -20,7 +20,7 @@ from typing import Any
 
 from sheepdog.api import ClusterUnavailable, ConfigError
 from sheepdog_cluster_raft.files import LOCK, open_expendable
-from sheepdog_cluster_raft.journal import JournalDamaged, note_voters
+from sheepdog_cluster_raft.journal import JournalDamaged, Latest
 from sheepdog_cluster_raft.library import FAIL_REASON
 from sheepdog_cluster_raft.log import TICK_S, Applied, ReplicatedLog, voters_entry
 from sheepdog_cluster_raft.options import NONE, RaftOptions
@@ -67,7 +67,7 @@ class Server:
     def __init__(self, options: RaftOptions) -> None:
         self._options = options
         self._stopping = False
-        self._noted: Voters | None = None
+        self._noted: Latest | None = None
         self._log: ReplicatedLog | None = None
         self._claimed = ExitStack()
         self._started = threading.Event()
@@ -110,12 +110,18 @@ class Server:
                 return
             finally:
                 self._started.set()
+            if self._log.abstains:
+                logger.warning(
+                    "the raft log in %s has lost entries; this voter waits until the others have elected a leader",
+                    self._options.directory,
+                )
             while not self._stopping and self._log.failure is None:
                 self._step(self._log)
             if self._log.failure is not None:
                 logger.error("raft server %s stops: %s", self._log.address, self._log.failure)
             with contextlib.suppress(Exception):
                 if self._log.failure is None and self._log.stored():
+                    self._note(self._log)
                     self._log.tell_followers()
             with contextlib.suppress(Exception):
                 self._log.destroy()
@@ -124,20 +130,28 @@ class Server:
         if not log.stored():
             time.sleep(TICK_S)
             return
+        self._note(log)
         try:
             log.doTick(TICK_S)
         except Exception:
             # The library goes on after its own errors as well; a dead server would help nobody.
             logger.exception("raft server %s", log.address)
-        if log.voters != self._noted and log.votes and log.is_up_to_date:
-            assert self._options.directory is not None and log.address is not None, "a voter has both"
-            self._noted = log.voters
-            note_voters(self._options.directory, log.address, log.voters)
         if log.misplaced and (log.votes or self._options.directory is not None):
             try:
                 self._log = self._successor(log)
             except Exception as error:  # as above; the session ends for want of answers, and the next one says why
                 log.failure = f"it cannot change its role: {error}"
+
+    def _note(self, log: ReplicatedLog) -> None:
+        """Records how far the log of a voter is durable."""
+        if not log.votes or log.abstains:
+            return
+        assert self._options.directory is not None and log.address is not None, "a voter has both"
+        committed, known = log.lists.at(log.raftCommitIndex), log.lists.known
+        latest = Latest(known if known is not None and known.index > committed.index else committed, log.end)
+        if latest != self._noted:
+            self._noted = latest
+            latest.write(self._options.directory, log.address)
 
     def _successor(self, log: ReplicatedLog) -> ReplicatedLog:
         """The log goes on as that of a voter if it was none, and the other way round."""

@@ -63,10 +63,13 @@ class VoterLists:
         self.first = first
         """The one that counted where the log begins."""
         self._later: list[Voters] = []
+        self.known: Voters | None = None
+        """A committed list that a damaged log has lost. It counts until the log has it again, or its successor."""
 
     @property
     def newest(self) -> Voters:
-        return self._later[-1] if self._later else self.first
+        logged = self._later[-1] if self._later else self.first
+        return self.known if self.known is not None and self.known.index > logged.index else logged
 
     def at(self, index: int) -> Voters:
         """The one that counted at this entry."""
@@ -77,6 +80,8 @@ class VoterLists:
         found = voters_in(command)
         if found is not None:
             self._later.append(Voters(index, found[0]))
+            if self.known is not None and found[1] == self.known.index:
+                self.known = None
 
     def cut(self, index: int) -> None:
         """The entries from this one on are gone."""

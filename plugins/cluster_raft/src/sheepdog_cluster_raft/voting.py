@@ -10,6 +10,9 @@ their lists, and lets the strangers in them connect as *guests*: they may lead, 
 The answers also serve as a pre-vote (section 9.6 of Ongaro's thesis on Raft): a voter stands for election only when a
 majority has no leader either. So a voter that is cut off, or returns, does not depose a leader that works. That makes
 it safe to stand within a fraction of a second when the connection to the leader is closed, as by a killed process.
+
+A voter whose log has lost entries could help to elect a leader that lacks committed ones. It therefore neither votes
+nor stands until its log is as new as it was, unless it is the only voter.
 """
 
 from __future__ import annotations
@@ -36,6 +39,8 @@ class VotingLog(LibraryServer):
     address: str | None = None
     """Where others reach us, be it as a voter or not."""
     votes = False
+    had = (0, 0)
+    """The term and the index of the last entry before the start, until the log has got that far again."""
     _guests: frozenset[str] = frozenset()
     _led_s = -math.inf  # when we last heard a leader whose connection still stands
     _asked_s = -math.inf  # when we last asked for want of one
@@ -47,14 +52,19 @@ class VotingLog(LibraryServer):
         return self.lists.newest
 
     @property
+    def end(self) -> tuple[int, int]:
+        """The term and the index of the last entry."""
+        _, index, term = self.entries[-1]
+        return term, index
+
+    @property
+    def abstains(self) -> bool:
+        return self.end < self.had and len(self.voters.addresses) > 1
+
+    @property
     def misplaced(self) -> bool:
         """The log wants a vote of us and this server gives none, or the other way round: another one must take over."""
         return self._is_current is True and (self.address in self.voters.addresses) != self.votes
-
-    @property
-    def is_up_to_date(self) -> bool:
-        """``voters`` is the list of today."""
-        return bool(self.is_leader or self._is_current)
 
     @property
     def _is_current(self) -> bool | None:
@@ -67,7 +77,9 @@ class VotingLog(LibraryServer):
         return None if agreed is None else bool(self.entries[-1][1] >= agreed)
 
     def tick(self, wait_s: float) -> None:
-        if self._is_current is False:
+        if not self.abstains:
+            self.had = (0, 0)
+        if self._is_current is False or self.abstains:
             self.election_deadline_s = math.inf  # until somebody leads us again
         if self.is_leader:
             self._admit(frozenset())
@@ -141,7 +153,7 @@ class VotingLog(LibraryServer):
             leaderless = message.get("led_in", -1) < self.raftCurrentTerm
             self._leaderless = {**self._leaderless, node.id: time.monotonic() if leaderless else -math.inf}
             self._admit(self._guests.union(message["voters"]))
-        else:
+        elif message["type"] != "request_vote" or not self.abstains:
             if message["type"] == "append_entries" and message["term"] >= self.raftCurrentTerm:
                 self._led_s, self._leaderless = time.monotonic(), {}
                 self._admit(self._guests & {node.id})
