@@ -189,7 +189,7 @@ class Schedules:
         due = before.due if error else schedule.last(now)
         now = min(now, self._clock.time())  # the clock may have been set back while a command ran
         self._due[key] = now + retry_s if error else schedule.next(now)
-        run = Run(due, self._clock.time(), error[:ERROR_MAX])
+        run = Run(due, self._clock.time(), error.encode(errors="backslashreplace").decode()[:ERROR_MAX])
         await self._settings.change([Change(subject + RUN, name, run.pack())])
 
     # ---- commands

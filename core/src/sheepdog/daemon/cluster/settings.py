@@ -130,7 +130,11 @@ class Settings:
 
     async def _submit(self, changes: Sequence[Change]) -> None:
         for change in changes:
-            if len(change.name) > NAME_BYTES_MAX or len((change.text or "").encode()) > TEXT_BYTES_MAX:
+            try:
+                length = len((change.text or "").encode())
+            except UnicodeEncodeError:
+                raise InvalidParameters(f"{change.text!r:.80} is not UTF-8, which this operation needs") from None
+            if len(change.name) > NAME_BYTES_MAX or length > TEXT_BYTES_MAX:
                 raise InvalidParameters(f"a setting has at most {TEXT_BYTES_MAX} bytes, its name {NAME_BYTES_MAX}")
         await self.complete()  # else a file that is merged later could have higher versions
         try:
