@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from sheepdog.daemon.objects.queues import Done, ObjectQueues
 from sheepdog.daemon.objects.unsettled import Unsettled
-from sheepdog.daemon.requests.retries import as_of, worse
+from sheepdog.daemon.requests.retries import RETRYABLE, as_of, worse
 from sheepdog.daemon.state import SheepState
 from sheepdog.wire.header import Response
 from sheepdog.wire.results import Result
@@ -15,7 +17,7 @@ class FanOut:
 
     The change succeeds if all nodes have made it, and ends with NO_OBJ if all of them lack the object. Any other
     outcome marks the object as possibly divergent: a node that did not respond, or responded from a newer epoch, may
-    have made the change all the same.
+    have made the change all the same. If no retry follows, the other nodes mark the object too before ``done``.
     """
 
     __slots__ = ("_done", "_epoch", "_found", "_left", "_oid", "_queues", "_result", "_state", "_unsettled", "sequence")
@@ -61,6 +63,8 @@ class FanOut:
 
     def stored(self, result: int, _: object = None) -> None:
         """The local store has made the change, or has failed."""
+        if result == Result.NO_SPACE:
+            self._unsettled.refused.add(self._oid)
         self.answered(Response(as_of(self._epoch, self._state.epoch, result)))
 
     def made_here(self) -> None:
@@ -84,4 +88,7 @@ class FanOut:
         self._unsettled.end(self.sequence, complete)
         if self._queues is not None:
             self._queues.leave(self._oid)
-        self._done(result)
+        if complete or result in RETRYABLE:
+            self._done(result)
+        else:
+            self._unsettled.spread(self._oid, partial(self._done, result))

@@ -28,7 +28,7 @@ from sheepdog.daemon.objects.striped import Striped
 from sheepdog.daemon.requests.client import Client
 from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.requests.peers import LOST, PeerPool
-from sheepdog.daemon.requests.retries import collect
+from sheepdog.daemon.requests.retries import RETRYABLE, collect
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.runtime.unexpected import failure_result
@@ -429,6 +429,12 @@ class _Change(Operation):
             if self.view is not None:
                 self.gateway.flushes.cached(self.oid, self.view, self.placement.holders)
             self.finish(0, None)
+        elif not (self.placement.identical or result in (MOVED, Result.NO_OBJ) or result in RETRYABLE):
+            # Some shards may have the change. This read has the primary roll it back, before another client sees it.
+            epoch = self.epoch
+            self.gateway.striped.read_computed(
+                self.oid, 0, 1, self.placement, lambda *_: self.ended(epoch, result, None)
+            )
         elif result != MOVED:
             self.ended(self.epoch, result, None)
         elif self.may_go_on():

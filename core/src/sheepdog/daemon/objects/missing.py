@@ -17,6 +17,12 @@ def part_of(content: Buffer, offset: int, length: int) -> bytes:
 class Mender(Protocol):
     """Brings all shards of an object in step, at its primary."""
 
+    no_room: set[int]
+    """The objects whose last resync has failed on a full disk."""
+
+    def decode(self, oid: int, offset: int, length: int, done: Callable[[int, Buffer | None], None]) -> None:
+        """Reads an erasure-coded object from wherever its shards are. For a caller that is alone in its queue."""
+
     def settle(self, oid: int, done: Callable[[int], None]) -> None:
         """Every holder has the same version. For a caller that is alone in the object's lane."""
 

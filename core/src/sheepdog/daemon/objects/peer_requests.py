@@ -342,6 +342,7 @@ class PeerRequests:
     def _resync(self, _: ClientConnection, request: Request, respond: Done) -> None:
         if messages.Resync.of(request).divergent:
             self._unsettled.oids[request.oid] = None
+            self._unsettled.remarked.add(request.oid)
         self._gateway.primary.settle(request.oid, lambda result: respond(result, None))
 
     def _grant_lease(self, connection: ClientConnection, request: Request, respond: Done) -> None:

@@ -176,6 +176,10 @@ class Primary:
                 done = partial(_after_overlap, placement, done)
             fan = FanOut(state, unsettled, oid, len(placement.holders), done, None if queued else queues)
             result = 0 if shards is None else None if overlapped else shards.try_write(key, offset, data, look)
+            if result is None and self.recovery.has_no_room(key):
+                result = (
+                    Result.NO_OBJ
+                )  # otherwise the other replicas would change, and the gateway would retry for ever
             if result:
                 self._send()
                 self._failed_here(write, fan, result, fetched)

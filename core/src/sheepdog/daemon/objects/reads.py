@@ -143,11 +143,11 @@ class Read(Operation):
             self.ended(self.epoch, result, data)
 
     def _mended(self, result: int) -> None:
-        if result:
+        if result and result != Result.NO_SPACE:
             self.ended(self.epoch, result, None)
         else:
             striped = self.gateway.striped
-            (striped.read_computed if self.whole else striped.read)(
+            (striped.read_computed if self.whole or result else striped.read)(
                 self.oid, self.offset, self.length, self.placement,
                 lambda outcome, data: self.ended(self.epoch, outcome, data),
             )  # fmt: skip

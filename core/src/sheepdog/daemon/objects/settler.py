@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
+from itertools import islice
 
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.objects.primary import Primary
 from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.requests.connection import AppliedLog
 from sheepdog.daemon.requests.peers import PeerPool
-from sheepdog.daemon.requests.retries import RETRYABLE
+from sheepdog.daemon.requests.retries import RETRYABLE, collect
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.clusterinfo import ClusterStatus
@@ -26,6 +27,7 @@ PARALLEL = 8
 # and each note costs a resync after a crash. So a period is long as long as it has few notes.
 PERIOD_S, LONG_PERIOD_S = 2.0, 30.0
 FEW_NOTES = 1024
+PROBE_S = 1.0  # between two tries of objects whose resync has failed for a lasting cause
 
 
 class Settler:
@@ -54,7 +56,17 @@ class Settler:
         self._turned = 0.0  # when the present period of notes began
         self._ring = state.ring
         self._was_away = False
+        self._probed = 0.0
         state.observe(self._changed)
+        unsettled.spread = self._spread
+
+    def _spread(self, oid: int, done: Callable[[], None]) -> None:
+        """The other nodes of the object mark it, and so read it from its primary. That one reads its own replica."""
+        placement = self._placer.placement(oid)
+        links = [link for link in placement.links if link is not placement.primary_link]
+        one = collect(len(links), lambda _: done())
+        for link in links:
+            link.request(Resync(oid, divergent=True), self._state.epoch, lambda _: one(0))
 
     def _changed(self) -> None:
         """Who is no member any more tells nobody what is complete, even if its connection still stands.
@@ -99,6 +111,15 @@ class Settler:
                         break
                     if oid not in self._asked and oid not in self._unsettled.hopeless and self._due(oid):
                         self._ask(oid)
+                self._probe(now)
+
+    def _probe(self, now: float) -> None:
+        """Tries the hopeless object that has waited longest, because the cause may be gone."""
+        hopeless = self._unsettled.hopeless
+        if hopeless and now - self._probed >= PROBE_S and self._asked.isdisjoint(hopeless):
+            self._probed = now
+            for oid in islice((oid for oid in self._unsettled.oids if oid in hopeless), 1):
+                self._ask(oid)
 
     def _due(self, oid: int) -> bool:
         pauses = 1 << min(self._unsettled.failures.get(oid, 0), DOUBLED_MAX)
@@ -109,15 +130,21 @@ class Settler:
         if placement.primary is None:
             return
         self._asked.add(oid)
-        ring = self._state.ring
+        ring, unsettled = self._state.ring, self._unsettled
+        unsettled.remarked.discard(oid)
 
         def done(result: int) -> None:
             self._asked.discard(oid)
-            unsettled = self._unsettled
-            if not result or result == Result.NO_OBJ:  # strips that were removed meanwhile
-                unsettled.settled(oid)
+            if not result or result == Result.NO_OBJ:  # shards that were removed meanwhile
+                if oid in unsettled.hopeless and not result:
+                    unsettled.hopeless.clear()
+                    unsettled.failures.clear()
+                if placement.here or oid not in unsettled.remarked:
+                    unsettled.settled(oid)
             elif unsettled.postpone(oid) and result not in RETRYABLE and ring is self._state.ring:
-                unsettled.hopeless.add(oid)  # until the members change
+                unsettled.hopeless.add(oid)
+                if placement.here:  # a node may have restarted, or may never have heard of the failed change
+                    self._spread(oid, lambda: None)
 
         if placement.here:
             self._primary.settle(oid, done)

@@ -100,11 +100,18 @@ class Striped:
                 found.append(data)
                 finish(result)
 
+            def tried(result: int, data: Any) -> None:  # Any: as above
+                mender = self._primary.recovery.mender
+                if result == Result.NO_OBJ and mender is not None and oid in mender.no_room:
+                    mender.decode(oid, offset, length, read)  # the shards cannot come to their nodes
+                else:
+                    read(result, data)
+
             def resolved(result: int) -> None:
                 if result:
                     read(result, None)
                 else:
-                    self.read_alone(oid, offset, length, placement, read)
+                    self.read_alone(oid, offset, length, placement, tried)
 
             if not self._primary.recovery.must_mend(oid):
                 resolved(0)  # all changes of it are complete, but for those that the lane keeps away

@@ -7,7 +7,8 @@ connection breaks first, or the primary leaves the cluster, the holder marks tho
 
 For each marked object the holder asks the object's present primary to settle it, which copies the primary's own
 content over the others: what was acknowledged is on every holder, so any holder's content is a right answer, but all
-must give the same one. Until then reads of a marked object go to its primary.
+must give the same one. Until then reads of a marked object go to its primary. A change that some nodes have refused
+for good, as on a full disk, is reported to its client only after all nodes have marked the object (``spread``).
 
 When all holders are killed at once, nobody is left who remembers. So every object of which changes are under way is
 noted on disk as well (``recovery.notes``), and after such an end the noted objects are marked again. Since nobody knows
@@ -17,7 +18,7 @@ have settled what they found.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from sheepdog.daemon.requests.connection import AppliedLog
 
@@ -46,7 +47,10 @@ class _EveryObject(dict[int, None]):
 class Unsettled:
     """The marks of one sheep."""
 
-    __slots__ = ("_incomplete", "_inflight", "_next", "_noted", "_notes", "failures", "hopeless", "low_water", "oids")
+    __slots__ = (
+        "_incomplete", "_inflight", "_next", "_noted", "_notes", "failures", "hopeless", "low_water", "oids",
+        "refused", "remarked", "spread",
+    )  # fmt: skip
 
     def __init__(self, notes: Marks | None = None) -> None:
         """:param notes: where the objects with changes under way are noted."""
@@ -59,7 +63,13 @@ class Unsettled:
         self.low_water = 1
         """Every change of ours with a smaller number is complete."""
         self.hopeless: set[int] = set()
-        """Marked objects that cannot be settled with the present members."""
+        """Marked objects whose resync has failed for a lasting cause. They are retried slowly."""
+        self.refused: set[int] = set()
+        """Marked objects that differ because the local disk had no room for a change."""
+        self.remarked: set[int] = set()
+        """Objects that another node has marked here since this one last asked for their resync."""
+        self.spread: Callable[[int, Callable[[], None]], None] = lambda oid, done: done()
+        """Has the object's other nodes mark it, and calls back when they have answered. The settler sets this."""
         self.failures: dict[int, int] = {}
         """How often settling a marked object failed with the present members."""
 
@@ -123,6 +133,8 @@ class Unsettled:
         """All holders of ``oid`` have the same content."""
         self.oids.pop(oid, None)
         self.hopeless.discard(oid)
+        self.refused.discard(oid)
+        self.remarked.discard(oid)
         self.failures.pop(oid, None)
         if oid in self._incomplete:
             self._release(oid)

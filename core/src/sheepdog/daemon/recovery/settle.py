@@ -21,6 +21,7 @@ from typing import TypeAlias, TypeVar
 
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
+from sheepdog.daemon.objects.missing import part_of
 from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.verdicts import Look, Verdict, best_of
 from sheepdog.daemon.recovery import differences
@@ -87,6 +88,8 @@ class Mender:
         self._outbox = outbox
         self._spawn = spawn
         self._patcher = Patcher(finder, standing, wanted, executor)
+        self.no_room: set[int] = set()
+        """The objects whose last resync has failed on a full disk."""
         self.looks: Looks | None = None  # how copies are compared by their checksums
 
     def settle(self, oid: int, done: Done) -> None:
@@ -103,6 +106,7 @@ class Mender:
             logger.warning("oid=%016x cannot be resynced now: %s", oid, error)
             result = error.result
         finally:
+            (self.no_room.add if result == Result.NO_SPACE else self.no_room.discard)(oid)
             with self._outbox:
                 done(result)
 
@@ -181,9 +185,10 @@ class Mender:
 
         Each copy has everything that was acknowledged, but ours may also have been damaged on its disk. A copy with
         checksums wins. If none has any, a majority wins, except for objects that are pushed in several pieces: an
-        interrupted push can leave the same incomplete copy on the other holders.
+        interrupted push can leave the same incomplete copy on the other holders. Ours also wins if we have refused
+        a change for lack of room, because clients have been reading ours since.
         """
-        if self.looks is None:
+        if self.looks is None or oid in self._standing.unsettled.refused:
             return ()
         looks = await self.looks(oid, placement)
         right = tuple(node for node, look in looks.items() if look.verdict is Verdict.RIGHT)
@@ -278,6 +283,35 @@ class Mender:
 
     # ---- strips
 
+    def decode(self, oid: int, offset: int, length: int, done: Callable[[int, Buffer | None], None]) -> None:
+        """Reads an erasure-coded object from wherever its shards are. For a caller that is alone in its queue."""
+        self._spawn(self._decode, oid, offset, length, done)
+
+    async def _decode(self, oid: int, offset: int, length: int, done: Callable[[int, Buffer | None], None]) -> None:
+        result: int = Result.NETWORK_ERROR
+        data: Buffer | None = None
+        try:
+            placement = self._placer.placement(oid)
+            scheme = placement.scheme
+            found = await self._finder.find(
+                oid, placement, scheme.shards_to_read, self._standing.progress.gathered, skip_own=False
+            )
+            plan = scheme.plan_read(offset, length, sorted(found.parts))
+            if plan is None or not await self._wanted.again(oid, found.version):
+                result = Result.EIO if found.doubtful else Result.NO_OBJ
+            else:
+                parts = {one: part_of(found.parts[one.index], one.offset_bytes, one.length_bytes) for one in plan}
+                result, data = 0, scheme.join(parts, offset_bytes=offset, length_bytes=length)
+        except SheepdogError as error:
+            result = error.result
+        finally:
+            with self._outbox:
+                done(result, data)
+
+    async def is_leftover(self, oid: int) -> bool:
+        """Whether no volume refers to the object. A creation that fails on a full disk leaves too few of its shards."""
+        return self._state.thin and not await self._wanted.referenced(oid)
+
     async def _settle_strips(self, oid: int, placement: Placement) -> int:
         marked = oid in self._standing.unsettled.oids
         there = await self._ask_holders(oid, placement, length=1)
@@ -310,7 +344,7 @@ class Mender:
             if len(found.parts) < need:
                 found = await search_elsewhere(oid, placement, need, found, self._finder, self._standing, self._wanted)
             if len(found.parts) < need:
-                if not found.doubtful:
+                if not found.doubtful or await self.is_leftover(oid):
                     # Removed, or its creation never completed.
                     self._standing.unsettled.settled(oid)
                     return Result.NO_OBJ

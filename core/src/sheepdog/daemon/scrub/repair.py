@@ -337,6 +337,8 @@ class Repairs:
             if wrong is None:
                 if oid in self._primary.unsettled.oids:
                     raise RequestError(f"oid={oid:016x} is being resynced", result=Result.NETWORK_ERROR)
+                if len(parts) < placement.scheme.shards_to_read and await mender.is_leftover(oid):
+                    return Outcome()
                 corrupt = sum(look.verdict is Verdict.CORRUPT for look in looks.values())
                 return Outcome(corrupt, 0, True)
             for index, strip in wrong.items():
