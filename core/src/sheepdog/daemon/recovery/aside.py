@@ -9,7 +9,8 @@ what excludes a shard then is the ring together with that number.
 
 One thing does not miss changes: the inode of a deleted volume, which says so for ever. It stays live also when this
 sheep comes back after a long time, so that deleted volumes cost nothing then. Should the cluster say that the volume
-lives, its number was given to another one, and the inode is set aside before anybody is served from it.
+lives, its number was given to another one, and the inode is set aside before anybody is served from it. The same holds
+if the vid has been given another redundancy, because its inode records that even after the deletion.
 """
 
 from __future__ import annotations
@@ -172,7 +173,7 @@ class Aside:
     def _deleted(self, key: ShardKey) -> bool:
         vid = vid_of(key.oid)
         known = self._state.vdis.get(vid)
-        return vid in self._state.vdis.deleted and (known is None or known.deleted)
+        return vid in self._state.vdis.deleted and (known is None or (known.deleted and not known.revision))
 
     async def retire(self, last_valid: Callable[[ShardKey], int | None]) -> None:
         """Every live shard for which ``last_valid`` names an epoch is set aside under it.
