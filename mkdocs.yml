@@ -37,6 +37,7 @@ nav:
           - Run a node: sheep.md
           - Choose a cluster driver: cluster-drivers.md
           - Manage disks: disks.md
+          - Check that the data is safe: census.md
           - Maintain and remove hosts: maintenance.md
           - Upgrade a cluster: upgrade.md
           - Use disk classes: disk-classes.md
@@ -50,6 +51,7 @@ nav:
       - Volumes:
           - Manage volumes and nodes: dog.md
           - Move and flatten volumes: move.md
+          - Run work that needs space: space.md
           - Restore deleted volumes: trash.md
           - Attach volumes by NBD: nbd.md
           - Attach volumes by NVMe over TCP: nvme.md
@@ -111,6 +113,7 @@ nav:
       - Erasure coding: internals/erasure-coding.md
       - Resync and fencing: internals/consistency.md
       - Recovery: internals/recovery.md
+      - The census: internals/census.md
       - Checksums: internals/checksums.md
       - Disk identity: internals/disk-identity.md
       - Failure detection: internals/failure-detection.md

@@ -104,6 +104,7 @@ OPERATIONS = {
     "Schedules": "schedules",
     "Nodes and health": "cluster",
     "Moves": "moves",
+    "One volume as a whole": "details",
     "Hosts and capacity": "hosts",
     "Jobs": "jobs",
     "Tokens": "tokens",

@@ -18,7 +18,7 @@ from sheepdog.client import admin
 from sheepdog.client.volume import name_and_tag, pack_vdi_variant
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.testing.processes.cluster import HOST, SheepCluster, reserve_port, run_python, wait_until
-from sheepdog.wire.extensions import ATTACHMENTS, OWN_OPCODES
+from sheepdog.wire.extensions import CENSUS, OWN_OPCODES
 from sheepdog.wire.opcodes import OP_TABLE, Op
 from sheepdog.wire.results import Result
 
@@ -251,7 +251,7 @@ def test_every_opcode_without_its_fields(cluster: SheepCluster) -> None:
             with raw(cluster) as stream:
                 stream.sendall(data)
                 stream.shutdown(socket.SHUT_WR)
-                if opcode not in OP_TABLE and not OWN_OPCODES <= opcode <= ATTACHMENTS:
+                if opcode not in OP_TABLE and not OWN_OPCODES <= opcode <= CENSUS:
                     assert result_of(stream) == Result.INVALID_PARMS, f"opcode 0x{opcode:02x}"
                 assert closed(stream), f"opcode 0x{opcode:02x}"
     with cluster.connect(0) as connection:

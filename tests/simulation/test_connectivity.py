@@ -87,7 +87,7 @@ def test_short_fault_drops_no_sheep(seconds):
             problems = {problem.about for problem in (await health(here)).problems}
             simulation.heal()
 
-        assert problems == ({"network"} if seconds > 3 else set())
+        assert problems == {"network"} if seconds > 3 else problems <= {"census"}
         assert here.sheep.state.epoch == epoch
         assert (await health(here)).health == "healthy"
 

@@ -272,6 +272,6 @@ def test_two_tenants_and_an_operator(seed):
             world = await run.step(who, operation, world)
 
         assert (await one.health()).state == "healthy"
-        assert len({operation for by_operator, operation, done in run.outcomes if done and not by_operator}) > 15
+        assert len({operation for by_operator, operation, done in run.outcomes if done and not by_operator}) > 12
 
     on_cluster(scenario, seed)

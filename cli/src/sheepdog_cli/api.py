@@ -1,7 +1,7 @@
 """Everything that a command plugin may import from ``sheepdog_cli``.
 
 A command plugin adds a first word to ``dog``; docs/reference/plugins.md describes how. The names here follow the
-version of the plugin API, as those of ``sheepdog.api`` do. They exist since 1.2.
+version of the plugin API, as those of ``sheepdog.api`` do. They exist since 1.2, and those about space since 1.3.
 """
 
 from sheepdog_cli.dog.declarations import classic
@@ -9,6 +9,7 @@ from sheepdog_cli.dog.options import Force, Json, Raw, Verbose
 from sheepdog_cli.dog.output import Progress, confirm, print_json
 from sheepdog_cli.dog.passphrases import NewPassphraseFile, PassphraseFile, new_passphrase, passphrase
 from sheepdog_cli.dog.retention import Daily, Hourly, Last, Monthly, Weekly, Yearly, retention
+from sheepdog_cli.dog.room import NoSpaceCheck, SpaceDryRun, check_room, room_guard
 from sheepdog_cli.dog.session import (
     EXIT_EXISTS,
     EXIT_FAILURE,
@@ -42,6 +43,7 @@ __all__ = [
     "Last",
     "Monthly",
     "NewPassphraseFile",
+    "NoSpaceCheck",
     "OptionalName",
     "OptionalNames",
     "PassphraseFile",
@@ -49,6 +51,7 @@ __all__ = [
     "Quit",
     "Raw",
     "Session",
+    "SpaceDryRun",
     "Verbose",
     "VolumeName",
     "Weekly",
@@ -56,6 +59,7 @@ __all__ = [
     "advise",
     "as_text",
     "certificate_path",
+    "check_room",
     "classic",
     "complain",
     "confirm",
@@ -67,5 +71,6 @@ __all__ = [
     "passphrase",
     "print_json",
     "retention",
+    "room_guard",
     "wanted_labels",
 ]

@@ -19,7 +19,7 @@ from sheepdog.client import admin, orders, placing, volume
 from sheepdog.client.admin import Call
 from sheepdog.client.connection import Connection, Response
 from sheepdog.errors import PluginMissing, ProtocolError, SheepdogError, TransportError
-from sheepdog.model.ids import always_replicated, data_oid, format_oid, object_bytes, vmstate_oid
+from sheepdog.model.ids import data_oid, format_oid, object_bytes, vmstate_oid
 from sheepdog.model.inode import InodeHeader, object_count
 from sheepdog.wire.extensions import COMPARE, REPAIR_NEEDLESS, SETTLE
 from sheepdog.wire.opcodes import Op
@@ -88,7 +88,10 @@ def objects_of(inode: volume.Inode) -> Iterator[int]:
 
 
 class Checker:
-    """Checks the objects of one vdi. ``wrong``: how many objects were found that are not as they should be."""
+    """Checks the objects of one vdi.
+
+    ``wrong`` counts the objects that were not as they should be, and ``unrepaired`` the faults that cannot be repaired.
+    """
 
     def __init__(
         self,
@@ -105,21 +108,27 @@ class Checker:
 
         :raises SheepdogError: too few zones for the erasure code, or no installed plugin knows it.
         """
-        self.wrong = 0
+        self.wrong = self.unrepaired = 0
         self._dry_run = dry_run
         self._cluster = cluster
         self._header = header
         self._ring = cluster.locator.ring(cluster.nodes, cluster.epoch)
-        self._scheme: RedundancyScheme | None = None
+        self._schemes: dict[int, RedundancyScheme] = {}  # by policy byte
         self._found = found
         self._advance = advance
         self._lock = threading.Lock()
         self._local = threading.local()
         self._connections: list[Connection] = []
         if header.copy_policy:
-            if self._ring.zones < header.nr_copies:
-                raise Stopped("ABORT: Not enough active zones for consistency-checking erasure coded VDI")
-            self._scheme = _scheme(cluster.call, header)
+            self._scheme_of(header.nr_copies, header.copy_policy)
+
+    def _scheme_of(self, copies: int, policy: int) -> RedundancyScheme:
+        with self._lock:
+            if policy not in self._schemes:
+                if self._ring.zones < copies:
+                    raise Stopped("ABORT: Not enough active zones for consistency-checking erasure coded VDI")
+                self._schemes[policy] = _scheme(self._cluster.call, copies, policy)
+            return self._schemes[policy]
 
     def check(self, oids: Iterable[int]) -> None:
         """Every object was compared, and repaired where that was possible.
@@ -140,9 +149,10 @@ class Checker:
             self._advance(object_bytes(oid, self._header.block_size_shift))
 
     def _check_object(self, oid: int) -> None:
-        holders = self._cluster.locator.nodes_of(self._ring, oid, self._header.nr_copies)
-        if self._scheme is not None and not always_replicated(oid):
-            self._check_strips(oid, holders, self._scheme)
+        copies, policy = self._cluster.locator.redundancy_of(oid, self._header)
+        holders = self._cluster.locator.nodes_of(self._ring, oid, copies)
+        if policy:
+            self._check_strips(oid, holders, self._scheme_of(copies, policy))
         else:
             self._check_copies(oid, holders)
 
@@ -284,9 +294,10 @@ class Checker:
             return False
 
     def _write_strip(self, oid: int, node: Node, at: int, strip: bytes) -> bool:
+        copies, policy = self._cluster.locator.redundancy_of(oid, self._header)
         response = self._call(
             node, oid, Op.CREATE_AND_WRITE_PEER, epoch=self._cluster.epoch, oid=oid, ec_index=at,
-            copies=self._header.nr_copies, copy_policy=self._header.copy_policy, body=strip,
+            copies=copies, copy_policy=policy, body=strip,
         )  # fmt: skip
         return bool(response.result == Result.SUCCESS)
 
@@ -315,6 +326,7 @@ class Checker:
     def _wrong(self, text: str) -> None:
         with self._lock:
             self.wrong += 1
+            self.unrepaired += 1
             self._found(Finding(text, repairable=False))
 
 
@@ -340,13 +352,13 @@ def _unchanged(before: dict[int, bytearray], now: dict[int, bytearray]) -> dict[
     return {at: bytearray().join(strip[block] for block in blocks) for at, strip in now.items()}
 
 
-def _scheme(call: Call, header: InodeHeader) -> RedundancyScheme:
+def _scheme(call: Call, copies: int, policy: int) -> RedundancyScheme:
     from sheepdog import plugins
 
-    coding = orders.order(call, "coding", policy=header.copy_policy)
+    coding = orders.order(call, "coding", policy=policy)
     if coding is not None:
-        return plugins.make_redundancy(coding["plugin"]).scheme(header.copy_policy, header.nr_copies)
+        return plugins.make_redundancy(coding["plugin"]).scheme(policy, copies)
     for factory in plugins.make_redundancies():
-        if factory.accepts(header.copy_policy):
-            return factory.scheme(header.copy_policy, header.nr_copies)
+        if factory.accepts(policy):
+            return factory.scheme(policy, copies)
     raise PluginMissing("no installed plugin supports this erasure code; try: pip install sheepdog-redundancy-ec")

@@ -59,15 +59,18 @@ from sheepdog.management.records import (
     Node,
     Page,
     Rollback,
+    SavedState,
     Schedule,
     Snapshot,
     SnapshotRef,
     Usage,
     Volume,
+    VolumeDetails,
     VolumeRef,
 )
 from sheepdog.model.attachments import Attachments
-from sheepdog.model.capacity import Balance, Capacity, NodeCapacity
+from sheepdog.model.capacity import Balance, Capacity, NodeCapacity, SpacePlan
+from sheepdog.model.census import Affected, Census, ObjectCounts, RedundancyInUse, VolumeCensus
 from sheepdog.model.features import NodeVersion, Versions
 from sheepdog.model.hosts import NodeState
 from sheepdog.model.rates import Rate
@@ -77,13 +80,14 @@ from sheepdog.model.tokens import Token
 from sheepdog.model.trash import Trashed
 
 __all__ = [
-    "AsyncClient", "AttachmentConflict", "Attachments", "Balance", "ById", "Capacity", "Changed", "Client",
-    "ClusterError", "ConfigError", "Disk", "Extent", "FencingIncomplete", "Finding", "Health", "Incomplete",
+    "Affected", "AsyncClient", "AttachmentConflict", "Attachments", "Balance", "ById", "Capacity", "Census", "Changed",
+    "Client", "ClusterError", "ConfigError", "Disk", "Extent", "FencingIncomplete", "Finding", "Health", "Incomplete",
     "InvalidParameters", "Job", "KeyMissing", "Management", "MemberTooOld", "NameTaken", "Node", "NodeCapacity",
-    "NodeState", "NodeVersion", "NotFound", "NotPermitted", "NvmeTarget", "Page", "Portal", "QuotaExceeded", "Rate",
-    "RequestError", "Retention", "Rollback", "Schedule", "Scope", "SheepTooOld", "SheepdogError", "Snapshot",
-    "SnapshotRef", "StoreFull", "TagNotFound", "Token", "TransportError", "Trashed", "Unrestricted", "Unsafe", "Usage",
-    "VdiExists", "VdiLocked", "VdiNotFound", "Versions", "Volume", "VolumeRef",
+    "NodeState", "NodeVersion", "NotFound", "NotPermitted", "NvmeTarget", "ObjectCounts", "Page", "Portal",
+    "QuotaExceeded", "Rate", "RedundancyInUse", "RequestError", "Retention", "Rollback", "SavedState", "Schedule",
+    "Scope", "SheepTooOld", "SheepdogError", "Snapshot", "SnapshotRef", "SpacePlan", "StoreFull", "TagNotFound",
+    "Token", "TransportError", "Trashed", "Unrestricted", "Unsafe", "Usage", "VdiExists", "VdiLocked", "VdiNotFound",
+    "Versions", "Volume", "VolumeCensus", "VolumeDetails", "VolumeRef",
 ]  # fmt: skip
 
 P = ParamSpec("P")
@@ -170,6 +174,11 @@ class Client:
     rename_volume = _blocking(Management.rename_volume)
     move_volume = _blocking(Management.move_volume)
     flatten_volume = _blocking(Management.flatten_volume)
+    plan_move = _blocking(Management.plan_move)
+    plan_flatten = _blocking(Management.plan_flatten)
+    cancel_move = _blocking(Management.cancel_move)
+    cancel_flatten = _blocking(Management.cancel_flatten)
+    volume_details = _blocking(Management.volume_details)
     delete_volume = _blocking(Management.delete_volume)
     held_bytes = _blocking(Management.held_bytes)
     volume_users = _blocking(Management.volume_users)
@@ -206,6 +215,7 @@ class Client:
     remove_schedules = _blocking(Management.remove_schedules)
 
     health = _blocking(Management.health)
+    census = _blocking(Management.census)
     list_nodes = _blocking(Management.list_nodes)
 
     node_states = _blocking(Management.node_states)
@@ -213,9 +223,11 @@ class Client:
     end_maintenance = _blocking(Management.end_maintenance)
     drain_host = _blocking(Management.drain_host)
     drain_disk = _blocking(Management.drain_disk)
+    plan_drain = _blocking(Management.plan_drain)
     cancel_drain = _blocking(Management.cancel_drain)
     remove_host = _blocking(Management.remove_host)
     capacity = _blocking(Management.capacity)
+    plan_copy = _blocking(Management.plan_copy)
     balance = _blocking(Management.balance)
     versions = _blocking(Management.versions)
     finish_upgrade = _blocking(Management.finish_upgrade)

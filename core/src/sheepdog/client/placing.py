@@ -9,6 +9,8 @@ from typing import Any
 from sheepdog.client import admin, orders
 from sheepdog.client.admin import Call
 from sheepdog.model.disk_classes import ClassMap
+from sheepdog.model.ids import always_replicated, vid_of
+from sheepdog.model.inode import InodeHeader
 from sheepdog.model.node import Node
 from sheepdog.model.placement import Placing
 from sheepdog.model.ring import Ring
@@ -30,8 +32,10 @@ class Locator:
 
     def __init__(self, call: Call, *, thin: bool) -> None:
         self._call = call
-        self._thin = thin
-        anchors = {state.vid: state.anchor for state in (admin.vdi_states(call) if thin else ()) if state.anchor}
+        self.thin = thin
+        states = admin.vdi_states(call) if thin else ()
+        anchors = {state.vid: state.anchor for state in states if state.anchor}
+        self._redundancies = {state.vid: (state.copies, state.copy_policy) for state in states if state.copies}
         classes = {
             int.from_bytes(its[at : at + 3], "little"): name
             for name, its in self._ask().get("classes", {}).items()
@@ -43,12 +47,20 @@ class Locator:
         self._placing = Placing(anchors, classes, origins)
         self.nodes_of, self.class_of = self._placing.nodes_of, self._placing.class_of
 
+    def redundancy_of(self, oid: int, header: InodeHeader) -> tuple[int, int]:
+        """The number of shards and the policy byte of an object that this volume refers to.
+
+        An object has the redundancy of the vid in its id. After a move, that can differ from the volume's.
+        """
+        copies, policy = self._redundancies.get(vid_of(oid), (header.nr_copies, header.copy_policy))
+        return copies, 0 if always_replicated(oid) else policy
+
     def ring(self, nodes: Iterable[Node], epoch: int) -> Ring:
         """The ring of an epoch that had these members."""
         return Ring(nodes, ClassMap.unpack(self._ask(epoch=epoch).get("map", b"")))
 
     def _ask(self, **fields: int) -> dict[str, Any]:  # Any: what CBOR carries
-        return (self._thin and orders.order(self._call, "classes", room=ANSWER_BYTES_MAX, **fields)) or {}
+        return (self.thin and orders.order(self._call, "classes", room=ANSWER_BYTES_MAX, **fields)) or {}
 
 
 def disk_classes(call: Call) -> Callable[[int], str]:

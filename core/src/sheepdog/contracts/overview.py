@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from sheepdog.contracts.measurements import DiskUse, Load, RecoveryProgress
 from sheepdog.model.attachments import Attachments
+from sheepdog.model.census import Census
 from sheepdog.model.health import Problem
 
 
@@ -89,6 +90,8 @@ class ClusterState:
     """The jobs of external programs that ``dog cluster jobs`` lists, the oldest first."""
     absent: tuple[AbsentNode, ...] = ()
     """The nodes that left during the last 256 epochs, or that the cluster waits for (since API 1.2)."""
+    census: Census = field(default_factory=Census)
+    """How many of the referenced objects have all their shards, without the single volumes (since API 1.3)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +112,8 @@ class Overview:
 
     async def look(self) -> ClusterState:
         """Returns the current state. It asks all members, and waits at most 5 s for the slowest.
+
+        The first call in a large cluster may wait 12 s more for the census.
 
         The result is cached for a second, so frequent calls are cheap. It never raises, even without a cluster.
         """

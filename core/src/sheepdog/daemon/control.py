@@ -20,6 +20,7 @@ from sheepdog.daemon.admin.hosts.survey import Surveyor
 from sheepdog.daemon.admin.info import Info
 from sheepdog.daemon.admin.jobs import Jobs
 from sheepdog.daemon.admin.overview import ClusterOverview
+from sheepdog.daemon.admin.room import Room
 from sheepdog.daemon.admin.space import Space
 from sheepdog.daemon.catalog.attachments import VolumeAttachments
 from sheepdog.daemon.catalog.attributes import Attributes
@@ -35,6 +36,8 @@ from sheepdog.daemon.catalog.unavailable_volumes import Absence
 from sheepdog.daemon.catalog.unmapped_objects import UnmappedObjects
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
+from sheepdog.daemon.census.inventory import Inventory
+from sheepdog.daemon.census.service import Censuses
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.class_maps import ClassMaps
@@ -48,6 +51,7 @@ from sheepdog.daemon.cluster.transfer import BARRIER, FETCH_STATE
 from sheepdog.daemon.interfaces import Backend, Gateway, Lifecycle, Objects, PeerCaller, Spawn
 from sheepdog.daemon.management.channel import LocalChannel
 from sheepdog.daemon.management.creation import Creation
+from sheepdog.daemon.management.details import Details
 from sheepdog.daemon.management.holdings import Holdings
 from sheepdog.daemon.management.listing import Listing
 from sheepdog.daemon.management.orders import ManagedOrders
@@ -78,6 +82,7 @@ from sheepdog.model.vdi_state import LockState, LockType
 from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire.extensions import (
     ATTACHMENTS,
+    CENSUS,
     DRIVER_REPLACE,
     DRIVER_STATUS,
     HEALTH,
@@ -118,6 +123,7 @@ class Control:
         before_shutdown: Callable[[], Awaitable[None]] | None = None,
         contents: Callable[[], VolumeContents] = VolumeContents,
         staging: Staging | None = None,
+        inventory: Inventory | None = None,
     ) -> None:
         """:param auto_vnodes: the sheep was started without ``-V``."""
         clock = services.clock
@@ -142,7 +148,7 @@ class Control:
             self.codings.bind, self.settings,
         )  # fmt: skip
         attributes = ObjectSearch("attributes", is_attribute, self.membership, backend, peers)
-        self.renames = Renames(self.vdis, attributes)
+        self.renames = Renames(self.vdis, attributes, spawn)
         unmapped = UnmappedObjects(self.vdis, ObjectSearch("objects", is_data, self.membership, backend, peers), spawn)
         self.jobs = Jobs(clock)
         self.attachments = VolumeAttachments(self.vdis, peers, gateway)
@@ -162,15 +168,19 @@ class Control:
         self.info = Info(state, self.membership, backend, clock, repairs)
         self.headers = VolumeHeaders(state, backend, peers)
         self.space = Space(state, backend, objects, peers, clock, spawn)
-        surveyor = Surveyor(state, self.membership, self._ask_all, backend.executor)
+        self.censuses = Censuses(state, self.membership, self.settings, backend, inventory, peers, services, spawn)
+        self.commands.add("census", self.censuses.command)
+        surveyor = Surveyor(state, self.membership, self._ask_all, self.censuses, backend.executor)
         self.hosts = HostCommands(
             state, self.membership, self.settings, self.barrier, backend, lifecycle, surveyor, self.list_vdis, clock,
             spawn,
         )  # fmt: skip
         maps = ClassMaps(state, self.membership, self.settings, backend, spawn)
-        self.classes = DiskClasses(self.vdis, maps, surveyor, backend, self.space.figures, self.headers)
-        for name, handler in (self.hosts.handlers | self.classes.handlers | self.features.handlers).items():
-            self.commands.add(name, handler, any_status=name == "versions")
+        room = Room(state, surveyor, self.space.figures, self.headers, self.vdis.header, backend.executor, clock)
+        self.classes = DiskClasses(self.vdis, maps, surveyor, backend, room)
+        for part in (self.hosts, self.classes, self.features, room):
+            for name, handler in part.handlers.items():
+                self.commands.add(name, handler, any_status=name == "versions")
         sources = replace(
             health or HealthSources(),
             freed=self.vdis.deletions.freed,
@@ -182,7 +192,7 @@ class Control:
         self.health = Health(state, self.membership, backend, clock, version, services.transport, sources)
         self.overview: ClusterOverview = ClusterOverview(
             state, self.membership, backend, peers, clock, self.health, self.headers, self.vdis, self.absence,
-            self.space,
+            self.space, self.censuses,
         )  # fmt: skip
         listing = Listing(self.vdis, self.headers, keys, contents)
         holdings, self.terms = Holdings(self.vdis, listing), Terms(self.vdis, listing, clock)
@@ -197,11 +207,12 @@ class Control:
         self.commands.add("restore", self.trash.restore)
         self.commands.add("purge", self.trash.purge)
         switch = SchemeSwitch(self.vdis, staging, backend, peers)
-        self.reshaping: Reshaping = Reshaping(self.vdis, switch, self.codings.bind, contents, services.random, spawn)
-        self.commands.add("recode", self.reshaping.recode)
-        self.commands.add("flatten", self.reshaping.flatten)
-        for name, handler in staging.handlers.items() if staging is not None else ():
+        self.reshaping: Reshaping = Reshaping(
+            self.vdis, switch, room, self.classes.cancel, self.codings.bind, contents, services.random, spawn
+        )
+        for name, handler in {**self.reshaping.handlers, **({} if staging is None else staging.handlers)}.items():
             self.commands.add(name, handler)
+        self.commands.add("details", Details(self.vdis, self.censuses, self.space.figures).details)
         self.channel = LocalChannel(self.commands, services)
         self.front_end_orders = ManagedOrders(Management(self.channel))
         self.disks = DiskOperations(backend)
@@ -294,6 +305,7 @@ class Control:
         dispatcher.task(VOLUME_HEADERS, self.headers.serve)
         dispatcher.task(VOLUME_HEADERS_HERE, self.headers.serve_here, unlimited=True)
         dispatcher.task(VOLUME_SPACE, self.space.serve, unlimited=True)
+        dispatcher.task(CENSUS, self.censuses.serve, force=True, unlimited=True)
         # A sheep that waits for members, or has just been accepted, needs these from others in the same state.
         dispatcher.task(Op.GET_EPOCH, info.get_epoch, force=True)
         dispatcher.task(DRIVER_STATUS, info.driver_status, force=True)

@@ -83,6 +83,7 @@ class RecoveryStatus:
     ``unfinished``: something is still missing here, even if recovery is switched off or can do no more at present.
     ``awaited``: all that is left to do waits for these absent nodes.
     ``misplaced``: the shards that the last recovery could not move to the disk where they belong.
+    ``paused``: what is left to do would fill a disk, and no object lacks a shard through a failure.
     """
 
     in_recovery: bool = False
@@ -92,6 +93,7 @@ class RecoveryStatus:
     unfinished: bool = False
     awaited: tuple[Awaited, ...] = ()
     misplaced: int = 0
+    paused: bool = False
 
 
 class Recovery(Protocol):
@@ -100,6 +102,10 @@ class Recovery(Protocol):
     @property
     def lacking(self) -> bool:
         """More may be missing here than what came with the last change of members."""
+
+    @property
+    def divergent(self) -> bool:
+        """Some objects are marked for resync."""
 
     @property
     def clean_epoch(self) -> int:
@@ -114,6 +120,9 @@ class Recovery(Protocol):
         :param old_ring: where objects were before; the same as the new one when nothing moved (unclean restart).
         :param lifted: a new epoch began, so completion must be announced.
         """
+
+    def resumed(self) -> None:
+        """The cluster continues in its epoch after a clean shutdown, so there is nothing to recover."""
 
     def copies_changed(self, vid: int, before: int, after: int) -> None:
         """A volume has another number of copies, which recovery brings about."""

@@ -187,7 +187,7 @@ async def _run_sheep(
         )
         sheep = Sheep(me, config, parts)
         sheep.backend.failed |= found.failed
-        sheep.backend.expect(config.disks)
+        sheep.backend.expect(() if config.gateway else config.disks)
         keep_started()
         with watch, _stopping_on_signal(sheep):
             code = await sheep.run()

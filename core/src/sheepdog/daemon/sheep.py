@@ -31,6 +31,7 @@ from sheepdog.daemon.catalog.classic_map_writes import ClassicMaps
 from sheepdog.daemon.catalog.host_paths import NodePaths
 from sheepdog.daemon.catalog.inode_coherence import Coherence
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
+from sheepdog.daemon.census.inventory import Inventory
 from sheepdog.daemon.cluster.connectivity import Connectivity
 from sheepdog.daemon.cluster.crash_watch import CrashWatch
 from sheepdog.daemon.config import SheepConfig
@@ -217,12 +218,15 @@ class Sheep:
             data_path=self._data_path,
         )
         keys = VolumeKeys(parts.passphrases)
+        inventory = None
+        if shards is not None:
+            inventory = Inventory(self.state, self.backend, shards, self.recovery.stale, parts.notes, clock, self.spawn)
         self.control: Control = Control(
             state=self.state, driver=parts.driver, backend=self.backend, peers=self.peers, objects=self.objects,
             gateway=self.gateway, dispatcher=self.dispatcher, lifecycle=self, services=services, spawn=self.spawn,
             auto_vnodes=config.vnodes is None, schemes=schemes, keys=keys, version=config.version, repairs=repairs,
             health=health, before_shutdown=lambda: self.directories.generations.advance_all(),
-            contents=lambda: self._contents,
+            contents=lambda: self._contents, inventory=inventory,
             staging=self.recovery.make_staging(schemes, lambda: self.objects, self.peers),
         )  # fmt: skip
         membership = self.control.membership
@@ -275,8 +279,8 @@ class Sheep:
             self._queues, self.scrubber.status, self.control.settings, self.peers.latencies,
         )  # fmt: skip
         self.directories: Directories = Directories(
-            self.state, self.control.membership, self.backend, self.peers, clock, parts.identity, parts.notes,
-            self.stats, config.resume_after_s,
+            self.state, self.control.membership, self.backend, self.peers, self.control.censuses, clock,
+            parts.identity, parts.notes, self.stats, config.resume_after_s,
         )  # fmt: skip
         self.dispatcher.task(START_REFUSED, self.directories.refusals.serve, force=True)
         self.access: Access = Access(
@@ -428,6 +432,7 @@ class Sheep:
                 tasks.start_soon(self.schedules.run)
                 tasks.start_soon(self.control.trash.run, self._leads)
                 tasks.start_soon(self.control.reshaping.run, self._leads)
+                tasks.start_soon(self.control.censuses.run)
                 tasks.start_soon(self.directories.run)
                 tasks.start_soon(self._run_membership)
                 if self.parts.disk_watch is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from sheepdog.management.attachments import AttachmentOperations
 from sheepdog.management.cluster import ClusterOperations
+from sheepdog.management.details import DetailOperations
 from sheepdog.management.hosts import HostOperations
 from sheepdog.management.jobs import JobOperations
 from sheepdog.management.moves import MoveOperations
@@ -16,6 +17,7 @@ from sheepdog.management.volume_settings import SettingOperations
 
 
 class Management(
+    DetailOperations,
     SnapshotOperations,
     SettingOperations,
     MoveOperations,

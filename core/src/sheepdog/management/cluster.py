@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from functools import partial
+from typing import Literal
+
+from sheepdog.errors import InvalidParameters
 from sheepdog.management.base import PAGE_BYTES, Operations
 from sheepdog.management.records import Disk, Fields, Finding, Health, Node
+from sheepdog.model.census import CENSUS_PAGE_VOLUMES, Census, ObjectCounts
 from sheepdog.toolkit.volume_info import decode_name
 
 
@@ -15,9 +21,30 @@ class ClusterOperations(Operations):
 
         The node asks all members, and waits at most 5 s for a silent one. The answer can be a second old.
         """
-        answer = await self._order("health", room=PAGE_BYTES)
+        answer = await self._order("health", room=PAGE_BYTES, census=True)  # a client of release 1.2 rejects that field
+        if "objects" in answer:
+            answer["objects"] = ObjectCounts(*answer["objects"])
         problems = [Finding(level, about, *map(decode_name, texts)) for level, about, *texts in answer.pop("problems")]
         return Health(problems=problems, **answer)
+
+    async def census(self, volumes: Literal["none", "troubled", "all"] = "troubled") -> Census:
+        """Counts how many of the objects that volumes and snapshots refer to have all their replicas or shards.
+
+        The call waits at most 12 s. If the result is not ``counted``, it says why, and a later call may succeed.
+
+        :param volumes: those that the result lists. ``troubled`` ones have objects that are not complete.
+        """
+        if volumes not in ("none", "troubled", "all"):
+            raise InvalidParameters(f"volumes is 'none', 'troubled' or 'all', not {volumes!r:.40}")
+        if volumes == "none":
+            return Census.unpack(await self._order("census", room=PAGE_BYTES))
+        ask = partial(self._order, "census", room=PAGE_BYTES, troubled=volumes == "troubled")
+        census = page = Census.unpack(await ask(after=0))
+        rows = list(page.volumes)
+        while len(page.volumes) == CENSUS_PAGE_VOLUMES:
+            page = Census.unpack(await ask(after=rows[-1].vid, fresh=False))
+            rows += page.volumes
+        return replace(census, volumes=tuple(rows)) if page.counted else page
 
     async def list_nodes(self) -> list[Node]:
         """Returns the members, ordered by address, and then the former members that have not come back."""

@@ -12,8 +12,8 @@ from typing import Any
 from sheepdog.errors import Halted, InvalidParameters
 from sheepdog.management.base import PAGE_BYTES, Operations
 from sheepdog.management.errors import Changed, Unsafe
-from sheepdog.management.records import Fields
-from sheepdog.model.capacity import Balance, Capacity
+from sheepdog.management.records import Fields, SnapshotRef
+from sheepdog.model.capacity import Balance, Capacity, SpacePlan
 from sheepdog.model.features import Versions
 from sheepdog.model.hosts import MAINTENANCE_DEFAULT_S, MAINTENANCE_MAX_S, NodeState, from_fields
 
@@ -67,6 +67,10 @@ class HostOperations(Operations):
         """
         return (await self._about("drain", host=host, disk=_disk(path)))[0]
 
+    async def plan_drain(self, host: str, disk: str | None = None) -> SpacePlan:
+        """Makes the checks of ``drain_host`` or ``drain_disk``, with the same errors, and returns what would move."""
+        return from_fields(SpacePlan, await self._checked("plan-drain", host=host, disk=_disk(disk) if disk else ""))
+
     async def cancel_drain(self, host: str, disk: str | None = None) -> list[NodeState]:
         """Lets a host that is draining or drained store data again, or one of its disks that is still plugged."""
         return await self._about("drain", host=host, cancel=True, disk="" if disk is None else _disk(disk))
@@ -84,6 +88,28 @@ class HostOperations(Operations):
     async def capacity(self) -> Capacity:
         """Returns the raw, used, usable and provisioned space, and whether the largest zone could be rebuilt."""
         return Capacity.unpack(await self._checked("capacity"))
+
+    async def plan_copy(
+        self,
+        size_bytes: int,
+        *,
+        redundancy: str = "",
+        disk_class: str = "",
+        sparse: bool = False,
+        snapshot: SnapshotRef | None = None,
+    ) -> SpacePlan:
+        """Returns how full the disks would be after a program has written so many bytes, as a restore does.
+
+        :param redundancy: by default that of the cluster.
+        :param sparse: the bytes may include zeros, which a thin cluster does not store. The plan is not ``exact`` then.
+        :param snapshot: the program also copies all data of this one.
+        :raises Unsafe: a node would be more than 95 % full.
+        """
+        if not 0 <= size_bytes < 1 << 63:
+            raise InvalidParameters(f"{size_bytes} is not a valid number of bytes")
+        vid = 0 if snapshot is None else (await self._find_snapshot(snapshot)).vid
+        fields = {"bytes": size_bytes, "redundancy": redundancy, "class": disk_class, "sparse": sparse, "vid": vid}
+        return from_fields(SpacePlan, await self._checked("plan-copy", **fields))
 
     async def balance(self, *, dry_run: bool = False) -> Balance:
         """Corrects the weights of the nodes so that they fill evenly. Recovery moves the data afterwards.

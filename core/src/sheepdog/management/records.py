@@ -11,6 +11,7 @@ from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
 from sheepdog.model import labels
 from sheepdog.model.attachments import Attachments
+from sheepdog.model.census import ObjectCounts
 from sheepdog.model.rates import Rate, unpack_rate
 from sheepdog.model.retention import Retention
 from sheepdog.model.settings import ATTACHED, CACHE, DETAILS, IDENTITY, INCOMPLETE, LABELS, LIMIT, WRITE_BACK
@@ -238,6 +239,41 @@ class Health:
     size_bytes: int
     """The size of all working disks, before redundancy."""
     free_bytes: int
+    objects: ObjectCounts | None = None
+    """The census of the objects that volumes and snapshots refer to; ``None`` if there is none at present."""
+
+
+@dataclass(frozen=True, slots=True)
+class SavedState:
+    """The newest state of a volume that is safe elsewhere."""
+
+    time: float
+    """When the volume was in that state, by the clock of the program that saved it."""
+    where: str
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeDetails:
+    """All that the cluster knows about one volume."""
+
+    volume: Volume
+    """Its ``redundancy`` is the declared one, which new writes get."""
+    real_bytes: int | None
+    """The stored blocks that it refers to, for one copy; ``None`` in a classic cluster, and while it is unknown."""
+    exclusive_bytes: int | None
+    """What deleting it would free, without its snapshots."""
+    objects: ObjectCounts | None
+    """The census of the objects that it refers to; ``None`` if there is none at present."""
+    redundancies: dict[str, int]
+    """How many of those objects really have each redundancy."""
+    parent: str | None
+    """The volume that it was cloned from. If that snapshot is gone, the nearest one above it that still exists."""
+    parent_snapshot: int | None
+    """The number of that snapshot."""
+    snapshots: list[Snapshot]
+    jobs: list[Job]
+    backup: SavedState | None
+    mirror: SavedState | None
 
 
 def _stored(row: Fields) -> Fields:

@@ -121,6 +121,12 @@ class BtreeNode:
         return BtreeNode(self.depth, self.entries[:at]), BtreeNode(self.depth, self.entries[at:])
 
 
+def used_bytes_max(begin: Buffer) -> int:
+    """The most bytes that the head and the entries of a node take, by its first bytes."""
+    _, _, count = _HEAD.unpack(bytes(begin[: _HEAD.size]).ljust(_HEAD.size, b"\0"))
+    return int(min(_HEAD.size + count * _INNER.size, NODE_BYTES))
+
+
 def entry_offset(slot: int) -> int:
     """Where in a leaf the vid of entry ``slot`` is stored."""
     return _HEAD.size + slot * _LEAF.size + 4

@@ -6,11 +6,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+from sheepdog.model.census import ObjectCounts
 from sheepdog.model.hosts import from_fields
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.ring import Ring, auto_vnodes
 
 FULL = 0.9  # of a node's disks; above this, health reports a lack of space
+CROWDED = 0.95  # of a disk; above this, moves and copies pause, so that guests get the rest
 ARCS_MAX = 1 << 14  # a ring with more positions is sampled
 ROUNDS = 60  # of the search for weights
 SKEW_MAX = 16  # between the weights per byte of two nodes; small nodes keep enough vnodes
@@ -61,6 +63,7 @@ class Capacity:
     :param rebuild_fill: how full the fullest of them would be then, from 0; 0 if there are too few zones.
     :param silent: the nodes that did not answer, and are missing from all figures.
     :param classes: the same figures for the disks and the volumes of each disk class.
+    :param objects: the census of the whole cluster; ``None`` if there is none, and in ``classes``.
     """
 
     redundancy: str
@@ -74,6 +77,7 @@ class Capacity:
     nodes: tuple[NodeCapacity, ...]
     silent: tuple[str, ...]
     classes: Mapping[str, Capacity] = field(default_factory=dict)
+    objects: ObjectCounts | None = None
 
     def with_redundancy(self, guest_bytes: int, redundancy: str) -> int:
         """Converts usable or available bytes to another redundancy, such as ``4:2``; empty for the default one."""
@@ -112,6 +116,7 @@ class Capacity:
             found,
             largest_zone=tuple(found.largest_zone),
             silent=tuple(found.silent),
+            objects=from_fields(ObjectCounts, packed["objects"]) if packed.get("objects") else None,
             classes={name: cls.unpack(its) for name, its in packed.get("classes", {}).items()},
             nodes=tuple(replace(node, disks={path: (a, b) for path, (a, b) in node.disks.items()}) for node in nodes),
         )
@@ -129,6 +134,27 @@ class Balance:
     before: float
     after: float
     changed: bool
+
+
+@dataclass(frozen=True, slots=True)
+class SpacePlan:
+    """What some work would do to the disks. It exists only for work that the cluster would admit.
+
+    :param needed_bytes: what it would store, with all replicas or shards, before it frees anything.
+    :param node: the node that would be the fullest then.
+    :param fill: how full its disks would be, from 0 to 1.
+    :param exact: ``False`` if the figures count whole objects, although a thin cluster may store less.
+    """
+
+    needed_bytes: int
+    node: str
+    fill: float
+    exact: bool = True
+
+
+def headroom(size: int, free: int) -> int:
+    """The bytes that a disk can take before it is crowded. The figure is negative if it is already."""
+    return free - int(size * (1 - CROWDED))
 
 
 def shares(ring: Ring, width: int) -> dict[NodeId, float]:

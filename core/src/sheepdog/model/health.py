@@ -10,6 +10,8 @@ from os import fsdecode
 from statistics import median_high
 from typing import Any, NamedTuple
 
+from sheepdog.model.census import Census
+from sheepdog.model.census_health import census_findings
 from sheepdog.model.class_health import class_findings, unfinished_moves
 from sheepdog.model.electorate import Electorate
 from sheepdog.model.host_health import refused_hosts, waiting_advice
@@ -35,7 +37,7 @@ LOOPBACK_NOTICE = (
 WRONG = (
     "waiting", "unformatted", "outside", "unavailable", "lost", "silent", "copies", "recovery", "missing", "disk",
     "space", "voter", "certificate", "schedule", "clock", "network", "stuck", "replicas", "damaged", "absent",
-    "class",
+    "class", "census", "degraded", "unreadable",
 )  # fmt: skip
 """What a problem that is one can be about. Monitoring has an alert for each."""
 
@@ -84,6 +86,7 @@ class Facts:
     :param zones: with disks.
     :param needs: zones that a volume needs -> how many volumes.
     :param unread: volumes that nobody can read at present.
+    :param census: ``None`` if none was asked for, or the contacted sheep knows of none.
     :param speed: objects per second that are recovered now; 0: not known.
     """
 
@@ -93,6 +96,7 @@ class Facts:
     needs: Counter[int] = field(default_factory=Counter)
     unread: Sequence[AbsentVdi] = ()
     speed: float = 0.0
+    census: Census | None = None
 
 
 def judge(facts: Facts) -> list[Problem]:
@@ -102,6 +106,9 @@ def judge(facts: Facts) -> list[Problem]:
         _voters, _certificates, _schedules, _hosts, _local_access, _classes, _stores,
     )  # fmt: skip
     found = [problem for look in looks for problem in look(facts)]
+    if facts.census is not None:
+        explained = any(problem.about in ("recovery", "absent", "copies", "missing") for problem in found)
+        found += map(Problem._make, census_findings(facts.census, explained=explained))
     assert all(problem.about in WRONG for problem in found if problem.severity), "an unknown kind of problem"
     if any(problem.severity for problem in found):
         found += _gone(facts)  # else the others have everything, and nobody misses them
@@ -132,6 +139,7 @@ def all_jobs(members: Sequence[Member]) -> dict[str, Job]:
         recovery = health.get("recovery", {})
         if recovery.get("active"):
             what = ", which waits for ".join(filter(None, ("recovery", " and ".join(recovery.get("awaited", ())))))
+            what += ", which waits for space" * bool(recovery.get("paused"))
             found[f"recovery-{name}"] = Job(what, name, 0, "objects", recovery["finished"], recovery["total"])
         done, total = health.get("freed", (0, 0))
         if total:
@@ -179,6 +187,11 @@ def worth_asking(members: Sequence[Member]) -> list[str]:
     asked = {member.name for member in members}
     awaited = (name for health in answers if not health.get("admitted", True) for name in health["awaited"])
     return [name for name in dict.fromkeys(awaited) if name not in asked]
+
+
+def worth_counting(members: Sequence[Member]) -> bool:
+    """Whether to take a census. It would wait for a silent member again, and the cluster is degraded anyway then."""
+    return all(member.health is not None and not member.health.get("unreachable") for member in members)
 
 
 def serving(members: Sequence[Member]) -> list[Member]:
@@ -288,7 +301,8 @@ def _volumes(facts: Facts) -> Iterator[Problem]:
             away = ", ".join(dict.fromkeys(node for vdi in vdis for node in vdi.away))
             text = f"the cluster cannot read {_named([fsdecode(vdi.name) for vdi in vdis])}: {state}"
             yield Problem(BROKEN, state, text, advice.format(away=away))
-    short = {zones: count for zones, count in facts.needs.items() if zones > facts.zones}
+    needs = facts.census.widths if facts.census is not None and facts.census.counted else facts.needs
+    short = {zones: count for zones, count in needs.items() if zones > facts.zones}
     if short and facts.zones:
         count, zones = sum(short.values()), max(short)
         what = plural(count, "volume or snapshot has", "volumes and snapshots have")
@@ -309,7 +323,11 @@ def _recovery(facts: Facts) -> Iterator[Problem]:
         text = f"recovery: {text} copied, at most {format_size(left * size)} left"
         if facts.speed and left:
             text += f", about {duration_text(left / facts.speed)}"
-        yield Problem(DEGRADED, "recovery", text, NO_ACTION)
+        advice = NO_ACTION
+        if paused := [name for name, health in _answers(facts) if health["recovery"].get("paused")]:
+            text += f"; it pauses, because a disk of {_named(paused)} is nearly full"
+            advice = "add disks or hosts, delete snapshots, or cancel the move or drain with --cancel"
+        yield Problem(DEGRADED, "recovery", text, advice)
     elif any(state["unfinished"] and not state.get("awaited") for state in states):
         if any(state["disabled"] for state in states):
             text, advice = "recovery is disabled, and replicas are missing", "dog cluster recover enable"

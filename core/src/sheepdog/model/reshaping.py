@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import IntEnum
 from typing import NamedTuple
 
-from sheepdog.errors import ConfigError
-from sheepdog.model.policy import CopyPolicy
+from sheepdog.errors import ConfigError, InvalidParameters
+from sheepdog.model.policy import CopyPolicy, parity_strips
 
 OBJECT_BYTES_MAX = 16 << 20  # of a volume that is moved to or from erasure coding; an object is encoded in memory
 
@@ -19,15 +20,45 @@ class Pass(IntEnum):
     ATTRIBUTES = 3  # these can change, so they are staged last, under the cluster-wide lock
 
 
+def replicas_between(codes: Iterable[CopyPolicy], wanted: CopyPolicy) -> CopyPolicy:
+    """Two erasure codes would use the same keys for different shards, so a move between them leads through these."""
+    parity = max(parity_strips(code.policy) for code in (wanted, *codes))
+    return CopyPolicy(min(parity + 1, wanted.copies))
+
+
+def cancelled_text(job_id: str) -> str:
+    """What the setting says after that job was cancelled. It is no valid intent, and tells a waiting command why."""
+    return f"{job_id} cancelled"
+
+
 class Intent(NamedTuple):
     """The work that a volume waits for.
 
-    :param token: random; it tells this work from earlier and later work on the same volume.
+    :param token: random; it tells this work from earlier and later work on the same volume. That of a move ends with
+        the former redundancy, because release 1.2 would reject a third field.
     :param redundancy: the one that the volume and its snapshots are to have; ``None`` if it is only flattened.
     """
 
     token: str
     redundancy: CopyPolicy | None
+
+    @classmethod
+    def new(cls, random_bits: int, redundancy: CopyPolicy | None, former: CopyPolicy | None) -> Intent:
+        """:param random_bits: 48 of them."""
+        return cls(f"{random_bits:012x}" + (f"{former.copies:02x}{former.policy:02x}" if former else ""), redundancy)
+
+    @property
+    def former(self) -> CopyPolicy | None:
+        """The redundancy that the volume had before this move, and before the unfinished ones that it replaces."""
+        try:
+            return CopyPolicy(*bytes.fromhex(self.token[12:])) if len(self.token) == 16 else None
+        except (ValueError, InvalidParameters):
+            return None
+
+    @property
+    def returns(self) -> bool:
+        """Whether this move only undoes an unfinished one."""
+        return self.redundancy is not None and self.redundancy == self.former
 
     def pack(self) -> str:
         """Returns the text of the setting."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+NUMBERS_MAX = 1 << 20  # that are unpacked from one text
+
 
 def pack_numbers(vids: Sequence[int]) -> str:
     """``a0-a7,c1``: snapshots have numbers in a row."""
@@ -22,7 +24,7 @@ def unpack_numbers(text: str) -> tuple[int, ...]:
     try:
         for part in filter(None, text.split(",")):
             first, _, last = part.partition("-")
-            found += range(int(first, 16), int(last or first, 16) + 1)
+            found += range(int(first, 16), int(last or first, 16) + 1)[: NUMBERS_MAX - len(found)]
     except ValueError:
         return ()
     return tuple(found)

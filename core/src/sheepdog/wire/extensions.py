@@ -1,6 +1,6 @@
 """Opcodes of our own, spoken only between sheep of this project.
 
-They lie in 0xd0..0xfb, on which the original may crash (see ``client.connection``); 0xf0 is in ``remote_volumes``. All
+They lie in 0xd0..0xfc, on which the original may crash (see ``client.connection``); 0xf0 is in ``remote_volumes``. All
 are peer operations with the internal protocol version; those from 0xe0 on use the object variant.
 """
 
@@ -72,6 +72,7 @@ SPACE_VARIANT = Struct("<B3xI")  # a SpaceOrder and its number
 # Between sheep; offset: an AttachmentStep, oid: the position to reach first, cow_oid: a vid
 # (daemon/catalog/attachments.py)
 ATTACHMENTS = 0xFB
+CENSUS = 0xFC  # between sheep, in any status; CBOR maps (daemon/census/service.py)
 DRIVER_STATUS = 0xD2  # asked by dog, of any sheep in any status; answer: a CBOR map, see daemon/session.py
 
 # variant of GET_OBJ_LIST between sheep: the first object that is wanted, and whether a part will do. Of its answer: the

@@ -279,6 +279,11 @@ class Recorder:
     def status(self):
         return RecoveryStatus(in_recovery=self.running)
 
+    divergent = False
+
+    def resumed(self):
+        pass
+
     def volume_deleted(self):
         pass
 

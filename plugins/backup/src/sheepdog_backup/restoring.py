@@ -43,7 +43,10 @@ class Restoration:
         damaged_as_zeros: bool = False,
         progress: Progress = lambda done, total: None,
         transfers: int = TRANSFERS,
+        before_write: Callable[[int], object] = int,
     ) -> None:
+        """:param before_write: gets the size of each object before it is restored, and may wait."""
+        self._before_write = before_write
         self._vault = vault
         self._target = target
         self._damaged_as_zeros = damaged_as_zeros
@@ -100,6 +103,7 @@ class Restoration:
                     if present[index] and len(blocks) == 1:
                         self._advance(backup)
                         continue
+                    self._before_write(backup.object_bytes)
                     waiting.add(pool.submit(self._restore, backup, made, index, blocks))
                     if len(waiting) >= AHEAD * self._transfers:
                         ended, waiting = wait(waiting, return_when=FIRST_COMPLETED)

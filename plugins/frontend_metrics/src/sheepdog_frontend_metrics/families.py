@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
 from typing import Final, TypeAlias, TypeVar
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
@@ -88,6 +89,12 @@ def _health(cluster: ClusterState) -> Iterator[Metric]:
     for about, count in Counter(problem.about for problem in cluster.problems if problem.severity).items():
         problems.add_metric([about], count)
     yield problems
+    objects = GaugeMetricFamily(
+        "sheepdog_objects", "Objects that volumes and snapshots refer to, by their condition.", labels=["condition"]
+    )
+    for condition, count in asdict(cluster.census.objects).items() if cluster.census.counted else ():
+        objects.add_metric([condition], count)
+    yield objects
 
 
 def _ages(now: Measurements) -> Iterator[Metric]:

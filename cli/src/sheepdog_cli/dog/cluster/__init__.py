@@ -11,6 +11,7 @@ MODULES = {
     "check": "check",
     "alter-copy": "alter_copy",
     "health": "health",
+    "census": "census",
     "report": "report",
     "df": "capacity",
     "balance": "capacity",

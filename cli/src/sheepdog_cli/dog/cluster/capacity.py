@@ -9,6 +9,7 @@ from typing import Annotated
 from typer import Option, Typer
 
 from sheepdog.client.management import Capacity
+from sheepdog.model.census_health import counts_text
 from sheepdog.model.sizes import format_size
 from sheepdog_cli.dog import management
 from sheepdog_cli.dog.management import failing
@@ -113,6 +114,8 @@ def _print_totals(found: Capacity, *, balances: bool) -> None:
         "Imbalance": f"{_percent(found.imbalance)}{uneven}",
         "Rebuild": rebuild.format(", ".join(found.largest_zone)),
     }
+    if found.objects is not None:
+        lines["Census"] = counts_text(found.objects)
     sys.stdout.write("\n")
     sys.stdout.writelines(f"{title:14}{text}\n" for title, text in lines.items())
 

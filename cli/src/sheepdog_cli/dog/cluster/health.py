@@ -6,13 +6,18 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict
 
 from typer import Typer
 
 from sheepdog.client import admin
+from sheepdog.client.management import ObjectCounts, SheepTooOld
 from sheepdog.client.volume import ObjectReadError
 from sheepdog.errors import RequestError, TransportError
-from sheepdog.model.health import BROKEN, WORDS, Facts, Member, Problem, judge, serving
+from sheepdog.model.census_health import counts_text
+from sheepdog.model.health import BROKEN, WORDS, Facts, Member, Problem, judge, serving, worth_counting
+from sheepdog_cli.dog import management
 from sheepdog_cli.dog.cluster.ask_members import ask_members, ask_running_cluster
 from sheepdog_cli.dog.cluster.options import Watch
 from sheepdog_cli.dog.cluster.volume_ages import ages, print_ages
@@ -64,6 +69,8 @@ def _print(
     found = ages(session) if facts.zones else []  # else the contacted sheep does not serve
     if as_json:
         document: dict[str, object] = {"state": WORDS[severity], "problems": [one._asdict() for one in problems]}
+        if facts.census is not None and facts.census.counted:
+            document["objects"] = asdict(facts.census.objects)
         if found:
             document["volumes"] = [age.document(time.time()) for age in found]
         print_json(document | {"nodes": {member.name: member.health for member in facts.members}})
@@ -81,6 +88,9 @@ def _print(
         out(f"{' *!'[problem.severity]} {as_text(problem.text)}\n")
         if problem.advice:
             out(f"      {as_text(problem.advice)}\n")
+    counts = facts.census.objects if facts.census is not None and not facts.census.silent else ObjectCounts()
+    if counts.complete != counts.total:
+        out(f"  census: {counts_text(counts)}\n")
     print_ages(found, raw=raw, verbose=verbose)
 
 
@@ -107,6 +117,9 @@ def _learn(session: Session) -> Facts:
             for _ in walk(session, unread=unread):
                 pass
         facts.unread = absent(session, unread)
+        if worth_counting(members):
+            with suppress(SheepTooOld):
+                facts.census = management.cluster(session).census("none")
     except (TransportError, RequestError):
         raise Quit(EXIT_SYSTEM) from None
     if any(member.health and member.health["recovery"]["active"] for member in members):

@@ -7,6 +7,7 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Annotated
 
 from typer import Argument, Option, Typer
@@ -22,6 +23,7 @@ from sheepdog_cli.dog.cluster.formatting import DEFAULT_STORE, format_cluster
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import QUESTION, Progress, confirm, print_json
+from sheepdog_cli.dog.room import NoSpaceCheck, SpaceDryRun, check_room, room_guard
 from sheepdog_cli.dog.session import (
     EXIT_SYSTEM,
     Quit,
@@ -155,7 +157,13 @@ def _find(farm: Farm, text: str, failed: str) -> SnapshotRecord:
 
 @app.command("load")
 def load_snapshot(
-    session: Session, text: Saved, path: FarmPath = "", volumes: OptionalNames = None, multithread: Multithread = False
+    session: Session,
+    text: Saved,
+    path: FarmPath = "",
+    volumes: OptionalNames = None,
+    multithread: Multithread = False,
+    dry_run: SpaceDryRun = False,
+    no_space_check: NoSpaceCheck = False,
 ) -> None:
     """Load a cluster snapshot into a new cluster."""
     session.load_nodes()
@@ -163,19 +171,27 @@ def load_snapshot(
     names = _names(path, volumes, "save")
     farm = _open_farm(path, failed)
     record = _find(farm, text, failed)
+
+    def check(entries: Sequence[TrunkEntry]) -> None:
+        sizes = loading.size_of(farm, entries, thin=is_thin(session))
+        check_room(session, "load the snapshot", sizes, dry_run=dry_run, skip=no_space_check, sparse=True)
+
     try:
         entries: Sequence[TrunkEntry] = farm.trunk(record)
         saved = merging.saved_volumes(farm, entries, names)
         if saved and _has_volumes(session):
+            check([entry for vdi in saved for entry in vdi.entries()])
             _merge(session, saved)
             return
         if names and not saved:
             complain("Objects of specified VDIs are not found in local cluster snapshot storage.")
             fail(failed, EXIT_SYSTEM)
-        entries = loading.select(farm, entries, names) if names else entries
+        entries = loading.select(farm, entries, names) if names else loading.without_trash(farm, entries)
+        check(entries)
         _format(session, farm.log)
         with _calls(session, multithread=multithread) as calls:
-            loading.load(calls, farm, entries, Progress(len(entries), count=True).advance)
+            progress = Progress(len(entries), count=True)
+            loading.load(calls, farm, entries, progress.advance, room_guard(session.call, progress))
     except SheepdogError as error:
         complain_object(error)
         if not isinstance(error, TransportError):
@@ -217,9 +233,16 @@ def _merge(session: Session, saved: Sequence[merging.SavedVdi]) -> None:
 
     progress = Progress(merging.verify(saved), count=True)
     _make_room(session, {vdi.name for vdi in saved})
+    room = room_guard(session.call, progress)
+
+    def advance(object_bytes: int, count: int) -> None:
+        progress.advance(count)
+        if progress.done < progress.total:
+            room.take(object_bytes)
+
     with cleaning_up_on_signals():
         for vdi in saved:
-            merging.merge(session.call, vdi, discard, progress.advance)
+            merging.merge(session.call, vdi, discard, partial(advance, 1 << vdi.headers[0].block_size_shift))
 
 
 def _make_room(session: Session, names: set[bytes]) -> None:

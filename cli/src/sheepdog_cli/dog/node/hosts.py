@@ -19,6 +19,7 @@ from sheepdog_cli.dog.contact import resolve
 from sheepdog_cli.dog.management import failing
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import Progress, print_json
+from sheepdog_cli.dog.room import SpaceDryRun, print_plan
 from sheepdog_cli.dog.session import EXIT_USAGE, Session, advise, complain, fail, misuse
 
 LOOK_S = 0.5
@@ -68,11 +69,18 @@ def drain(
     ] = None,
     cancel: Annotated[bool, Option("--cancel", help="let the host or disk store data again")] = False,
     no_wait: Annotated[bool, Option("--no-wait", help="return as soon as the drain has started")] = False,
+    dry_run: SpaceDryRun = False,
     as_json: Json = False,
 ) -> None:
     """Move all data off a host or one of its disks, keeping the full redundancy."""
     cluster, address = management.cluster(session), _address(host)
     what = host if disk is None else f"the disk {disk} of {host}"
+    if dry_run:
+        if cancel:
+            misuse("--dry-run does not apply to --cancel")
+        with failing(f"drain {what}"):
+            print_plan(cluster.plan_drain(address, disk), as_json=as_json)
+        return
     if cancel:
         with failing(f"cancel the drain of {what}"):
             nodes = cluster.cancel_drain(address, disk)

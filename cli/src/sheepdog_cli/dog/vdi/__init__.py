@@ -13,6 +13,7 @@ MODULES = {
     "trash": "trash",
     "rollback": "rollback",
     "list": "listing",
+    "info": "info",
     "schedule": "schedule",
     "limit": "limit",
     "cache": "cache",

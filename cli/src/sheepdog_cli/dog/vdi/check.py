@@ -44,7 +44,7 @@ def check(
     if exist:
         _check_existence(session, shown, inode.header, oids)
         return
-    if check_objects(session, inode.header, oids, locator_of(session), dry_run=dry_run) and dry_run:
+    if check_objects(session, inode.header, oids, locator_of(session), dry_run=dry_run):
         raise Quit(EXIT_FAILURE)
 
 
@@ -61,10 +61,11 @@ def refuse_while_awaited(session: Session) -> None:
         fail(f"Nothing was checked: {absent.text}. Try again when 'dog cluster health' no longer reports that")
 
 
-def check_objects(session: Session, header: InodeHeader, oids: list[int], locator: Locator, *, dry_run: bool) -> int:
+def check_objects(session: Session, header: InodeHeader, oids: list[int], locator: Locator, *, dry_run: bool) -> bool:
     """The objects were compared and repaired, and that was said; with --dry-run only compared.
 
-    Returns how many were not as they should be.
+    Returns whether the command is to fail: a dry run has found a fault, or one remains in a thin cluster. In a classic
+    cluster a repair ends with 0 whatever it finds, as the original's does.
 
     :raises Quit: one could not be looked at; said on stderr.
     """
@@ -86,7 +87,7 @@ def check_objects(session: Session, header: InodeHeader, oids: list[int], locato
         fail(str(error))
     progress.end()
     sys.stdout.write(f"finish check{'' if dry_run else '&repair'} {name_text(header.name)}\n")
-    return checker.wrong
+    return bool(checker.wrong if dry_run else locator.thin and checker.unrepaired)
 
 
 def _check_existence(session: Session, shown: str, header: InodeHeader, oids: list[int]) -> None:
@@ -94,7 +95,7 @@ def _check_existence(session: Session, shown: str, header: InodeHeader, oids: li
     ring = ring_of(locator, session.nodes, session.epoch)
     wanted: dict[str, list[int]] = {node.id.text: [] for node in session.nodes}
     for oid in oids:
-        for node in locator.nodes_of(ring, oid, header.nr_copies):
+        for node in locator.nodes_of(ring, oid, locator.redundancy_of(oid, header)[0]):
             wanted[node.id.text].append(oid)
     lost = 0
     for node in session.nodes:

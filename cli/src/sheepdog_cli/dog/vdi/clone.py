@@ -30,6 +30,7 @@ from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.management import EXPLAINED, api_name, classic_words, cluster
 from sheepdog_cli.dog.options import Raw, Verbose
 from sheepdog_cli.dog.output import Progress
+from sheepdog_cli.dog.room import NoSpaceCheck, SpaceDryRun, check_room, room_guard
 from sheepdog_cli.dog.session import Quit, Session, complain, describe, fail, misuse, name_bytes, name_text
 from sheepdog_cli.dog.suggestions import volume_names
 from sheepdog_cli.dog.termination import cleaning_up_on_signals
@@ -51,6 +52,8 @@ def clone(
     prealloc: Prealloc = False,
     alone: Annotated[bool, Option("-n", "--no-share", help="copy the objects instead of sharing them")] = False,
     disk_class: DiskClass = None,
+    dry_run: SpaceDryRun = False,
+    no_space_check: NoSpaceCheck = False,
     raw: Raw = False,
     verbose: Verbose = False,
 ) -> None:
@@ -60,6 +63,14 @@ def clone(
     if not selector:
         misuse("Only snapshot VDIs can be cloned", "Please specify the '-s' option")
     inode = open_inode(session, source, selector)
+    if alone or prealloc or dry_run:
+        header = inode.header
+        redundancy = redundancy_text(header.nr_copies, header.copy_policy)
+        copied = ById(stable_id(header.vdi_id, header.create_time)) if alone and not prealloc else None
+        check_room(
+            session, f"create VDI {target}", {redundancy: header.vdi_size * prealloc}, dry_run=dry_run,
+            skip=no_space_check, snapshot=copied, disk_class=_class_of(session, header, disk_class),
+        )  # fmt: skip
     with cleaning_up_on_signals():
         if alone:
             vid = _copy(session, inode, target, disk_class, prealloc=prealloc)
@@ -71,6 +82,13 @@ def clone(
     if verbose:
         prefix = "" if raw else "VDI ID of newly created clone: "
         sys.stdout.write(f"{prefix}{vid:x}\n")
+
+
+def _class_of(session: Session, header: InodeHeader, wanted: str | None = None) -> str:
+    try:
+        return placing.disk_classes(session.call)(header.vdi_id) if wanted is None else wanted
+    except SheepdogError:
+        return ""  # the creation reports that
 
 
 @contextmanager
@@ -174,7 +192,9 @@ def _fill(session: Session, source: volume.Inode, vid: int, *, holes: bool) -> N
     progress = Progress(size)
     indexes = range(source.header.objects) if holes else (index for index, _ in source.map.items())
     reserve = holes and is_thin(session)
+    room = room_guard(session.call, progress, _class_of(session, target.header))
     for index in indexes:
+        room.take(source.object_bytes)
         owner = source.map.get(index)
         if owner:
             data = volume.read_object(session.call, data_oid(owner, index), source.object_bytes)

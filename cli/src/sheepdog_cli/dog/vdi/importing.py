@@ -37,6 +37,7 @@ from sheepdog_cli.dog.images.saving import FORMATS
 from sheepdog_cli.dog.images.streams import CannotRead
 from sheepdog_cli.dog.images.zeros import runs
 from sheepdog_cli.dog.passphrases import PassphraseFile
+from sheepdog_cli.dog.room import room_guard
 from sheepdog_cli.dog.session import EXIT_EXISTS, EXIT_FAILURE, Quit, Session, complain, fail, misuse, name_bytes
 from sheepdog_cli.dog.termination import cleaning_up_on_signals
 from sheepdog_cli.dog.transfer import Meter, side_by_side
@@ -247,9 +248,11 @@ class _Import:
             used = list(runs(data))
             if used:
                 begin, end = used[0][0], used[-1][1]
+                room.take(end - begin)
                 disk.write(chunk.offset + begin, memoryview(data)[begin:end])
             meter.advance(chunk.done)
 
+        room = room_guard(self._volumes.call, disk_class=self._new.disk_class)
         meter.begin(content.total)
         try:
             side_by_side(chunks if content.size is not None else self._growing(chunks, opened), write, meter)
@@ -258,6 +261,7 @@ class _Import:
         except OSError as error:
             raise CannotRead(error.strerror or str(error)) from error
         finally:
+            room.stop()
             meter.end()
 
     def _known(self, opened: OpenDisk) -> Callable[[int], bool]:

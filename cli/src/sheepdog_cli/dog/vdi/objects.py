@@ -61,17 +61,18 @@ def location(
         oid, epoch = data_oid(owner, index), session.epoch
     locator = locator_of(session)
     ring = ring_of(locator, session.nodes, session.epoch)
-    wanted = [node.id.text for node in locator.nodes_of(ring, oid, header.nr_copies)]
+    copies, _ = locator.redundancy_of(oid, header)
+    wanted = [node.id.text for node in locator.nodes_of(ring, oid, copies)]
     if as_json:
         answers = {node.id.text: _has(session, node, oid, epoch) for node in session.nodes}
-        print_json({"oid": format_oid(oid), "copies": header.nr_copies, "nodes": answers, "placement": wanted})
+        print_json({"oid": format_oid(oid), "copies": copies, "nodes": answers, "placement": wanted})
         return
     if index is None:
         out(f"Looking for the inode object 0x{header.vdi_id:x} with {count} nodes\n\n")
     else:
         out(
             f"Looking for the object {format_oid(oid)} (vid 0x{header.vdi_id:x} idx {index}, "
-            f"{header.nr_copies} copies) with {count} nodes\n\n"
+            f"{copies} copies) with {count} nodes\n\n"
         )
     for node in session.nodes:
         has = _has(session, node, oid, epoch)
@@ -80,9 +81,9 @@ def location(
             out(f"{node.id.text} {verb} the object\n")
     storing = sum(1 for node in session.nodes if node.vnodes)
     out("\n")
-    if header.nr_copies > storing:
+    if copies > storing:
         out(
-            f"Because number of nodes ({storing}) is less than number of copies ({header.nr_copies}), "
+            f"Because number of nodes ({storing}) is less than number of copies ({copies}), "
             "the object should be located at every nodes.\n"
         )
         return

@@ -10,11 +10,13 @@ changes is kept: it becomes a snapshot without tag itself, and the name goes on 
 
 from __future__ import annotations
 
+import os
 import shlex
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import NamedTuple
+from functools import partial
+from typing import BinaryIO, NamedTuple
 
 from typer import Typer
 
@@ -27,12 +29,14 @@ from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.backup import BackupRecord, read_backup
 from sheepdog.model.inode import PLAIN, InodeHeader
 from sheepdog.model.overlays import volume_of
+from sheepdog.model.policy import redundancy_text
 from sheepdog.model.settings import ATTACHED, INCOMPLETE, OF_VOLUMES, STREAM_RESTORE, Change
 from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.output import Progress
 from sheepdog_cli.dog.passphrases import header_of
+from sheepdog_cli.dog.room import NoSpaceCheck, SpaceDryRun, check_room, room_guard
 from sheepdog_cli.dog.session import (
     EXIT_FAILURE,
     EXIT_SYSTEM,
@@ -59,7 +63,13 @@ app = Typer()
 
 @app.command("restore", context_settings=classic("saphTBI", forgotten="s"))
 def restore(
-    session: Session, shown: VolumeName, selector: Snapshot = NO_SELECTOR, batch: Batch = None, pause_s: Interval = 0
+    session: Session,
+    shown: VolumeName,
+    selector: Snapshot = NO_SELECTOR,
+    batch: Batch = None,
+    pause_s: Interval = 0,
+    dry_run: SpaceDryRun = False,
+    no_space_check: NoSpaceCheck = False,
 ) -> None:
     """Create a snapshot from the output of 'dog vdi backup'."""
     session.load_nodes()
@@ -79,6 +89,8 @@ def restore(
     # The stream is looked at before anything changes.
     if not _is_backup(head):
         fail("The backup file is corrupted", EXIT_SYSTEM)
+    sizes = {redundancy_text(base.header.nr_copies, base.header.copy_policy): _length(stream, consume=dry_run)}
+    check_room(session, f"restore {shown}", sizes, dry_run=dry_run, skip=no_space_check, sparse=True)
     with suppress(RequestError, TransportError, ProtocolError):  # no working vdi, which the next step finds out
         # For a while the name has other content, which a guest would write into.
         refuse_used(session, shown, NO_SELECTOR, f"Failed to restore {shown}", "Close it first.")
@@ -90,6 +102,16 @@ def restore(
     except (RequestError, TransportError, ProtocolError) as error:
         fail(f"Failed to restore {shown}: {error}")
     _say_where(session, shown, made)
+
+
+def _length(stream: BinaryIO, *, consume: bool) -> int:
+    """The size of a file. That of a pipe is known only if it may be read to its end, and otherwise counts as 0."""
+    if consume:
+        return sum(map(len, iter(partial(stream.read, 1 << 20), b"")))
+    try:
+        return os.fstat(stream.fileno()).st_size
+    except OSError:
+        return 0
 
 
 def _refuse_restricted(session: Session, shown: str) -> None:
@@ -227,9 +249,11 @@ def _apply(session: Session, base: volume.Inode, vid: int, read: object) -> None
     disk = volume.Volume(volume.Inode(session.call, buffer), flags=Flag.DIRECT)
     # A stream does not say how long it is; its records go through the volume in order.
     progress = Progress(disk.size)
+    room = room_guard(session.call, progress)
     try:
         for record in read_backup(read):  # type: ignore[arg-type]  # a function of one int
             _check(record, disk)
+            room.take(disk.inode.object_bytes)
             if not record.index and SUBSYSTEM in bytes(record.data[:HEAD_BYTES]) and header_of(base) is None:
                 set_record(disk.inode, PLAIN)  # a guest wrote that, and a stream has no place for the record
             disk.write_piece(volume.Piece(record.index, record.offset, len(record.data)), record.data)

@@ -39,7 +39,7 @@ def track(
     check_index(index)
     inode = open_inode(session, shown, selector, then="FATAL: no inode objects")
     header = inode.header
-    vid, copies, count = header.vdi_id, header.nr_copies, len(session.nodes)
+    vid, count = header.vdi_id, len(session.nodes)
     if given is not None:
         oid = given
         heading = f"Tracking the object {format_oid(oid)} (the inode vid 0x{vid:x}) with {count} nodes"
@@ -61,6 +61,7 @@ def track(
         complain(f"Response's result: {describe(stat.result)}")
         raise Quit(EXIT_SYSTEM)
     locator = locator_of(session)
+    copies, _ = locator.redundancy_of(oid, header)
     places = [
         (entry.epoch, _places(locator, ring_of(locator, entry.nodes, entry.epoch), oid, copies))
         for entry in stat.entries

@@ -8,11 +8,13 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import cache
 
 from sheepdog.errors import ProtocolError, SheepdogError
 from sheepdog.model.farm import (
     LOG_NAME,
     OBJECTS_NAME,
+    SLICE_BYTES,
     SnapshotLog,
     SnapshotRecord,
     TrunkEntry,
@@ -114,6 +116,13 @@ class Farm:
         """
         return b"".join(self._load(piece) for piece in self._slice_list(digest))
 
+    def data_bytes(self, digest: bytes) -> int:
+        """The size of those slices of an object that are not all zeros.
+
+        :raises FarmError: missing or damaged.
+        """
+        return SLICE_BYTES * sum(piece != _zeros_digest() for piece in self._slice_list(digest))
+
     def load_head(self, digest: bytes) -> bytes:
         """The first slice of an object.
 
@@ -195,3 +204,8 @@ def _locked(directory: str) -> Iterator[None]:
         yield
     finally:
         os.close(handle)
+
+
+@cache
+def _zeros_digest() -> bytes:
+    return digest_of(bytes(SLICE_BYTES))

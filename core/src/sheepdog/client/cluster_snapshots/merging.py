@@ -72,6 +72,12 @@ class SavedVdi:
             if before.get(index) != after.get(index)
         )
 
+    def entries(self) -> list[TrunkEntry]:
+        """The data objects that a merge stores."""
+        changes = (one for position in range(len(self.headers)) for one in self.changed(position))
+        oids = (data_oid(owner, index) for index, owner in changes if owner)
+        return [self._entries[oid] for oid in oids if oid in self._entries]
+
     def vm_state(self, header: InodeHeader) -> range:
         """The numbers of its vm state objects."""
         return range(object_count(header.vm_state_size, header.block_size_shift) if header.vm_state_size else 0)

@@ -13,19 +13,20 @@ from sheepdog.client.walker import WalkedVdi
 from sheepdog.model.farm import SnapshotLog, TrunkEntry
 from sheepdog.model.ids import data_oid, inode_oid, object_bytes, vmstate_oid
 from sheepdog.model.inode import InodeHeader
+from sheepdog.model.trash import NAME_PREFIX
 
 
 def snapshot_objects(volumes: Iterable[WalkedVdi], names: Collection[bytes] = ()) -> dict[int, InodeHeader]:
     """The objects of the snapshots, each with the header of a snapshot that has it. The inodes come last.
 
     :param volumes: from a walk with ``maps`` and ``entries``.
-    :param names: only the snapshots of these volumes; empty means all.
+    :param names: only the snapshots of these volumes; empty means all. The trash is left out.
     """
     headers: list[InodeHeader] = []
     objects: dict[int, InodeHeader] = {}
     for walked in volumes:
         header = walked.header
-        if not header.is_snapshot or (names and header.name not in names):
+        if not header.is_snapshot or header.name.startswith(NAME_PREFIX) or (names and header.name not in names):
             continue
         headers.append(header)
         for index, owner in walked.items():

@@ -206,7 +206,7 @@ class Admin:
     async def _apply_shutdown(self, fields: Fields, sender: NodeId) -> None:
         running = self._state.status is ClusterStatus.OK
         recovery = self._backend.recovery.status()
-        clean = running and not recovery.in_recovery and not recovery.unfinished
+        clean = running and not (recovery.in_recovery or recovery.unfinished or self._backend.recovery.divergent)
         self._state.install(status=ClusterStatus.SHUTDOWN)
         if self._state.formatted and running:
             await self._membership.log.write_config(clean=clean)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import anyio
 
 from sheepdog.contracts.services import Clock
+from sheepdog.daemon.census.service import Censuses
 from sheepdog.daemon.cluster.directory_check import DirectoryCheck
 from sheepdog.daemon.cluster.generations import Activity, Generations
 from sheepdog.daemon.cluster.membership import Membership
@@ -28,6 +30,7 @@ class Directories:
         membership: Membership,
         backend: Backend,
         peers: PeerCaller,
+        censuses: Censuses,
         clock: Clock,
         identity: Identity,
         notes: Notes,
@@ -42,7 +45,8 @@ class Directories:
             state, membership.log, membership.sections, backend, identity, self._activity, resume_after_s
         )
         self.refusals = Refusals(state, clock)
-        self._resume = Resume(state, membership, self.generations.reports, clock, resume_after_s)
+        take_census = partial(censuses.take, fresh=False)
+        self._resume = Resume(state, membership, self.generations.reports, take_census, clock, resume_after_s)
         membership.guard = DirectoryCheck(state, membership, backend, peers, self.generations, self.refusals)
 
     async def run(self) -> None:

@@ -128,7 +128,7 @@ class Health:
         ``open_volumes``: how many are open through it. ``slow``: node -> a ``latencies.Slowness`` as a list.
         ``local_access``: ``socket`` or ``loopback``; empty for a sheep that does not ask for certificates.
         ``recovery`` also has ``clean_epoch`` and ``lacking`` as in ``interfaces.Recovery``, and ``awaited``: the absent
-        nodes for which all its remaining work waits -> for how many more seconds; and ``misplaced``.
+        nodes for which all its remaining work waits -> for how many more seconds; ``misplaced`` and ``paused``.
 
         :param more: also ``loads``: kind -> counts, seconds, bytes, failed, as ``Measurements.loads``.
         """
@@ -161,6 +161,7 @@ class Health:
                 "object_bytes": state.object_bytes_max(),
                 "clean_epoch": backend.recovery.clean_epoch,
                 "misplaced": recovery.misplaced,
+                "paused": recovery.paused,
                 "lacking": backend.recovery.lacking,
                 "awaited": {one.node.id.text: one.until_s - self._clock.monotonic() for one in recovery.awaited},
             },

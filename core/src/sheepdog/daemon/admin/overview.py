@@ -33,11 +33,13 @@ from sheepdog.daemon.admin.measuring import zones_needed
 from sheepdog.daemon.admin.space import Space
 from sheepdog.daemon.catalog.unavailable_volumes import Absence
 from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.census.service import Censuses
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.interfaces import Backend, PeerCaller
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
 from sheepdog.model.attachments import Attachments
+from sheepdog.model.census import Census
 from sheepdog.model.epochs import EpochRecord
 from sheepdog.model.health import (
     WORDS,
@@ -51,6 +53,7 @@ from sheepdog.model.health import (
     missed,
     serving,
     worth_asking,
+    worth_counting,
 )
 from sheepdog.model.node import Node
 from sheepdog.model.policy import redundancy_text
@@ -95,6 +98,7 @@ class ClusterOverview(Overview):
         vdis: Vdis,
         absence: Absence,
         space: Space,
+        censuses: Censuses,
     ) -> None:
         self._state = state
         self._membership = membership
@@ -106,11 +110,13 @@ class ClusterOverview(Overview):
         self._vdis = vdis
         self._absence = absence
         self._space = space
+        self._censuses = censuses
         self._looking = anyio.Lock()
+        self._listing = anyio.Lock()
         self._last = ClusterState()
         self._jobs: dict[str, Job] = {}
         self._asked = -FRESH_S
-        self._begun = self._ended = 0  # the numbers of the last looks
+        self._begun = self._ended = 0  # the numbers of the last lists of jobs
         self._copied: tuple[float, int] | None = None
         self._readable = Readable()
         self._left: tuple[int, dict[str, int]] = (0, {})
@@ -118,13 +124,9 @@ class ClusterOverview(Overview):
     async def look(self) -> ClusterState:
         async with self._looking:
             if self._clock.monotonic() - self._asked >= FRESH_S or self._last.epoch != self._state.epoch:
-                await self._look_again()
+                self._last = await self._look()
+                self._asked = self._clock.monotonic()
             return self._last
-
-    async def _look_again(self) -> None:
-        self._begun += 1
-        number, self._last = self._begun, await self._look()
-        self._asked, self._ended = self._clock.monotonic(), number
 
     async def jobs(self) -> dict[str, Job]:
         """Returns all long work in the cluster by id.
@@ -133,9 +135,11 @@ class ClusterOverview(Overview):
         caller would take for finished.
         """
         earlier = self._begun
-        async with self._looking:
+        async with self._listing:
             if self._ended <= earlier:
-                await self._look_again()
+                self._begun += 1
+                number, self._jobs = self._begun, all_jobs(await self.ask_all(self._nodes()))
+                self._ended = number
             return self._jobs
 
     async def history(self, count: int) -> Sequence[EpochState]:
@@ -161,12 +165,13 @@ class ClusterOverview(Overview):
 
     # ---- one look
 
+    def _nodes(self) -> list[Node]:
+        nodes = (member.node for member in self._membership.members())
+        return sorted(nodes, key=lambda node: (node.id.address, node.id.port)) or [self._state.me]
+
     async def _look(self) -> ClusterState:
         state, epoch = self._state, self._state.epoch  # the answers may be older than a later epoch
-        nodes = sorted(
-            (member.node for member in self._membership.members()), key=lambda node: (node.id.address, node.id.port)
-        )
-        nodes = nodes or [state.me]
+        nodes = self._nodes()
         members = await self.ask_all(nodes)
         more = worth_asking(members)
         others = await self.ask_all([node for node in self._membership.epoch_nodes if node.id.text in more])
@@ -177,8 +182,8 @@ class ClusterOverview(Overview):
             facts.gone = await self._gone(nodes)
             facts.unread = await self._unread() if facts.gone else ()
             facts.speed = self._speed(members)
+            facts.census = await self._censuses.take(fresh=False) if worth_counting(members) else None
         problems = judge(facts)
-        self._jobs = all_jobs(members)
         freed = [member.health.get("freed", (0, 0)) for member in members if member.health]
         awaited = [node.text for node in self._membership.awaited()] if self._membership.admitted else []
         return ClusterState(
@@ -193,6 +198,7 @@ class ClusterOverview(Overview):
             freed=(sum(done for done, _ in freed), sum(total for _, total in freed)),
             jobs=tuple(JobState(*job) for job in jobs_of(members)),
             absent=tuple(AbsentNode(*one) for one in missed(facts)) or tuple(map(AbsentNode, awaited)),
+            census=facts.census or Census(reason="a member does not answer, or this node does not serve"),
         )
 
     async def ask_all(self, nodes: Sequence[Node]) -> list[Member]:

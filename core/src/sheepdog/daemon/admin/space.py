@@ -24,7 +24,8 @@ import cbor2
 from sheepdog.contracts.overview import VolumeSpace
 from sheepdog.contracts.services import Clock
 from sheepdog.contracts.store import ObjectStore
-from sheepdog.daemon.admin.space_count import SHARD, ShardSizes, Step, advance, families, list_shards, step
+from sheepdog.daemon.admin.space_count import SHARD, ShardSizes, list_shards
+from sheepdog.daemon.census.map_steps import Step, advance, families, step
 from sheepdog.daemon.interfaces import Backend, Buffer, Objects, PeerCaller, Spawn
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError, StoreError, TransportError

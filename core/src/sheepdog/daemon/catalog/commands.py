@@ -112,6 +112,7 @@ class Commands:
             "coding": self._coding,
             "key": self._key,
             "rename": self._rename,
+            "locate": renames.locate,
             "attributes": renames.attributes.serve_member,
             "objects": unmapped.search.serve_member,
             "find-attributes": renames.attributes.serve_cluster,

@@ -6,7 +6,7 @@ Open volumes call ``VdiControl``, which ``control.Control`` implements. The cata
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Sequence
+from collections.abc import Awaitable, Callable, Collection, Container, Sequence
 from typing import NamedTuple, Protocol
 
 from sheepdog.contracts.services import VolumeInfo
@@ -49,7 +49,9 @@ class VolumeContents:
         """Some of the ranges that differ between two snapshots, and the offset to go on from; 0 at the end."""
         raise InvalidParameters("this sheep cannot compare snapshots")
 
-    async def unshare(self, header: InodeHeader, own: Container[int], report: Callable[[int, int], None]) -> bool:
+    async def unshare(
+        self, header: InodeHeader, own: Container[int], report: Callable[[int, int], Awaitable[None]]
+    ) -> bool:
         """Copies the objects of a working volume that belong to other vids than ``own``. Returns False if none does.
 
         :param report: is told how many objects are done, of how many. It may end the work by raising.

@@ -18,6 +18,7 @@ from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section
+from sheepdog.daemon.interfaces import Spawn
 from sheepdog.errors import InvalidParameters, ObjectNotFound, SheepdogError, VdiExists
 from sheepdog.model.attribute import ATTRIBUTE_BYTES, Attribute
 from sheepdog.model.hashing import vdi_hash
@@ -36,10 +37,13 @@ RENAME = "vdi.renamed"
 class Renames:
     """Of one sheep."""
 
-    def __init__(self, vdis: Vdis, attributes: ObjectSearch) -> None:
+    def __init__(self, vdis: Vdis, attributes: ObjectSearch, spawn: Spawn) -> None:
         self._vdis = vdis
         self._state = vdis.state
         self.attributes = attributes
+        self._spawn = spawn
+        self._unchecked: set[bytes] = set()  # names whose vids may have a former name in the table
+        vdis.state.observe(self._check_names)
         vdis.sections.register(RENAME, self._apply)
         vdis.settings.follow(RENAMED, self._strayed)
         vdis.settlers[RENAMING] = self._settle
@@ -67,6 +71,18 @@ class Renames:
             await vdis.settings.change([Change(RENAMING, name, decode_name(target))])
             await self._carry_out(section, name, target)
         await vdis.barrier.wait()
+
+    async def locate(self, fields: Fields) -> Fields:
+        """The command ``locate``: a client has loaded these vids under a name whose hash does not lead to them."""
+        name, vids = messages.octets(fields, "name"), unpack_numbers(messages.text(fields, "vids"))
+        async with self._vdis.sections.exclusive():
+            for vid in vids:
+                if not name or vid not in self._state.vdis.in_use or (await self._vdis.header(vid)).name != name:
+                    raise InvalidParameters(f"vid={vid:x} does not have the name {decode_name(name)}")
+            known = sorted({*vids, *self._state.vdis.strays.get(name, ())})
+            await self._vdis.settings.change([Change(RENAMED, name, pack_numbers(known))])
+        await self._vdis.barrier.wait()
+        return {}
 
     def _called(self, name: bytes) -> list[int]:
         return [known.vid for known in self._state.vdis.states() if known.name == name and not known.deleted]
@@ -137,5 +153,29 @@ class Renames:
             text = self._vdis.settings.text(RENAMED, one)
             if text:
                 strays[one] = unpack_numbers(text)
+                self._unchecked.add(one)
             else:
                 strays.pop(one, None)
+        self._check_names()
+
+    def _check_names(self) -> None:
+        """After a total outage, the table can come from a node that has missed a rename, or had not saved it yet."""
+        table = self._state.vdis
+        while self._unchecked and self._state.serving:
+            name = self._unchecked.pop()
+            for known in map(table.get, table.strays.get(name, ())):
+                if known is not None and known.name not in (name, b""):
+                    self._spawn(self._correct_name, known.vid, name)
+
+    async def _correct_name(self, vid: int, name: bytes) -> None:
+        """The table takes the name if both the setting and the inode have it."""
+        try:
+            header = await self._vdis.header(vid)
+        except SheepdogError as error:
+            logger.info("the name of vid=%x cannot be checked yet: %s", vid, error)
+            self._unchecked.add(name)  # for the next change of state
+            return
+        table = self._state.vdis
+        if header.name == name and vid in table.strays.get(name, ()) and (known := table.get(vid)) and known.name:
+            table.put(replace(known, name=name))
+            self._vdis.snapshot_names.forget(vid)

@@ -3,34 +3,45 @@
 An acknowledged change is on every replica node of the epoch in which it was made. It stays there until all members have
 finished recovery in a later epoch. So it is enough to look at the epochs since the last clean one: in each of them,
 every object must have had enough shards on the given hosts. Shards are in different zones, and any combination of zones
-may occur, so the test counts zones and needs no list of objects.
+may occur, so the test counts zones. It thus also holds for objects that are yet to be written, and for volumes that
+only absent hosts know. The census says which redundancies are in use.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from sheepdog.daemon.state import SheepState
+from sheepdog.model.census import Census, RedundancyInUse
 from sheepdog.model.node import NodeId
-from sheepdog.model.policy import data_strips
+from sheepdog.model.plural import plural
 from sheepdog.model.ring import Ring
 
 EPOCHS_MAX = 256  # a longer history is not examined
 
 
-def redundancies(state: SheepState, disk_class: str = "") -> set[tuple[int, int]]:
-    """(shards stored, shards needed to read) of the cluster's default and of every volume.
+def redundancies(state: SheepState, census: Census | None = None, disk_class: str = "") -> list[RedundancyInUse]:
+    """The redundancies of the objects that volumes refer to, the widest first, and the cluster's default.
 
-    :param disk_class: only of the volumes in that class, or the default if it has none.
+    :param census: without a count, every vid counts whose objects a living volume may refer to.
+    :param disk_class: only of the objects in that class, or the default if it has none.
     """
-    kinds = {
-        (volume.copies, volume.copy_policy)
-        for volume in state.vdis.states()
-        if not volume.deleted and (not disk_class or state.class_of(volume.vid) == disk_class)
-    }
-    if not (disk_class and kinds):
-        kinds.add((state.copies, state.copy_policy))
-    return {(copies, data_strips(policy) if policy else 1) for copies, policy in kinds if copies}
+    if census is not None and census.counted:
+        kinds = list(census.redundancies)
+    else:
+        table = state.vdis
+        living = (one for one in table.states() if one.copies and (not one.deleted or table.may_live_on(one.vid)))
+        declared = {(one.copies, one.copy_policy, state.class_of(one.vid)) for one in living}
+        kinds = [RedundancyInUse(*kind) for kind in sorted(declared)]
+    kinds = [kind for kind in kinds if disk_class in ("", kind.disk_class)]
+    if state.copies and not (disk_class and kinds):
+        kinds.append(RedundancyInUse(state.copies, state.copy_policy))
+    return sorted(kinds, key=lambda kind: -kind.shards)
+
+
+def in_the_way(kind: RedundancyInUse) -> str:
+    """The end of a refusal, which names the volumes that have this redundancy."""
+    return f" (this concerns {kind.volumes})" if kind.volumes.count else ""
 
 
 def class_widths(state: SheepState) -> dict[str, int]:
@@ -45,7 +56,7 @@ def class_widths(state: SheepState) -> dict[str, int]:
 async def find_gap(
     epochs: range,
     ring_of: Callable[[int], Awaitable[Ring | None]],
-    kinds: set[tuple[int, int]],
+    kinds: Sequence[RedundancyInUse],
     has_data: Callable[[NodeId, int], bool],
 ) -> str | None:
     """Why the hosts may lack the newest version of an object; ``None`` if they have all of them.
@@ -61,11 +72,9 @@ async def find_gap(
             return f"the members of epoch {epoch} are not known"
         lacking = [node for node in ring.storage if not has_data(node.id, epoch)]
         zones = len({node.zone for node in lacking})
-        for stored, needed in sorted(kinds):
-            if zones and min(stored, ring.zones) - zones < needed:
-                kind = f"{stored} {'copy' if stored == 1 else 'copies'}"
-                if needed > 1:
-                    kind = f"the erasure code {needed}:{stored - needed}"
+        for kind in sorted(kinds, key=lambda kind: kind.shards):
+            if zones and min(kind.shards, ring.zones) - zones < kind.shards_to_read:
+                what = f"the erasure code {kind.redundancy}" if kind.policy else plural(kind.shards, "copy", "copies")
                 names = ", ".join(node.id.text for node in lacking)
-                return f"volumes with {kind} need data that {names} stored in epoch {epoch}"
+                return f"volumes with {what} need data that {names} stored in epoch {epoch}{in_the_way(kind)}"
     return None

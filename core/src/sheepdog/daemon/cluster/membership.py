@@ -542,9 +542,9 @@ class Membership(SessionKeeper):
         if transfer.status is ClusterStatus.OK:
             if transfer.lifted:
                 self._backend.recovery.membership_changed(Ring(transfer.before_nodes, self.classes), True)
-            elif not self.log.clean:
-                self._backend.recovery.membership_changed(ring, False)
-            self.log.clean = False
+                self.log.clean = False
+            else:
+                self._continue_epoch(ring)
         self._attach()
         self._send_soon(messages.READY)
         self._fetch_epochs()
@@ -645,10 +645,15 @@ class Membership(SessionKeeper):
         ring = self._ring()
         state.install(status=ClusterStatus.OK, members=tuple(member.node for member in self.members()), ring=ring)
         logger.info("epoch=%d continues, members=%d", state.epoch, len(ring.nodes))
-        if not self.log.clean:
-            self._backend.recovery.membership_changed(ring, False)
-        self.log.clean = False
+        self._continue_epoch(ring)
         self._fetch_epochs()
+
+    def _continue_epoch(self, ring: Ring) -> None:
+        recovery, clean, self.log.clean = self._backend.recovery, self.log.clean, False
+        if clean:
+            recovery.resumed()
+        else:
+            recovery.membership_changed(ring, False)
 
     async def formatted(self, time: int) -> None:
         """After a format: epoch 1 of the present members, nothing to recover."""

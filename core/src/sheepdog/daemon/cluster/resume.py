@@ -1,7 +1,7 @@
 """Lets a waiting cluster continue without its absent members when that cannot lose an acknowledged write.
 
-Two things must hold. The present hosts have every object of every epoch that they know (``coverage``), and the absent
-hosts cannot have served in a later epoch. The second is known in two cases:
+Two things must hold. The present hosts have every object of every epoch that they know (``coverage`` and the census),
+and the absent hosts cannot have served in a later epoch. The second is known in two cases:
 
 * More than half of the last epoch's members stopped in a ``dog cluster shutdown`` and have not served since.
 * The sheep are their own Raft voters. The present ones are a majority, so no epoch can have begun without one of them.
@@ -16,6 +16,7 @@ Every member evaluates this, so that each can explain it. The oldest one acts wh
 from __future__ import annotations
 
 import logging
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import anyio
@@ -28,6 +29,7 @@ from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.identity import LEFT, SHUT_DOWN
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
+from sheepdog.model.census import Census
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.node import NodeId
 
@@ -35,18 +37,26 @@ logger = logging.getLogger(__name__)
 
 RESUME = "cluster.resume"
 LOOK_S = 1.0
+COUNT_S = 3.0  # for a census; a health report has to wait for it
 
 
 class Resume:
     """Of one sheep. ``run`` is its background task."""
 
     def __init__(
-        self, state: SheepState, membership: Membership, reports: HostReports, clock: Clock, after_s: int
+        self,
+        state: SheepState,
+        membership: Membership,
+        reports: HostReports,
+        take_census: Callable[[], Awaitable[Census]],
+        clock: Clock,
+        after_s: int,
     ) -> None:
         """:param after_s: the grace period; 0: this sheep waits for all members, and so does its cluster."""
         self._state = state
         self._membership = membership
         self._reports = reports
+        self._take_census = take_census
         self._clock = clock
         self._after_s = after_s
         self._due_s: float | None = None
@@ -117,14 +127,21 @@ class Resume:
             if report is None or not report.resume_after_s:
                 return f"{member.node.id.text} runs without --resume-after"
             reports[member.node.id] = report
+        census = Census(reason="the hosts are still counting their objects")
+        with anyio.move_on_after(COUNT_S):
+            census = await self._take_census()
+        if census.state == "counting":
+            return census.reason
         epoch = self._state.epoch
         first = max(1, min(epoch, max((report.last_clean_epoch for report in reports.values()), default=0)))
         gap = await find_gap(
             range(first, epoch + 1),
             self._membership.epoch_ring,
-            redundancies(self._state),
+            redundancies(self._state, census),
             lambda node, number: self._reports.has_data(node, number, epoch),
         )
+        if gap is None and census.objects.unreadable:
+            gap = f"the present hosts cannot read all objects of {census.affected.get('unreadable', 'the volumes')}"
         return gap or await self._later_epoch(reports, epoch)
 
     async def _later_epoch(self, reports: dict[NodeId, Report], epoch: int) -> str | None:

@@ -12,27 +12,28 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
+from functools import partial
 from typing import Any
 
 import anyio
 
+from sheepdog.daemon.admin.room import Room
 from sheepdog.daemon.catalog.interface import VolumeContents
 from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section
 from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.management.move_checks import MoveChecks
 from sheepdog.daemon.management.scheme_switch import SchemeSwitch
 from sheepdog.errors import ConfigError, InvalidParameters, RequestError, SheepdogError
-from sheepdog.model.clusterinfo import ClusterFlag
+from sheepdog.model.disk_classes import class_name
 from sheepdog.model.features import Feature
 from sheepdog.model.inode import InodeHeader
-from sheepdog.model.plural import plural
 from sheepdog.model.policy import CopyPolicy
-from sheepdog.model.reshaping import OBJECT_BYTES_MAX, Intent
-from sheepdog.model.settings import CACHE, FLATTENING, MOVING, REPLICATED_ONLY, Change
-from sheepdog.model.sizes import format_size
+from sheepdog.model.reshaping import Intent, cancelled_text
+from sheepdog.model.settings import FLATTENING, MOVING, Change
 from sheepdog.model.vdi_lookup import LookupResult
 from sheepdog.wire.results import Result
 
@@ -56,12 +57,14 @@ class _Progress:
 
 
 class Reshaping:
-    """Serves ``recode`` and ``flatten``, and does their work while this sheep leads."""
+    """Serves the commands about moves and flattening, and does their work while this sheep leads."""
 
     def __init__(
         self,
         vdis: Vdis,
         switch: SchemeSwitch,
+        room: Room,
+        cancel_class_move: Callable[[bytes, int], Awaitable[Fields | None]],
         bind: Callable[[int], Awaitable[object]],
         contents: Callable[[], VolumeContents],
         dice: random.Random,
@@ -72,6 +75,9 @@ class Reshaping:
         self._state = vdis.state
         self._settings = vdis.settings
         self._switch = switch
+        self._room = room
+        self._checks = MoveChecks(vdis, room)
+        self._cancel_class_move = cancel_class_move
         self._bind = bind
         self._contents = contents
         self._dice = dice
@@ -79,6 +85,14 @@ class Reshaping:
         self._working: dict[str, _Progress] = {}  # by token
         self._places = anyio.Semaphore(AT_ONCE)
         self._settings.follow(MOVING, self._moves_changed)
+        self.handlers: dict[str, Callable[[Fields], Awaitable[Fields]]] = {
+            "recode": partial(self._start, MOVING),
+            "flatten": partial(self._start, FLATTENING),
+            "plan-recode": partial(self._plan, MOVING),
+            "plan-flatten": partial(self._plan, FLATTENING),
+            "cancel-move": self._cancel_move,
+            "cancel-flatten": self._cancel_flatten,
+        }
 
     def _intents(self) -> dict[str, tuple[str, bytes, Intent]]:
         """By token, the subject and name of each setting, and what it says."""
@@ -108,59 +122,79 @@ class Reshaping:
 
     # ---- commands
 
-    async def recode(self, fields: Fields) -> Fields:
-        """The command ``recode``."""
-        try:
-            wanted = CopyPolicy.parse(messages.text(fields, "redundancy"))
-        except ConfigError as error:
-            raise InvalidParameters(str(error)) from None
-        return await self._start(fields, MOVING, wanted)
+    def _intent(self, subject: str, name: bytes) -> Intent | None:
+        return Intent.unpack(self._settings.text(subject, name))
 
-    async def flatten(self, fields: Fields) -> Fields:
-        """The command ``flatten``."""
-        return await self._start(fields, FLATTENING, None)
+    async def _plan(self, subject: str, fields: Fields) -> Fields:
+        """The commands ``plan-recode`` and ``plan-flatten``."""
+        name, wanted = messages.octets(fields, "name"), _wanted(subject, fields)
+        await self._settings.complete()
+        vid, header = await self._vdis.find(name, b"", 0)
+        expect_vid(messages.integer(fields, "vid"), vid)
+        running = self._intent(subject, name)
+        returns = running is not None and wanted is not None and wanted == running.former
+        if wanted is not None:
+            self._checks.check(header, wanted, returns=returns)
+        if returns or (running is not None and running.redundancy == wanted):
+            return asdict(await self._room.plan(0, self._state.class_of(vid)))  # a repetition is never refused
+        disk_class = class_name(messages.text(fields, "class")) if "class" in fields else None
+        return asdict(await self._checks.plan(header, wanted, disk_class))
 
-    async def _start(self, fields: Fields, subject: str, wanted: CopyPolicy | None) -> Fields:
-        name = messages.octets(fields, "name")
+    async def _start(self, subject: str, fields: Fields) -> Fields:
+        """The commands ``recode`` and ``flatten``."""
+        await self._plan(subject, fields)
+        async with self._vdis.sections.exclusive() as section:
+            found = await self._look_up(section, fields)
+            answer = await self._record(section, found, subject, _wanted(subject, fields))
+        await self._vdis.barrier.wait()
+        return answer
+
+    async def _look_up(self, section: Section, fields: Fields) -> LookupResult:
+        found = await self._vdis.lookup(section, messages.octets(fields, "name"))
+        expect_vid(messages.integer(fields, "vid"), found.found()[0])
+        return found
+
+    async def _record(self, section: Section, found: LookupResult, subject: str, wanted: CopyPolicy | None) -> Fields:
+        """Records the intent, unless it is there already, and returns its job."""
+        _, header = found.found()
+        self._vdis.refuse_incomplete(header.name, b"", 0)
+        intent, now = self._intent(subject, header.name), CopyPolicy(header.nr_copies, header.copy_policy)
+        former = intent.former if intent is not None else None if wanted in (None, now) else now
+        if wanted is not None:
+            self._checks.check(header, wanted, returns=wanted == former)
+            await self._state.require(Feature.RECODING)
+            await self._bind(wanted.policy)
+        if intent is None or intent.redundancy != wanted:
+            intent = Intent.new(self._dice.getrandbits(48), wanted, former)
+            await self._settings.change_even_if_full([Change(subject, header.name, intent.pack())])
+        await self._renew(section, found, wanted)
+        return {"id": intent.job_id, "what": intent.job_text(header.name)}
+
+    async def _cancel_move(self, fields: Fields) -> Fields:
+        """The command ``cancel-move``."""
         await self._settings.complete()
         async with self._vdis.sections.exclusive() as section:
-            found = await self._vdis.lookup(section, name)
+            found = await self._look_up(section, fields)
             vid, header = found.found()
-            expect_vid(messages.integer(fields, "vid"), vid)
-            self._vdis.refuse_incomplete(name, b"", 0)
-            if wanted is not None:
-                self._check_move(header, wanted)
-                await self._state.require(Feature.RECODING)
-                await self._bind(wanted.policy)
-            intent = Intent.unpack(self._settings.text(subject, name))
-            if intent is None or intent.redundancy != wanted:
-                intent = Intent(f"{self._dice.getrandbits(48):012x}", wanted)
-                await self._settings.change_even_if_full([Change(subject, name, intent.pack())])
-            await self._renew(section, found, wanted)
+            intent = self._intent(MOVING, header.name)
+            answer = {"class": await self._cancel_class_move(header.name, vid), "redundancy": None}
+            if intent is not None and intent.former is not None:
+                answer["redundancy"] = await self._record(section, found, MOVING, intent.former)
+            elif intent is not None:
+                raise InvalidParameters("this move does not record the former redundancy; move the volume back to it")
         await self._vdis.barrier.wait()
-        return {"id": intent.job_id, "what": intent.job_text(name)}
+        return answer
 
-    def _check_move(self, header: InodeHeader, wanted: CopyPolicy) -> None:
-        state = self._state
-        if not state.thin:
-            raise InvalidParameters("a classic cluster cannot move volumes; 'dog cluster thin convert' converts it")
-        if state.flags & ClusterFlag.RECYCLE_VID:
-            raise InvalidParameters("a cluster that was formatted with --recyclevid cannot move volumes")
-        if header.is_hypervolume:
-            raise InvalidParameters("a hypervolume cannot be moved; 'dog vdi alter-copy' changes its replica count")
-        if wanted.policy and header.name in self._settings.of(CACHE):
-            raise InvalidParameters(f"{REPLICATED_ONLY}; make it write-through with 'dog vdi cache' first")
-        if (wanted.policy or header.copy_policy) and 1 << header.block_size_shift > OBJECT_BYTES_MAX:
-            limit = format_size(OBJECT_BYTES_MAX)
-            raise InvalidParameters(f"a move to or from erasure coding needs objects of at most {limit}")
-        disk_class = state.class_of(header.vdi_id)
-        zones = (state.ring.of_class(disk_class) if disk_class else state.ring).zones
-        if zones < wanted.copies:
-            whole = f"the disk class {disk_class}" if disk_class else "the cluster"
-            raise InvalidParameters(
-                f"redundancy {wanted} needs {plural(wanted.copies, 'zone')}, and {whole} has {zones} now; "
-                "start or add hosts, or choose less redundancy"
-            )
+    async def _cancel_flatten(self, fields: Fields) -> Fields:
+        """The command ``cancel-flatten``."""
+        await self._settings.complete()
+        async with self._vdis.sections.exclusive() as section:
+            name = (await self._look_up(section, fields)).found()[1].name
+            running = self._intent(FLATTENING, name)
+            if running is not None:
+                await self._settings.change_even_if_full([Change(FLATTENING, name, cancelled_text(running.job_id))])
+        await self._vdis.barrier.wait()
+        return {"cancelled": running is not None}
 
     async def _renew(self, section: Section, found: LookupResult, wanted: CopyPolicy | None) -> InodeHeader:
         """Returns the header of the working volume, which has the wanted redundancy. Open volumes follow it."""
@@ -177,12 +211,22 @@ class Reshaping:
 
     async def run(self, leads: Callable[[], bool]) -> None:
         """Starts the work of each intent while this sheep leads. Runs until it is cancelled."""
+        recorded = 0
         while True:
             await anyio.sleep(LOOK_S)
             if (self._settings.of(MOVING) or self._settings.of(FLATTENING)) and self._state.settings_complete:
                 for token in self._intents().keys() - self._working.keys() if leads() else ():
                     self._working[token] = _Progress()
                     self._spawn(self._work, token, leads)
+            elif self._state.epoch != recorded and leads() and not self._working:
+                recorded = self._state.epoch  # every switch begins an epoch
+                self._spawn(self._record_all)
+
+    async def _record_all(self) -> None:
+        try:
+            await self._switch.record_all()
+        except SheepdogError as error:
+            logger.info("the inodes of moved volumes are checked again in the next epoch: %s", error)
 
     async def _work(self, token: str, leads: Callable[[], bool]) -> None:
         progress = self._working[token]
@@ -219,9 +263,16 @@ class Reshaping:
             self._vdis.refuse_incomplete(name, b"", 0)
             working = await self._renew(section, await self._vdis.lookup(section, name), intent.redundancy)
             generations = await self._generations(name)
-        if await self._contents().unshare(working, generations, report):
+        older, former, target = generations - {working.vdi_id}, intent.former, intent.redundancy
+        if former and target and not (former.policy or target.policy) and target.copies >= former.copies:
+            await self._switch.undo_raise(token, older, target)
+
+        async def before_copy(done: int, total: int) -> None:
+            report(done, total)
+            await self._room.take(1 << working.block_size_shift, self._state.class_of(working.vdi_id))
+
+        if not intent.returns and await self._contents().unshare(working, generations, before_copy):
             return
-        older = generations - {working.vdi_id}
         if intent.redundancy is not None and await self._switch.step(token, older, intent.redundancy, report):
             return
         async with self._vdis.sections.exclusive() as section:
@@ -244,3 +295,10 @@ class Reshaping:
                     break
                 known = parent
         return frozenset(found)
+
+
+def _wanted(subject: str, fields: Fields) -> CopyPolicy | None:
+    try:
+        return CopyPolicy.parse(messages.text(fields, "redundancy")) if subject == MOVING else None
+    except ConfigError as error:
+        raise InvalidParameters(str(error)) from None

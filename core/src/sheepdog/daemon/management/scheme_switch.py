@@ -29,8 +29,8 @@ from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import COPY_POLICY_OFFSET, InodeHeader
 from sheepdog.model.node import NodeId
-from sheepdog.model.policy import CopyPolicy, parity_strips
-from sheepdog.model.reshaping import Pass
+from sheepdog.model.policy import CopyPolicy
+from sheepdog.model.reshaping import Pass, replicas_between
 from sheepdog.wire.results import Result
 
 SWITCH = "vdi.switched"
@@ -68,16 +68,29 @@ class SchemeSwitch:
         table = self._state.vdis
         await self._record(vids)
         others = sorted(vid for vid in vids if _redundancy(table, vid) != wanted)
-        # Two erasure codes would use the same keys for different shards, so the way leads through replicas.
         coded = [vid for vid in others if wanted.policy and _redundancy(table, vid).policy]
-        parity = max(map(parity_strips, [wanted.policy, *(_redundancy(table, vid).policy for vid in coded)]))
-        between = CopyPolicy(min(parity + 1, wanted.copies))
+        between = replicas_between((_redundancy(table, vid) for vid in coded), wanted)
         async with self._turn:
             for some, target in ((coded, between), (sorted(set(others) - set(coded)), wanted)):
                 for start in range(0, max(len(some), 1), VIDS_MAX):  # an empty pass waits for recovery
                     if await self._switch(token, some[start : start + VIDS_MAX], target, report):
                         return True
         return False
+
+    async def undo_raise(self, token: str, vids: Collection[int], wanted: CopyPolicy) -> None:
+        """Gives the vids fewer replicas at once, if recovery has not yet made those that the move has added.
+
+        This needs neither space nor a clean epoch, which that recovery may never reach on a full cluster.
+        """
+        state, clean_epoch = self._state, self._backend.recovery.clean_epoch
+        known = filter(None, map(state.vdis.get, sorted(vids)))
+        raised = [one for one in known if one.revision > clean_epoch and not one.copy_policy]
+        lowered = [one.vid for one in raised if one.copies > wanted.copies]
+        for start in range(0, len(lowered), VIDS_MAX):
+            async with self._vdis.sections.exclusive() as section:
+                some = lowered[start : start + VIDS_MAX]
+                await section.change(SWITCH, token=token, epoch=state.epoch, copies=wanted.copies, policy=0, vids=some)
+                await self._vdis.barrier.wait()
 
     async def _switch(self, token: str, vids: Sequence[int], target: CopyPolicy, report: Report) -> bool:
         """Returns False if these are only deleted vids that have no objects left."""
@@ -133,6 +146,13 @@ class SchemeSwitch:
         await self._vdis.membership.lift(switch)
         await self._vdis.membership.known.save()  # before this member can learn that the old shards may go
 
+    async def record_all(self) -> None:
+        """Completes the records of moves that ended right after a switch, for example by a deletion.
+
+        :raises SheepdogError: an inode cannot be read or written now.
+        """
+        await self._record([known.vid for known in self._state.vdis.states() if known.revision])
+
     async def _record(self, vids: Collection[int]) -> None:
         """Makes the inodes say what the table says."""
         state, objects = self._state, self._vdis.objects
@@ -140,19 +160,25 @@ class SchemeSwitch:
             known = state.vdis.get(vid)
             if known is None or known.revision == self._recorded.get(vid, 0):
                 continue
-            async with self._vdis.sections.exclusive() as section:
-                stored = bytes(await objects.read(inode_oid(vid), 0, RECORD_END))
-                header = replace(InodeHeader.unpack(stored), nr_copies=known.copies, copy_policy=known.copy_policy)
-                packed, record = header.pack(), state.anchor_record(vid)
-                fields = packed[COPY_POLICY_OFFSET : COPY_POLICY_OFFSET + 3]
-                data = with_record(fields + stored[COPY_POLICY_OFFSET + 3 :], COPY_POLICY_OFFSET, record)
-                if data != stored[COPY_POLICY_OFFSET:]:
-                    if header.is_deleted and not header.vdi_size:
-                        await leave_header(objects, vid, header, record)
-                    else:
-                        await objects.write(inode_oid(vid), COPY_POLICY_OFFSET, data)
-                    await section.finish(CHANGED, vid=vid)
+            if await self._outdated(vid) is not None:  # usually it is not, and then no lock is needed
+                async with self._vdis.sections.exclusive() as section:
+                    if (found := await self._outdated(vid)) is not None:
+                        header, record, data = found
+                        if header.is_deleted and not header.vdi_size:
+                            await leave_header(objects, vid, header, record)
+                        else:
+                            await objects.write(inode_oid(vid), COPY_POLICY_OFFSET, data)
+                        await section.finish(CHANGED, vid=vid)
             self._recorded[vid] = known.revision
+
+    async def _outdated(self, vid: int) -> tuple[InodeHeader, bytes, bytes] | None:
+        """The header, its anchor record and the bytes to write, unless the inode has them already."""
+        stored = bytes(await self._vdis.objects.read(inode_oid(vid), 0, RECORD_END))
+        copies, policy, _ = self._state.vdis.schemes[vid]
+        header = replace(InodeHeader.unpack(stored), nr_copies=copies, copy_policy=policy)
+        fields, record = header.pack()[COPY_POLICY_OFFSET : COPY_POLICY_OFFSET + 3], self._state.anchor_record(vid)
+        data = with_record(fields + stored[COPY_POLICY_OFFSET + 3 :], COPY_POLICY_OFFSET, record)
+        return None if data == stored[COPY_POLICY_OFFSET:] else (header, record, bytes(data))
 
 
 def _redundancy(table: VdiTable, vid: int) -> CopyPolicy:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import astuple
 
 import anyio
 import cbor2
@@ -40,6 +41,7 @@ class Status:
             "state": state.health, "problems": _fitting(problems), "serving": state.serving, "epoch": state.epoch,
             "redundancy": state.copies, "size_bytes": sum(disk.size_bytes for disk in disks),
             "free_bytes": sum(disk.free_bytes for disk in disks),
+            **({"objects": astuple(state.census.objects)} if fields.get("census") and state.census.counted else {}),
         }  # fmt: skip
 
     async def nodes(self, fields: Fields) -> Fields:

@@ -110,6 +110,7 @@ class Tenants:
             "rollback": self._roll_back,
             "rename": self._rename,
             "flatten": self._on_a_volume,
+            "cancel-flatten": self._on_a_volume,
             "if": self._change_settings,
             "set": self._set_schedules,
             "attach": partial(self._attachment, attachments.attach),

@@ -24,6 +24,7 @@ from functools import partial
 from itertools import chain
 
 import anyio
+from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, ObjectStore, ShardKey
@@ -31,6 +32,7 @@ from sheepdog.daemon.interfaces import Awaited, Objects, PeerCaller, RecoverySta
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.objects.placement import Placer, SchemeOf
 from sheepdog.daemon.recovery.aside import Aside
+from sheepdog.daemon.recovery.crowding import Crowding
 from sheepdog.daemon.recovery.deferral import Deferral
 from sheepdog.daemon.recovery.fetch import Finder, RingOf
 from sheepdog.daemon.recovery.keep import Keeper
@@ -117,6 +119,8 @@ class Recovery:
         self.pace = Pace(clock, lambda: requests() - answers.served, PIECES_SPARE + self._parallel // 2)
         self.throttle, self.set_throttle = self.pace.throttle, self.pace.set_throttle
         self.finder = Finder(state, peers, executor, reader, standing, self.pace, ring_of)
+        self._crowding = Crowding(state, standing, placer, self._keep, self._index, executor, clock)
+        self._paused = False  # the last pass has left shards out for the sake of room
         self._wanted = wanted = Wanted(state, standing, outbox, gateway)
         self.missing = missing = Missing(
             standing, self._keep, wanted, self.finder, self._index, state, placer, peers, executor, outbox, spawn,
@@ -174,6 +178,11 @@ class Recovery:
         self._aside.staged = staging.keeps
         return staging
 
+    @property
+    def stale(self) -> StaleIndex:
+        """The stale versions on this node."""
+        return self._index
+
     def _store(self) -> ObjectStore:
         assert self._shards is not None, "only a sheep with a store holds objects"
         return self._shards.store
@@ -187,7 +196,8 @@ class Recovery:
         if self._phase == RECOVERING and (self._state.recovery_disabled or self._held):
             return RecoveryStatus(unfinished=True)
         finished = self._total - len(self.missing.todo)
-        return RecoveryStatus(True, self._phase, finished, self._total, unfinished=True, awaited=self._waiting_for)
+        paused = self._paused and self._phase == RECOVERING
+        return RecoveryStatus(True, self._phase, finished, self._total, True, self._waiting_for, paused=paused)
 
     def copies_changed(self, vid: int, before: int, after: int) -> None:
         """The volume has another number of copies now."""
@@ -221,7 +231,14 @@ class Recovery:
         self._phase = PREPARING
         self._wake.set()
 
-    def _start(self) -> None:
+    def resumed(self) -> None:
+        """The cluster continues in its epoch after a clean shutdown, so there is nothing to recover."""
+        if not self._started and self.standing.notes.progress.ctime == self._state.ctime:
+            self._start(crashed=False)
+            if self.clean_epoch != self._state.epoch:  # others had not finished, and need to hear again that we have
+                self.membership_changed(self._state.ring, False)
+
+    def _start(self, *, crashed: bool = True) -> None:
         """Takes up what an earlier process noted, if it is about this cluster."""
         self._started = True
         state = self._state
@@ -237,7 +254,7 @@ class Recovery:
                 # Epochs may have begun that this sheep did not live to act upon.
                 self._aside.missed(range(noted.retired + 1, state.epoch))
             self._look_for_disks()
-            if not self._fresh:
+            if crashed and not self._fresh:
                 marked = self.standing.notes.recall()
                 self.standing.unsettled.be_cautious(marked)
                 if marked:
@@ -309,6 +326,11 @@ class Recovery:
     def lacking(self) -> bool:
         """More may be missing here than what came with the last change of members."""
         return self._doubts > self._doubts_over
+
+    @property
+    def divergent(self) -> bool:
+        """Some objects are marked for resync."""
+        return bool(self.standing.unsettled.oids)
 
     @property
     def clean_epoch(self) -> int:
@@ -424,12 +446,14 @@ class Recovery:
 
     def _shard_removed(self, key: ShardKey) -> None:
         """A removal is about to be made: older versions of the object must not come back."""
+        self._keep.shards.touched(key)
         if self.standing.progress.gathered != self._state.epoch or self._active:
             self.standing.notes.note_removal(key.oid, self._state.epoch)
         self.missing.todo.pop(key, None)
         self.missing.no_room.pop(key, None)
 
     def _shard_created(self, key: ShardKey) -> None:
+        self._keep.shards.touched(key)
         if key.oid in self.standing.notes.removed:
             self.standing.notes.forget_removal(key.oid)
 
@@ -504,6 +528,7 @@ class Recovery:
         )
         overfull = await self._lister.overfull(wanted)
         self._cramped = await self._lister.cramped(chain(mine, (key.oid for key in here)))
+        await self._crowding.begin(self.finder.ring)
         clean = await self.finder.ring(self.clean_epoch) if todo and self.clean_epoch else None
         if self._state.epoch != epoch or self._replaced():
             return True
@@ -515,7 +540,7 @@ class Recovery:
         self.missing.no_room = {}
         self.missing.in_vain = {}
         self._total = len(self.missing.todo)
-        self._held = overfull
+        self._held, self._paused = overfull, False
         self._phase = RECOVERING
         logger.info("recovery for epoch %d: %s to recover", epoch, plural(self._total, "object"))
         return True
@@ -547,12 +572,12 @@ class Recovery:
             if deferred and self.missing.todo.keys() <= deferred:
                 await self._wait_for(awaited, changes)
                 continue
-            if self.missing.no_room and self._purger is not None and await self._purger.make_room():
+            if (self.missing.no_room or self._paused) and self._purger is not None and await self._purger.make_room():
                 continue
             if self.missing.no_room:
                 logger.warning("no space to recover objects, retrying; objects left: %d", len(self.missing.no_room))
             # What is left: some holder does not answer at the moment, or it is to be waited for space.
-            until = self._clock.monotonic() + (ROOM_RETRY_S if self.missing.no_room else RETRY_S)
+            until = self._clock.monotonic() + (ROOM_RETRY_S if self.missing.no_room or self._paused else RETRY_S)
             while self.missing.todo and not self._halted() and self._clock.monotonic() < until:
                 await anyio.sleep(RETRY_S)
 
@@ -581,17 +606,34 @@ class Recovery:
     async def _recover_once(self, deferred: set[ShardKey], changes: int) -> None:
         keys = iter([key for key in self.missing.todo if key not in deferred])
 
+        paused = False
+
         async def work() -> None:
+            nonlocal paused
             for key in keys:
+                if not self._halted() and await self._pauses(key):
+                    paused = True
+                    await checkpoint()
+                    continue
                 await self.pace.turn(self._halted)
                 if self._halted() or changes != self._maintenance_changes:
                     return
                 if key in self.missing.todo:
+                    self._paused = paused
                     await self.missing.bring(key)
 
         async with anyio.create_task_group() as tasks:
             for _ in range(self._parallel):
                 tasks.start_soon(work)
+        if paused and not self._paused:
+            logger.warning("recovery pauses, because a disk is nearly full; objects left: %d", len(self.missing.todo))
+        self._paused = paused
+
+    async def _pauses(self, key: ShardKey) -> bool:
+        try:
+            return key in self.missing.todo and await self._crowding.pauses(key, local=key in self.missing.misplaced)
+        except SheepdogError:
+            return False  # the recovery of the shard meets the same error, and handles it
 
     # ---- finishing
 

@@ -30,6 +30,7 @@ from sheepdog.daemon.recovery.keep import Keeper
 from sheepdog.daemon.recovery.pace import Pace
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ObjectNotFound, ProtocolError, RequestError, SheepdogError, StoreFull
+from sheepdog.model.capacity import CROWDED, headroom
 from sheepdog.model.ids import always_replicated, is_attribute, vid_of
 from sheepdog.model.node import NodeId
 from sheepdog.model.reshaping import Pass
@@ -42,7 +43,6 @@ from sheepdog.wire.results import Result, error_for
 logger = logging.getLogger(__name__)
 
 BATCH = 128  # objects that one question to a holder is about
-FREE_PERCENT_MIN = 5  # of a disk; the rest is left to the guests
 ROOM_BYTES = 4096
 
 
@@ -261,8 +261,8 @@ class Staging:
         paths = self._state.disks_for(oid)
         for disk in self._keep.shards.store.disks():
             used, free = disk.usage.used_bytes, disk.usage.free_bytes
-            if (not paths or disk.path in paths) and free * 100 < (used + free) * FREE_PERCENT_MIN:
-                raise StoreFull(f"a disk of {self._state.me.id.text} is more than {100 - FREE_PERCENT_MIN} % full")
+            if (not paths or disk.path in paths) and headroom(used + free, free) < 0:
+                raise StoreFull(f"a disk of {self._state.me.id.text} is more than {CROWDED * 100:.0f} % full")
 
 
 def _key(oid: object, index: object) -> ShardKey:

@@ -37,6 +37,10 @@ class StaleIndex:
         self._lock = threading.Lock()
         self._moving = threading.Lock()  # held while something is set aside, and while all of it is purged
         self._epochs: dict[ShardKey, set[int]] | None = None
+        self.edition = 0
+        """Grows with each change."""
+        self.resets = 0
+        """Grows when the disks have changed."""
 
     def newest(self, key: ShardKey) -> int:
         """The epoch of the newest version, 0 for none."""
@@ -51,6 +55,11 @@ class StaleIndex:
     def keys(self) -> set[ShardKey]:
         with self._lock:
             return set(self._all())
+
+    def newest_versions(self) -> dict[ShardKey, int]:
+        """The epoch of the newest version of each shard."""
+        with self._lock:
+            return {key: max(epochs) for key, epochs in self._all().items()}
 
     def without_live_shard(self) -> list[ShardKey]:
         """The shards of which this node has only stale versions."""
@@ -70,12 +79,14 @@ class StaleIndex:
         with self._moving:
             with self._lock:
                 self._all().setdefault(key, set()).add(epoch)
+                self.edition += 1
             try:
                 self._store().retire(key, epoch)
             except ObjectNotFound:
                 with self._lock:
                     epochs = self._all().get(key, set())
                     epochs.discard(epoch)
+                    self.edition += 1
                     if not epochs:
                         self._all().pop(key, None)
 
@@ -92,6 +103,7 @@ class StaleIndex:
                 return
             with self._lock:
                 self._epochs = {}
+                self.edition += 1
             self._store().purge_stale()
 
     def drop(self, due: Callable[[], bool], oids: Set[int]) -> int:
@@ -101,6 +113,7 @@ class StaleIndex:
                 return 0
             with self._lock:
                 gone = [(key, epoch) for key in list(self._all()) if key.oid in oids for epoch in self._all().pop(key)]
+                self.edition += 1
             for key, epoch in gone:
                 self._store().drop_stale(key, epoch)
             return len(gone)
@@ -109,6 +122,7 @@ class StaleIndex:
         """The disks changed: the next question looks."""
         with self._lock:
             self._epochs = None
+            self.resets += 1
 
 
 class VersionReader:

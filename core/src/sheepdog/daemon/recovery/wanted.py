@@ -15,7 +15,8 @@ from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import RequestError, SheepdogError
 from sheepdog.model.clusterinfo import ClusterFlag
-from sheepdog.model.ids import index_of, inode_oid, is_data, is_inode, is_ledger, vid_of
+from sheepdog.model.hashing import vdi_hash
+from sheepdog.model.ids import index_of, inode_oid, is_attribute, is_data, is_inode, is_ledger, vid_of
 from sheepdog.model.inode import MAP_OFFSET
 from sheepdog.model.overlays import owner_of
 from sheepdog.wire.results import Result
@@ -84,6 +85,8 @@ class Wanted:
             return not self._state.flags & ClusterFlag.RECYCLE_VID
         if is_inode(oid):
             return True  # that of a deleted volume keeps its number taken
+        if is_attribute(oid) and self.deleted(vid):  # its vid is the hash of a name, which may still be in use
+            return any(vdi_hash(name) == vid for name in {one.name for one in self._state.vdis.states()} if name)
         if not is_data(oid):
             return not self.deleted(vid) or (is_ledger(oid) and self._state.vdis.may_live_on(vid))
         past: set[int] = set()

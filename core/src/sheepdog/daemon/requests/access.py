@@ -76,6 +76,7 @@ LEAST: dict[int, Least] = {
             own.FORWARD_REMOVE, own.FORWARD_DECREF, own.FORWARD_READ, own.DISCARD, own.LOW_WATER, own.REPAIR,
             own.CACHE_FLUSH, own.LEND, own.RECALL, own.PROBE, own.PROBE_BACK, own.START_REFUSED,
             own.RECOVERY_POINT, own.STRIP_STATE, own.STRIP_DECIDE, own.STRIP_WRITE, own.STRIP_HELLO, own.ATTACHMENTS,
+            own.CENSUS,
         ),
         Least.NODE,
     ),

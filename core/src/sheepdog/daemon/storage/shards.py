@@ -93,6 +93,8 @@ class Shards:
         self.gate: Callable[[ShardKey], bool] | None = None
         self.removed: Callable[[ShardKey], None] = _ignore
         self.created: Callable[[ShardKey], None] = _ignore
+        self.touched: Callable[[ShardKey], None] = _ignore
+        """Told before a change that may create or remove the live shard."""
         self.before_flush: Callable[[], None] = _nothing
         self.before_log: Callable[[], None] = _nothing
         """As ``before_flush``, without the marks for which the small-write log stands in."""
@@ -401,6 +403,7 @@ class Shards:
 
     def run(self, key: ShardKey, work: Work, done: Done) -> None:
         """``work()`` runs on a worker thread as a change of this shard."""
+        self.touched(key)
         self._change(key, work, done)
 
     def occupy(self, key: ShardKey, start: Callable[[Done], None], done: Done) -> None:
@@ -439,6 +442,7 @@ class Shards:
             ended(result, key)
 
         for key in dict.fromkeys(keys):
+            self.touched(key)
             if key in self._lanes:
                 parts += 1
                 self._change(key, partial(work, key), partial(changed, key))

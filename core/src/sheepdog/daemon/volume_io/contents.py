@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Container, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -50,14 +50,16 @@ class GatewayContents(VolumeContents):
         new, old = await self._plain.seen(snapshot), await self._plain.seen(base)
         return await self._changed_blocks.ranges(new, old, offset, user=USER)
 
-    async def unshare(self, header: InodeHeader, own: Container[int], report: Callable[[int, int], None]) -> bool:
+    async def unshare(
+        self, header: InodeHeader, own: Container[int], report: Callable[[int, int], Awaitable[None]]
+    ) -> bool:
         async with self._opened(header, read_only=True, user=BACKGROUND) as volume:
             device = volume.shared.device
             client = VolumeClient(device)
             client.host = CLUSTER_ITSELF
             owners = [one for one in device.map.allocated(0, header.objects) if one[1] not in own]
             for done, (index, owner) in enumerate(owners):
-                report(done, len(owners))
+                await report(done, len(owners))
                 began = anyio.current_time()
                 if device.map.owners[index] == owner:
                     await completed(partial(_unshare, device, index, owner, client))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import threading
+from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -32,16 +33,20 @@ from sheepdog_cli.api import (
     EXIT_EXISTS,
     EXIT_FAILURE,
     EXIT_MISSING,
+    NoSpaceCheck,
     OptionalNames,
     PassphraseFile,
     Progress,
     Quit,
     Session,
+    SpaceDryRun,
     as_text,
+    check_room,
     classic,
     complain,
     fail,
     misuse,
+    room_guard,
 )
 
 VOLUMES = 4  # of many, at once
@@ -65,6 +70,8 @@ def restore(
     cluster: OfCluster = None,
     passphrase_file: PassphraseFile = None,
     endpoint: Endpoint = None,
+    dry_run: SpaceDryRun = False,
+    no_space_check: NoSpaceCheck = False,
 ) -> None:
     """Restore volumes from backups; existing volumes are not changed."""
     names = list(dict.fromkeys(name for name in volumes or () if name))
@@ -85,6 +92,8 @@ def restore(
         if snapshots:
             total += sum(snapshot.used_bytes for backup in found for snapshot in backup.snapshots)
         what = found[0].name if len(found) == 1 else f"{len(found)} volumes"
+        sizes = _sizes(states, found, target, snapshots=snapshots)
+        check_room(session, f"restore {what}", sizes, dry_run=dry_run, skip=no_space_check, sparse=True)
         with states.job(f"restoration of {what} from {vault.place.shown}", total=total) as job:
             work = _Work(
                 vault,
@@ -96,7 +105,10 @@ def restore(
             )
             try:
                 with ThreadPoolExecutor(VOLUMES) as pool:
-                    codes = set(pool.map(lambda backup: work.restore(backup, target or backup.name), found))
+                    try:
+                        codes = set(pool.map(lambda backup: work.restore(backup, target or backup.name), found))
+                    finally:
+                        work.room.stop()
             finally:
                 work.progress.end()
                 states.close()
@@ -108,6 +120,21 @@ def restore(
         raise Quit(EXIT_FAILURE)
     if codes - {0}:
         raise Quit(max(codes, key=(0, EXIT_EXISTS, EXIT_FAILURE).index))
+
+
+def _sizes(states: VolumeStates, backups: Sequence[Backup], target: str | None, *, snapshots: bool) -> dict[str, int]:
+    """The bytes to restore, by redundancy. An existing volume is either refused or resumed, and does not count.
+
+    A volume and its snapshots share most of their data, so only the largest of them counts.
+    """
+    existing = {state.name for state in states.listed()[0]}
+    sizes = Counter[str]()
+    for backup in backups:
+        if (target or backup.name) not in existing:
+            sizes[backup.redundancy] += max(
+                [backup.used_bytes, *(one.used_bytes for one in backup.snapshots if snapshots)]
+            )
+    return sizes
 
 
 def _choose(
@@ -158,6 +185,7 @@ class _Work:
         snapshots: bool,
     ) -> None:
         self.progress = Progress(total)
+        self.room = room_guard(states.call, self.progress)
         self.told: list[str] = []
         self.complaints: list[str] = []
         self._zeros = zeros
@@ -181,8 +209,9 @@ class _Work:
 
         try:
             restoration = Restoration(
-                self._vault, self._states, damaged_as_zeros=self._zeros, progress=tell, transfers=TRANSFERS
-            )
+                self._vault, self._states, damaged_as_zeros=self._zeros, progress=tell, transfers=TRANSFERS,
+                before_write=self.room.take,
+            )  # fmt: skip
             lost = restoration.run(backup, name, snapshots=self._snapshots)
         except VdiExists as error:
             self.complaints.append(f"{error}")

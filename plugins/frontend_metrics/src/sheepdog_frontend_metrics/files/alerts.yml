@@ -40,9 +40,30 @@ groups:
         annotations:
           summary: Volumes of {{ $labels.job }} are lost
           description: '"dog cluster health" names them. Restore them from a backup, or delete them.'
+      - alert: SheepdogObjectsUnreadable
+        expr: max by (job) (sheepdog_problems{about="unreadable"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Objects of {{ $labels.job }} cannot be read
+          description: '"dog cluster census" lists the volumes. Start the nodes that are down, or restore from a backup.'
 
   - name: sheepdog-degraded
     rules:
+      - alert: SheepdogObjectsDegraded
+        expr: max by (job) (sheepdog_problems{about="degraded"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Nodes of {{ $labels.job }} lack replicas or shards that they should have
+          description: The cluster rebuilds them. "dog cluster census" lists the volumes.
+      - alert: SheepdogNoCensus
+        expr: max by (job) (sheepdog_problems{about="census"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The redundancy of the data in {{ $labels.job }} is unknown
+          description: '"dog cluster health" says why the objects are not counted.'
       - alert: SheepdogSilent
         expr: max by (job) (sheepdog_problems{about="silent"}) > 0
         for: 1m

@@ -1,8 +1,9 @@
 """The routes of the cluster's health, nodes and jobs."""
 
 from dataclasses import dataclass
+from typing import Literal
 
-from sheepdog.client.management import Health, Job, Node, Page
+from sheepdog.client.management import Census, Health, Job, Node, Page
 from sheepdog_frontend_rest.routes.common import LIMIT, After, Api, Limit, Routes, paged
 
 routes = Routes("cluster")
@@ -29,6 +30,12 @@ class UsagePage:
 async def health(api: Api) -> Health:
     """Returns the health and capacity of the cluster. The status is 200 even if the cluster is broken."""
     return await api.health()
+
+
+@routes("GET", "/census")
+async def census(api: Api, volumes: Literal["none", "troubled", "all"] = "troubled") -> Census:
+    """Counts how many of the objects that volumes and snapshots refer to have all their replicas or shards."""
+    return await api.census(volumes)
 
 
 @routes("GET", "/nodes")

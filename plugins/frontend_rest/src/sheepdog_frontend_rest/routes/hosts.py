@@ -4,7 +4,7 @@ from typing import Annotated
 
 from fastapi import Path, Query
 
-from sheepdog.client.management import Balance, Capacity, NodeState, Page, Versions
+from sheepdog.client.management import Balance, Capacity, NodeState, Page, SpacePlan, Versions
 from sheepdog_frontend_rest.routes.common import LIMIT, After, Api, Limit, Routes, paged
 
 routes = Routes("hosts")
@@ -44,6 +44,12 @@ async def drain(api: Api, host: Host, disk: Disk = "") -> list[NodeState]:
     return [await api.drain_disk(host, disk)] if disk else await api.drain_host(host)
 
 
+@routes("GET", "/hosts/{host}/drain/plan")
+async def plan_drain(api: Api, host: Host, disk: Disk = "") -> SpacePlan:
+    """Makes the checks of a drain, and returns what it would move."""
+    return await api.plan_drain(host, disk or None)
+
+
 @routes("DELETE", "/hosts/{host}/drain")
 async def cancel_drain(api: Api, host: Host, disk: Disk = "") -> list[NodeState]:
     """Lets the host or disk store data again."""
@@ -65,6 +71,17 @@ async def remove_host(
 async def capacity(api: Api) -> Capacity:
     """Returns the raw, used, usable and provisioned space, and whether the largest zone could be rebuilt."""
     return await api.capacity()
+
+
+@routes("GET", "/capacity/plan")
+async def plan_copy(
+    api: Api,
+    size_bytes: Annotated[int, Query(ge=0, le=1 << 53)],
+    redundancy: Annotated[str, Query(max_length=7, description="By default that of the cluster.")] = "",
+    disk_class: Annotated[str, Query(max_length=16)] = "",
+) -> SpacePlan:
+    """Returns how full the disks would be with so many more bytes of guests, or refuses if they do not fit."""
+    return await api.plan_copy(size_bytes, redundancy=redundancy, disk_class=disk_class)
 
 
 @routes("POST", "/capacity/balance")

@@ -8,7 +8,7 @@ import anyio
 from fastapi import Path, Query
 from pydantic import Field
 
-from sheepdog.client.management import Attachments, Job, Page, Rate, Volume
+from sheepdog.client.management import Attachments, Job, Page, Rate, SpacePlan, Volume, VolumeDetails
 from sheepdog_frontend_rest.routes.common import (
     LIMIT,
     After,
@@ -154,6 +154,36 @@ async def move_volume(api: Api, volume: VolumeInPath, destination: Destination) 
 async def flatten_volume(api: Api, volume: VolumeInPath) -> Job:
     """Starts to copy all objects that a clone shares with its parent, and returns the job."""
     return await api.flatten_volume(volume_ref(volume))
+
+
+@routes("POST", "/volumes/{volume}/move/plan")
+async def plan_move(api: Api, volume: VolumeInPath, destination: Destination) -> SpacePlan:
+    """Makes the checks of a move, and returns the space that it would need. It changes nothing."""
+    return await api.plan_move(volume_ref(volume), **destination.model_dump())
+
+
+@routes("DELETE", "/volumes/{volume}/move", 202)
+async def cancel_move(api: Api, volume: VolumeInPath) -> list[Job]:
+    """Undoes an unfinished move, and returns the jobs that take the volume back."""
+    return await api.cancel_move(volume_ref(volume))
+
+
+@routes("GET", "/volumes/{volume}/flatten/plan")
+async def plan_flatten(api: Api, volume: VolumeInPath) -> SpacePlan:
+    """Makes the checks of a flattening, and returns the space that it would need."""
+    return await api.plan_flatten(volume_ref(volume))
+
+
+@routes("DELETE", "/volumes/{volume}/flatten", 204)
+async def cancel_flatten(api: Api, volume: VolumeInPath) -> None:
+    """Stops a flattening. What it has copied stays."""
+    await api.cancel_flatten(volume_ref(volume))
+
+
+@routes("GET", "/volumes/{volume}/details")
+async def volume_details(api: Api, volume: VolumeInPath) -> VolumeDetails:
+    """Returns a volume with its real bytes, actual redundancy, parent, snapshots, jobs, and last backup and mirror."""
+    return await api.volume_details(volume_ref(volume))
 
 
 @routes("POST", "/volumes/{volume}/rename")

@@ -17,7 +17,7 @@ from sheepdog.contracts.services import Executor
 from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, names, unsafe
 from sheepdog.daemon.catalog.interface import ListedVdi
 from sheepdog.daemon.cluster import messages
-from sheepdog.daemon.cluster.coverage import class_widths, redundancies
+from sheepdog.daemon.cluster.coverage import class_widths
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Spawn
@@ -63,9 +63,11 @@ class ClusterCapacity:
     async def measure(self) -> Capacity:
         """The figures of the members that answer."""
         survey, volumes = await self._surveyor.survey(), await self._list_volumes()
+        survey = replace(survey, census=await self._surveyor.censuses.take())
         names = sorted({*survey.class_names, *class_widths(self._state)}) if self._state.thin else []
         classes = {name: await self._measure(survey.of_class(name), volumes) for name in names}
-        return replace(await self._measure(survey, volumes), classes=classes)
+        objects = survey.census.objects if survey.census.counted else None
+        return replace(await self._measure(survey, volumes), classes=classes, objects=objects)
 
     async def _measure(self, survey: Survey, volumes: Sequence[ListedVdi]) -> Capacity:
         state, space, ring = self._state, survey.space, survey.ring
@@ -102,11 +104,11 @@ class ClusterCapacity:
             sizes[node.zone] += space[node.id].size if node.id in space else 0
         largest = [node.id for node in survey.ring.storage if node.zone == sizes.most_common(1)[0][0]]
         texts, later = [node.text for node in largest], self._surveyor.ring_without(survey, largest)
-        kinds = redundancies(self._state, survey.disk_class)
-        if any(stored == needed for stored, needed in kinds):
+        kinds = self._surveyor.redundancies(survey)
+        if any(kind.shards == kind.shards_to_read for kind in kinds):
             return texts, "volumes with 1 copy would lose data", 0.0
-        if later.zones < (zones := max(stored for stored, _ in kinds)):
-            return texts, f"volumes need {plural(zones, 'zone')}, and {later.zones} would be left", 0.0
+        if later.zones < kinds[0].shards:
+            return texts, f"volumes need {plural(kinds[0].shards, 'zone')}, and {later.zones} would be left", 0.0
         fullest, fill = await self._surveyor.fullest(survey, later)
         return texts, f"{fullest.text} would be {fill * 100:.0f} % full" if fill > FULL else "", fill
 

@@ -8,11 +8,10 @@ object has less redundancy at any time.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 
-from sheepdog.contracts.overview import VolumeSpace
-from sheepdog.daemon.admin.headers import VolumeHeaders
 from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, unsafe
+from sheepdog.daemon.admin.room import Room, Sizes
 from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.class_maps import ClassMaps
@@ -20,7 +19,7 @@ from sheepdog.daemon.cluster.coverage import class_widths
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend
 from sheepdog.errors import InvalidParameters, RequestError
-from sheepdog.model.capacity import FULL, shares
+from sheepdog.model.capacity import FULL, SpacePlan, shares
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.disk_classes import ANY, CLASSES_MAX, MOVED_MAX, ClassMap, Move, class_name
 from sheepdog.model.features import Feature
@@ -32,11 +31,8 @@ from sheepdog.model.vdi_state import VdiState
 from sheepdog.wire.results import Result
 
 ATTEMPTS = 10  # of a change, while other epochs come first
-MEASURE_S = 5.0
 ORIGINS_TOLD_MAX = 4096  # clones in one answer, of up to 41 bytes each
 MOVES_TOLD_MAX = 100
-
-Measure = Callable[[float], Awaitable[Mapping[int, VolumeSpace]]]
 
 
 class DiskClasses:
@@ -48,18 +44,20 @@ class DiskClasses:
         maps: ClassMaps,
         surveyor: Surveyor,
         backend: Backend,
-        measure: Measure,
-        headers: VolumeHeaders,
+        room: Room,
     ) -> None:
         self._vdis = vdis
         self._state = vdis.state
         self._maps = maps
         self._surveyor = surveyor
         self._backend = backend
-        self._measure = measure
-        self._headers = headers
+        self._room = room
         vdis.use_class = self._use
-        self.handlers: dict[str, Callable[[Fields], Awaitable[Fields]]] = {"move": self._move, "classes": self._list}
+        self.handlers: dict[str, Callable[[Fields], Awaitable[Fields]]] = {
+            "move": self._move,
+            "plan-move": self._plan,
+            "classes": self._list,
+        }
 
     def facts(self) -> Fields:
         """For health.
@@ -109,32 +107,63 @@ class DiskClasses:
         """The command ``move``."""
         name, volume = class_name(messages.text(fields, "class")), messages.octets(fields, "name")
         self._check_cluster()
-        figures = await self._measure(MEASURE_S)
+        sizes = await self._room.sizes([known.vid for known in self._family(volume, 0)])
         async with self._vdis.sections.exclusive() as section:
             vid, _ = (await self._vdis.lookup(section, volume)).found()
             expect_vid(messages.integer(fields, "vid"), vid)
-            family = [known for known in self._state.vdis.states() if known.name == volume or known.vid == vid]
-            anchors = set(self._anchors(family))
-
-            async def moved(survey: Survey) -> ClassMap:
-                classes = await self._with_class(survey, name, max(known.copies for known in family))
-                guessed = await self._upper_bounds([known.vid for known in family if known.vid not in figures])
-                stored = _stored_bytes(family, {**figures, **guessed})
-                await self._check_room(survey, self._state.class_of(vid), name, stored, exact=not guessed)
-                return self._with_move(classes, anchors, Move(name, survey.epoch + 1), survey.clean_epoch)
-
-            if any(self._state.class_of(anchor) != name for anchor in anchors):
-                await self._change(moved)
+            anchors = await self._move_family(self._family(volume, vid), vid, name, sizes)
         await self._vdis.barrier.wait()
+        return self._job(anchors)
+
+    async def _plan(self, fields: Fields) -> Fields:
+        """The command ``plan-move``."""
+        name, volume = class_name(messages.text(fields, "class")), messages.octets(fields, "name")
+        self._check_cluster()
+        vid, _ = await self._vdis.find(volume, b"", 0)
+        expect_vid(messages.integer(fields, "vid"), vid)
+        family, survey = self._family(volume, vid), await self._surveyor.survey()
+        await self._with_class(survey, name, max(known.copies for known in family))
+        sizes = await self._room.sizes([known.vid for known in family])
+        return asdict(await self._check_room(survey, self._state.class_of(vid), name, family, sizes))
+
+    async def cancel(self, volume: bytes, vid: int) -> Fields | None:
+        """Moves the volume back if it is on its way to another class. The caller holds the cluster-wide lock.
+
+        Returns the answer of that move with its ``class``, or ``None`` if there was nothing to cancel.
+        """
+        former = await self._former_class(vid)
+        if former == self._state.class_of(vid):
+            return None
+        return self._job(await self._move_family(self._family(volume, vid), vid, former, {})) | {"class": former}
+
+    async def _former_class(self, vid: int) -> str:
+        """The class in the last clean epoch, on whose disks the volume still has its shards."""
+        ring = await self._vdis.membership.epoch_ring(self._backend.recovery.clean_epoch)
+        return self._state.vdis.placing.class_of(ring or self._state.ring, vid)
+
+    def _family(self, volume: bytes, vid: int) -> list[VdiState]:
+        return [known for known in self._state.vdis.states() if known.name == volume or known.vid == vid]
+
+    async def _move_family(self, family: list[VdiState], vid: int, name: str, sizes: Mapping[int, Sizes]) -> set[int]:
+        """Returns the anchors. The way back from an unfinished move needs no room, and is never refused."""
+        anchors = set(self._anchors(family))
+        back = name == await self._former_class(vid) != self._state.class_of(vid)
+
+        async def moved(survey: Survey) -> ClassMap:
+            classes = survey.ring.classes
+            if not back or (name and name not in classes.sizes):
+                classes = await self._with_class(survey, name, max(known.copies for known in family))
+                await self._check_room(survey, self._state.class_of(vid), name, family, sizes)
+            return self._with_move(classes, anchors, Move(name, survey.epoch + 1), survey.clean_epoch)
+
+        if any(self._state.class_of(anchor) != name for anchor in anchors):
+            await self._change(moved)
+        return anchors
+
+    def _job(self, anchors: set[int]) -> Fields:
         moves = self._state.ring.classes.moved
         epoch = max((moves[anchor].epoch for anchor in anchors if anchor in moves), default=0)
         return {"epoch": epoch, "finished": epoch <= self._backend.recovery.clean_epoch}
-
-    async def _upper_bounds(self, vids: list[int]) -> dict[int, VolumeSpace]:
-        """Counts whole objects, for volumes whose blocks cannot be measured, as during a recovery."""
-        listed = await self._headers.read(vids) if vids else {}
-        sizes = {vid: (one.own or 0) << one.header.block_size_shift for vid, one in listed.items()}
-        return {vid: VolumeSpace("", 0, size, size) for vid, size in sizes.items()}
 
     def _anchors(self, family: list[VdiState]) -> Iterator[int]:
         """Of a volume and its snapshots, and of deleted ancestors whose data no other volume can use."""
@@ -206,8 +235,11 @@ class DiskClasses:
                 "disks on more hosts, or choose less redundancy"
             )
 
-    async def _check_room(self, survey: Survey, source: str, target: str, stored: float, *, exact: bool) -> None:
-        """The disks of the target can take so many more bytes. What is on them already needs no room."""
+    async def _check_room(
+        self, survey: Survey, source: str, target: str, family: list[VdiState], sizes: Mapping[int, Sizes]
+    ) -> SpacePlan:
+        """The disks of the target can take the volume and its snapshots. What is on them already needs no room."""
+        stored, exact = _stored_bytes(family, sizes), all(one.exact for one in sizes.values())
         advice = (
             "add disks or hosts first" if exact else "that counts whole objects; add disks, or retry after recovery"
         )
@@ -220,13 +252,17 @@ class DiskClasses:
             both = sum(size for path, (size, _) in disks.items() if path in later.health[node]["disks"])
             return had.get(node, 0.0) * both / max(sum(size for size, _ in disks.values()), 1)
 
+        needed, fullest = 0.0, (0.0, self._state.me.id.text)
         for node, space in later.space.items():
-            more = stored * (has.get(node, 0.0) - staying(node))
-            if more > 0 and (fill := (space.used + more) / max(space.size, 1)) > FULL:
+            more = max(stored * (has.get(node, 0.0) - staying(node)), 0)
+            fill = (space.used + more) / max(space.size, 1)
+            needed, fullest = needed + more, max(fullest, (fill, node.text))
+            if more > 0 and fill > FULL:
                 raise unsafe(
                     f"the disks of class {target or ANY} on {node.text} would be {fill * 100:.0f} % full, and the "
                     f"limit is {FULL * 100:.0f} %; {advice}"
                 )
+        return SpacePlan(int(needed), fullest[1], fullest[0], exact)
 
     def _with_move(self, classes: ClassMap, anchors: set[int], move: Move, clean_epoch: int) -> ClassMap:
         """Adds a move, and drops those of deleted volumes and of volumes that are back in their first class."""
@@ -245,11 +281,11 @@ class DiskClasses:
         return replace(classes, moved=moved)
 
 
-def _stored_bytes(family: list[VdiState], figures: Mapping[int, VolumeSpace]) -> float:
+def _stored_bytes(family: list[VdiState], figures: Mapping[int, Sizes]) -> float:
     """The space that a volume and its snapshots take with their redundancy, as far as the figures tell."""
     spaces = [figures[known.vid] for known in family if known.vid in figures]
-    size = sum(space.exclusive_bytes or 0 for space in spaces)
+    size = sum(space.exclusive for space in spaces)
     if not any(known.parent_vid and not known.anchor for known in family):  # else the data may be another volume's
-        size = max([size, *(space.real_bytes for space in spaces)])
+        size = max([size, *(space.real for space in spaces)])
     stretch: float = min(one.copies / (data_strips(one.copy_policy) if one.copy_policy else 1) for one in family)
     return size * stretch

@@ -11,6 +11,7 @@ node-states host           nothing has changed; without ``host`` the answer list
 maintenance host, seconds  the host is in maintenance for so long, or with 0 it is not
 drain       host, disk,    the host is draining, or with ``disk`` its node that has that disk is draining the
             cancel         disk; with ``cancel`` it is not
+plan-drain  host, disk     nothing has changed; the answer is a ``model.capacity.SpacePlan`` as a map
 remove      host, lost,    the host has no votes and no valid certificate of its own, and is not expected back
             force
 capacity                   nothing has changed; the answer is a ``model.capacity.Capacity`` as a map
@@ -72,6 +73,7 @@ class HostCommands:
             "node-states": self._list,
             "maintenance": self._set_maintenance,
             "drain": self._drain,
+            "plan-drain": self._plan_drain,
             "remove": self._remove,
             "capacity": self._measure,
             "balance": self._balance,
@@ -98,12 +100,18 @@ class HostCommands:
             "draining_disk": self._disk_drains.path(state.me.id),
         }
 
+    async def _prepare(self, *, counts: bool) -> None:
+        """Does the waiting that needs no lock. The first census takes long, and a later one does not."""
+        await self._settings.complete()
+        if counts:
+            await self._surveyor.censuses.take(fresh=False)
+
     async def _list(self, fields: Fields) -> Fields:
         return await self._answer(await self._named(fields) if "host" in fields else await self._known())
 
     async def _set_maintenance(self, fields: Fields) -> Fields:
         duration_s = messages.integer(fields, "seconds")
-        await self._settings.complete()
+        await self._prepare(counts=bool(duration_s))
         async with self._sections.exclusive():
             nodes = await self._named(fields)
             await (self._maintenance.begin(nodes, duration_s) if duration_s else self._maintenance.end(nodes))
@@ -112,7 +120,7 @@ class HostCommands:
 
     async def _drain(self, fields: Fields) -> Fields:
         disk, cancel = messages.text(fields, "disk"), messages.integer(fields, "cancel")
-        await self._settings.complete()
+        await self._prepare(counts=not cancel)
         async with self._sections.exclusive():
             nodes = await self._named(fields)
             if cancel:
@@ -124,9 +132,16 @@ class HostCommands:
         await self._barrier.wait()
         return await self._answer(nodes)
 
+    async def _plan_drain(self, fields: Fields) -> Fields:
+        await self._settings.complete()
+        nodes = await self._named(fields)
+        if disk := messages.text(fields, "disk"):
+            return asdict((await self._disk_drains.plan(nodes, disk))[1])
+        return asdict((await self._drains.plan(nodes, self._maintenance.nodes()))[1])
+
     async def _remove(self, fields: Fields) -> Fields:
         lost, force = bool(messages.integer(fields, "lost")), bool(messages.integer(fields, "force"))
-        await self._settings.complete()
+        await self._prepare(counts=True)
         async with self._sections.exclusive():
             nodes = await self._named(fields)
             await self._removal.remove(nodes, self._maintenance.nodes(), lost=lost, force=force)

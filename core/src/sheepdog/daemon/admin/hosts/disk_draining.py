@@ -11,12 +11,11 @@ import logging
 import anyio
 
 from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, unsafe
-from sheepdog.daemon.cluster.coverage import class_widths
 from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Backend, Spawn
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import InvalidParameters, RequestError, SheepdogError
-from sheepdog.model.capacity import FULL
+from sheepdog.model.capacity import FULL, SpacePlan
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.settings import DRAINING_DISK, Change
 from sheepdog.wire.results import Result
@@ -52,8 +51,15 @@ class DiskDrains:
         :raises InvalidParameters: none of them has such a disk.
         :raises RequestError: HALT, the node's other disks cannot take the data; NO_SUPPORT, it cannot drain disks.
         """
+        node, _ = await self.plan(nodes, path)
+        if not self.path(node.id):
+            await self._settings.change([Change(DRAINING_DISK, node.id.text.encode(), path.rstrip("/") or "/")])
+        return node
+
+    async def plan(self, nodes: list[Node], path: str) -> tuple[Node, SpacePlan]:
+        """Makes the checks of ``begin``, and returns what they have found."""
         path = path.rstrip("/") or "/"
-        survey = await self._surveyor.survey()
+        survey = await self._surveyor.counted_survey()
         disks = {node: survey.health[node.id]["disks"] for node in nodes if node.id in survey.health}
         owners = [node for node in nodes if path in disks.get(node, ()) or self.path(node.id) == path]
         if len(owners) != 1:
@@ -62,21 +68,20 @@ class DiskDrains:
             raise InvalidParameters(f"{what} the disk {path}" + (f"; the disks in use are {known}" if known else ""))
         node = owners[0]
         if self.path(node.id) == path:
-            return node
+            return node, SpacePlan(0, node.id.text, 0.0)
         if self.path(node.id):
             raise unsafe(f"{node.id.text} is draining {self.path(node.id)}, and drains one disk at a time")
         if not survey.health[node.id].get("drains_disks"):
             why = f"the release or the store of {node.id.text} cannot drain disks; use 'dog node md unplug'"
             raise RequestError(why, result=Result.NO_SUPPORT)
-        _check_room(node, path, disks[node])
+        plan = _check_room(node, path, disks[node])
         await self._check_class(survey, node, path)
-        await self._settings.change([Change(DRAINING_DISK, node.id.text.encode(), path)])
-        return node
+        return node, plan
 
     async def _check_class(self, survey: Survey, node: Node, path: str) -> None:
         """The volumes of the disk's class go to the node's other disks of that class, or else to other nodes."""
         name = survey.health[node.id].get("disk_classes", {}).get(path)
-        if name in class_widths(self._state):
+        if name and any(kind.disk_class == name for kind in self._surveyor.redundancies(survey)):
             part = survey.of_class(name)
             if len(disks := part.health[node.id]["disks"]) > 1:
                 _check_room(node, path, disks)
@@ -142,7 +147,7 @@ class DiskDrains:
         return False
 
 
-def _check_room(node: Node, path: str, disks: dict[str, tuple[int, int]]) -> None:
+def _check_room(node: Node, path: str, disks: dict[str, tuple[int, int]]) -> SpacePlan:
     """:param disks: path -> (size, free)."""
     advice = f"add a disk with 'dog node md plug', or drain the whole node with 'dog node drain {node.id.text}'"
     room = sum(size for other, (size, _) in disks.items() if other != path)
@@ -154,3 +159,4 @@ def _check_room(node: Node, path: str, disks: dict[str, tuple[int, int]]) -> Non
             f"the other disks of {node.id.text} would be {fill * 100:.0f} % full, and the limit is "
             f"{FULL * 100:.0f} %; {advice}"
         )
+    return SpacePlan(disks[path][0] - disks[path][1], node.id.text, fill)

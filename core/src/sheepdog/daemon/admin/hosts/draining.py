@@ -15,13 +15,13 @@ from dataclasses import replace
 
 import anyio
 
-from sheepdog.daemon.admin.hosts.survey import Surveyor, names, unsafe
-from sheepdog.daemon.cluster.coverage import class_widths, redundancies
+from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, names, unsafe
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
+from sheepdog.model.capacity import SpacePlan
 from sheepdog.model.features import Feature
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.ring import ZONES_MAX
@@ -67,7 +67,15 @@ class HostDrains:
         nodes = [node for node in nodes if node.space and not self.zones(node.id)]
         if not nodes:
             return
-        survey = await self._surveyor.survey()
+        survey, _ = await self.plan(nodes, away)
+        zones = self._surveyor.redundancies(survey)[0].shards
+        await self._state.require(Feature.DRAIN)
+        self._surveyor.check_unchanged(survey)
+        await self._settings.change([Change(DRAINING, node.id.text.encode(), str(zones)) for node in nodes])
+
+    async def plan(self, nodes: Collection[Node], away: Collection[NodeId]) -> tuple[Survey, SpacePlan]:
+        """Makes the checks of ``begin``, and returns what they have found."""
+        survey = await self._surveyor.counted_survey()
         if absent := [node for node in nodes if node.id not in survey.health]:
             raise unsafe(f"{names(absent)} is down; start it, or use 'dog node remove --lost' if it will not return")
         if planned := [node for node in nodes if node.id in away]:
@@ -75,13 +83,11 @@ class HostDrains:
         if silent := [node for node in survey.ring.nodes if node.id not in survey.health]:
             raise unsafe(f"{names(silent)} does not report its free space; see 'dog cluster health'")
         gone = {node.id for node in survey.ring.nodes if node in nodes or self.zones(node.id)}
-        zones = max(stored for stored, _ in redundancies(self._state))
-        for part in map(survey.of_class, ["", *sorted(class_widths(self._state))]):
-            if not part.disk_class or any(node.id in part.space for node in nodes):
-                await self._surveyor.check_room(part, gone, names(nodes))
-        await self._state.require(Feature.DRAIN)
-        self._surveyor.check_unchanged(survey)
-        await self._settings.change([Change(DRAINING, node.id.text.encode(), str(zones)) for node in nodes])
+        plan = await self._surveyor.check_room(survey, gone, names(nodes))
+        for name in sorted({kind.disk_class for kind in self._surveyor.redundancies(survey)} - {""}):
+            if any(node.id in survey.of_class(name).space for node in nodes):
+                await self._surveyor.check_room(survey.of_class(name), gone, names(nodes))
+        return survey, plan
 
     async def cancel(self, nodes: Collection[Node]) -> None:
         """The nodes will store their share again."""

@@ -95,9 +95,9 @@ class HostMaintenance:
     async def _check(self, nodes: Collection[Node]) -> None:
         planned = self.nodes()
         present = {node.id for node in self._state.ring.nodes}
-        if all(node.id in planned or node.id not in present for node in nodes):
-            return  # an extension, or a host that is down already: the command takes nothing away
-        survey = await self._surveyor.survey()
+        if all(node.id not in present for node in nodes):
+            return  # the host is down already, so the command takes nothing away
+        survey = await self._surveyor.counted_survey()
         gone = {*planned, *(node.id for node in nodes)}
         obstacle = await self._surveyor.data_obstacle(survey, gone) or quorum_obstacle(survey, gone)
         self._surveyor.check_unchanged(survey)

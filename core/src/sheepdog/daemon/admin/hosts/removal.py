@@ -65,7 +65,7 @@ class HostRemoval:
         :raises InvalidParameters: this sheep is one of them.
         """
         removed = self.names()
-        survey = await self._surveyor.survey()
+        survey = await self._surveyor.counted_survey()
         present = [node for node in survey.ring.nodes if any(node.id == one.id for one in nodes)]
         if not present and all(node.id.text in removed for node in nodes):
             return
@@ -93,6 +93,13 @@ class HostRemoval:
                 raise unsafe(
                     f"clients have {plural(count, 'volume')} open through {node.id.text}; move them to other hosts, "
                     "or use --force"
+                )
+        now, later = survey.census, await self._surveyor.census_without(survey, [node.id for node in present])
+        for word in ("unreadable", "degraded"):
+            if getattr(later.objects, word) > getattr(now.objects, word):
+                raise unsafe(
+                    f"{names(present)} still has data of {later.affected.get(word, 'volumes')} that the other nodes "
+                    "lack; see 'dog cluster health'"
                 )
 
     async def _check_lost(self, survey: Survey, nodes: Collection[Node], present: list[Node], *, force: bool) -> None:

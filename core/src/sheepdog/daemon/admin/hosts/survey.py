@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from sheepdog.contracts.services import Executor
-from sheepdog.daemon.cluster.coverage import EPOCHS_MAX, find_gap, redundancies
+from sheepdog.daemon.census.service import Censuses
+from sheepdog.daemon.cluster.coverage import EPOCHS_MAX, find_gap, in_the_way, redundancies
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import RequestError
-from sheepdog.model.capacity import FULL, NodeSpace, projected_fill
+from sheepdog.model.capacity import FULL, NodeSpace, SpacePlan, projected_fill
+from sheepdog.model.census import Census, RedundancyInUse
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.health import Member
 from sheepdog.model.node import Node, NodeId
@@ -27,6 +29,17 @@ def unsafe(why: str) -> RequestError:
     return RequestError(why, result=Result.HALT)
 
 
+def _ready(census: Census) -> Census:
+    if census.state == "counting":
+        raise RequestError(f"{census.reason}; try again", result=Result.AGAIN)
+    return census
+
+
+def unreadable_text(census: Census, verb: str) -> str:
+    """Says which objects of the census are unreadable, with a verb such as ``cannot be read``."""
+    return f"{plural(census.objects.unreadable, 'object')} of {census.affected.get('unreadable', 'the volumes')} {verb}"
+
+
 def names(nodes: Collection[Node]) -> str:
     return ", ".join(node.id.text for node in nodes)
 
@@ -36,6 +49,7 @@ class Survey:
     """What the members said about themselves in one epoch.
 
     :param health: as HEALTH says, of the members that answered and serve.
+    :param census: without a count unless the survey was asked for one.
     :param disk_class: the ring and the disks are only those of this class.
     """
 
@@ -43,6 +57,7 @@ class Survey:
     ring: Ring
     health: Mapping[NodeId, dict[str, Any]]  # Any: what CBOR carries
     disk_class: str = ""
+    census: Census = field(default_factory=Census)
 
     @property
     def class_names(self) -> list[str]:
@@ -63,7 +78,8 @@ class Survey:
             return {path: its for path, its in one["disks"].items() if one.get("disk_classes", {}).get(path) == name}
 
         ring = self.ring.with_sizes(self.ring.classes.sizes.get(name) or self.class_sizes(name))
-        return Survey(self.epoch, ring, {node: one | {"disks": disks(one)} for node, one in self.health.items()}, name)
+        health = {node: one | {"disks": disks(one)} for node, one in self.health.items()}
+        return replace(self, ring=ring, health=health, disk_class=name)
 
     @property
     def clean_epoch(self) -> int:
@@ -99,7 +115,10 @@ class Survey:
 class Surveyor:
     """Asks on behalf of one sheep."""
 
-    def __init__(self, state: SheepState, membership: Membership, ask_all: AskAll, executor: Executor) -> None:
+    def __init__(
+        self, state: SheepState, membership: Membership, ask_all: AskAll, censuses: Censuses, executor: Executor
+    ) -> None:
+        self.censuses = censuses
         self._executor = executor
         self._state = state
         self._membership = membership
@@ -121,6 +140,27 @@ class Surveyor:
         answers = zip(ring.nodes, await self._ask_all(ring.nodes), strict=True)
         health = {node.id: one.health for node, one in answers if one.health and one.health["serving"]}
         return Survey(epoch, ring, health)
+
+    async def counted_survey(self) -> Survey:
+        """A survey with a fresh census. That has no count while a member runs an older release.
+
+        :raises RequestError: AGAIN, the census is not ready.
+        """
+        survey = await self.survey()
+        return replace(survey, census=_ready(await self.censuses.take()))
+
+    def redundancies(self, survey: Survey) -> list[RedundancyInUse]:
+        """Those of the objects in the survey's disk class, the widest first."""
+        return redundancies(self._state, survey.census, survey.disk_class)
+
+    async def census_without(self, survey: Survey, gone: Collection[NodeId]) -> Census:
+        """The survey's census as if these members had left.
+
+        :raises RequestError: AGAIN, it is not ready.
+        """
+        if not survey.census.counted or not any(node.id in gone for node in survey.ring.with_disks):
+            return survey.census
+        return _ready(await self.censuses.take(without=gone))
 
     def check_unchanged(self, survey: Survey) -> None:
         """:raises RequestError: AGAIN, the members have changed since the survey."""
@@ -145,7 +185,7 @@ class Surveyor:
 
     async def fullest(self, survey: Survey, later: Ring) -> tuple[NodeId, float]:
         """The node of ``later`` that would be the fullest, and how full, with the least favourable redundancy."""
-        widths, space = {stored for stored, _ in redundancies(self._state, survey.disk_class)}, survey.space
+        widths, space = {kind.shards for kind in self.redundancies(survey)}, survey.space
         now = survey.ring
         if survey.clean_epoch != survey.epoch:  # most of the data may still be where it belonged then
             then = await self._membership.epoch_ring(survey.clean_epoch)
@@ -158,20 +198,22 @@ class Surveyor:
 
         return max(await self._executor.run(work), key=lambda one: one[1], default=(self._state.me.id, 0.0))
 
-    async def check_room(self, survey: Survey, gone: Collection[NodeId], what: str) -> None:
+    async def check_room(self, survey: Survey, gone: Collection[NodeId], what: str) -> SpacePlan:
         """Checks that the other members can take over the data, or with ``Survey.of_class`` that of one class.
 
         :param what: names what goes away.
         :raises RequestError: HALT, they have too few zones or too little room.
         """
         name, later = survey.disk_class, self.ring_without(survey, gone)
-        zones = max(stored for stored, _ in redundancies(self._state, name))
+        widest = self.redundancies(survey)[0]
+        zones = widest.shards
         whose = f" of class {name}" if name else ""
         if later.zones < zones:
             advice = "add such disks on another host, or move the volumes with 'dog vdi move'"
             raise unsafe(
                 f"volumes{whose} need {plural(zones, 'zone')}, and without {what} the "
                 + (f"class has {later.zones}; {advice}" if name else f"cluster has {later.zones}; add a host first")
+                + in_the_way(widest)
             )
         node, fill = await self.fullest(survey, later)
         if fill > FULL:
@@ -179,21 +221,24 @@ class Surveyor:
                 f"without {what}, the disks{whose} of {node.text} would be {fill * 100:.0f} % full, and the limit is "
                 f"{FULL * 100:.0f} %; add disks or hosts first"
             )
+        return SpacePlan(sum(space.used for one, space in survey.space.items() if one in gone), node.text, fill)
 
     async def loss(self, survey: Survey, lost: Collection[NodeId]) -> str | None:
         """Why some data may exist only on these absent nodes and on others that are absent."""
-        kinds, ring_of = redundancies(self._state), self._membership.epoch_ring
+        kinds, ring_of = self.redundancies(survey), self._membership.epoch_ring
         # Recovery also ends without objects that no member has heard of, so a clean epoch alone proves nothing.
         for epoch in range(survey.epoch, max(0, survey.epoch - EPOCHS_MAX), -1):
             ring = await ring_of(epoch)
             if ring is not None and any(node.id in lost for node in ring.storage):
                 epochs = range(max(min(survey.clean_epoch, epoch), 1), epoch + 1)
-                return await find_gap(epochs, ring_of, kinds, lambda node, _: node in survey.health)
-        return None
+                if gap := await find_gap(epochs, ring_of, kinds, lambda node, _: node in survey.health):
+                    return gap
+                break
+        return unreadable_text(survey.census, "cannot be read") if survey.census.objects.unreadable else None
 
     async def data_obstacle(self, survey: Survey, gone: Collection[NodeId]) -> str | None:
         """Why some data might not be read or written without these members; ``None`` if all of it can."""
-        kinds = redundancies(self._state)
+        kinds = self.redundancies(survey)
         gap = await find_gap(
             range(max(survey.clean_epoch, 1), survey.epoch + 1),
             self._membership.epoch_ring,
@@ -202,8 +247,11 @@ class Surveyor:
         )
         if gap is not None:
             return gap
+        later = await self.census_without(survey, gone)
+        if later.objects.unreadable > survey.census.objects.unreadable:
+            return unreadable_text(later, "could not be read")
         zones = len({node.zone for node in survey.ring.storage if node.id not in gone})
-        widest = max((stored for stored, _ in kinds), default=0)
+        widest = max((kind.shards for kind in kinds), default=0)
         if ClusterFlag.STRICT in self._state.flags and zones < min(widest, survey.ring.zones):
             return f"the cluster was formatted with --strict, and refuses writes with {plural(zones, 'zone')}"
         return None

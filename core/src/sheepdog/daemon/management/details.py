@@ -1,0 +1,58 @@
+"""The command ``details``: what only a node can tell about one volume, for ``dog vdi info``."""
+
+from __future__ import annotations
+
+from sheepdog.daemon.admin.room import Measure
+from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.census.service import Censuses
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.errors import VdiNotFound
+from sheepdog.model.class_health import move_id
+from sheepdog.model.protection import KINDS
+from sheepdog.model.reshaping import Intent
+from sheepdog.model.settings import FLATTENING, MOVING
+from sheepdog.model.vdi_state import VdiState
+
+MEASURE_S = 5.0
+
+
+class Details:
+    """Serves ``details``."""
+
+    def __init__(self, vdis: Vdis, censuses: Censuses, measure: Measure) -> None:
+        self._state = vdis.state
+        self._settings = vdis.settings
+        self._censuses = censuses
+        self._measure = measure
+
+    async def details(self, fields: Fields) -> Fields:
+        """The command ``details``."""
+        name, vid, state = messages.octets(fields, "name"), messages.integer(fields, "vid"), self._state
+        space = (await self._measure(MEASURE_S)).get(vid)
+        census = await self._censuses.take(vids=[vid])
+        known = state.vdis.get(vid)
+        if known is None or known.name != name or known.snapshot:
+            raise VdiNotFound("another command has changed the volume meanwhile")
+        intents = (Intent.unpack(self._settings.text(subject, name)) for subject in (MOVING, FLATTENING))
+        move = state.ring.classes.moved.get(state.vdis.anchors.get(vid, vid))
+        parent = self._parent(known)
+        return {
+            "real": space and space.real_bytes,
+            "exclusive": space and space.exclusive_bytes,
+            "census": census.pack(),
+            "parent": parent and [parent.name, parent.snap_id],
+            "jobs": [intent.job_id for intent in intents if intent] + ([move_id(move.epoch)] if move else []),
+            **{kind: self._settings.text(subject, name) for kind, subject in KINDS.items()},
+        }
+
+    def _parent(self, volume: VdiState) -> VdiState | None:
+        """The nearest snapshot of another volume that this one descends from, and that still exists."""
+        table, seen = self._state.vdis, {volume.vid}
+        known = table.get(volume.parent_vid)
+        while known is not None and known.vid not in seen:
+            if not known.deleted and known.name != volume.name:
+                return known
+            seen.add(known.vid)
+            known = table.get(known.parent_vid)
+        return None

@@ -1,0 +1,91 @@
+"""Pauses the part of a recovery that no failure has caused, before it fills a disk.
+
+A join, a drain, a move or a conversion leaves every object its redundancy while it waits, so guests get the last part
+of each disk. A rebuild after a failure does not pause, and neither does a shard that a request waits for.
+"""
+
+from __future__ import annotations
+
+from sheepdog.contracts.services import Clock, Executor
+from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.objects.placement import Placer
+from sheepdog.daemon.recovery.fetch import RingOf
+from sheepdog.daemon.recovery.keep import Keeper
+from sheepdog.daemon.recovery.standing import Standing
+from sheepdog.daemon.recovery.versions import StaleIndex
+from sheepdog.daemon.state import SheepState
+from sheepdog.model.capacity import headroom
+from sheepdog.model.ids import always_replicated, vid_of
+
+LOOK_S = 1.0  # for so long a look at the disks holds
+
+
+class Crowding:
+    """The room that the disks of one node have for recovery."""
+
+    def __init__(
+        self,
+        state: SheepState,
+        standing: Standing,
+        placer: Placer,
+        keep: Keeper,
+        index: StaleIndex,
+        executor: Executor,
+        clock: Clock,
+    ) -> None:
+        self._state = state
+        self._standing = standing
+        self._placer = placer
+        self._keep = keep
+        self._index = index
+        self._executor = executor
+        self._clock = clock
+        self._failure = True  # a node or disk has been missing since the last clean epoch
+        self._room: dict[str, int] = {}  # by path, at the last look
+        self._taken = 0  # since then
+        self._until = 0.0
+
+    async def begin(self, ring_of: RingOf) -> None:
+        """A recovery has listed its work."""
+        progress, state = self._standing.progress, self._state
+        members = {node.id for node in state.ring.nodes}
+        self._failure, self._until = not progress.gathered or progress.lossy >= progress.gathered, 0.0
+        for epoch in range(state.epoch - 1, progress.gathered - 1, -1):
+            if self._failure:
+                return
+            ring = await ring_of(epoch)
+            self._failure = ring is None or any(node.id not in members for node in ring.storage)
+            members &= {node.id for node in (ring or state.ring).nodes}
+
+    async def pauses(self, key: ShardKey, *, local: bool) -> bool:
+        """Whether the shard has to wait. If not, its space counts as taken.
+
+        :param local: it only moves between the disks of this node, or from a file into the packs.
+        """
+        if not self._can_wait(key, local):
+            return False
+        size, paths = self._placer.placement(key.oid).shard_bytes, self._state.disks_for(key.oid)
+
+        def room() -> int:
+            # A local move may be what empties a crowded disk, and then needs room only on another one.
+            return (max if local else min)(
+                (its for at, its in self._room.items() if at in paths or not paths), default=0
+            )
+
+        if self._clock.monotonic() >= self._until or (self._taken and self._taken + size > room() // 2):
+            disks = await self._executor.run(self._keep.shards.store.disks)
+            self._room = {
+                disk.path: headroom(disk.usage.used_bytes + disk.usage.free_bytes, disk.usage.free_bytes)
+                for disk in disks
+            }
+            self._taken, self._until = 0, self._clock.monotonic() + LOOK_S
+        self._taken += size if room() >= 0 else 0
+        return room() < 0
+
+    def _can_wait(self, key: ShardKey, local: bool) -> bool:
+        if always_replicated(key.oid) or (not local and self._index.newest(key)):
+            return False  # it is small, or needs only the blocks that have changed
+        state, vid = self._state, vid_of(key.oid)
+        known, move = state.vdis.get(vid), state.ring.classes.moved.get(state.vdis.anchors.get(vid, vid))
+        moved_in = max(known.revision if known else 0, move.epoch if move else 0)
+        return local or not self._failure or moved_in > self._standing.progress.gathered
