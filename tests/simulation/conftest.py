@@ -4,8 +4,17 @@ import os
 
 import pytest
 
+from .real_stores import real_stores
+
 
 @pytest.fixture(autouse=True)
 def default_setup(monkeypatch: pytest.MonkeyPatch) -> None:
     """The tests of this directory run what users run. ``Simulation`` itself defaults to the classic setup."""
     monkeypatch.setenv("SHEEPDOG_TEST_SETUP", os.environ.get("SHEEPDOG_TEST_SETUP", "init"))
+
+
+@pytest.fixture
+def stores(monkeypatch, tmp_path):
+    """The nodes have real stores, on disks that the test can fill."""
+    with real_stores(monkeypatch, tmp_path) as made:
+        yield made

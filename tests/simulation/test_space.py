@@ -5,17 +5,12 @@ import itertools
 import pytest
 import trio
 
-from sheepdog.contracts.store import StoreOptions
 from sheepdog.daemon.admin import space
 from sheepdog.daemon.interfaces import RecoveryStatus
-from sheepdog.daemon.storage.packs.store import PackedStore
 from sheepdog.errors import ObjectNotFound
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.testing.simulation import simulate
-from sheepdog.testing.simulation.cluster import SimulatedSheep
-from sheepdog.toolkit.filestore.store import FileStore
 from sheepdog_redundancy_ec import sheepdog_redundancy
-from sheepdog_store_plain import PlainLayout
 
 from .guests import BLOCK, Guest, MiB
 
@@ -24,20 +19,7 @@ THIN = ClusterFlag.AUTO_VNODES | ClusterFlag.THIN
 CONTENTS = itertools.count(1)
 
 
-@pytest.fixture(autouse=True)
-def real_stores(monkeypatch, tmp_path):
-    opened = []
-
-    def open_store(node):
-        path = tmp_path / str(node.number)
-        path.mkdir(exist_ok=True)
-        opened.append(PackedStore(FileStore(StoreOptions((str(path),)), PlainLayout()), durable=False, direct=False))
-        return opened[-1]
-
-    monkeypatch.setattr(SimulatedSheep, "open_store", open_store)
-    yield
-    for store in opened:
-        store.close()
+pytestmark = pytest.mark.usefixtures("stores")
 
 
 async def write(node, name, *places):
