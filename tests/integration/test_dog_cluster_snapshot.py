@@ -129,6 +129,25 @@ def test_save_and_load(source: SheepCluster, target: SheepCluster, tmp_path: Pat
     delete_all(target)
 
 
+def test_renamed_and_trashed_volumes(source: SheepCluster, target: SheepCluster, tmp_path: Path) -> None:
+    """A renamed volume is loaded under its new name, although that does not lead to its vids. The trash is left out."""
+    clean(source)
+    clean(target)
+    source.dog("vdi", "trash", "keep", "1d")
+    for name in ("old", "binned"):
+        source.dog("vdi", "create", name, "2M")
+        write(source, name, 0, pattern(1, 2 * MiB))
+        source.dog("vdi", "snapshot", "-s", "kept", name)
+    source.dog("vdi", "rename", "old", "new")
+    source.dog("vdi", "delete", "binned")
+    source.dog("cluster", "snapshot", "save", "all", str(tmp_path / "saved"))
+
+    target.dog("cluster", "snapshot", "load", "all", str(tmp_path / "saved"))
+    assert {row[1] for row in rows(target)} - {"binned"} == {"new"}
+    assert read_all(target, "new") == read_all(target, "new", snap_id=1) == pattern(1, 2 * MiB)
+    delete_all(target)
+
+
 def test_a_declined_load_changes_nothing(source: SheepCluster, target: SheepCluster, tmp_path: Path) -> None:
     """Declined, or with no answer, the cluster stays as it is; an empty one is not asked about."""
     clean(source)

@@ -205,11 +205,11 @@ def test_compute_host_joins_as_a_gateway(tmp_path, capsys, monkeypatch) -> None:
         missing_service(lacking)
     with network.Network(3) as wires, ExitStack() as stack:
 
-        def run(index: int, program: str, *words: str) -> str:
+        def run(index: int, program: str, *words: str, check: bool = True) -> str:
             command = [*wires.command(index), os.path.join(os.path.dirname(sys.executable), program), *words]
             environment = {**os.environ, "SHEEPDOG_CONFIG": str(tmp_path / f"{index}" / "sheep.toml")}
             done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-            assert done.returncode == 0, done.stdout + done.stderr
+            assert done.returncode == 0 or not check, done.stdout + done.stderr
             return done.stdout
 
         def set_up(index: int, *words: str) -> str:
@@ -234,6 +234,8 @@ def test_compute_host_joins_as_a_gateway(tmp_path, capsys, monkeypatch) -> None:
         ]
         assert f"{wires.host(2)}:7100" not in run(0, "dog", "cluster", "driver")
         assert host.dog("unmap", "disk") == ""
+        health = json.loads(run(0, "dog", "cluster", "health", "--json", check=False))
+        assert "disk" not in [problem["about"] for problem in health["problems"]]
 
 
 def _kill_sheep(directory) -> None:

@@ -14,6 +14,7 @@ from sheepdog.testing.simulation.workload import Workload
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .cases import slow_except
+from .managing import api
 from .outages import POLICY_2_1, Scene, survive_ends
 from .test_faults import judge as judge_workload
 from .test_strips import StripedWorkload
@@ -259,3 +260,23 @@ def test_classic_sheep_waits():
         assert "recover force" in await advice(scene, 1)
 
     run(scenario)
+
+
+@pytest.mark.parametrize("absent", [False, True])
+def test_rename_before_the_outage(monkeypatch, absent):
+    """The volume has its new name, also if the first host to start has missed the rename or had not saved it."""
+    survive_ends(monkeypatch)
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(3, 3)
+        if absent:
+            await simulation.kill(0)
+            await trio.sleep(20)
+        await api(simulation, 1).rename_volume("disk", "new")
+        await scene.crash()
+        await scene.start(0, 1, 2)
+        await trio.sleep(5)
+        for number in range(3):
+            assert [volume.name for volume in await api(simulation, number).list_volumes()] == ["new"]
+
+    simulate(1, scenario)
