@@ -15,7 +15,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from . import absence, ceph, nvme, recovery, space
+from . import absence, census, ceph, nvme, recovery, space
 from .classic import classic_cluster
 from .fio import Volume
 from .product import Sheepdog
@@ -115,6 +115,10 @@ class Bench:
         """the resident size of a sheep as the number of its objects grows"""
         return space.measure_memory(self.sheepdog(Checkout()), self.size_bytes)
 
+    def census(self) -> str:
+        """the duration of a census, and the CPU of idle nodes, as the number of objects grows"""
+        return census.measure(self.sheepdog(Checkout()), self.size_bytes)
+
     def classic(self) -> str:
         """sheep -n with the classic protocol and cached data, also for two checkouts"""
         clusters = {
@@ -155,6 +159,7 @@ SUBCOMMANDS = {
     "snapshots": Subcommand(Bench.snapshots, FIO_ROWS, 512, default_rows="r1,r16,r1m"),
     "space": Subcommand(Bench.space, (), 1024),
     "memory": Subcommand(Bench.memory, (), 400 * 1024),
+    "census": Subcommand(Bench.census, (), 1000 * 1024),
     "classic": Subcommand(Bench.classic, CLASSIC_ROWS, 256, 1, takes_checkouts=True),
     "s3": Subcommand(Bench.s3, S3_ROWS, 0, 1, takes_checkouts=True),
 }
@@ -168,6 +173,7 @@ PUBLISHED = (
     "snapshots",
     "space",
     "memory",
+    "census",
     "classic",
     "s3",
 )

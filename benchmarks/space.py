@@ -94,15 +94,19 @@ def _resync(cluster: Sheepdog, volume: Volume, count: int) -> tuple[int, int]:
     return written, received_bytes(network) - before
 
 
+def touch_objects(cluster: Sheepdog, name: str, size_bytes: int) -> None:
+    """Creates a volume, and writes one block to each of its objects."""
+    cluster.create(name, size_bytes)
+    command, count = cluster.fio_command(name, size_bytes, STRIDED, None), size_bytes // OBJECT_BYTES
+    parse_report(run(*command, f"--rw=write:{OBJECT_BYTES - BLOCK_BYTES}", f"--io_size={count * BLOCK_BYTES}"))
+
+
 def measure_memory(cluster: Sheepdog, size_bytes: int) -> str:
     """The table. Each object has one block, and needs as much memory as a full one."""
     lines = []
     for tenths in range(11):
         if tenths:
-            cluster.create(name := f"tenth{tenths}", size_bytes // 10)
-            command = cluster.fio_command(name, size_bytes // 10, STRIDED, None)
-            count = size_bytes // 10 // OBJECT_BYTES
-            parse_report(run(*command, f"--rw=write:{OBJECT_BYTES - BLOCK_BYTES}", f"--io_size={count * BLOCK_BYTES}"))
+            touch_objects(cluster, f"tenth{tenths}", size_bytes // 10)
         if tenths in (0, 1, 5, 10):
             stored_bytes = size_bytes * tenths // 10
             resident = map(_resident_mib, (cluster.network.pids(0), cluster.network.pids(1)))

@@ -64,6 +64,7 @@ def test_classic_checkouts(tmp_path):
         pytest.param("absence", 4, marks=pytest.mark.soak),
         ("space", 4),
         ("memory --size 400", 4),
+        ("census --size 400", 3),
         pytest.param("snapshots", 1, marks=pytest.mark.soak),
         ("s3 --rows put1,new16,get16", 3),
         pytest.param("ceph --rows w16,snap", 2, marks=pytest.mark.soak),
