@@ -221,8 +221,11 @@ class Operator:
         return f"v{next(self.numbers)}"
 
     async def create(self):
-        if len(self.volumes) < VOLUMES_MAX:
-            name, redundancy = self.new_name(), self.pick(self.redundancies)
+        """The cluster would also create a volume that it has too few zones for, as the original does."""
+        zones = len(set(self.hosts(running=True)) - set(self.listed(DRAINING)))
+        fitting = [one for one in self.redundancies if sum(map(int, one.split(":"))) <= zones]
+        if len(self.volumes) < VOLUMES_MAX and fitting:
+            name, redundancy = self.new_name(), self.pick(fitting)
             call = self.api.create_volume(name, OBJECTS * MiB, redundancy=redundancy)
             await self.change(f"create {name} {redundancy}", call)
 
