@@ -7,7 +7,7 @@ from sheepdog.daemon.catalog.commands import Which
 from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.errors import InvalidParameters, RequestError, VdiLocked
 from sheepdog.model.clusterinfo import ClusterFlag
-from sheepdog.model.settings import DETAILS, IDENTITY, INCOMPLETE, LABELS, TEXT_BYTES_MAX, Change
+from sheepdog.model.settings import CACHE, DETAILS, IDENTITY, INCOMPLETE, LABELS, TEXT_BYTES_MAX, Change
 from sheepdog.wire.results import Result
 
 from .world import machines
@@ -98,6 +98,63 @@ async def test_who_was_away_for_long_until_a_total_outage(monkeypatch, late):
         await anyio.sleep(3)
 
         assert [texts(one) for one in sheep] == [{b"kept": "old", b"last": "new"}] * 2
+
+
+async def delete_cached_volumes(sheep, names):
+    """The removal of such a setting keeps the version that the setting had."""
+    for name in names:
+        await sheep.delete(name)
+        await sheep.control.settings.store()
+
+
+async def cached_volumes(sheep, count):
+    names = [b"v%d" % number for number in range(count)]
+    for name in names:
+        await sheep.new_vdi(name)
+        await sheep.control.settings.change([Change(CACHE, name, "write-back")])
+    return names
+
+
+@pytest.mark.parametrize("outage", [False, True])
+async def test_removals_with_old_versions(monkeypatch, outage):
+    """The deletion of old volumes does not hide from a returning sheep how much the cluster has forgotten."""
+    monkeypatch.setattr("sheepdog.daemon.cluster.settings.GONE_MAX", 2)
+    async with machines() as world:
+        first, second = await world.start_all(0, 1)
+        await first.format(copies=2)
+        names = await cached_volumes(first, 6)
+        await first.control.settings.change([Change(LABELS, b"gone", "old"), Change(LABELS, b"kept", "old")])
+        await world.stop(first)
+        await second.control.settings.change([Change(LABELS, b"gone", None)])
+        await delete_cached_volumes(second, names)
+
+        if outage:
+            await world.stop(second)
+        sheep = await world.start_all(0, 1) if outage else [*await world.start_all(0), second]
+        await world.agreed(*sheep)
+        await sheep[0].control.settings.change([Change(LABELS, b"last", "new")])
+        await anyio.sleep(3)
+
+        assert [texts(one) for one in sheep] == [{b"kept": "old", b"last": "new"}] * 2
+        assert [texts(one, CACHE) for one in sheep] == [{}, {}]
+
+
+async def test_versions_after_forgotten_removals(monkeypatch):
+    """A sheep that joins counts versions as the others do, although they have forgotten the newest change."""
+    monkeypatch.setattr("sheepdog.daemon.cluster.settings.GONE_MAX", 2)
+    async with machines() as world:
+        (first,) = await world.start_all(0)
+        await first.format(copies=1)
+        names = await cached_volumes(first, 6)
+        await first.control.settings.change([Change(LABELS, b"gone", None)])
+        await delete_cached_volumes(first, names)
+
+        (second,) = await world.start_all(1)
+        await world.agreed(first, second)
+        await second.control.settings.change([Change(LABELS, b"last", "new")])
+        await world.agreed(first, second)
+
+        assert first.control.settings.of(LABELS) == second.control.settings.of(LABELS) != {}
 
 
 async def test_change_right_after_a_total_outage(monkeypatch):

@@ -71,6 +71,9 @@ class Setting(NamedTuple):
 
 Key: TypeAlias = tuple[str, bytes]  # subject and name
 
+FORGOTTEN: Key = ("forgotten", b"")
+"""A removed setting that stands for all removals which are no longer listed, and has the highest of their versions."""
+
 
 class Settings:
     """Of one sheep."""
@@ -320,6 +323,7 @@ class Settings:
                         for key, setting in stored
                         if self._is_news(key, setting) and (key in self._settings or setting.version > forgotten)
                     ]
+                    newer.sort(key=lambda one: one[0] == FORGOTTEN)  # it is true only together with all the others
                     for some in _pieces(newer):
                         await self._sections.submit(KNOWN, ctime=ctime, settings=some)
                     if not self._state.settings_complete:
@@ -374,15 +378,17 @@ class Settings:
     def _forget_old(self) -> None:
         gone = len(self._settings) - sum(map(len, self._by_subject.values()))
         if gone > 2 * GONE_MAX:
-            old = islice((key for key, setting in self._settings.items() if setting.text is None), gone - GONE_MAX)
-            for key in list(old):
-                del self._settings[key]
+            removed = (key for key, setting in self._settings.items() if setting.text is None and key != FORGOTTEN)
+            old = [*islice(removed, gone - GONE_MAX), FORGOTTEN]
+            version = max(self._settings.pop(key).version for key in old if key in self._settings)
+            self._settings[FORGOTTEN] = Setting(version, None)
 
 
 def _forgotten_up_to(settings: Iterable[tuple[Key, Setting]]) -> int:
     """A setting up to this version that is not among these was removed so long ago that no trace of it is left."""
-    removed = [setting.version for _, setting in settings if setting.text is None]
-    return min(removed) if len(removed) >= GONE_MAX else 0
+    removed = {key: setting.version for key, setting in settings if setting.text is None}
+    estimate = min(removed.values()) if len(removed) >= GONE_MAX else 0  # release 1.2 does not record the version
+    return max(estimate, removed.get(FORGOTTEN, 0))
 
 
 def _size(name: bytes, text: str | None) -> int:
