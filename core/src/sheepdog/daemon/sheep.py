@@ -303,7 +303,9 @@ class Sheep:
             self.parts.supervisor.stopping()
 
     def _leads(self) -> bool:
-        return self.state.serving and not self.state.joining and self.control.membership.oldest
+        """Whether this sheep does the cluster's background work. None does so by settings that may be outdated."""
+        state = self.state
+        return state.serving and not state.joining and state.settings_complete and self.control.membership.oldest
 
     def _settle_encryption(self, vid: int, done: Callable[[int, bool], None]) -> None:
         async def settle() -> None:

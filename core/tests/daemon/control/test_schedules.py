@@ -129,6 +129,31 @@ async def test_missed():
         assert (await tags(sheep, b"a"), await tags(sheep, b"b")) == ([71.5, 72.5], [72.5])
 
 
+async def test_retention_that_is_raised_during_a_run(monkeypatch):
+    """The run deletes nothing by the former retention."""
+    async with machines() as world:
+        (sheep,) = await world.start_all(0)
+        await sheep.format()
+        await sheep.new_vdi(b"a", size=MiB)
+        clock, list_vdis = Calendar(), sheep.control.list_vdis
+
+        async def list_slowly():
+            if clock.now > START + HOUR:
+                await plan(sheep, b"a", Schedule("hourly", since=START, retention=Retention(last=9)))
+            return await list_vdis()
+
+        await plan(sheep, b"a", Schedule("hourly", since=START, retention=Retention(last=1)))
+        with monkeypatch.context() as patch:
+            patch.setattr(sheep.control, "list_vdis", list_slowly)
+            care = schedules(world, sheep, clock)
+        for _ in range(2):
+            clock.now += HOUR
+            await work(world, sheep, b"a")
+            await care.look()
+
+        assert await tags(sheep, b"a") == [0.5, 1.5]
+
+
 async def test_labels_and_one_moment():
     """Volumes with a label, made together; a volume without a schedule keeps what schedules made before."""
     async with machines() as world:

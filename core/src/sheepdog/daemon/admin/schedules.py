@@ -90,6 +90,7 @@ class Schedules:
         self._schedules: dict[Key, Schedule] | None = None  # as they were set when we last looked
         self._due: dict[Key, float] = {}  # when to look at each again
         self._looked = 0.0
+        self._edits = 0  # of schedules, counted to notice one during a wait
         self._running: set[Key] = set()
         self._failing: dict[Key, str] = {}
         for subject in (SCHEDULE, TASK):
@@ -98,6 +99,7 @@ class Schedules:
 
     def _changed(self, name: bytes | None) -> None:
         self._schedules = None
+        self._edits += 1
 
     def _ran(self, subject: str, name: bytes | None) -> None:
         """Somebody told how a schedule got on."""
@@ -136,9 +138,12 @@ class Schedules:
             self._schedules = None  # another one has had its turn when we lead again
             return
         now = self._clock.time()
-        schedules = self._schedules
+        schedules, edits = self._schedules, self._edits
         if schedules is None or now < self._looked:  # after the clock was set back, what is due lies too far ahead
-            schedules = self._schedules = await self._learn(now)
+            schedules = await self._learn(now)
+            if edits != self._edits:
+                return
+            self._schedules = schedules
         self._looked = now
         snapshots: list[bytes] = []
         for key in [key for key, when in self._due.items() if when <= now and key not in self._running]:
@@ -157,7 +162,7 @@ class Schedules:
                 if snapshots and subject == SCHEDULE and bool(schedule.tenant) == bool(suffix)
             }
             if due := [name for name in snapshots if name in plans]:
-                await self._snapshots(due, plans, now, suffix)
+                await self._snapshots(due, plans, now, suffix, lambda: edits == self._edits and self._leads())
 
     async def _learn(self, now: float) -> dict[Key, Schedule]:
         """All schedules; and when each is due next, by what was done."""
@@ -223,8 +228,13 @@ class Schedules:
 
     # ---- snapshots
 
-    async def _snapshots(self, due: Sequence[bytes], plans: Mapping[bytes, Schedule], now: float, suffix: str) -> None:
-        """:param suffix: of the tags of these plans, which are all the operator's or all tenants'."""
+    async def _snapshots(
+        self, due: Sequence[bytes], plans: Mapping[bytes, Schedule], now: float, suffix: str, valid: Callable[[], bool]
+    ) -> None:
+        """
+        :param suffix: of the tags of these plans, which are all the operator's or all tenants'.
+        :param valid: the plans are still in force. Otherwise no snapshot is deleted; the next run catches up.
+        """
         listed = {vdi.vid: vdi for vdi in await self._volumes()}
         filling = self._settings.of(INCOMPLETE)
         volumes = {
@@ -267,7 +277,7 @@ class Schedules:
             for volume_name in meant:
                 keepers = [one for means, one in wide if means(volume_name)]
                 keepers += filter(None, [named.get(encode_name(volume_name))])
-                await self._thin_out(orders, volume_name, kept.get(volume_name, []), keepers, suffix)
+                await self._thin_out(orders, volume_name, kept.get(volume_name, []), keepers, suffix, valid)
             for text in errors[:10]:
                 logger.warning("schedule %s: %s", decode_name(name), text)
             more = f"; and {len(errors) - 1} more" if len(errors) > 1 else ""
@@ -296,7 +306,13 @@ class Schedules:
         return means
 
     async def _thin_out(
-        self, orders: Orders, name: str, snapshots: Sequence[VolumeInfo], keepers: Sequence[Schedule], suffix: str
+        self,
+        orders: Orders,
+        name: str,
+        snapshots: Sequence[VolumeInfo],
+        keepers: Sequence[Schedule],
+        suffix: str,
+        valid: Callable[[], bool],
     ) -> None:
         """Of the volume's snapshots by schedules those are left that one of its schedules keeps."""
         ordered = sorted(snapshots, key=lambda volume: volume.snap_id)
@@ -305,6 +321,8 @@ class Schedules:
             return  # one keeps all
         kept = {when for schedule in keepers for when in schedule.retention.kept(times)}
         for when in sorted(set(times) - kept):
+            if not valid():
+                return
             snapshot = times[when]
             try:
                 await orders.delete(name, snapshot.snap_id, vid=snapshot.vid)

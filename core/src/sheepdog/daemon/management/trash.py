@@ -261,7 +261,7 @@ class Trash:
         while True:
             await anyio.sleep(LOOK_S)
             try:
-                if leads() and self._state.settings_complete and self._settings.of(TRASHED):
+                if leads() and self._settings.of(TRASHED):
                     await self._expire()
             except SheepdogError as error:
                 logger.info("the trash cannot be emptied now: %s", error)
