@@ -7,6 +7,7 @@ import socket
 import struct
 import threading
 from contextlib import ExitStack
+from dataclasses import replace
 
 import anyio
 import pytest
@@ -17,6 +18,7 @@ from sheepdog.testing.kits.cluster_worker import SessionMember
 from sheepdog.testing.processes.services import hold_ports
 from sheepdog_cluster_raft.asking import Answer, ask, ask_voters, placed_among
 from sheepdog_cluster_raft.driver import RaftDriver
+from sheepdog_cluster_raft.followed import read_followed
 from sheepdog_cluster_raft.keyring import Keyring
 from sheepdog_cluster_raft.options import RaftOptions
 from sheepdog_cluster_raft.server import Server
@@ -70,6 +72,30 @@ async def test_by_a_voter(voters):
         tasks.cancel_scope.cancel()
 
     assert set(status["voters"].split(",")) == set(voters.addresses)
+
+
+@pytest.mark.anyio
+async def test_a_follower_remembers_the_voters(voters, tmp_path):
+    """It joins after a restart, although the only server on its command line is gone."""
+    given = RaftOptions((voters.addresses[1],), SECRET, "none", str(tmp_path / "follower"), timeout_s=10)
+    for number in range(2):
+        async with anyio.create_task_group() as tasks:
+            member = SessionMember(kit_node(number))
+            await member.start(tasks, RaftDriver(given), b"")
+            await settle([member], b"mark")
+            with anyio.fail_after(PATIENCE_S):
+                while not read_followed(given):
+                    await anyio.sleep(0.02)
+            await member.leave()
+            tasks.cancel_scope.cancel()
+        if not number:
+            await anyio.to_thread.run_sync(voters.stop, 1)
+
+    assert set(read_followed(given)) == set(voters.addresses)
+    assert read_followed(replace(given, peers=("other:1",))) == []
+    path = tmp_path / "follower" / "followed"
+    path.write_bytes(path.read_bytes().replace(b"127", b"128"))
+    assert read_followed(given) == []
 
 
 @pytest.mark.anyio

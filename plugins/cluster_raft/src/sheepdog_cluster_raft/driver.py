@@ -31,6 +31,7 @@ from sheepdog.api import (
     ServiceSession,
 )
 from sheepdog_cluster_raft.asking import ask_voters, placed_among
+from sheepdog_cluster_raft.followed import read_followed, write_followed
 from sheepdog_cluster_raft.journal import stored_voters
 from sheepdog_cluster_raft.log import Applied, Kind, beat_entry, death_entry, record_entry
 from sheepdog_cluster_raft.options import RaftOptions
@@ -42,6 +43,7 @@ logger = logging.getLogger(__name__)
 ANSWER_TIMEOUT_S = 1.0  # of one attempt to append; a leader that died never answers
 RETRY_DELAY_S = 0.05
 ASK_AGAIN_S = 0.2
+KEEP_VOTERS_S = 1.0
 BACKLOG_MAX = 10_000  # entries that wait for the caller of events()
 
 
@@ -77,7 +79,7 @@ class RaftSession(ServiceSession):
     def __init__(self, options: RaftOptions, me: Node, ended: set[bytes], known: list[str]) -> None:
         """``known``: voters of an earlier session, which may be asked; those of this one take their place."""
         super().__init__(me, f"raft {options.text}", options.timeout_s, ended)
-        self._options = options
+        self._given = self._options = options
         self._known = known
         self._server: Server | None = None
         self._position: int | None = None  # of the last entry seen; none before our join
@@ -118,6 +120,17 @@ class RaftSession(ServiceSession):
                 )
             )
         tasks.start_soon(self.beat)
+        tasks.start_soon(self._keep_voters)
+
+    async def _keep_voters(self) -> None:
+        """Stores the voters whenever they change, unless our own log has them."""
+        stored: tuple[str, ...] = ()
+        while self.lost is None:
+            voters = self._running.voters.addresses
+            if voters != stored and self._options.answers_at not in voters:
+                written = await anyio.to_thread.run_sync(write_followed, self._given, voters, abandon_on_cancel=True)
+                stored = voters if written else stored
+            await anyio.sleep(KEEP_VOTERS_S)
 
     async def _agreed(self, options: RaftOptions) -> RaftOptions:
         """With the voters that count, and our part among them. Waits until somebody knows.
@@ -125,8 +138,10 @@ class RaftSession(ServiceSession):
         :raises ConfigError: we do not fit them.
         """
         stored = await anyio.to_thread.run_sync(stored_voters, options.directory, options.answers_at)
+        followed = await anyio.to_thread.run_sync(read_followed, self._given)
         while True:
-            known = dict.fromkeys([*(stored.addresses if stored is not None else ()), *options.peers, *self._known])
+            logged = stored.addresses if stored is not None else ()
+            known = dict.fromkeys([*logged, *options.peers, *self._known, *followed])
             answers = await ask_voters(known, options)
             agreed = await anyio.to_thread.run_sync(placed_among, options, stored, answers)
             if agreed is not None:

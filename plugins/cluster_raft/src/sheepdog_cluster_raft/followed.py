@@ -1,0 +1,49 @@
+"""The voters that a follower has last followed, kept for its next start.
+
+A follower has no log on disk. Without this file it could not find the cluster after all servers on its command line
+have been replaced. The addresses only say whom to ask, so a missing, damaged or outdated file does no harm.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from sheepdog_cluster_raft.files import open_expendable, write_at
+from sheepdog_cluster_raft.journal import FILE_VERSION, Frame, pack, unpack
+from sheepdog_cluster_raft.options import RaftOptions
+
+logger = logging.getLogger(__name__)
+
+FOLLOWED = "followed"
+
+
+def read_followed(given: RaftOptions) -> list[str]:
+    """Returns none if the command line has changed since, because it may now name another cluster. Blocks."""
+    if given.directory is not None:
+        with suppress(OSError):
+            match unpack((Path(given.directory) / FOLLOWED).read_bytes(), 0):
+                case ([Frame.HEADER, version, peers, voters], _) if (version, peers) == (FILE_VERSION, [*given.peers]):
+                    return list(voters)
+    return []
+
+
+def write_followed(given: RaftOptions, voters: Sequence[str]) -> bool:
+    """Returns whether the voters need not be written again. Blocks."""
+    if given.directory is None or read_followed(given) == list(voters):
+        return True
+    try:
+        Path(given.directory).mkdir(mode=0o700, parents=True, exist_ok=True)
+        descriptor = open_expendable(Path(given.directory) / FOLLOWED, 0o666)
+        try:
+            write_at(descriptor, pack([Frame.HEADER, FILE_VERSION, list(given.peers), list(voters)]), 0)
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        logger.debug("cannot store the raft voters in %s: %s", given.directory, error)
+        return False
+    return True
