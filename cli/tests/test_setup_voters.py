@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
+from collections import Counter
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -48,6 +51,27 @@ def test_grows(voters: str, living: str, then: str, changes: int) -> None:
     assert settled(voters, living) == (then, changes)
 
 
+@pytest.mark.parametrize("hosts", range(1, 7))
+def test_spreads_over_zones(hosts: int) -> None:
+    """In whatever order hosts of four racks join, three racks or more keep the quorum without any one of them."""
+    names = "abcdefg"[:hosts]
+    for racks in itertools.product(range(4), repeat=hosts - 1):
+        found = Electorate(("a",), ("a",))
+        for count in range(1, hosts + 1):
+            found = Electorate(found.voters, tuple(names[:count]), dict(zip(names[:count], (0, *racks), strict=False)))
+            for _ in range(voters.ATTEMPTS_MAX):
+                if change := found.next_change():
+                    kept = [voter for voter in found.voters if voter not in change]
+                    found = replace(found, voters=(*kept, change[1]))
+            assert found.next_change() is None and len(found.voters) in (1, 3, 5)
+        sizes = Counter(found.zones.values())
+        if len(sizes) >= 3:
+            assert max(Counter(found.zones[voter] for voter in found.voters).values()) < len(found.voters) / 2
+            assert len(found.voters) == (5 if sum(min(size, 2) for size in sizes.values()) >= 5 else 3)
+        else:
+            assert len(found.voters) == min(5, hosts - 1 + hosts % 2)
+
+
 @pytest.mark.parametrize(("voters", "losses"), [("a", 0), ("ab", 0), ("abc", 1), ("abcde", 2)])
 def test_losses(voters: str, losses: int) -> None:
     """What an operator is told that may fail."""
@@ -71,7 +95,9 @@ class BusyCluster:
 
     def load_nodes(self) -> None:
         ids = [SimpleNamespace(host=address.partition(":")[0], port=7000) for address in SHEEP]
-        self.nodes = [SimpleNamespace(id=one) for one in ids if self.now_s >= self.admitted_s]
+        self.nodes = [
+            SimpleNamespace(id=one, zone=zone) for zone, one in enumerate(ids) if self.now_s >= self.admitted_s
+        ]
 
     def close(self) -> None:
         pass

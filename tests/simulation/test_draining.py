@@ -233,6 +233,26 @@ def test_remove_a_lost_host(monkeypatch):
     run(scenario, recovery_delay_s=600)
 
 
+def test_a_host_that_was_lost_long_ago(monkeypatch):
+    """The cluster knows it until it is removed, however many epochs have passed."""
+    monkeypatch.setattr("sheepdog.daemon.admin.hosts.survey.EPOCHS_MAX", 2)
+
+    async def scenario(simulation):
+        site = await Site(simulation).build(4, 2, objects=2)
+        await site.down(3)
+        for change in (site.down, site.up) * 2:
+            await simulation.settled()
+            await change(2)
+        await simulation.settled()
+        assert not (await site.command("node-states", 3)).present
+
+        assert (await site.command("remove", 3, lost=True)).removed
+        with pytest.raises(Refused, match="has no host"):
+            await site.command("node-states", 3)
+
+    run(scenario)
+
+
 def test_a_lost_host_with_the_only_copies():
     """Its removal is refused also when the others have long finished their recovery."""
 

@@ -96,6 +96,30 @@ def test_each_problem(facts: Facts, severity: int, about: str, words: str) -> No
     assert words in problem.text and (problem.advice or about == "unknown")
 
 
+@pytest.mark.parametrize(
+    ("zones", "voters", "found"),
+    [
+        ("1123", "abc", [(DEGRADED, "dog cluster replace-voter b:7100 d:7100, then check again")]),
+        ("11123", "abcde", [(DEGRADED, "dog cluster replace-voter b:7100 a:7100, then check again")]),
+        ("11223", "abc", [(DEGRADED, "dog cluster add-voter d:7100, then check again")]),
+        ("112", "abc", [(HEALTHY, "only a host in a third zone can prevent that")]),
+        ("11223", "abcde", []),
+        ("1123", "acd", []),
+        ("111", "abc", []),
+    ],
+)
+def test_zone_with_the_quorum(zones: str, voters: str, found: list) -> None:
+    """Health says when the loss of one zone would stop the cluster, and which change of the voters is next."""
+    members = [raft(host, ",".join(f"{voter}:7100" for voter in voters)) for host in "abcde"[: len(zones)]]
+    for one, zone in zip(members, zones, strict=True):
+        one.health["zone"] = int(zone)
+
+    problems = judge(Facts(members))
+
+    assert [(problem.severity, problem.advice) for problem in problems] == found
+    assert all(problem.text.startswith("zone 1 has") for problem in problems)
+
+
 def test_force_is_the_last_resort() -> None:
     """Only an admitted member of a cluster that waits mentions it. A sheep that is joining cannot know."""
     joining = member(status="WAIT", admitted=False, awaited=["a:7000", "b:7000"])

@@ -425,7 +425,9 @@ def _voters(facts: Facts) -> Iterator[Problem]:
     if not said:
         return
     living = sorted(words["answers_at"] for words in said if words.get("answers_at"))
-    electorate = Electorate(tuple(said[0]["voters"].split(",")), tuple(living))
+    zones = {one.get("driver", {}).get("answers_at"): one["zone"] for _, one in _answers(facts) if "zone" in one}
+    zones.pop(None, None)
+    electorate = Electorate(tuple(said[0]["voters"].split(",")), tuple(living), zones)
     lost = [voter for voter in electorate.voters if voter not in living]
     change = electorate.next_change()
     if lost and len(said) == len(facts.members):
@@ -438,6 +440,21 @@ def _voters(facts: Facts) -> Iterator[Problem]:
     elif change is not None and not electorate.losses:
         text = f"the cluster has only one raft voter, {electorate.voters[0]}, and stops if that host fails"
         yield Problem(DEGRADED, "voter", text, f"dog cluster add-voter {change[1]}, then add a third voter")
+    elif electorate.losses and not lost and zones.keys() >= set(living) and len(set(zones.values())) > 1:
+        yield from _zone_of_voters(electorate)
+
+
+def _zone_of_voters(electorate: Electorate) -> Iterator[Problem]:
+    """With two zones one of them must have the quorum, so that is only a notice."""
+    if (zone := electorate.decisive_zone) is None:
+        return
+    there = [voter for voter in electorate.voters if electorate.zones[voter] == zone]
+    text = f"zone {zone} has {len(there)} of {len(electorate.voters)} raft voters, and the cluster stops if it fails"
+    if len(set(electorate.zones.values())) < 3 or (change := electorate.next_change()) is None:
+        yield Problem(HEALTHY, "voter", text, "only a host in a third zone can prevent that")
+    else:
+        command = f"replace-voter {change[0]} {change[1]}" if change[0] else f"add-voter {change[1]}"
+        yield Problem(DEGRADED, "voter", text, f"dog cluster {command}, then check again")
 
 
 def _certificates(facts: Facts) -> Iterator[Problem]:

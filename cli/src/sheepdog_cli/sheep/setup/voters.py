@@ -1,4 +1,7 @@
-"""Raft voters grow with the cluster: one host has one, three have three, five and more have five."""
+"""Raft voters grow with the cluster: one host has one, three have three, five and more have five.
+
+With three or more zones, no zone gets a majority of them, even if that means fewer voters.
+"""
 
 from __future__ import annotations
 
@@ -54,8 +57,9 @@ def _agreed(session: Session) -> Electorate:
         elif len({frozenset(voters) for voters in lists}) != 1:
             obstacle = "the members do not agree on the voters"
         else:
-            living = sorted(status["answers_at"] for status in statuses if status.get("answers_at"))
-            return Electorate(tuple(lists[0]), tuple(living))
+            addresses = (status.get("answers_at") for status in statuses)
+            zones = {address: node.zone for address, node in zip(addresses, session.nodes, strict=True) if address}
+            return Electorate(tuple(lists[0]), tuple(sorted(zones)), zones)
         return None
 
     found = sheep.wait_for(look, AGREEMENT_S)

@@ -148,6 +148,7 @@ class Health:
             "serving": state.serving,
             "admitted": self._membership.admitted,
             "excluded": state.excluded,
+            "zone": state.me.zone,
             "local_access": self._sources.local_access(),
             **self._sources.data_path(),
             **self._sources.classes(),

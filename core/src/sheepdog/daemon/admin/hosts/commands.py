@@ -155,7 +155,10 @@ class HostCommands:
         return asdict(await self._capacity.balance(apply=not messages.integer(fields, "dry_run")))
 
     async def _known(self) -> list[Node]:
-        return list((self._maintenance.nodes() | await self._surveyor.known_nodes()).values())
+        """A node is known until it is removed, and for some epochs after that."""
+        nodes = self._maintenance.nodes() | await self._surveyor.known_nodes()
+        removed = self._removal.names()
+        return [one for one in nodes.values() if not (one.id.text in removed and self._surveyor.left_long_ago(one.id))]
 
     async def _named(self, fields: Fields) -> list[Node]:
         """Nodes that were removed from a host earlier count only if it has no others."""

@@ -8,6 +8,7 @@ may hold data that the cluster has lost meanwhile.
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Collection
 
 from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, names, unsafe
@@ -109,14 +110,17 @@ class HostRemoval:
             raise unsafe(f"{gap}. Start the nodes that are down; if that is impossible, --force gives the data up")
 
     async def _take_votes(self, survey: Survey, nodes: Collection[Node], away: Collection[NodeId]) -> None:
-        """Each vote goes to a member that has none, or is dropped if there is no such member."""
+        """Each vote goes to a member that has none, in the zone with the fewest, or else is dropped."""
         leaving = self._votes_of(survey, nodes)
         gone = {node.id for node in nodes}
         voters = [voter for voter in survey.voters if voter not in leaving]
         drained = {node.id for node in survey.ring.nodes if node.drain_zones}
         staying = survey.raft_addresses({*gone, *away})
         heirs = [address for address in survey.raft_addresses({*gone, *away, *drained}) if address not in voters]
-        heirs = sorted(heirs, key=lambda address: host_of(address) in map(host_of, voters))[: len(leaving)]
+        zones = survey.raft_zones
+        votes = Counter(zones.get(voter) for voter in voters)
+        heirs.sort(key=lambda address: (votes[zones[address]], host_of(address) in map(host_of, voters)))
+        del heirs[len(leaving) :]
         working = [address for address in (*heirs, *voters) if address in staying]
         if leaving and 2 * len(working) <= len(voters) + len(heirs):
             raise unsafe(

@@ -6,6 +6,8 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+import anyio
+
 from sheepdog.contracts.services import Executor
 from sheepdog.daemon.census.service import Censuses
 from sheepdog.daemon.cluster.coverage import EPOCHS_MAX, find_gap, in_the_way, redundancies
@@ -98,6 +100,12 @@ class Survey:
         return sorted(filter(None, found))
 
     @property
+    def raft_zones(self) -> dict[str, int]:
+        """The zone of each of ``raft_addresses``."""
+        told = {node: one["driver"].get("answers_at") for node, one in self.health.items()}
+        return {address: node.zone for node in self.ring.nodes if (address := told.get(node.id))}
+
+    @property
     def space(self) -> dict[NodeId, NodeSpace]:
         """Of the members that have disks."""
         disks = {node: one["disks"].values() for node, one in self.health.items() if one["disks"]}
@@ -123,16 +131,35 @@ class Surveyor:
         self._state = state
         self._membership = membership
         self._ask_all = ask_all
+        self._seen: dict[NodeId, tuple[int, Node]] = {}  # the last past epoch of each node, and its record there
+        self._read = (0, 0)  # the cluster, and the epoch up to which ``_seen`` is complete
+        self._reading = anyio.Lock()
 
     async def known_nodes(self) -> dict[NodeId, Node]:
-        """The newest record of each node that is a member, or was one in a recent epoch."""
-        epoch = self._state.epoch
-        found = {node.id: node for node in self._state.ring.nodes}
-        for older in range(epoch - 1, max(0, epoch - EPOCHS_MAX), -1):
-            ring = await self._membership.epoch_ring(older)
-            for node in ring.nodes if ring is not None else ():
-                found.setdefault(node.id, node)
-        return found
+        """The newest record of each node that is a member, or ever was one."""
+        await self._read_history()
+        return {node.id: node for _, node in self._seen.values()} | {node.id: node for node in self._state.ring.nodes}
+
+    def left_long_ago(self, node: NodeId) -> bool:
+        """Whether one of ``known_nodes`` was no member in any recent epoch."""
+        member = any(one.id == node for one in self._state.ring.nodes)
+        return not member and node in self._seen and self._seen[node][0] <= self._state.epoch - EPOCHS_MAX
+
+    async def _read_history(self) -> None:
+        """Reads each past epoch once. One that no member knows is tried again while it is recent."""
+        async with self._reading:
+            state = self._state
+            if self._read[0] != state.ctime:
+                self._read, self._seen = (state.ctime, 0), {}
+            ctime, done = self._read
+            for epoch in range(done + 1, state.epoch):
+                ring = await self._membership.epoch_ring(epoch)
+                for node in ring.nodes if ring is not None else ():
+                    if self._seen.get(node.id, (0,))[0] < epoch:
+                        self._seen[node.id] = (epoch, node)
+                if epoch == done + 1 and (ring is not None or epoch <= state.epoch - EPOCHS_MAX):
+                    done = epoch
+            self._read = (ctime, done)
 
     async def survey(self) -> Survey:
         """Asks all members. It waits a few seconds for one that is silent."""
