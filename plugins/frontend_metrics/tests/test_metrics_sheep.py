@@ -167,9 +167,10 @@ def test_alerts(sheep_cluster, firing):
     cluster.dog("cluster", "recover", "disable", input=b"yes\n")
     cluster.kill(2)
     cluster.wait_members()
-    page = page_with(first, {"copies", "unavailable", "missing"})
+    page = page_with(first, {"copies", "unavailable", "missing", "unreadable"})
     assert fires(page, third=None) == {
-        "SheepdogTooFewZones", "SheepdogVolumesUnavailable", "SheepdogObjectsMissing", "SheepdogDown"
+        "SheepdogTooFewZones", "SheepdogVolumesUnavailable", "SheepdogObjectsMissing", "SheepdogDown",
+        "SheepdogObjectsUnreadable",
     }  # fmt: skip
 
     for index in range(2):
