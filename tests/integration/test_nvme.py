@@ -232,7 +232,9 @@ def test_locks_codes_and_encryption(fresh_cluster, tmp_path):
     cluster = fresh_cluster(3, nvme="", options=["--volume-keys", str(keys)])
     cluster.format("-l")
     subsystem = attached(cluster, "disk", "-c", "2:1", "--encrypted", "--passphrase-file", str(keys))
-    first, second = paths(cluster, subsystem, 0, 1)
+    with Client([cluster.sheep[0].address]) as client:
+        preferred, other = client.nvme_target("disk").portals[:2]
+    first, second = (NvmeHost(f"{portal.host}:{portal.port}", subsystem) for portal in (other, preferred))
     with first, second:
         assert first.size_bytes() == 32 * MiB
         first.fail_over(0, OLD)

@@ -107,6 +107,10 @@ class NvmeQueue:
             self._early[completion.cid] = completion
         return self._early.pop(cid)
 
+    def has_kept(self, cid: int) -> bool:
+        """Whether the completion of a command arrived during the wait for another one."""
+        return cid in self._early
+
     def next_completion(self) -> Completion:
         """Transfers data until some command completes."""
         while True:
@@ -285,7 +289,8 @@ class NvmeHost:
         status = PATH_ERROR
         while status == PATH_ERROR:
             cid = self.submit_write(offset, data)
-            while self.io.socket not in select.select([self.io.socket, self.admin.socket], [], [], TIMEOUT_S)[0]:
+            sockets = [self.io.socket, self.admin.socket]
+            while self.admin.has_kept(_EVENT_CID) or self.io.socket not in select.select(sockets, [], [], TIMEOUT_S)[0]:
                 self.next_event()
             status = self.io.completion(cid).status
         if status:
