@@ -50,6 +50,23 @@ def test_long_bodies():
     on_cluster(scenario, nodes=2)
 
 
+@pytest.mark.parametrize("tag", [b"x" * 256, b"\xff\0" * 200, b"a\0b"])
+def test_tags_that_do_not_fit(tag):
+    """A tag never spills into the fields behind it, where the size and the redundancy of the volume are."""
+
+    async def scenario(simulation, one, two):
+        volume = await one.create_volume("a", MiB)
+        body = cbor2.dumps({"do": "snapshot", "names": [b"a"], "tag": tag}).ljust(4096, b"\0")
+        request = Request(extensions.VOLUME_ORDER, proto=SHEEP_PROTO_VER, flags=FLAG_WRITE, body=body)
+
+        answer = await simulation.client("admin").request(request)
+
+        assert (answer.result or cbor2.loads(answer.body)["result"]) == InvalidParameters.result
+        assert (await two.get_volume("a"), await two.list_snapshots("a")) == (volume, [])
+
+    on_cluster(scenario, nodes=2)
+
+
 def test_odd_settings():
     """A text that the members' parsers or jobs would fail on is not stored."""
 

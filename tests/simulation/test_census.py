@@ -12,6 +12,7 @@ from sheepdog.daemon.census.service import Censuses
 from sheepdog.errors import InvalidParameters
 from sheepdog.management.errors import Unsafe
 from sheepdog.model.ids import data_oid, inode_oid
+from sheepdog.model.inode import VDI_SIZE_OFFSET, VMSTATE_OBJECTS_MAX
 from sheepdog.testing.fakes.store import MemoryStore
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op
@@ -55,6 +56,21 @@ async def counts(manager):
 
 def keywords(health):
     return {problem.about for problem in health.problems if problem.severity}
+
+
+@pytest.mark.parametrize(("size", "objects"), [(1025 * MiB + 1, 1026), ((1 << 64) - 1, VMSTATE_OBJECTS_MAX)])
+def test_a_vm_state_that_was_never_written(size, objects):
+    """A classic client may write any size into a snapshot's header. The census counts up to a limit."""
+
+    async def scenario(simulation):
+        manager, volume = await cluster(simulation, hosts=3, objects=0)
+        await manager.take_snapshot(volume, "first")
+        gateway = simulation.nodes[0].sheep.control.vdis.objects
+        await gateway.write(inode_oid(volume.vid), VDI_SIZE_OFFSET + 8, size.to_bytes(8, "little"))
+
+        assert (await counts(manager))[None] == (2, 0, 0, objects)
+
+    run(scenario)
 
 
 @pytest.mark.parametrize(("redundancy", "fatal"), [("3", 3), ("4:1", 2)])

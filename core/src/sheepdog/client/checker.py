@@ -20,7 +20,7 @@ from sheepdog.client.admin import Call
 from sheepdog.client.connection import Connection, Response
 from sheepdog.errors import PluginMissing, ProtocolError, SheepdogError, TransportError
 from sheepdog.model.ids import data_oid, format_oid, object_bytes, vmstate_oid
-from sheepdog.model.inode import InodeHeader, object_count
+from sheepdog.model.inode import InodeHeader
 from sheepdog.wire.extensions import COMPARE, REPAIR_NEEDLESS, SETTLE
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result, describe
@@ -83,7 +83,7 @@ def objects_of(inode: volume.Inode) -> Iterator[int]:
     for index, owner in inode.map.items():
         yield data_oid(owner, index)
     if header.is_snapshot:
-        for number in range(object_count(header.vm_state_size, header.block_size_shift)):
+        for number in range(header.vmstate_objects):
             yield vmstate_oid(header.vdi_id, number)
 
 

@@ -22,6 +22,7 @@ Buffer = bytes | bytearray | memoryview
 NAME_BYTES = 256  # of the name and tag fields, the NUL included
 HEADER_BYTES = 4664
 MAP_ENTRIES = 1 << 20
+VMSTATE_OBJECTS_MAX = 1 << 20
 MAP_OFFSET = HEADER_BYTES
 MAP_ENTRY_BYTES = 4
 REFS_OFFSET = MAP_OFFSET + MAP_ENTRIES * MAP_ENTRY_BYTES
@@ -70,6 +71,14 @@ def check_name(name: bytes, what: str = "name") -> bytes:
     if len(name) >= NAME_BYTES or b"\0" in name:
         raise InvalidParameters(f"a {what} has at most {NAME_BYTES - 1} bytes and no NUL: {name[:40]!r}")
     return name
+
+
+def name_field(name: bytes, what: str = "name") -> bytes:
+    """The 256 bytes that store a name or a tag.
+
+    :raises InvalidParameters: as ``check_name``.
+    """
+    return check_name(name, what).ljust(NAME_BYTES, b"\0")
 
 
 def cut_name(raw: bytes | memoryview) -> bytes:
@@ -170,6 +179,11 @@ class InodeHeader:
     def objects(self) -> int:
         """How many data objects the VDI spans."""
         return object_count(self.vdi_size, self.block_size_shift)
+
+    @property
+    def vmstate_objects(self) -> int:
+        """How many objects its VM state has. A client may write any size into the header, so this has a limit."""
+        return min(object_count(self.vm_state_size, self.block_size_shift), VMSTATE_OBJECTS_MAX)
 
 
 def object_count(vdi_size: int, block_size_shift: int) -> int:

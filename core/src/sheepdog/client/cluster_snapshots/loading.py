@@ -17,7 +17,7 @@ from sheepdog.errors import ProtocolError
 from sheepdog.model.farm import TrunkEntry
 from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.ids import data_oid, inode_oid, is_inode, vid_of, vmstate_oid
-from sheepdog.model.inode import InodeHeader, object_count
+from sheepdog.model.inode import InodeHeader
 from sheepdog.model.policy import redundancy_text
 from sheepdog.model.trash import NAME_PREFIX
 from sheepdog.model.vid_lists import pack_numbers
@@ -38,7 +38,7 @@ def select(farm: Farm, entries: Sequence[TrunkEntry], names: Collection[bytes]) 
             wanted.add(entry.oid)
             inode = volume.Inode(_no_call, bytearray(farm.load_object(entry.digest)))
             wanted.update(data_oid(owner, index) for index, owner in inode.map.items())
-            states = object_count(header.vm_state_size, header.block_size_shift)
+            states = header.vmstate_objects
             wanted.update(vmstate_oid(header.vdi_id, number) for number in range(states))
     return [entry for entry in entries if entry.oid in wanted]
 

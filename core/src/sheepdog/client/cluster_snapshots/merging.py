@@ -25,7 +25,6 @@ from sheepdog.model.inode import (
     encryption_record,
     map_offset,
     map_view,
-    object_count,
 )
 from sheepdog.wire.opcodes import Flag
 
@@ -80,7 +79,7 @@ class SavedVdi:
 
     def vm_state(self, header: InodeHeader) -> range:
         """The numbers of its vm state objects."""
-        return range(object_count(header.vm_state_size, header.block_size_shift) if header.vm_state_size else 0)
+        return range(header.vmstate_objects)
 
 
 def saved_volumes(farm: Farm, entries: Sequence[TrunkEntry], names: Collection[bytes]) -> list[SavedVdi]:

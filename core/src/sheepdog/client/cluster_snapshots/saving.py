@@ -31,7 +31,7 @@ def snapshot_objects(volumes: Iterable[WalkedVdi], names: Collection[bytes] = ()
         headers.append(header)
         for index, owner in walked.items():
             objects.setdefault(data_oid(owner, index), header)
-        for number in range((header.vm_state_size + (1 << header.block_size_shift) - 1) >> header.block_size_shift):
+        for number in range(header.vmstate_objects):
             objects[vmstate_oid(header.vdi_id, number)] = header
     return objects | {inode_oid(header.vdi_id): header for header in headers}
 

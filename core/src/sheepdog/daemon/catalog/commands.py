@@ -31,7 +31,7 @@ from sheepdog.daemon.cluster.settings import requested_changes
 from sheepdog.daemon.requests.decoding import command_of, decode
 from sheepdog.errors import InvalidParameters, ProtocolError, SheepdogError, TagNotFound
 from sheepdog.model.clusterinfo import ClusterStatus
-from sheepdog.model.inode import InodeHeader
+from sheepdog.model.inode import InodeHeader, check_name
 from sheepdog.model.settings import ATTACHED, HOST_SECRETS, INCOMPLETE, TOKEN
 from sheepdog.model.trash import check_not_reserved
 from sheepdog.model.vdi_lookup import LookupResult, Outcome
@@ -265,7 +265,7 @@ class Commands:
         if not fields.get("incomplete"):
             for name in names:
                 self._vdis.refuse_incomplete(name, b"", 0)
-        twins = await self.together.make(names, [messages.octets(fields, "tag")] * len(names))
+        twins = await self.together.make(names, [check_name(messages.octets(fields, "tag"), "tag")] * len(names))
         return {"vids": [[twin.child.vdi_id, twin.frozen.vdi_id] for twin in twins]}
 
     async def settings(self, fields: Fields, visible: Callable[[bytes, str], bool] = lambda name, text: True) -> Fields:

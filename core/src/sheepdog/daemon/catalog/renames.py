@@ -23,7 +23,7 @@ from sheepdog.errors import InvalidParameters, ObjectNotFound, SheepdogError, Vd
 from sheepdog.model.attribute import ATTRIBUTE_BYTES, Attribute
 from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.ids import INDEX_MASK, inode_oid
-from sheepdog.model.inode import NAME_BYTES
+from sheepdog.model.inode import NAME_BYTES, name_field
 from sheepdog.model.node import NodeId
 from sheepdog.model.settings import RENAMED, RENAMING, Change
 from sheepdog.model.vid_lists import pack_numbers, unpack_numbers
@@ -104,7 +104,7 @@ class Renames:
     async def _carry_out(self, section: Section, name: bytes, target: bytes) -> None:
         vids = sorted({*self._called(name), *self._called(target)})
         for vid in vids:
-            await self._vdis.objects.write(inode_oid(vid), 0, target.ljust(NAME_BYTES, b"\0"))
+            await self._vdis.objects.write(inode_oid(vid), 0, name_field(target))
         await self._move_attributes(name, target)
         await section.change(RENAME, old=name, new=target, vids=vids)
 

@@ -61,6 +61,7 @@ from sheepdog.model.inode import (
     TAG_OFFSET,
     InodeHeader,
     map_offset,
+    name_field,
 )
 from sheepdog.model.node import NodeId
 from sheepdog.model.settings import DETAILS, INCOMPLETE
@@ -350,7 +351,7 @@ class Vdis:
         """
         taken = bool(tag) and (await self.lookup(section, working.name, tag)).outcome is Outcome.FOUND
         if working.tag != (b"" if taken else tag):
-            field = (b"" if taken else tag).ljust(NAME_BYTES, b"\0")
+            field = name_field(b"" if taken else tag, "tag")
             await self.objects.write(inode_oid(working.vdi_id), TAG_OFFSET, field)
         if taken:
             raise VdiExists("a snapshot of the volume has that tag")

@@ -27,7 +27,6 @@ from sheepdog.model.inode import (
     InodeHeader,
     allocated,
     map_offset,
-    object_count,
     used_entries,
 )
 
@@ -35,7 +34,6 @@ logger = logging.getLogger(__name__)
 
 BATCH_ENTRIES = 32  # map entries cleared by one write: what waits for that many removals waits a moment
 REST_S_MAX = 0.1  # after each of them
-VMSTATE_OBJECTS_MAX = 1 << 20
 
 
 class Reclaimer:
@@ -142,8 +140,7 @@ class Reclaimer:
     async def _reclaim_vmstate(self, header: InodeHeader) -> None:
         if not header.block_size_shift:
             return
-        count = min(object_count(header.vm_state_size, header.block_size_shift), VMSTATE_OBJECTS_MAX)
-        for number in range(count):
+        for number in range(header.vmstate_objects):
             await self._remove(vmstate_oid(header.vdi_id, number))
 
     async def _remove(self, oid: int, host: str | None = None) -> None:

@@ -27,6 +27,11 @@ def bitmaps_of(oids: Iterable[int]) -> Bitmaps:
     return found
 
 
+def bitmaps_from(first: int, count: int) -> Bitmaps:
+    """The set of ``count`` consecutive objects, of which ``first`` begins a group."""
+    return {first + done >> SHIFT: (1 << min(count - done, 1 << SHIFT)) - 1 for done in range(0, count, 1 << SHIFT)}
+
+
 def oids_of(group: int, bits: int) -> Iterator[tuple[int, int]]:
     """The id and the bit of each object, ascending."""
     while bits:

@@ -16,12 +16,12 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from sheepdog.contracts.services import Executor
-from sheepdog.daemon.census.groups import Bitmaps, bitmaps_of
+from sheepdog.daemon.census.groups import Bitmaps, bitmaps_from, bitmaps_of
 from sheepdog.daemon.census.map_steps import step
 from sheepdog.errors import ProtocolError
 from sheepdog.model import btree
 from sheepdog.model.ids import data_oid, inode_oid, vmstate_oid
-from sheepdog.model.inode import HEADER_BYTES, MAP_ENTRY_BYTES, MAP_OFFSET, InodeHeader, object_count
+from sheepdog.model.inode import HEADER_BYTES, MAP_ENTRY_BYTES, MAP_OFFSET, InodeHeader
 
 INLINE_BYTES_MAX = 4096  # of maps that are compared on the event loop
 
@@ -104,15 +104,13 @@ class Family:
             volume.unread = header is None
             if content is not None and header is not None:
                 others: list[int] = [inode_oid(volume.vid)]
-                if header.is_snapshot:
-                    count = object_count(header.vm_state_size, header.block_size_shift)
-                    others += (vmstate_oid(volume.vid, number) for number in range(count))
                 if header.is_hypervolume and not header.is_deleted:
                     leaves, volume.mapped = await self._read_tree(content[MAP_OFFSET:], read)
                     others += leaves
                 else:
                     entries = b"" if header.is_deleted else _flat_map(content)
-                volume.others = bitmaps_of(others)
+                states = header.vmstate_objects if header.is_snapshot else 0
+                volume.others = bitmaps_of(others) | bitmaps_from(vmstate_oid(volume.vid, 0), states)
         except ProtocolError:
             volume.unread = True
         self.changed |= known != (volume.unread, volume.others, volume.mapped)
