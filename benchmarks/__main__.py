@@ -173,7 +173,6 @@ PUBLISHED = (
     "snapshots",
     "space",
     "memory",
-    "census",
     "classic",
     "s3",
 )

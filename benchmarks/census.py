@@ -2,29 +2,23 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable
-from pathlib import Path
 
 from .product import Sheepdog
+from .programs import cpu_s
 from .rows import OBJECT_BYTES, GiB, markdown, significant
 from .space import touch_objects
 
 QUIET_S = 120  # the map of a volume that has grown is read again for a minute
 
 
-def _cpu_s(cluster: Sheepdog) -> float:
-    pids = [pid for index in range(cluster.network.count) for pid in cluster.network.pids(index)]
-    fields = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids)
-    return sum(int(one[11]) + int(one[12]) for one in fields) / os.sysconf("SC_CLK_TCK")
-
-
 def _cost(cluster: Sheepdog, work: Callable[[], object]) -> tuple[float, float]:
     """Its seconds, and the CPU seconds of all nodes."""
-    began, cpu_s = time.monotonic(), _cpu_s(cluster)
+    pids = cluster.pids()
+    began, before_s = time.monotonic(), cpu_s(pids)
     work()
-    return time.monotonic() - began, _cpu_s(cluster) - cpu_s
+    return time.monotonic() - began, cpu_s(pids) - before_s
 
 
 def measure(cluster: Sheepdog, size_bytes: int) -> str:
