@@ -19,7 +19,7 @@ from struct import error as StructError
 from typing import ClassVar, TypeVar
 
 from sheepdog.errors import InvalidParameters, ProtocolError
-from sheepdog.model.inode import NAME_BYTES, check_name, cut_name
+from sheepdog.model.inode import NAME_BYTES, cut_name, name_field
 from sheepdog.model.limits import DISKS_MAX
 from sheepdog.model.node import NodeId, format_address
 
@@ -392,8 +392,8 @@ def pack_names(name: bytes, tag: bytes | None = None) -> bytes:
 
     :raises InvalidParameters: longer than 255 bytes.
     """
-    body = check_name(name).ljust(NAME_BYTES, b"\0")
-    return body if tag is None else body + check_name(tag, "tag").ljust(NAME_BYTES, b"\0")
+    body = name_field(name)
+    return body if tag is None else body + name_field(tag, "tag")
 
 
 def unpack_names(body: Buffer) -> tuple[bytes, bytes]:
