@@ -53,6 +53,8 @@ class Reader(Protocol):
 class Read(Operation):
     """One read, over as many attempts as it takes."""
 
+    own_untried = False  # the local replica may be behind the primary's, and is read only in its turn
+
     def __init__(
         self,
         gateway: Reader,
@@ -94,10 +96,11 @@ class Read(Operation):
             read = gateway.striped.read_computed if self.whole else gateway.striped.read
             read(self.oid, self.offset, self.length, placement, self._striped_done)
             return
+        self.worst = self.trying = 0
         if gateway.reads_here(self.oid, placement):
             self._local()
         else:
-            self.worst = self.trying = 0
+            self.own_untried = placement.local and gateway.shards is not None
             if not (gateway.peers.latencies.slow and self._around_slow_primary()):
                 self._next_node()
 
@@ -155,22 +158,23 @@ class Read(Operation):
     def _local(self) -> None:
         shards = self.gateway.shards
         assert shards is not None, "checked by the caller"
+        self.own_untried = False
         shards.read(self.placement.replica, self.offset, self.length, self._local_done, to_send=self.to_send)
 
     def _local_done(self, result: int, data: Any) -> None:  # Any: the bytes on success
         if not result:
             self.finish(0, data)
         elif result in (Result.NO_OBJ, Result.EIO) or result in RETRYABLE:
-            # A corrupt replica is no reason to fail while another node has a good one.
-            self.worst = 0 if result == Result.NO_OBJ else result
-            self.trying = 0
-            self._next_node()
+            self._failed(result)
         else:
             self.finish(result, None)
 
     def _next_node(self) -> None:
         gateway = self.gateway
         links = self.placement.links
+        if self.own_untried and self.trying == self.placement.index:
+            self._local()  # all readers try the replicas in the same order, so they agree while the replicas differ
+            return
         if self.trying < len(links):
             link = links[self.trying]
             self.trying += 1
@@ -193,6 +197,7 @@ class Read(Operation):
     def _fetched(self, result: int) -> None:
         recovery = self.gateway.recovery
         if not result:
+            self.trying = 0
             self._local()
         elif result == Result.NO_SPACE:
             recovery.look(self.oid, self._seen)
@@ -211,7 +216,10 @@ class Read(Operation):
             if len(data) < self.length:
                 data = bytes(data).ljust(self.length, b"\0")
             self.finish(0, data)
-            return
+        else:
+            self._failed(result)
+
+    def _failed(self, result: int) -> None:
         # One good replica suffices, so a corrupt one counts least: a retry can still reach another.
         if result != Result.NO_OBJ and (
             self.worst in (0, Result.EIO) or (result not in RETRYABLE and result != Result.EIO)
