@@ -434,7 +434,9 @@ class Operator:
     async def check_health(self):
         """The answer is of some instant during the call, so only what is wrong before and after it counts."""
         members = {node.id for node in self.gateway.sheep.state.members}
-        noticed = members == {node.node.id for node in self.simulation.running()}
+        # A host that has restarted at once is a member by its former session, until that expires.
+        running = self.simulation.running()
+        noticed = members == {node.node.id for node in running} and all(node.sheep.state.serving for node in running)
         before, epoch = self.incomplete(), self.gateway.sheep.state.epoch
         with trio.fail_after(ANSWER_S):
             health = await self.api.health()
