@@ -25,7 +25,7 @@ from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.primary import BATCH_MAX, MOVED, Change, Primary
 from sheepdog.daemon.objects.reads import Read
 from sheepdog.daemon.objects.striped import Striped
-from sheepdog.daemon.requests.client import Client
+from sheepdog.daemon.requests.client import LATE_S, Client
 from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.requests.peers import LOST, PeerPool
 from sheepdog.daemon.requests.retries import RETRYABLE, collect
@@ -264,7 +264,7 @@ class Gateway:
             change.placement, change.epoch, change.running = placement, epoch, True
             if client is not None and (primary := placement.primary) not in client.fenced:
                 assert primary is not None, "an object without nodes is not admitted"
-                self.fences.ask(client, primary, partial(change.fenced, primary))
+                self.fences.ask(client, primary, partial(change.fenced, primary, self.parked.now))
                 continue
             if change.cacheable:
                 change.view = self.flushes.view_for(oid) if placement.identical else None
@@ -442,17 +442,19 @@ class _Change(Operation):
         else:
             self.ended(self.epoch, Result.NETWORK_ERROR, None)
 
-    def fenced(self, primary: NodeId, result: int) -> None:
+    def fenced(self, primary: NodeId, asked_at: float, result: int) -> None:
         """The primary has made the fence that the client's first change there waits for, or has failed to."""
         if result:
             self.applied(result)
             return
         self.running = False
         self.gateway.leases.abandon(primary)
-        if self.client is None or self.client.is_open():  # each first change waits for this, also impatient ones
+        assert self.client is not None, "only the changes of clients are fenced"
+        # Each first change waits for this, also that of a client which has stopped sending.
+        if (self.client.is_open() and self.parked.now - asked_at < LATE_S) or self.may_go_on():
             self.start()
         else:
-            self.finish(Result.NETWORK_ERROR, None)
+            self.ended(self.epoch, Result.NETWORK_ERROR, None)
 
     def finish(self, result: int, data: Any) -> None:  # Any: as in Operation
         gateway, oid = self.gateway, self.oid

@@ -5,14 +5,21 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 
+from sheepdog.errors import TransportError
 from sheepdog.model.node import NodeId
 
+LATE_S = 2.0  # a client may have given up on a change that has waited this long, and repeated it through another sheep
 ASKED_OVER: ContextVar[int] = ContextVar("asked_over", default=0)
 """In the task that answers a request: the number of its connection."""
 ASKED_FROM: ContextVar[str] = ContextVar("asked_from", default="")
 """In the task that answers a request: ``Client.host`` of its connection."""
 LOCK_STANDS: ContextVar[Callable[[], bool] | None] = ContextVar("lock_stands", default=None)
 """In a task that has taken the cluster-wide lock: whether it may still change objects (``cluster.sections``)."""
+
+
+def client_gone() -> TransportError:
+    """The error of a request that is dropped, because its client may have repeated it through another sheep."""
+    return TransportError("the client closed its connection while the request had to wait")
 
 
 class Client:

@@ -493,7 +493,7 @@ class BlockDevice:
     def _queue(self, part: Waiting, queue: list[Waiting]) -> None:
         if not self._waiting and not self._lease_waiters:
             self._awaited_since = self.now()
-        part.wait_in(queue)
+        queue.append(part)
 
     def _acquire_soon(self) -> None:
         if self._lease_waiters and not self._acquiring and not self._releasing:

@@ -121,7 +121,7 @@ class Discard(PunchHole):
         if rest is None:
             self.done(None, None)
         elif rest[0] == rest[1]:
-            Free(device, index, 0, b"", self.done, self.client).start()
+            self.start_part(Free, index, 0, b"", self.done)
         else:
             start = max(rest[0], rest[1] - min(SCAN_BYTES << 2 * self._reads, SCAN_BYTES_MAX))
             self._reads += 1

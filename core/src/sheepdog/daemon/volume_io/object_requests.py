@@ -25,14 +25,13 @@ from functools import partial
 from typing import Any, Protocol, TypeAlias
 
 from sheepdog.contracts.services import Buffer, Done
-from sheepdog.daemon.requests.client import Client
-from sheepdog.daemon.requests.retries import RETRYABLE, Retries
+from sheepdog.daemon.requests.client import LATE_S, Client, client_gone
+from sheepdog.daemon.requests.retries import Retries
 from sheepdog.daemon.volume_io.block_map import FlatMap, Owners
 from sheepdog.daemon.volume_io.object_io import ObjectIO
 from sheepdog.daemon.volume_io.overlay_writes import OverlayWrites
 from sheepdog.daemon.volume_io.shared_discards import SharedDiscards
 from sheepdog.daemon.volume_io.tree_map import TreeMap
-from sheepdog.errors import TransportError
 from sheepdog.model.overlays import is_overlay_of
 from sheepdog.wire.results import Result, error_for
 
@@ -40,7 +39,6 @@ logger = logging.getLogger(__name__)
 
 MiB = 1024 * 1024
 ZEROS = memoryview(bytes(4 * MiB))
-LATE_S = 2.0  # a client may have given up on a change that has waited this long, and repeated it through another sheep
 ANY_CLIENT = Client()  # stands in for the client of a request that changes nothing
 
 ChangeStored: TypeAlias = Callable[[int], None]
@@ -123,32 +121,33 @@ class Device(Protocol):
 class Waiting:
     """A request, or a part of one, that may have to wait before it can start."""
 
-    __slots__ = ("client", "device", "done", "waits_since")
+    __slots__ = ("arrived", "client", "device", "done")
 
     def __init__(self, device: Device, done: Done, client: Client = ANY_CLIENT) -> None:
         self.device = device
         self.done = done
         self.client = client
-        self.waits_since = math.inf
+        self.arrived = device.now()
 
     def start(self) -> None:
         """One attempt."""
         raise AssertionError("a request says how it starts")
 
-    def wait_in(self, queue: list[Waiting]) -> None:
-        """The owner of the queue will call ``resume`` or ``fail``."""
-        self.waits_since = min(self.waits_since, self.device.now())
-        queue.append(self)
-
     def resume(self) -> None:
         """Starts after a wait. A late change starts only if its client is known to be waiting for it: otherwise it
         could overwrite what that client has written through another sheep since."""
-        if self.device.now() - self.waits_since < LATE_S or self.client.may_resume():
+        if self.device.now() - self.arrived < LATE_S or self.client.may_resume():
             self.start()
         elif self.client.open and self.client.patient:
             self.device.wait_for_reload(self, LATE_S / 10)
         else:
-            self.fail(TransportError("the client closed its connection while the request had to wait"))
+            self.fail(client_gone())
+
+    def start_part(self, kind: type[Part], index: int, begin: int, data: Buffer, done: Done) -> None:
+        """Starts a further step of this request, which is as late as the request is."""
+        part = kind(self.device, index, begin, data, done, self.client)
+        part.arrived = self.arrived
+        part.resume()
 
     def fail(self, error: Exception) -> None:
         """The client gets the error."""
@@ -157,6 +156,19 @@ class Waiting:
 
     def __str__(self) -> str:
         return "a request"
+
+
+class Delayed(Waiting):
+    """A change that waits for the volume's lock or for its I/O limit."""
+
+    __slots__ = ("_start",)
+
+    def __init__(self, device: Device, start: Callable[[], None], done: Done, client: Client) -> None:
+        super().__init__(device, done, client)
+        self._start = start
+
+    def start(self) -> None:
+        self._start()
 
 
 class Part(Waiting):
@@ -171,7 +183,7 @@ class Part(Waiting):
         self.data = data
         self.done = done
         self.client = client
-        self.waits_since = math.inf
+        self.arrived = device.now()
         self.retries: Retries | None = None
         self.generation = self.vid = self.owner = 0  # what the last attempt went by
 
@@ -188,13 +200,12 @@ class Part(Waiting):
             device.owners[index],
         )
         retries = self.retries = self.retries or Retries(now)
-        # The gateway hands back a retryable result only after it has stopped trying, which can take any time.
-        self.waits_since = -math.inf if result in RETRYABLE else min(self.waits_since, now)
+        self.arrived = -math.inf  # the cause may be a newer change of the same guest, through another sheep
         if not retries.allow(result, now, outdated=outdated, mapped=True):
             self.fail(error_for(result))
         elif changing:
-            self.wait_in(device.busy[index])
-        elif outdated or not (self.client.open and (self.client.patient or result not in RETRYABLE)):
+            device.busy[index].append(self)
+        elif outdated or not (self.client.open and self.client.patient):
             self.resume()
         else:
             device.wait_for_reload(self, retries.pause_s)
@@ -215,7 +226,7 @@ class Read(Part):
         self.length = length
         self.done = done
         self.client = ANY_CLIENT
-        self.waits_since = math.inf
+        self.arrived = math.inf  # a read is never too late
         self.retries = None
 
     def start(self) -> None:
@@ -224,7 +235,7 @@ class Read(Part):
         vid = self.vid = device.vid
         owner = self.owner = device.owners[self.index]
         if owner != vid and self.index in device.changing:
-            self.wait_in(device.busy[self.index])
+            device.busy[self.index].append(self)
         elif owner and (device.exact or (owner == vid and not device.map.frees)):
             device.io.submit_read(owner << 32 | self.index, self.begin, self.length, self._got)
         elif device.exact and device.serving():
@@ -268,7 +279,7 @@ class Write(Part):
         device = self.device
         index = self.index
         if index in device.busy:
-            self.wait_in(device.busy[index])
+            device.busy[index].append(self)
             return
         self.generation = device.generation
         vid = self.vid = device.vid
@@ -379,7 +390,7 @@ class Unshare(Write):
     def start(self) -> None:
         device = self.device
         if self.index in device.busy:
-            self.wait_in(device.busy[self.index])
+            device.busy[self.index].append(self)
         elif not device.exact:
             device.wait_for_lease(self)
         elif device.owners[self.index] == self.source:
@@ -432,7 +443,7 @@ class Free(Part):
         device = self.device
         index = self.index
         if index in device.busy:
-            self.wait_in(device.busy[index])
+            device.busy[index].append(self)
             return
         if not device.exact:
             device.wait_for_lease(self)
@@ -544,16 +555,15 @@ class Window(Waiting):
             if part is PAUSE:
                 self.device.spawn(self._go_on)
                 return
-            kind, index, begin, data = part
             self._inflight += 1
-            kind(self.device, index, begin, data, self._one, self.client).start()
+            self.start_part(*part, self._one)
         self._pumping = False
         if self._parts is None and not self._inflight:
             self.done(self._error, None)
 
     async def _go_on(self) -> None:
         if self.device.ended is not None or not self.client.open:
-            self._error = self._error or self.device.ended or TransportError("the client has closed its connection")
+            self._error = self._error or self.device.ended or client_gone()
         self._pump()
 
     def _one(self, error: Exception | None, _: object) -> None:

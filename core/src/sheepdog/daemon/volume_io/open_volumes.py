@@ -26,6 +26,7 @@ from sheepdog.daemon.state import always
 from sheepdog.daemon.volume_io.block_device import BlockDevice, Spawn
 from sheepdog.daemon.volume_io.cipher_block_locks import CipherBlockLocks
 from sheepdog.daemon.volume_io.object_io import ObjectIO
+from sheepdog.daemon.volume_io.object_requests import Delayed
 from sheepdog.daemon.volume_io.throttles import Throttle, Waiter
 from sheepdog.errors import InvalidParameters, NotAttached, ReadOnlyObject, SheepdogError, VdiLocked, VdiNotFound
 from sheepdog.model.attachments import client_host
@@ -486,6 +487,7 @@ class OpenVolume:
             error = NotAttached(f"volume {self.info.name} is not attached to {self._client.host or 'this host'}")
             self._device.refuse("a change", error, done)
         elif change and not self._device.locked:
+            start = Delayed(self._device, start, done, self._client).resume
             self._volumes.spawn(
                 self._volumes.wait_for_lock, self.shared, partial(self._lock_awaited, offset, length, done, start)
             )
@@ -496,6 +498,7 @@ class OpenVolume:
             patience_s = NVME_PATIENCE_S if is_nqn(host) else math.inf
             gone = self._is_abandoned if change else self._is_closed
             waiter = Waiter((host, change, offset, length), patience_s, gone, lambda error: done(error, None))
+            start = Delayed(self._device, start, done, self._client).resume if change else start
             self.shared.throttle.admit(length, start, waiter)
 
     def _is_abandoned(self) -> bool:

@@ -21,9 +21,10 @@ import anyio
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.requests.client import client_gone
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import ProtocolError, Throttled, TransportError
+from sheepdog.errors import ProtocolError, Throttled
 from sheepdog.model.ids import is_data, vid_of
 from sheepdog.model.rates import Rate, unpack_rate
 from sheepdog.model.settings import LIMIT
@@ -142,7 +143,7 @@ class Throttle:
 
     def _begin(self, held: _Held, now: float) -> None:
         if held.waiter is not None and held.waiter.gone():
-            self._end(held, now, _gone())
+            self._end(held, now, client_gone())
             return
         self._spend(now, held.length)
         self.waits.delayed += 1
@@ -155,7 +156,7 @@ class Throttle:
         for held in self._queue:
             waiter = held.waiter
             if waiter is not None and waiter.gone():
-                leaving.append((held, _gone()))
+                leaving.append((held, client_gone()))
             elif waiter is not None and now - held.came >= waiter.patience_s:
                 self._places[waiter.request] = held.place, now + waiter.patience_s
                 leaving.append((held, Throttled(f"the volume's limit of {self.rate} still holds the request")))
@@ -179,10 +180,6 @@ class Throttle:
             logger.exception("a request that a limit had delayed failed unexpectedly")
             if error is None and held.waiter is not None:
                 held.waiter.refuse(failure)
-
-
-def _gone() -> Exception:
-    return TransportError("the client closed its connection while the request had to wait")
 
 
 class Throttles:

@@ -1,0 +1,109 @@
+"""A guest gives up on a change and continues through another node. Wherever the change has waited, it stays dropped."""
+
+import pytest
+import trio
+
+from sheepdog.daemon.requests.fencing import Fences
+from sheepdog.daemon.volume_io.block_device import DATA_PARTS_MAX, BlockDevice
+from sheepdog.errors import SheepdogError
+from sheepdog.testing.simulation import simulate
+
+from .guests import BLOCK, ZEROS, Guest, MiB, make_disk
+from .managing import api
+
+OLD, NEW = b"o" * BLOCK, b"n" * BLOCK
+DELAY_S = 4
+
+
+def delay(monkeypatch, simulation, owner, name, seconds=DELAY_S):
+    """Calls of the method take effect later, as behind a slow network."""
+    method, outbox = getattr(owner, name), simulation.nodes[2].sheep.outbox
+
+    def delayed(*arguments, **options):
+        async def later():
+            await trio.sleep(seconds)
+            with outbox:
+                method(*arguments, **options)
+
+        trio.lowlevel.spawn_system_task(later)
+
+    monkeypatch.setattr(owner, name, delayed)
+
+
+async def guests(simulation, objects=1):
+    """The guest's next connection, which has the map lease, and its former one on node 2. All objects exist."""
+    await make_disk(simulation, 3, objects)
+    second = await Guest.open(simulation.nodes[0])
+    for index in range(objects):
+        await second.write(index * MiB + BLOCK, NEW)
+    return await Guest.open(simulation.nodes[2]), second
+
+
+def give_up(guest, offset, data):
+    """Returns the list that gets the outcome of the write."""
+    outcome = []
+    with guest.sheep.outbox:
+        guest.volume.write(offset, data, lambda error, _: outcome.append(error))
+    guest.volume.stop_waiting()
+    return outcome
+
+
+async def dropped(outcome):
+    await trio.sleep(5 * DELAY_S)
+    return isinstance(outcome[0], SheepdogError)
+
+
+@pytest.mark.parametrize("seconds", [0.5, DELAY_S])
+def test_attempt_that_finds_its_object_freed(monkeypatch, seconds):
+    """The write is not repeated, because the guest itself may have freed the object."""
+
+    async def scenario(simulation):
+        first, second = await guests(simulation)
+        delay(monkeypatch, simulation, BlockDevice, "verify_write", seconds)
+        outcome = give_up(first, 0, OLD)
+        await trio.sleep(0.1)
+        await second.zero(0, MiB)
+
+        assert await dropped(outcome) and await second.read(0) == ZEROS
+
+    simulate(1, scenario)
+
+
+def test_last_part_of_a_large_write(monkeypatch):
+    """It would begin only after the first parts have ended."""
+
+    async def scenario(simulation):
+        first, second = await guests(simulation, DATA_PARTS_MAX + 1)
+        delay(monkeypatch, simulation, first.volume.shared.device, "verify_write")
+        outcome = give_up(first, MiB - BLOCK, bytes((DATA_PARTS_MAX - 1) * MiB + BLOCK) + OLD)
+        await trio.sleep(1)
+        await second.write(DATA_PARTS_MAX * MiB, NEW)
+
+        assert await dropped(outcome) and await second.read(DATA_PARTS_MAX * MiB) == NEW
+
+    simulate(1, scenario)
+
+
+def test_write_behind_a_limit():
+    async def scenario(simulation):
+        first, second = await guests(simulation)
+        await api(simulation, 0).set_limits("disk", bandwidth=16 * BLOCK)
+        await first.write(MiB // 2, bytes(MiB // 2))
+        outcome = give_up(first, 0, OLD)
+        await second.write(0, NEW)
+
+        assert await dropped(outcome) and await second.read(0) == NEW
+
+    simulate(1, scenario)
+
+
+def test_write_behind_a_fence(monkeypatch):
+    async def scenario(simulation):
+        first, second = await guests(simulation)
+        delay(monkeypatch, simulation, Fences, "_made")
+        outcome = give_up(first, 0, OLD)
+        await second.write(0, NEW)
+
+        assert await dropped(outcome) and await second.read(0) == NEW
+
+    simulate(1, scenario)
