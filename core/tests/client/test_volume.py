@@ -12,7 +12,7 @@ import pytest
 from sheepdog.client import volume
 from sheepdog.client.connection import Connection
 from sheepdog.client.volume import Piece, Volume, split
-from sheepdog.errors import RequestError
+from sheepdog.errors import InvalidParameters, RequestError
 from sheepdog.model import btree
 from sheepdog.model.ids import data_oid, inode_oid
 
@@ -32,6 +32,13 @@ def test_split() -> None:
     assert list(split(3, 5, 4)) == [Piece(0, 3, 1), Piece(1, 0, 4)]
     assert list(split(8, 4, 4)) == [Piece(2, 0, 4)]
     assert list(split(8, 0, 4)) == []
+
+
+def test_tag_that_is_too_long(connection: Connection) -> None:
+    """It would overwrite the fields behind it in the header."""
+    create(connection, b"a", 64 * MiB)
+    with pytest.raises(InvalidParameters, match="a tag has at most 255 bytes"):
+        volume.set_tag(Volume.open(connection.request, b"a").inode, b"t" * 300)
 
 
 def test_read_of_holes_sends_nothing(sheep: MemorySheep, connection: Connection) -> None:

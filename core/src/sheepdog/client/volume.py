@@ -16,7 +16,7 @@ from sheepdog.client.block_map import BlockMap, block_map
 from sheepdog.client.connection import Buffer, Response
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.ids import data_oid, format_oid, inode_oid
-from sheepdog.model.inode import HEADER_BYTES, INODE_BYTES, NAME_BYTES, InodeHeader
+from sheepdog.model.inode import HEADER_BYTES, INODE_BYTES, NAME_BYTES, InodeHeader, name_field
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result, describe
 
@@ -482,9 +482,10 @@ def clear_map(
 def set_tag(inode: Inode, tag: bytes) -> None:
     """The stored inode has that tag.
 
+    :raises InvalidParameters: the tag does not fit into its field.
     :raises ObjectWriteError: refused.
     """
-    inode.write(tag.ljust(NAME_BYTES, b"\0"), offset=NAME_BYTES)
+    inode.write(name_field(tag, "tag"), offset=NAME_BYTES)
 
 
 __all__ = [
