@@ -14,6 +14,7 @@ from sheepdog.daemon.admin.conversion import Conversion
 from sheepdog.daemon.admin.disks import DiskOperations
 from sheepdog.daemon.admin.headers import VolumeHeaders
 from sheepdog.daemon.admin.health import Health, HealthSources
+from sheepdog.daemon.admin.hosts.class_maps import ClassMaps
 from sheepdog.daemon.admin.hosts.classes import DiskClasses
 from sheepdog.daemon.admin.hosts.commands import HostCommands
 from sheepdog.daemon.admin.hosts.survey import Surveyor
@@ -40,13 +41,11 @@ from sheepdog.daemon.census.inventory import Inventory
 from sheepdog.daemon.census.service import Censuses
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.barrier import Barrier
-from sheepdog.daemon.cluster.class_maps import ClassMaps
 from sheepdog.daemon.cluster.codings import Codings
 from sheepdog.daemon.cluster.disk_list import DiskList
 from sheepdog.daemon.cluster.features import Features
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.sections import Section, Sections, guarded
-from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.cluster.transfer import BARRIER, FETCH_STATE
 from sheepdog.daemon.interfaces import Backend, Gateway, Lifecycle, Objects, PeerCaller, Spawn
 from sheepdog.daemon.management.channel import LocalChannel
@@ -61,6 +60,7 @@ from sheepdog.daemon.management.status import Status
 from sheepdog.daemon.management.tenants import Tenants
 from sheepdog.daemon.management.terms import Terms
 from sheepdog.daemon.management.trash import Trash
+from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.recovery.staging import Staging
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.tracing import Tracers
@@ -141,7 +141,8 @@ class Control:
         self.barrier = Barrier(self.membership, peers, gateway, clock)
         self.features = Features(state, self.membership, self.barrier, backend, self._ask_all, spawn)
         self.codings = Codings(state, schemes, self.membership, self.sections, backend, spawn)
-        self.settings = Settings(state, self.membership, self.sections, backend, spawn)
+        self.settings = Settings(state, self.membership, self.barrier, backend, spawn)
+        self.features.migrate = self.settings.migrate
         CacheModes(state, self.settings, self.barrier, spawn)
         self.vdis = Vdis(
             state, self.membership, self.sections, self.barrier, objects, backend, peers, clock, spawn,

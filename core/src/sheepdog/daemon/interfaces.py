@@ -219,6 +219,15 @@ class StoreDirectory(Protocol):
     def write_settings(self, data: bytes) -> None:
         """``data`` takes the place of what was written before."""
 
+    def remove_settings(self) -> None:
+        """Nothing that ``write_settings`` has written is left."""
+
+    def read_metadata(self) -> Sequence[bytes]:
+        """What was written by ``write_metadata``, as each copy of the file has it."""
+
+    def write_metadata(self, data: bytes, *, more: bool) -> None:
+        """``data`` follows what was written before (``more``), or takes its place. A failure leaves a damaged end."""
+
 
 class Statistics(Protocol):
     """Counters of STAT."""

@@ -471,6 +471,7 @@ class Sheep:
                     while self.stats.gateway.active > len(self.gateway.parked) or self.dispatcher.tasks_active:
                         await anyio.sleep(0.01)
                     await self.control.membership.known.save()
+                    await self.control.settings.settle()
                 await self.directories.generations.finish()
                 tasks.cancel_scope.cancel()
             self.server.close()

@@ -21,6 +21,7 @@ class Feature(StrEnum):
     ATTACHMENTS = "attachments"
     DISK_CLASSES = "disk-classes"
     DRAIN = "drain"
+    METADATA = "metadata"
     RECODING = "recoding"
     TENANTS = "tenants"
     THIN = "thin"

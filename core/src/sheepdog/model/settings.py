@@ -1,4 +1,4 @@
-"""Settings of the cluster: texts that operators have set, by subject and name (``daemon.cluster.settings``)."""
+"""Settings of the cluster: texts that operators have set, by subject and name (``daemon.metadata.settings``)."""
 
 from __future__ import annotations
 

@@ -158,10 +158,11 @@ def write_state_file(
             os.unlink(temporary)
         raise
     if seal:
-        _write_copy(base, name, seal + data)
+        write_copy(base, name, seal + data)
 
 
-def _write_copy(base: str, name: str, sealed: bytes) -> None:
+def write_copy(base: str, name: str, sealed: bytes) -> None:
+    """The copy has this content, without a flush, or there is none."""
     path = _copy_path(base, name)
     temporary = f"{path}.{next(_numbers)}{TEMPORARY}"
     try:
@@ -209,4 +210,4 @@ def refresh_copy(base: str, name: str) -> None:
             seal = _seal(serial + 1, data)
             with suppress(OSError):
                 os.setxattr(path, ATTRIBUTE, seal)
-            _write_copy(base, name, seal + data)
+            write_copy(base, name, seal + data)

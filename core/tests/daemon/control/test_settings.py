@@ -4,7 +4,7 @@ import anyio
 import pytest
 
 from sheepdog.daemon.catalog.commands import Which
-from sheepdog.daemon.cluster.settings import Settings
+from sheepdog.daemon.metadata.merged import MergedSettings
 from sheepdog.errors import InvalidParameters, RequestError, VdiLocked
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.settings import CACHE, DETAILS, IDENTITY, INCOMPLETE, LABELS, TEXT_BYTES_MAX, Change
@@ -52,7 +52,7 @@ async def test_who_was_away():
 
 async def test_who_was_away_for_long(monkeypatch):
     """A removed setting does not come back from an old file, even after the cluster has forgotten the removal."""
-    monkeypatch.setattr("sheepdog.daemon.cluster.settings.GONE_MAX", 2)
+    monkeypatch.setattr("sheepdog.daemon.metadata.merged.GONE_MAX", 2)
     async with machines() as world:
         first, second = await world.start_all(0, 1)
         await first.format(copies=2)
@@ -70,19 +70,19 @@ async def test_who_was_away_for_long(monkeypatch):
 
 def merge_late(monkeypatch, node):
     """That node brings in its file two seconds after the others."""
-    bring_in = Settings._bring_in
+    bring_in = MergedSettings._bring_in
 
     async def late(self):
         await anyio.sleep(2 * (self._state.me.id == node))
         await bring_in(self)
 
-    monkeypatch.setattr(Settings, "_bring_in", late)
+    monkeypatch.setattr(MergedSettings, "_bring_in", late)
 
 
 @pytest.mark.parametrize("late", [0, 1])
 async def test_who_was_away_for_long_until_a_total_outage(monkeypatch, late):
     """The same holds when all sheep start at once, whichever file is merged first."""
-    monkeypatch.setattr("sheepdog.daemon.cluster.settings.GONE_MAX", 2)
+    monkeypatch.setattr("sheepdog.daemon.metadata.merged.GONE_MAX", 2)
     async with machines() as world:
         both = first, second = await world.start_all(0, 1)
         await first.format(copies=2)
@@ -118,7 +118,7 @@ async def cached_volumes(sheep, count):
 @pytest.mark.parametrize("outage", [False, True])
 async def test_removals_with_old_versions(monkeypatch, outage):
     """The deletion of old volumes does not hide from a returning sheep how much the cluster has forgotten."""
-    monkeypatch.setattr("sheepdog.daemon.cluster.settings.GONE_MAX", 2)
+    monkeypatch.setattr("sheepdog.daemon.metadata.merged.GONE_MAX", 2)
     async with machines() as world:
         first, second = await world.start_all(0, 1)
         await first.format(copies=2)
@@ -141,7 +141,7 @@ async def test_removals_with_old_versions(monkeypatch, outage):
 
 async def test_versions_after_forgotten_removals(monkeypatch):
     """A sheep that joins counts versions as the others do, although they have forgotten the newest change."""
-    monkeypatch.setattr("sheepdog.daemon.cluster.settings.GONE_MAX", 2)
+    monkeypatch.setattr("sheepdog.daemon.metadata.merged.GONE_MAX", 2)
     async with machines() as world:
         (first,) = await world.start_all(0)
         await first.format(copies=1)
@@ -235,7 +235,7 @@ async def test_save_that_overlaps_a_format(monkeypatch):
         await held.wait()
         await first.format(copies=1, ctime=2 << 32)
         formatted.set()
-        await world.until(lambda: settings._saved and settings._saved[0] == 2 << 32, "the save of the new cluster")
+        await world.until(lambda: settings._merged._saved[0] == 2 << 32, "the save of the new cluster")
 
         assert texts(first, "task") == {}
 

@@ -168,7 +168,7 @@ class Disks:
         self._space = space
         self.config = None
         self.records = {}
-        self.known_volumes = self.codings = self.settings = b""
+        self.known_volumes = self.codings = self.settings = self.metadata = b""
         self.usage_bytes = 10 * GiB
         self.sizes = {}  # path -> size of each disk, where vnodes belong to disks
         self.wiped = 0
@@ -215,6 +215,15 @@ class Disks:
 
     def write_settings(self, data):
         self.settings = data
+
+    def remove_settings(self):
+        self.settings = b""
+
+    def read_metadata(self):
+        return [self.metadata]
+
+    def write_metadata(self, data, *, more):
+        self.metadata = self.metadata + data if more else data
 
     def write_known_volumes(self, data, *, more):
         self.known_volumes = self.known_volumes + data if more else data

@@ -33,9 +33,9 @@ from sheepdog.contracts.cluster import ClusterDriver
 from sheepdog.contracts.services import Services
 from sheepdog.contracts.transport import Transport
 from sheepdog.daemon.cluster import messages
-from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.interfaces import Lifecycle
+from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.requests.decoding import command_of, decode
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ConfigError, InvalidParameters, SheepdogError

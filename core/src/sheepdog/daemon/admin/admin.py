@@ -182,6 +182,7 @@ class Admin:
         state.block_size_shift = messages.integer(fields, "shift")
         state.store_name = messages.text(fields, "store")
         state.recovery_disabled = False
+        self._vdis.settings.reset()
         backend.recovery.reset()
         try:
             await self._membership.log.forget(0)
@@ -236,6 +237,8 @@ class Admin:
 
     async def _apply_force_recover(self, fields: Fields, sender: NodeId) -> None:
         self._check_waiting()
+        if self._membership.metadata.is_awaited():
+            raise RequestError("the members are still exchanging their metadata; try again", result=Result.AGAIN)
         logger.warning("recovery is forced: members of epoch=%d may be missing", self._state.epoch)
         await self._membership.lift()
 

@@ -23,8 +23,8 @@ from sheepdog.contracts.measurements import (
 )
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.cluster.membership import Membership
-from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Backend, Spawn
+from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.requests.latencies import Latencies
 from sheepdog.daemon.requests.loads import Loads, Times
 from sheepdog.daemon.requests.stats import Requests, Stats

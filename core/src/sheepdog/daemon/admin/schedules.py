@@ -18,8 +18,8 @@ import anyio.lowlevel
 from sheepdog.contracts.orders import Orders
 from sheepdog.contracts.services import Clock, VolumeInfo
 from sheepdog.daemon.catalog.interface import ListedVdi
-from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.errors import ProtocolError, SheepdogError, VdiExists, VdiLocked
 from sheepdog.model import labels
 from sheepdog.model.schedule import (

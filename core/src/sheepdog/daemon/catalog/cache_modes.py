@@ -11,8 +11,8 @@ import logging
 import anyio
 
 from sheepdog.daemon.cluster.barrier import PATIENCE_S, Barrier
-from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
 from sheepdog.model.settings import CACHE, WRITE_BACK

@@ -34,7 +34,7 @@ from sheepdog.daemon.catalog.vdi import CHANGED, Vdis
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section
-from sheepdog.daemon.cluster.settings import requested_changes
+from sheepdog.daemon.metadata.changes import requested_changes
 from sheepdog.errors import InvalidParameters, ProtocolError, TagNotFound
 from sheepdog.model.disk_classes import class_name
 from sheepdog.model.ids import inode_oid

@@ -36,8 +36,8 @@ from sheepdog.daemon.cluster.local_volumes import state_of
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section, Sections
-from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Backend, Objects, PeerCaller, Spawn
+from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.requests.client import ASKED_FROM, ASKED_OVER
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import (
@@ -656,7 +656,6 @@ class Vdis:
         self.deletions.reset()
         self.map_leases.reset()
         self.opened.formatted()
-        self.settings.reset()
 
 
 def child_of(base: InodeHeader, *, snapid: int = 0) -> VdiRequest:

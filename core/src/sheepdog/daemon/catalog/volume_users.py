@@ -13,8 +13,8 @@ import anyio
 import cbor2
 
 from sheepdog.daemon.cluster.membership import Membership
-from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import PeerCaller
+from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import TransportError, VdiLocked
 from sheepdog.model.node import NodeId

@@ -21,8 +21,8 @@ from sheepdog.daemon.census.reports import Report
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
-from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Backend, PeerCaller, Spawn
+from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.requests.decoding import decode
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import InvalidParameters, ProtocolError, RequestError, SheepdogError

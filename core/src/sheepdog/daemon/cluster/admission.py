@@ -84,6 +84,31 @@ class DirectoryGuard:
         """:param on_purpose: the sheep gave up its membership."""
 
 
+class MetadataKeeper:
+    """What the membership needs of the cluster's metadata; see ``daemon.metadata``. This one has none."""
+
+    async def greeting(self) -> tuple[int, ...]:
+        """How new this sheep's copy is."""
+        return ()
+
+    def is_awaited(self) -> bool:
+        """Whether the waiting cluster must not start yet, because a member is sending a newer copy."""
+        return False
+
+    def is_current(self) -> bool:
+        """Whether the members of the waiting cluster are known to have all that was acknowledged in its last epoch."""
+        return True
+
+    async def begin(self, epoch: int) -> None:
+        """The cluster is about to run in this epoch, and the stored copy says so."""
+
+    async def store(self) -> None:
+        """This sheep has stored its copy, or has logged why it cannot."""
+
+    async def settle(self) -> None:
+        """As ``store``, if a change is acknowledged only when all members have stored it."""
+
+
 def strategy(auto: bool) -> str:
     """How log lines call the two ways to number vnodes."""
     return "auto" if auto else "fixed"

@@ -33,17 +33,20 @@ class Barrier:
         self._gateway = gateway
         self._clock = clock
 
-    async def wait(self, *, drain_vid: int = 0) -> None:
-        """Every member has handled all events that we had when this was called, or has left.
+    async def wait(self, *, drain_vid: int = 0) -> bool:
+        """Every member has handled all events that we had when this was called, and stored their metadata, or has left.
+
+        Returns False if a member was silent for too long.
 
         :param drain_vid: also, writes to data objects of this volume that were under way anywhere are complete,
             and durable.
         :raises ClusterUnavailable: we are no member any more.
         """
-        position = self._membership.position
+        position, silent = self._membership.position, list[NodeId]()
         async with anyio.create_task_group() as tasks:
             for node in self._membership.other_members():
-                tasks.start_soon(self._wait_for, node, position, drain_vid)
+                tasks.start_soon(self._wait_for, node, position, drain_vid, silent)
+            await self._membership.metadata.settle()
             if drain_vid:
                 with anyio.move_on_after(PATIENCE_S):
                     await self._gateway.drain(drain_vid)
@@ -52,8 +55,9 @@ class Barrier:
                 await self._gateway.flush(drain_vid)
         if not self._membership.admitted:
             raise ClusterUnavailable("this sheep left the cluster while it waited for the others")
+        return not silent
 
-    async def _wait_for(self, node: NodeId, position: int, drain_vid: int) -> None:
+    async def _wait_for(self, node: NodeId, position: int, drain_vid: int, silent: list[NodeId]) -> None:
         deadline = self._clock.monotonic() + PATIENCE_S
         while node in self._membership.other_members():
             try:
@@ -68,6 +72,7 @@ class Barrier:
                 logger.debug("cannot query node=%s: %s", node.text, error)
             if self._clock.monotonic() > deadline:
                 logger.warning("node=%s did not catch up within %.0f s, continuing without it", node.text, PATIENCE_S)
+                silent.append(node)
                 return
             await anyio.sleep(RETRY_S)
 
@@ -75,6 +80,7 @@ class Barrier:
         """BARRIER: SUCCESS once we have come that far, AGAIN after a while."""
         with anyio.move_on_after(WAIT_S):
             await self._membership.reached(request.oid)
+            await self._membership.metadata.settle()
             if request.cow_oid:
                 await self._gateway.drain(request.cow_oid)
             return Response(Result.SUCCESS)

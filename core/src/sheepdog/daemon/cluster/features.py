@@ -44,6 +44,10 @@ ENABLE = "cluster.features"
 AskAll = Callable[[Sequence[Node]], Awaitable[list[Member]]]
 
 
+async def _nothing() -> None:
+    return None
+
+
 class Features:
     """Serves ``versions`` and ``finish-upgrade``, and ``SheepState.require``."""
 
@@ -62,6 +66,8 @@ class Features:
         self._backend = backend
         self._ask_all = ask_all
         self._spawn = spawn
+        self.migrate: Callable[[], Awaitable[None]] = _nothing
+        """Is called on every member when the feature ``metadata`` has been switched on."""
         self._saving = anyio.Lock()
         self._saved = (0, FeatureSet())
         self.handlers: dict[str, Callable[[Fields], Awaitable[Fields]]] = {
@@ -130,7 +136,12 @@ class Features:
         if messages.integer(fields, "epoch") != state.epoch or self._membership.has_joiners:
             raise RequestError("the members changed while they were asked; try again", result=Result.AGAIN)
         names = unpack_names(fields.get("names"))
+        migrates = Feature.METADATA in names - state.features.on
+        if migrates and not state.settings_complete:
+            raise RequestError("the members are still merging their settings; try again", result=Result.AGAIN)
         state.features = state.features.merged(FeatureSet(names))
+        if migrates:
+            await self.migrate()
         logger.info("features are switched on: %s", listed(names))
         await self._save()
 

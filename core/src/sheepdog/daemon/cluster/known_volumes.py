@@ -12,10 +12,8 @@ there and no volume is being moved.
 from __future__ import annotations
 
 import logging
-import zlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
-from struct import Struct
 from typing import Any
 
 import anyio
@@ -26,20 +24,19 @@ from sheepdog.daemon.interfaces import Backend
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ProtocolError, SheepdogError
 from sheepdog.model.vdi_state import VdiState
+from sheepdog.toolkit.records import pack_record, read_records
 
 logger = logging.getLogger(__name__)
 
 SAVE_S = 1.0  # between looks whether something has changed
 SPARE_RECORDS = 1000  # superseded ones that are not worth writing the file anew
-_HEAD = Struct("<II")  # length and CRC-32 of a piece
 
 
 def pack(ctime: int, states: Iterable[VdiState], forgotten: Iterable[int] = ()) -> bytes:
     """One piece: volumes of the cluster ``ctime`` as they are now, and numbers that are free again."""
     records: list[list[Any]] = [messages.pack_state(_kept(state)) for state in states if state.name or state.deleted]
     records += [[vid] for vid in forgotten]
-    body = cbor2.dumps([ctime, records])
-    return _HEAD.pack(len(body), zlib.crc32(body)) + body
+    return pack_record(cbor2.dumps([ctime, records]))
 
 
 def _kept(state: VdiState) -> VdiState:
@@ -52,15 +49,7 @@ def _kept(state: VdiState) -> VdiState:
 def unpack(data: bytes, ctime: int) -> dict[int, VdiState]:
     """What the pieces say of the cluster ``ctime``, up to the first that is damaged."""
     found: dict[int, VdiState] = {}
-    at = 0
-    while at < len(data):
-        if len(data) - at < _HEAD.size:
-            break
-        length, checksum = _HEAD.unpack_from(data, at)
-        body = data[at + _HEAD.size : at + _HEAD.size + length]
-        if len(body) < length or zlib.crc32(body) != checksum:
-            break
-        at += _HEAD.size + length
+    for body, _ in read_records(data):
         try:
             cluster, records = cbor2.loads(body)
             if cluster != ctime:

@@ -27,6 +27,7 @@ from sheepdog.daemon.cluster.absence import Absence
 from sheepdog.daemon.cluster.admission import (
     DirectoryGuard,
     Member,
+    MetadataKeeper,
     Transfer,
     adopt_configuration,
     configuration,
@@ -94,6 +95,7 @@ class Membership(SessionKeeper):
         self.speaks = messages.PLAIN
         self.distrusted: Distrusted | None = None  # where sheep have to prove who they are
         self.guard = DirectoryGuard()
+        self.metadata = MetadataKeeper()
         self.known = KnownVolumes(state, backend, lambda: self.admitted)
         self.loaders = [self.known.load]  # read more of the base directory, once the cluster is known
         self.inventory: Inventory = lambda: (state.vdis.states(), [])  # what we bring to a cluster that we join
@@ -201,9 +203,10 @@ class Membership(SessionKeeper):
             self.state.install(epoch=epoch)
         await self._set_aside_what_is_old()
         self._nonce = self._random_u64()
+        metadata = await self.metadata.greeting()
         states, unfinished = self.inventory()
         first, *others = messages.inventory_chunks(states)
-        greeting = self._greeting(first, unfinished, complete=not others)
+        greeting = replace(self._greeting(first, unfinished, complete=not others), metadata=metadata)
         return greeting.pack(), messages.inventory_messages(others)
 
     async def _set_aside_what_is_old(self) -> None:
@@ -493,8 +496,7 @@ class Membership(SessionKeeper):
         self.guard.admitted(member)
         self._change(member.admit())
         logger.info("node=%s joined", member.node.id.text)
-        if not self._ending:
-            await self._refresh(changed=False)
+        await self.reconsider()
 
     async def _adopt(self, sender: NodeId) -> None:
         """We were welcomed: the state of the others becomes ours."""
@@ -533,6 +535,7 @@ class Membership(SessionKeeper):
         state.vdis.drop_strangers({member.node.id for member in self.members()})
         if transfer.status is ClusterStatus.OK:
             await self._start_serving(transfer.before_nodes, transfer.epoch, lifted=transfer.lifted)
+            await self.metadata.settle()
             time = transfer.epoch_time or self.log.time(transfer.epoch)
             await self.log.write(transfer.epoch, transfer.epoch_nodes, time, self.classes)
         ring = self._ring()
@@ -602,7 +605,7 @@ class Membership(SessionKeeper):
                 await self.lift()
             else:
                 self._install_ring()
-        elif last.keys() <= present.keys():
+        elif last.keys() <= present.keys() and not self.metadata.is_awaited():
             if present != last:
                 await self.lift()
             else:
@@ -610,6 +613,11 @@ class Membership(SessionKeeper):
         else:
             self._install_ring()
             self._fetch_epochs()
+
+    async def reconsider(self) -> None:
+        """A waiting cluster starts, if nothing keeps it from that any more."""
+        if not self._ending:
+            await self._refresh(changed=False)
 
     def _install_ring(self) -> None:
         self.state.install(members=tuple(member.node for member in self.members()), ring=self._ring())
@@ -626,6 +634,7 @@ class Membership(SessionKeeper):
         ring = self._ring()
         epoch = state.epoch + 1
         self.epoch_nodes = ring.nodes
+        await self.metadata.begin(epoch)
         await self.log.write(epoch, ring.nodes, int(self._clock.time()), self.classes)
         change()
         state.install(
@@ -642,6 +651,7 @@ class Membership(SessionKeeper):
         """Exactly the members of the newest epoch are back: the cluster runs in that epoch."""
         state = self.state
         await self._start_serving(self.epoch_nodes, state.epoch)
+        await self.metadata.begin(state.epoch)
         ring = self._ring()
         state.install(status=ClusterStatus.OK, members=tuple(member.node for member in self.members()), ring=ring)
         logger.info("epoch=%d continues, members=%d", state.epoch, len(ring.nodes))
@@ -664,6 +674,7 @@ class Membership(SessionKeeper):
         self._serving = True
         self.log.clean = False
         await self.log.write_config()
+        await self.metadata.begin(1)
         await self.log.write(1, ring.nodes, time, self.classes)
         await self.guard.serving()
         state.install(

@@ -248,6 +248,8 @@ class Greeting:
     directory: Fields = field(default_factory=dict)  # identity and generations: their own form, see Generations
     features: FeatureSet = field(default_factory=FeatureSet)  # of the cluster that it was formatted in
     knows: frozenset[str] = KNOWN  # the features of its release; none up to 1.1.0
+    metadata: tuple[int, ...] = ()  # how new its copy is: its own form, see OrderedSettings
+    witness: bool = False
 
     def pack(self) -> bytes:
         """The greeting as a payload.
@@ -281,6 +283,8 @@ class Greeting:
                 "dir": self.directory,
                 "features": self.features.pack(),
                 "knows": sorted(self.knows),
+                "meta": list(self.metadata),
+                "witness": self.witness,
                 "coders": [list(coding) for coding in self.installed],
             }
         )
@@ -318,6 +322,8 @@ class Greeting:
             directory=fields["dir"] if isinstance(fields.get("dir"), dict) else {},
             features=FeatureSet.unpack(fields.get("features")),
             knows=unpack_names(fields.get("knows", [])),
+            metadata=tuple(number for number in sequence(fields, "meta") if isinstance(number, int)),
+            witness=bool(integer(fields, "witness")),
         )
 
 

@@ -114,7 +114,11 @@ class Resume:
             await self._membership.sections.submit(RESUME, situation=situation)
 
     async def _apply(self, fields: Fields, sender: NodeId) -> None:
-        if self._is_waiting() and fields.get("situation") == self._situation():
+        if (
+            self._is_waiting()
+            and fields.get("situation") == self._situation()
+            and not self._membership.metadata.is_awaited()
+        ):
             absent = ", ".join(node.text for node in self._membership.awaited())
             logger.warning("the cluster continues without %s: the present hosts have all data", absent)
             await self._membership.lift()
@@ -142,6 +146,8 @@ class Resume:
         )
         if gap is None and census.objects.unreadable:
             gap = f"the present hosts cannot read all objects of {census.affected.get('unreadable', 'the volumes')}"
+        if gap is None and not self._membership.metadata.is_current():
+            gap = f"no present host has intact metadata of epoch {epoch}"
         return gap or await self._later_epoch(reports, epoch)
 
     async def _later_epoch(self, reports: dict[NodeId, Report], epoch: int) -> str | None:
@@ -153,8 +159,11 @@ class Resume:
         endings = {node: report.ending for node, report in reports.items() if report.epoch == epoch and node in last}
         if 2 * sum(ending == SHUT_DOWN for ending in endings.values()) > len(last):
             return None
-        if not (await self._membership.driver_words()).get("voters"):
+        voters = (await self._membership.driver_words()).get("voters")
+        if not voters:
             return "with this cluster driver the absent hosts may have continued alone and have newer data"
+        if 2 * len(reports) <= len(voters.split(",")):  # a voter takes part in Raft before its sheep has joined
+            return "the present hosts are no majority of the raft voters, and the others may know a later epoch"
         for node, ending in endings.items():
             if ending == LEFT:
                 return f"the absent hosts may have continued after {node.text} left, and may have newer data"

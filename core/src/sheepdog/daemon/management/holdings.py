@@ -39,13 +39,12 @@ from sheepdog.model.settings import (
     TENANT_LABELS,
     TENANT_SNAPSHOT,
     TRASHED,
-    TRASHED_SETTING,
     Change,
     batches,
 )
 from sheepdog.model.stable_ids import stable_id, vid_in
 from sheepdog.model.temporary_snapshots import is_temporary
-from sheepdog.model.trash import Trashed, setting_key
+from sheepdog.model.trash import Trashed
 from sheepdog.model.vdi_lookup import Outcome
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.toolkit.volume_info import decode_name
@@ -117,7 +116,7 @@ class Holdings:
 
     def labels_of(self, entry: Trashed) -> dict[str, str]:
         """Those that a restore brings back."""
-        return labels.unpack(self._settings.text(TRASHED_SETTING, setting_key(entry.id, LABELS)))
+        return labels.unpack(self._settings.trashed_text(entry.id, LABELS))
 
     async def _trash(self, scope: Scope) -> AsyncIterator[Trashed]:
         for count, setting in enumerate(list(self._settings.of(TRASHED).values()), 1):
@@ -219,7 +218,7 @@ class Holdings:
         async with self._vdis.sections.exclusive():
             complete, records = Feature.TENANTS in features.on, []
             async for entry in self._trash(scope):
-                texts = {one: self._settings.text(TRASHED_SETTING, setting_key(entry.id, one)) for one in _ADOPTED}
+                texts = {one: self._settings.trashed_text(entry.id, one) for one in _ADOPTED}
                 records += self._adopted(entry.id, entry.size_bytes, texts)
             async for header, size in self._members(scope):
                 if not header.create_time:

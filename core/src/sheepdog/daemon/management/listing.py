@@ -127,7 +127,7 @@ class Listing:
 
     async def _find_id(self, identity: str, scope: Scope) -> int:
         def name_now() -> bytes:
-            return next((name for name, its in self._settings.of(IDENTITY).items() if its.text == identity), b"")
+            return self._settings.name_of(identity)
 
         while True:
             name = name_now()

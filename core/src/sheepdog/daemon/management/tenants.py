@@ -24,10 +24,10 @@ from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section, guarded
-from sheepdog.daemon.cluster.settings import requested_changes
 from sheepdog.daemon.management.holdings import Holdings
 from sheepdog.daemon.management.listing import Listing, visible_bytes
 from sheepdog.daemon.management.terms import WIDE_SCHEDULES_MAX, Terms
+from sheepdog.daemon.metadata.changes import requested_changes
 from sheepdog.errors import (
     InvalidParameters,
     ProtocolError,

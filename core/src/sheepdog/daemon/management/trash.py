@@ -215,7 +215,7 @@ class Trash:
         found = await self._vdis.lookup(section, name)
         if found.outcome is Outcome.FOUND or name in self._settings.of(INCOMPLETE):
             raise VdiExists(f"another volume has the name {decode_name(name)}; restore this one under a new name")
-        kept = [Change(one, name, self._settings.text(TRASHED_SETTING, setting_key(entry.id, one))) for one in KEPT]
+        kept = [Change(one, name, self._settings.trashed_text(entry.id, one)) for one in KEPT]
         await self._settings.change_even_if_full([Change(IDENTITY, name, entry.id), *kept])
         await self._vdis.continue_from(section, replace(header, name=name), found)
 

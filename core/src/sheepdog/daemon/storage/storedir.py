@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from sheepdog.daemon.storage.identity_files import IDENTITY_FILE
 from sheepdog.daemon.storage.own_space import reserved_bytes
 from sheepdog.daemon.storage.reserve import Reserve
+from sheepdog.daemon.storage.state_logs import read_log, spoil_log, write_log
 from sheepdog.errors import ConfigError, ProtocolError
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig, mode_of_flags, pack_store_name, unpack_store_name
 from sheepdog.model.epochs import EpochRecord, epoch_file_name, parse_epoch_file_name
@@ -38,6 +39,7 @@ from sheepdog.toolkit.state_files import (
 
 logger = logging.getLogger(__name__)
 
+_METADATA = "metadata"
 DIRECTORY_MODE = 0o770
 FILE_MODE = 0o660
 DEFAULT_PATH = "/tmp"
@@ -314,6 +316,26 @@ class StoreDirectory:
     def write_settings(self, data: bytes) -> None:
         """``data`` is on disk, in the place of what was written before."""
         self._write("settings", data)
+
+    def remove_settings(self) -> None:
+        """Nothing that ``write_settings`` has written is left."""
+        with suppress(OSError):  # the file is not read again
+            remove_copy(self.base, "settings")
+            remove_path(os.path.join(self.base, "settings"))
+
+    # ---- the metadata
+
+    def read_metadata(self) -> Sequence[bytes]:
+        """What was written by ``write_metadata``, as the file and its copy have it."""
+        return read_log(self.base, _METADATA)
+
+    def write_metadata(self, data: bytes, *, more: bool) -> None:
+        """``data`` is on disk, behind what was written before (``more``) or in its place."""
+        try:
+            self._reserve.use(lambda: write_log(self.base, _METADATA, data, more=more))
+        except OSError as error:
+            spoil_log(self.base, _METADATA)
+            raise ConfigError(f"cannot write {os.path.join(self.base, _METADATA)}: {error.strerror}") from error
 
     def write_identity(self, data: bytes) -> None:
         """``data`` is the content of the identity file (``identity_files``)."""

@@ -19,8 +19,8 @@ from typing import NamedTuple
 import anyio
 
 from sheepdog.contracts.services import Clock
-from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.requests.client import client_gone
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
@@ -152,7 +152,7 @@ class Throttle:
     def _sweep(self, now: float) -> None:
         """Refuses the requests whose clients have gone, or cannot wait any longer."""
         self._places = {request: kept for request, kept in self._places.items() if kept[1] > now}
-        staying, leaving = [], []
+        staying, leaving = [], list[tuple[_Held, Exception]]()
         for held in self._queue:
             waiter = held.waiter
             if waiter is not None and waiter.gone():

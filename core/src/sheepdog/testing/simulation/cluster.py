@@ -188,7 +188,7 @@ class SimulatedStoreDirectory:
         self._mode = mode
         self._config: bytes | None = None
         self._epochs: dict[int, bytes] = {}
-        self._known_volumes = self._codings = self._settings = self._features = b""
+        self._known_volumes = self._codings = self._settings = self._features = self._metadata = b""
 
     def reserved_bytes(self, disk: str) -> int:
         return 0
@@ -231,6 +231,15 @@ class SimulatedStoreDirectory:
 
     def write_settings(self, data: bytes) -> None:
         self._settings = data
+
+    def remove_settings(self) -> None:
+        self._settings = b""
+
+    def read_metadata(self) -> list[bytes]:
+        return [self._metadata]
+
+    def write_metadata(self, data: bytes, *, more: bool) -> None:
+        self._metadata = self._metadata + data if more else data
 
     def write_known_volumes(self, data: bytes, *, more: bool) -> None:
         self._known_volumes = self._known_volumes + data if more else data

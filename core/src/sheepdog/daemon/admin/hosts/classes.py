@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import asdict, replace
 
+from sheepdog.daemon.admin.hosts.class_maps import ClassMaps
 from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, unsafe
 from sheepdog.daemon.admin.room import Room, Sizes
 from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
 from sheepdog.daemon.cluster import messages
-from sheepdog.daemon.cluster.class_maps import ClassMaps
 from sheepdog.daemon.cluster.coverage import class_widths
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend

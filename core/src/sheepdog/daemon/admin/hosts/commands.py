@@ -35,8 +35,8 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
-from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Backend, Lifecycle, Spawn
+from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.hosts import NodeState, nodes_of
 from sheepdog.model.node import Node

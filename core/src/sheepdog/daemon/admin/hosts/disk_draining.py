@@ -11,8 +11,8 @@ import logging
 import anyio
 
 from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, unsafe
-from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Backend, Spawn
+from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import InvalidParameters, RequestError, SheepdogError
 from sheepdog.model.capacity import FULL, SpacePlan

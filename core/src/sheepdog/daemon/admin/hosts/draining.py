@@ -17,8 +17,8 @@ import anyio
 
 from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, names, unsafe
 from sheepdog.daemon.cluster.membership import Membership
-from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
 from sheepdog.model.capacity import SpacePlan

@@ -17,8 +17,8 @@ import anyio
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.admin.hosts.survey import Surveyor, names, quorum_obstacle, unsafe
 from sheepdog.daemon.cluster.membership import Membership
-from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Awaited, Recovery, Spawn
+from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import InvalidParameters, SheepdogError
 from sheepdog.model.hosts import MAINTENANCE_MAX_S, Maintenance

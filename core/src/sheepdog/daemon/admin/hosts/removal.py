@@ -13,8 +13,8 @@ from collections.abc import Collection
 
 from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, names, unsafe
 from sheepdog.daemon.cluster.membership import Membership
-from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Lifecycle, Spawn
+from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import InvalidParameters, SheepdogError
 from sheepdog.model.hosts import host_of

@@ -16,8 +16,8 @@ import anyio
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
-from sheepdog.daemon.cluster.settings import Settings
 from sheepdog.daemon.interfaces import Backend, Spawn
+from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.errors import RequestError, SheepdogError
 from sheepdog.model.disk_classes import ClassMap

@@ -1,0 +1,231 @@
+"""Keeps the tables of a cluster that has the feature ``metadata``: one order of changes, one position, no merging.
+
+While the cluster runs, every member applies the same changes to its copy, and a node that joins takes the cluster's
+copy in place of its own. After an outage, the first node brings its copy, and each greeting states a position. The
+cluster does not start while a member has a higher one: that member broadcasts its copy, which replaces the other as a
+whole. Until the start, no setting is in force.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from typing import Any
+
+import anyio
+
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.interfaces import Backend, Spawn
+from sheepdog.daemon.metadata.log import Log
+from sheepdog.daemon.metadata.rows import Position, Row, Rows, unpack_position, unpack_rows
+from sheepdog.daemon.metadata.view import Edit, Key, Setting, View
+from sheepdog.daemon.state import SheepState
+from sheepdog.errors import ProtocolError, SheepdogError
+from sheepdog.model.features import Feature
+from sheepdog.model.node import NodeId
+from sheepdog.model.settings import OF_VOLUMES, batches_by
+
+logger = logging.getLogger(__name__)
+
+COPY = "metadata.copy"  # a part of the sender's stored copy
+RETRY_S = 1.0
+
+
+class OrderedSettings:
+    """The copy of one node."""
+
+    def __init__(self, state: SheepState, membership: Membership, view: View, backend: Backend, spawn: Spawn) -> None:
+        self._state = state
+        self._membership = membership
+        self._view = view
+        self._spawn = spawn
+        self._log = Log(backend)
+        self._rows = Rows()  # replicated
+        self._own, self._own_ctime, self._intact = self._rows, 0, False  # the last copy that was in force here
+        self._arriving: dict[NodeId, list[Row]] = {}  # replicated
+        self._sending = self._inherited = False
+        self.in_force = False  # replicated
+        membership.sections.register(COPY, self._apply_copy)
+        membership.on_left(self._member_left)
+        membership.on_returned(self._admitted)
+        state.observe(self._send_if_newest)
+
+    # ---- changes, on every member
+
+    def put(self, edits: Iterable[Edit]) -> None:
+        """All get one new version."""
+        version = self._next_version()
+        for subject, name, text in edits:
+            volume = self._rows.put((subject, name), Setting(version, text))
+            if volume is not None:
+                self._show_volume(volume)
+            elif subject not in OF_VOLUMES:
+                self._show((subject, name))
+
+    def volume_gone(self, name: bytes, more: Iterable[Edit]) -> None:
+        self.put(more)
+        self._rows.release(name)
+        self._show_volume(name)
+
+    def volume_renamed(self, name: bytes, target: bytes, more: Iterable[Edit]) -> None:
+        self._rows.rename(name, target, self._next_version())
+        self._show_volume(name)
+        self._show_volume(target)
+        self.put(more)
+
+    def trashed_text(self, identity: str, subject: str) -> str | None:
+        setting = self._rows.of_id(subject, identity)
+        return None if setting is None else setting.text
+
+    def _next_version(self) -> int:
+        position = self._rows.position
+        self._rows.position = position._replace(revision=position.revision + 1)
+        return position.revision + 1
+
+    def _show_volume(self, name: bytes) -> None:
+        for subject in OF_VOLUMES:
+            self._show((subject, name))
+
+    def _show(self, key: Key) -> None:
+        setting = self._rows.get(*key)
+        if setting != self._view.of(key[0]).get(key[1]):
+            self._view.show(key, setting)
+
+    # ---- the file
+
+    async def load(self) -> bool:
+        """Reads this node's copy, and returns whether it has one."""
+        stored = await self._log.read(self._state.ctime)
+        if stored is not None:
+            (self._own, self._intact), self._own_ctime = stored, self._state.ctime
+        return stored is not None
+
+    @property
+    def has_copy(self) -> bool:
+        return self._own_ctime == self._state.ctime and not self._inherited
+
+    def inherit(self, settings: Iterable[tuple[Key, Setting]], position: Position) -> None:
+        """Makes a copy of the file ``settings``, in case another member has migrated just before an outage."""
+        self._own, self._own_ctime = Rows.migrated(settings, position), self._state.ctime
+        self._inherited, self._intact = True, False
+
+    @property
+    def saved(self) -> bool:
+        return not self.in_force or self._log.has(self._own)
+
+    async def save(self) -> None:
+        """The copy that is in force is durable.
+
+        :raises SheepdogError: it cannot be written.
+        """
+        if not self.saved:
+            await self._log.write(self._own_ctime, self._own)
+
+    # ---- which copy is in force
+
+    def greeting(self) -> tuple[int, ...]:
+        """The position of this node's copy, and whether that has all that was acknowledged up to then."""
+        return (*self._own.position, self._intact) if self._own_ctime == self._state.ctime else ()
+
+    def start_with(self, rows: Rows) -> None:
+        """The cluster was formatted, or has switched the feature on."""
+        self._rows, self._arriving = rows, {}
+        self.enforce()
+
+    def enforce(self) -> None:
+        """The cluster's copy is in force, and replaces this node's own."""
+        self._own, self._own_ctime, self._intact = self._rows, self._state.ctime, True
+        self._state.settings_complete = self.in_force = True
+        self._inherited = False
+        self._view.replace(self._rows.settings())
+
+    def begin(self, epoch: int) -> None:
+        """The cluster starts, or begins an epoch."""
+        position = self._rows.position
+        self._rows.position = Position(max(epoch, position.epoch), position.term + 1, position.revision)
+        if not self.in_force:
+            self.enforce()
+
+    def _offers(self) -> list[tuple[Position, bool, NodeId]]:
+        """What the greetings of the members say."""
+        return [
+            (unpack_position(one.greeting.metadata), bool(one.greeting.metadata[3]), one.node.id)
+            for one in self._membership.members()
+            if len(one.greeting.metadata) > 3 and one.greeting.ctime == self._state.ctime
+        ]
+
+    def newer(self) -> NodeId | None:
+        """The member for whose copy the cluster waits."""
+        if self.in_force or Feature.METADATA not in self._state.features.on:
+            return None
+        position, _, node = max(self._offers(), default=(Position(), False, None))
+        return node if position > self._rows.position else None
+
+    def is_current(self) -> bool:
+        """Whether some member's copy has everything that was acknowledged up to the last epoch."""
+        return any(intact and position.epoch >= self._state.epoch for position, intact, _ in self._offers())
+
+    def _member_left(self, node: NodeId) -> None:
+        self._arriving.pop(node, None)
+
+    def _send_if_newest(self) -> None:
+        if not self._sending and self.newer() == self._state.me.id:
+            self._sending = True
+            self._spawn(self._send)
+
+    async def _send(self) -> None:
+        while self.newer() == self._state.me.id:
+            logger.info("this sheep has the newest metadata, and sends it to the other members")
+            parts = [*batches_by(self._own.all(), _row_bytes)] or [[]]
+            try:
+                for number, rows in enumerate(parts, 1):
+                    position = self._own.position if number == len(parts) else None
+                    await self._membership.sections.submit(COPY, first=number == 1, rows=rows, position=position)
+            except SheepdogError as error:
+                logger.info("the metadata has not reached the other members yet: %s", error)
+                await anyio.sleep(RETRY_S)
+        self._sending = False
+
+    async def _apply_copy(self, fields: Fields, sender: NodeId) -> None:
+        if messages.integer(fields, "first"):
+            self._arriving[sender] = []
+        if sender not in self._arriving:
+            raise ProtocolError("the first part of the metadata is missing")
+        self._arriving[sender] += unpack_rows(fields.get("rows"))
+        if fields.get("position") is not None:
+            rows = Rows(unpack_position(fields["position"]), self._arriving.pop(sender))
+            if not self.in_force and rows.position > self._rows.position:
+                self._rows = rows
+                await self._membership.reconsider()
+
+    # ---- for a joiner
+
+    def export(self) -> Fields:
+        return {
+            "position": self._rows.position,
+            "rows": self._rows.all(),
+            "in_force": self.in_force,
+            "arriving": [[node.pack(), list(rows)] for node, rows in self._arriving.items()],
+        }
+
+    def restore(self, value: Fields | None) -> None:
+        """:param value: what ``export`` made; ``None`` if this node is the first member, or the feature is off."""
+        self.in_force = False
+        if value is None:
+            self._rows, self._arriving = Rows(), {}
+            return
+        self._rows = Rows(unpack_position(value.get("position")), unpack_rows(value.get("rows")))
+        self._arriving = {NodeId.unpack(node): list(unpack_rows(rows)) for node, rows in value.get("arriving", ())}
+        if value.get("in_force"):
+            self.enforce()
+
+    def _admitted(self, node: NodeId, _: object) -> None:
+        """The first member has nobody to send its copy to."""
+        if node == self._state.me.id and self.has_copy:
+            self._rows = self._own
+
+
+def _row_bytes(row: tuple[Any, ...]) -> int:  # Any: as in Row
+    return len(row[0].encode()) + len(row[1]) + len((row[3] or "").encode()) + 32

@@ -1,0 +1,258 @@
+"""What operators and jobs have set: labels, limits, schedules, attachments, tokens, the trash and more.
+
+A setting is a text under a subject and a name (``model.settings``). All members have the same ones, changed in the
+cluster's order, so a read never has to ask. After an outage the settings are *complete* when the cluster has decided
+what they are. Until then a setting may be missing or outdated, which attachments cannot tolerate.
+
+The subjects in ``OF_VOLUMES`` belong to the volume that has the name: they follow a rename, and go when it is deleted.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import anyio
+
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.admission import MetadataKeeper
+from sheepdog.daemon.cluster.barrier import Barrier
+from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.interfaces import Backend, Spawn
+from sheepdog.daemon.metadata.changes import unpack_changes
+from sheepdog.daemon.metadata.merged import MergedSettings
+from sheepdog.daemon.metadata.ordered import OrderedSettings
+from sheepdog.daemon.metadata.rows import Position, Rows
+from sheepdog.daemon.metadata.view import Edit, Setting, View, size_of
+from sheepdog.daemon.state import OK, SheepState
+from sheepdog.errors import ClusterUnavailable, InvalidParameters, PayloadTooLarge, RequestError, SheepdogError
+from sheepdog.model.features import Feature, FeatureSet
+from sheepdog.model.node import NodeId
+from sheepdog.model.settings import (
+    CHANGE_BYTES_MAX,
+    FORMER,
+    NAME_BYTES_MAX,
+    RENAMED,
+    RENAMING,
+    TEXT_BYTES_MAX,
+    TOTAL_BYTES_MAX,
+    Change,
+)
+from sheepdog.toolkit.volume_info import decode_name, encode_name
+from sheepdog.wire.results import Result
+
+logger = logging.getLogger(__name__)
+
+SET = "setting.set"
+COMPLETE_S = 20.0  # how long a command waits for complete settings
+
+
+class Settings(MetadataKeeper):
+    """The settings as one node has them."""
+
+    def __init__(
+        self, state: SheepState, membership: Membership, barrier: Barrier, backend: Backend, spawn: Spawn
+    ) -> None:
+        self._state = state
+        self._sections = membership.sections
+        self._barrier = barrier
+        self._spawn = spawn
+        self._view = View()
+        self._ordered = OrderedSettings(state, membership, self._view, backend, spawn)
+        self._merged = MergedSettings(state, membership, self._view, backend, spawn)
+        self.of: Callable[[str], Mapping[bytes, Setting]] = self._view.of
+        """All settings of a subject, by name."""
+        self.text: Callable[[str, bytes], str | None] = self._view.text
+        """The text of the setting with that subject and name."""
+        membership.metadata = self
+        membership.loaders.append(self._load)
+        membership.extra("metadata", self._export, self._restore)
+        membership.sections.register(SET, self._apply_set)
+
+    @property
+    def is_ordered(self) -> bool:
+        """The cluster has the feature ``metadata``."""
+        return Feature.METADATA in self._state.features.on
+
+    @property
+    def _keeper(self) -> OrderedSettings | MergedSettings:
+        return self._ordered if self.is_ordered else self._merged
+
+    # ---- reads
+
+    def follow(self, subject: str, changed: Callable[[bytes | None], None]) -> None:
+        """``changed(name)`` is called when the setting of that name changes, ``changed(None)`` when all may have."""
+        self._view.followers[subject] = changed
+
+    def name_of(self, identity: str) -> bytes:
+        """The name of the volume with that id; empty if there is none."""
+        return self._view.names.get(identity, b"")
+
+    def present_name(self, name: bytes) -> bytes:
+        """What the volume is called that had the name last; the name itself if one has it now, or never had."""
+        text = self.text(FORMER, name)
+        return name if text is None else encode_name(text)
+
+    def trashed_text(self, identity: str, subject: str) -> str | None:
+        """A setting of the volume in the trash that has this id."""
+        return self._keeper.trashed_text(identity, subject)
+
+    async def complete(self) -> None:
+        """Waits until the settings are complete.
+
+        :raises ClusterUnavailable: that takes too long.
+        """
+        with anyio.move_on_after(COMPLETE_S):
+            while not self._state.settings_complete:
+                await anyio.sleep(0.05)
+            return
+        raise ClusterUnavailable("the cluster is starting, and its members have not merged their settings; try again")
+
+    async def current(self) -> None:
+        """Waits until this sheep has every change that was acknowledged, which one that was frozen may lack.
+
+        :raises ClusterUnavailable: that takes too long.
+        """
+        with anyio.move_on_after(COMPLETE_S):
+            while not (self._state.serving and self._state.settings_complete):
+                await anyio.sleep(0.05)
+            return
+        raise ClusterUnavailable("this sheep is not certain that it is a member of a running cluster; try again")
+
+    # ---- changes
+
+    async def change(self, changes: Sequence[Change]) -> None:
+        """All of this is set, or nothing is. It is on this node's disk, and with the feature on those of all members.
+
+        :raises RequestError: AGAIN if one has another version by now than was expected.
+        :raises InvalidParameters: something is too long, or there are too many.
+        """
+        await self.change_even_if_full(changes)
+        await self._keeper.save()
+
+    async def change_even_if_full(self, changes: Sequence[Change]) -> None:
+        """As ``change``, but only logs it if this sheep cannot store its file. The other members store theirs."""
+        for change in changes:
+            try:
+                length = len((change.text or "").encode())
+            except UnicodeEncodeError:
+                raise InvalidParameters(f"{change.text!r:.80} is not UTF-8, which this operation needs") from None
+            if len(change.name) > NAME_BYTES_MAX or length > TEXT_BYTES_MAX:
+                raise InvalidParameters(f"a setting has at most {TEXT_BYTES_MAX} bytes, its name {NAME_BYTES_MAX}")
+        await self.complete()  # else a file that is merged later could have higher versions
+        try:
+            await self._sections.submit(SET, ctime=self._state.ctime, changes=[list(change) for change in changes])
+        except PayloadTooLarge:
+            raise InvalidParameters(f"one change of settings is limited to {CHANGE_BYTES_MAX} bytes") from None
+        if not self.is_ordered:
+            await self.store()
+        elif not await self._barrier.wait():
+            raise ClusterUnavailable("the change is in force, but a member has not confirmed it; repeat the command")
+
+    async def store(self) -> None:
+        """The file has what is set now, or the log says why not. The other members have the settings too."""
+        try:
+            await self._keeper.save()
+            if self._ordered.in_force:
+                await self._merged.remove_file()
+        except SheepdogError as error:
+            logger.warning("cannot store the settings of the cluster: %s", error)
+
+    # ---- on every member, in the cluster's order
+
+    async def _apply_set(self, fields: Fields, sender: NodeId) -> None:
+        if messages.integer(fields, "ctime") != self._state.ctime:
+            raise InvalidParameters("the cluster was formatted in the meantime")
+        changes = unpack_changes(fields.get("changes"))
+        total = self._view.size_bytes
+        for change in changes:
+            now = self.of(change.subject).get(change.name)
+            if change.version is not None and change.version != (now.version if now else 0):
+                raise RequestError(
+                    "another command changed it in the meantime: check its state and try again", result=Result.AGAIN
+                )
+            total += size_of(change.name, change.text) - (size_of(change.name, now.text) if now else 0)
+        if total > max(TOTAL_BYTES_MAX, self._view.size_bytes):
+            raise InvalidParameters(f"the settings of the cluster are limited to {TOTAL_BYTES_MAX >> 20} MiB")
+        self._keeper.put([(change.subject, change.name, change.text) for change in changes])
+        self._spawn(self.store)
+
+    def volume_gone(self, name: bytes) -> None:
+        """Every member knows by now that there is no such volume."""
+        self._keeper.volume_gone(name, [(FORMER, old, None) for old in self._former_names(name)])
+        self._spawn(self.store)
+
+    def volume_made(self, name: bytes) -> None:
+        """As ``volume_gone``: there is one."""
+        if name in self.of(FORMER):
+            self._keeper.put([(FORMER, name, None)])
+            self._spawn(self.store)
+
+    def volume_renamed(self, name: bytes, target: bytes, numbers: str) -> None:
+        """As ``volume_gone``: it has another name, by which its settings are found.
+
+        :param numbers: of the volume and its snapshots.
+        """
+        more: list[Edit] = [
+            *((FORMER, old, decode_name(target)) for old in [*self._former_names(name), name] if old != target),
+            *((FORMER, target, None) for _ in range(target in self.of(FORMER))),
+            (RENAMED, target, numbers),
+            (RENAMED, name, None),
+            (RENAMING, name, None),
+        ]
+        self._keeper.volume_renamed(name, target, more)
+        self._spawn(self.store)
+
+    def _former_names(self, name: bytes) -> list[bytes]:
+        text = decode_name(name)
+        return sorted(old for old, setting in self.of(FORMER).items() if setting.text == text)
+
+    def reset(self) -> None:
+        """The cluster was formatted, and has its new identity and features."""
+        self._merged.reset()
+        self._ordered.restore(None)
+        if self.is_ordered:
+            self._ordered.start_with(Rows())
+
+    async def migrate(self) -> None:
+        """The feature has just been switched on. All members turn the same settings into the same rows."""
+        position = Position(self._state.epoch, 1, self._merged.newest)
+        self._ordered.start_with(Rows.migrated(self._view.items(), position))
+        await self.store()
+
+    # ---- for the membership
+
+    async def _load(self) -> None:
+        if await self._ordered.load():
+            self._state.features = self._state.features.merged(FeatureSet(frozenset([str(Feature.METADATA)])))
+
+    async def greeting(self) -> tuple[int, ...]:
+        if not self._ordered.has_copy and self._state.ctime and (former := await self._merged.read_file()):
+            newest = max(setting.version for _, setting in former)
+            self._ordered.inherit(former, Position(self._state.epoch, 0, newest))
+        return self._ordered.greeting()
+
+    def is_awaited(self) -> bool:
+        return self._ordered.newer() is not None
+
+    def is_current(self) -> bool:
+        return not self.is_ordered or self._ordered.is_current()
+
+    async def begin(self, epoch: int) -> None:
+        if self.is_ordered:
+            if self._state.status is OK and not self._ordered.in_force:
+                await self.migrate()  # a joiner has brought the feature, which only it had stored before an outage
+            self._ordered.begin(epoch)
+            await self.store()
+
+    async def settle(self) -> None:
+        if not self._ordered.saved:
+            await self.store()
+
+    def _export(self) -> Fields | None:
+        return self._ordered.export() if self.is_ordered else None
+
+    def _restore(self, value: Any) -> None:  # Any: what CBOR carries
+        self._ordered.restore(value if isinstance(value, dict) else None)

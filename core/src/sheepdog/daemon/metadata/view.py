@@ -1,0 +1,75 @@
+"""The settings that are in force on this node, by subject and name."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import NamedTuple, TypeAlias
+
+from sheepdog.model.settings import IDENTITY
+
+Key: TypeAlias = tuple[str, bytes]  # subject and name
+Edit: TypeAlias = tuple[str, bytes, str | None]  # subject, name and text
+
+
+class Setting(NamedTuple):
+    """A text, or ``None`` where there was one. The higher version of two is the later one."""
+
+    version: int
+    text: str | None
+
+
+def size_of(name: bytes, text: str | None) -> int:
+    """How much of ``TOTAL_BYTES_MAX`` a setting takes."""
+    return 0 if text is None else len(name) + len(text)
+
+
+class View:
+    """Answers all reads, and tells the followers of each change."""
+
+    def __init__(self) -> None:
+        self.size_bytes = 0
+        self.names: dict[str, bytes] = {}
+        """The name of each volume by its id."""
+        self.followers: dict[str, Callable[[bytes | None], None]] = {}
+        self._by_subject: dict[str, dict[bytes, Setting]] = {}
+
+    def of(self, subject: str) -> Mapping[bytes, Setting]:
+        return self._by_subject.get(subject, {})
+
+    def text(self, subject: str, name: bytes) -> str | None:
+        setting = self.of(subject).get(name)
+        return None if setting is None else setting.text
+
+    def items(self) -> Iterator[tuple[Key, Setting]]:
+        return (((subject, name), one) for subject, its in self._by_subject.items() for name, one in its.items())
+
+    def __len__(self) -> int:
+        return sum(map(len, self._by_subject.values()))
+
+    def show(self, key: Key, setting: Setting | None) -> None:
+        """The setting is in force, or none is."""
+        self._keep(key, setting)
+        if key[0] in self.followers:
+            self.followers[key[0]](key[1])
+
+    def replace(self, settings: Iterable[tuple[Key, Setting]]) -> None:
+        """Only these are in force."""
+        self._by_subject, self.names, self.size_bytes = {}, {}, 0
+        for key, setting in settings:
+            self._keep(key, setting)
+        for changed in self.followers.values():
+            changed(None)
+
+    def _keep(self, key: Key, setting: Setting | None) -> None:
+        subject, name = key
+        live, before = self._by_subject.setdefault(subject, {}), self.text(subject, name)
+        self.size_bytes -= size_of(name, before)
+        if subject == IDENTITY and before is not None and self.names.get(before) == name:
+            del self.names[before]
+        if setting is None or setting.text is None:
+            live.pop(name, None)
+            return
+        live[name] = setting
+        self.size_bytes += size_of(name, setting.text)
+        if subject == IDENTITY:
+            self.names[setting.text] = name
