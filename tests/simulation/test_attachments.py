@@ -205,7 +205,8 @@ def test_the_host_of_the_client_counts():
 
 
 @pytest.mark.parametrize("renamed", [False, True], ids=["same name", "renamed"])
-def test_total_outage(renamed):
+@pytest.mark.parametrize("setup", ["classic", "init"])
+def test_total_outage(renamed, setup):
     """A host that missed its revocation starts first, with its old settings, and writes as early as it can."""
 
     async def scenario(simulation):
@@ -233,12 +234,13 @@ def test_total_outage(renamed):
             await trio.sleep(0.001)
         request = Request(Op.WRITE_OBJ, oid=data_oid(scene.vid, 0), body=OLD)
 
-        assert scene.sheep(3).state.may_write(scene.vid, ""), "the host knows of its revocation already"
+        # A classic cluster starts before it has merged its settings.
+        assert scene.sheep(3).state.may_write(scene.vid, "") == (setup == "classic")
         assert (await zombie.request(request)).result == Result.NOT_ATTACHED
         assert await scene.read() == {b"1"}
         await guest.write(data_oid(scene.vid, 0), 0, NEW)
 
-    simulate(1, scenario)
+    simulate(1, scenario, setup=setup)
 
 
 def test_an_unconfirmed_revocation_fails():

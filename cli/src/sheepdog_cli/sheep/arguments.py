@@ -155,6 +155,8 @@ class Arguments:
             vnodes=self.vnodes,
             vnode_mode=VnodeMode.DISK if "disk-vnodes" in self.flags else VnodeMode.NODE,
             gateway="gateway" in self.flags,
+            witness="witness" in self.flags,
+            hostname=os.uname().nodename.encode(errors="replace").decode(),
             nosync="nosync" in self.flags,
             directio="directio" in self.flags,
             upgrade="upgrade" in self.flags,
@@ -184,6 +186,9 @@ class Arguments:
     def on_foreground(self, _: str) -> None:
         self.flags.add("foreground")
         self.foreground = True
+
+    def on_witness(self, _: str) -> None:
+        self.flags.update(("gateway", "witness"))
 
     def on_gateway(self, _: str) -> None:
         self.flags.add("gateway")

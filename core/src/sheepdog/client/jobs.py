@@ -11,13 +11,18 @@ import time
 
 from sheepdog.client.admin import Call
 from sheepdog.client.orders import order
-from sheepdog.errors import ProtocolError, RequestError, TransportError
+from sheepdog.errors import ProtocolError, RequestError, SheepdogError, TransportError
+from sheepdog.management.errors import JobFailed
+from sheepdog.model.jobs import BY_OPERATOR, CANCELLED, DONE, FAILED
 
 REPORT_S = 3.0  # between two reports
 
 
 class Job:
-    """Work under way, inside the block. The cluster's silence does not disturb it."""
+    """Work under way, inside the block. The cluster's silence does not disturb it.
+
+    After an operator has cancelled the job, setting ``done`` raises ``JobFailed``.
+    """
 
     def __init__(self, call: Call, what: str, *, unit: str = "bytes", total: int = 0) -> None:
         """
@@ -26,18 +31,37 @@ class Job:
         :param total: 0 while nobody knows it.
         """
         self.total = total
-        self.done = 0
+        self._done = 0
+        self._cancelled = False
+        self._outcome: dict[str, str] = {}
         self._call = call
         self._fields = {"id": secrets.token_hex(8), "what": what[:200], "who": _whoever(), "unit": unit}
         self._began = time.monotonic()
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._run, name="job", daemon=True)
 
+    @property
+    def done(self) -> int:
+        return self._done
+
+    @done.setter
+    def done(self, amount: int) -> None:
+        self._done = amount
+        if self._cancelled:
+            raise JobFailed(f"the job '{self._fields['what']}' was cancelled: {BY_OPERATOR}")
+
     def __enter__(self) -> Job:
         self._thread.start()
         return self
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
+        if error is None:
+            self._outcome = {"outcome": DONE}
+        elif self._cancelled or isinstance(error, KeyboardInterrupt):
+            self._outcome = {"outcome": CANCELLED, "reason": BY_OPERATOR}
+        else:
+            reason = str(error) if isinstance(error, SheepdogError | OSError) else "the program has ended with an error"
+            self._outcome = {"outcome": FAILED, "reason": reason.encode(errors="replace").decode()[:200]}
         self._ended.set()
         self._thread.join(timeout=REPORT_S)
 
@@ -46,10 +70,11 @@ class Job:
             ended = self._ended.is_set()
             seconds = time.monotonic() - self._began
             try:
-                order(
-                    self._call, "job", room=0, **self._fields, done=self.done, total=self.total, seconds=seconds,
-                    ended=ended,
+                answer = order(
+                    self._call, "job", room=0, **self._fields, **self._outcome, done=self.done, total=self.total,
+                    seconds=seconds, ended=ended,
                 )  # fmt: skip
+                self._cancelled = bool(answer and answer.get("cancelled"))
             except (RequestError, ProtocolError, TransportError):
                 pass  # the work itself meets whatever is wrong
             if ended:

@@ -39,6 +39,7 @@ from sheepdog.management.errors import (
     Changed,
     FencingIncomplete,
     Incomplete,
+    JobFailed,
     MemberTooOld,
     NameTaken,
     NotFound,
@@ -82,7 +83,8 @@ from sheepdog.model.trash import Trashed
 __all__ = [
     "Affected", "AsyncClient", "AttachmentConflict", "Attachments", "Balance", "ById", "Capacity", "Census", "Changed",
     "Client", "ClusterError", "ConfigError", "Disk", "Extent", "FencingIncomplete", "Finding", "Health", "Incomplete",
-    "InvalidParameters", "Job", "KeyMissing", "Management", "MemberTooOld", "NameTaken", "Node", "NodeCapacity",
+    "InvalidParameters", "Job", "JobFailed", "KeyMissing",
+    "Management", "MemberTooOld", "NameTaken", "Node", "NodeCapacity",
     "NodeState", "NodeVersion", "NotFound", "NotPermitted", "NvmeTarget", "ObjectCounts", "Page", "Portal",
     "QuotaExceeded", "Rate", "RedundancyInUse", "RequestError", "Retention", "Rollback", "SavedState", "Schedule",
     "Scope", "SheepTooOld", "SheepdogError", "Snapshot", "SnapshotRef", "SpacePlan", "StoreFull", "TagNotFound",
@@ -240,6 +242,7 @@ class Client:
 
     list_jobs = _blocking(Management.list_jobs)
     get_job = _blocking(Management.get_job)
+    cancel_job = _blocking(Management.cancel_job)
     wait = _blocking(Management.wait)
 
     create_token = _blocking(Management.create_token)

@@ -12,7 +12,7 @@ follows its ``Left``. A dead member's ``Left`` appears within ``ClusterDriver.de
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Any, TypeAlias
@@ -148,6 +148,24 @@ class ClusterDriver(ABC):
         :raises ConfigError: the step cannot be taken; the message says why.
         """
         raise ConfigError(f"the cluster driver {self.name} has no secret to rotate")
+
+    async def servers(self, me: Node) -> tuple[Sequence[str], str | None]:
+        """The built-in servers that vote, as far as this node knows them, and its own address (since API 1.3).
+
+        It also works without a session.
+
+        :raises ConfigError: the driver has no built-in servers.
+        """
+        raise ConfigError(f"the cluster driver {self.name} has no built-in voters; restore the quorum of its service")
+
+    async def restore_quorum(self, me: Node, server: str) -> None:
+        """At the next ``join``, ``server`` is the only voter, because most are lost for good (since API 1.3).
+
+        The node with that address gives up the former voters, and every other node looks for it.
+
+        :raises ConfigError: as ``servers``, or the address is invalid.
+        """
+        await self.servers(me)
 
     @abstractmethod
     def join(self, me: Node, greeting: bytes) -> AbstractAsyncContextManager[ClusterSession]:

@@ -81,6 +81,13 @@ class Orders:
         """Describes the clients that have the volume or snapshot open on any node."""
         raise _nobody()
 
+    async def cancel_job(self, job: str) -> None:
+        """Cancels the job with that id (since API 1.3).
+
+        :raises InvalidParameters: such a job cannot be cancelled.
+        """
+        raise _nobody()
+
 
 def _nobody() -> ClusterUnavailable:
     return ClusterUnavailable("management commands are not available here")

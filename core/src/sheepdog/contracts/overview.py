@@ -41,7 +41,7 @@ class AbsentNode:
 
 @dataclass(frozen=True, slots=True)
 class JobState:
-    """A long-running job of an external program, such as a backup or an import."""
+    """An unfinished job, such as a move, a drain, a backup or an import."""
 
     what: str
     who: str
@@ -52,6 +52,12 @@ class JobState:
     done: int
     total: int
     """0 while it is unknown."""
+    id: str = ""
+    """For ``Orders.cancel_job`` (since API 1.3)."""
+    state: str = "running"
+    """``waiting``, ``running``, or ``failed`` until the cluster retries it (since API 1.3)."""
+    reason: str = ""
+    """Why it waits or has failed (since API 1.3)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -138,6 +138,8 @@ class SheepConfig:
     vnodes: int | None = None
     vnode_mode: VnodeMode = VnodeMode.NODE
     gateway: bool = False
+    witness: bool = False  # a gateway that outlasts the storage nodes, and knows which of them was the last
+    hostname: str = ""
     nosync: bool = False
     directio: bool = False
     upgrade: bool = False

@@ -17,9 +17,10 @@ from sheepdog.daemon.admin.health import Health, HealthSources
 from sheepdog.daemon.admin.hosts.class_maps import ClassMaps
 from sheepdog.daemon.admin.hosts.classes import DiskClasses
 from sheepdog.daemon.admin.hosts.commands import HostCommands
+from sheepdog.daemon.admin.hosts.quorum import Quorum
+from sheepdog.daemon.admin.hosts.records import HostRows
 from sheepdog.daemon.admin.hosts.survey import Surveyor
 from sheepdog.daemon.admin.info import Info
-from sheepdog.daemon.admin.jobs import Jobs
 from sheepdog.daemon.admin.overview import ClusterOverview
 from sheepdog.daemon.admin.room import Room
 from sheepdog.daemon.admin.space import Space
@@ -48,10 +49,13 @@ from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.sections import Section, Sections, guarded
 from sheepdog.daemon.cluster.transfer import BARRIER, FETCH_STATE
 from sheepdog.daemon.interfaces import Backend, Gateway, Lifecycle, Objects, PeerCaller, Spawn
+from sheepdog.daemon.jobs.programs import ProgramJobs
+from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.daemon.management.channel import LocalChannel
 from sheepdog.daemon.management.creation import Creation
 from sheepdog.daemon.management.details import Details
 from sheepdog.daemon.management.holdings import Holdings
+from sheepdog.daemon.management.job_commands import JobCommands
 from sheepdog.daemon.management.listing import Listing
 from sheepdog.daemon.management.orders import ManagedOrders
 from sheepdog.daemon.management.reshaping import Reshaping
@@ -118,6 +122,8 @@ class Control:
         schemes: Schemes,
         keys: VolumeKeys,
         version: str = "",
+        hostname: str = "",
+        witness: bool = False,
         repairs: Repairs | None = None,
         health: HealthSources | None = None,
         before_shutdown: Callable[[], Awaitable[None]] | None = None,
@@ -134,6 +140,7 @@ class Control:
             state, driver, backend, peers, self.sections, lifecycle, clock,
             lambda: services.random.getrandbits(64), auto_vnodes=auto_vnodes,
         )  # fmt: skip
+        self.membership.witness = witness
         proof = services.transport.proof
         if proof is not None:
             self.membership.speaks = messages.TLS if proof.needed else messages.TLS | messages.PLAIN
@@ -143,18 +150,19 @@ class Control:
         self.codings = Codings(state, schemes, self.membership, self.sections, backend, spawn)
         self.settings = Settings(state, self.membership, self.barrier, backend, spawn)
         self.features.migrate = self.settings.migrate
+        self.jobs = Runner(state, self.membership, self.settings, clock, spawn)
         CacheModes(state, self.settings, self.barrier, spawn)
         self.vdis = Vdis(
             state, self.membership, self.sections, self.barrier, objects, backend, peers, clock, spawn,
-            self.codings.bind, self.settings,
+            self.codings.bind, self.settings, self.jobs,
         )  # fmt: skip
         attributes = ObjectSearch("attributes", is_attribute, self.membership, backend, peers)
         self.renames = Renames(self.vdis, attributes, spawn)
         unmapped = UnmappedObjects(self.vdis, ObjectSearch("objects", is_data, self.membership, backend, peers), spawn)
-        self.jobs = Jobs(clock)
+        programs = ProgramJobs(self.jobs, self.settings, clock)
         self.attachments = VolumeAttachments(self.vdis, peers, gateway)
         self.commands = Commands(
-            self.vdis, self.codings, self.renames, unmapped, keys, self.attachments, self.jobs.order
+            self.vdis, self.codings, self.renames, unmapped, keys, self.attachments, programs.order
         )
         self.header_writes = HeaderWrites(self.vdis, objects, spawn)
         self.locks = Locks(self.vdis, self.membership, spawn)
@@ -165,7 +173,9 @@ class Control:
             state, self.membership, self.sections, self.barrier, self.vdis, backend, self.features, lifecycle, clock,
             spawn, self.disk_list, before_shutdown,
         )  # fmt: skip
-        self.conversion = Conversion(state, self.membership, self.sections, self.barrier, backend, self.features)
+        self.conversion = Conversion(
+            state, self.membership, self.sections, self.barrier, backend, self.features, self.settings, self.jobs, peers
+        )
         self.info = Info(state, self.membership, backend, clock, repairs)
         self.headers = VolumeHeaders(state, backend, peers)
         self.space = Space(state, backend, objects, peers, clock, spawn)
@@ -173,8 +183,8 @@ class Control:
         self.commands.add("census", self.censuses.command)
         surveyor = Surveyor(state, self.membership, self._ask_all, self.censuses, backend.executor)
         self.hosts = HostCommands(
-            state, self.membership, self.settings, self.barrier, backend, lifecycle, surveyor, self.list_vdis, clock,
-            spawn,
+            state, self.membership, self.settings, self.barrier, backend, lifecycle, surveyor, self.list_vdis,
+            self.jobs, HostRows(state, self.membership, self.settings, hostname, services.random, spawn), clock, spawn,
         )  # fmt: skip
         maps = ClassMaps(state, self.membership, self.settings, backend, spawn)
         room = Room(state, surveyor, self.space.figures, self.headers, self.vdis.header, backend.executor, clock)
@@ -182,10 +192,14 @@ class Control:
         for part in (self.hosts, self.classes, self.features, room):
             for name, handler in part.handlers.items():
                 self.commands.add(name, handler, any_status=name == "versions")
+        quorum = Quorum(state, self.membership, driver, backend)
+        self.commands.add("quorum", quorum.describe, any_status=True)
+        self.commands.add("restore-quorum", quorum.restore, any_status=True)
         sources = replace(
             health or HealthSources(),
             freed=self.vdis.deletions.freed,
-            jobs=lambda: self.jobs.told() + self.reshaping.jobs(),
+            jobs=lambda: programs.told() + self.jobs.told(),
+            job_troubles=self.jobs.troubles,
             hosts=self.hosts.facts,
             trashed=lambda: len(self.trash.entries()),
             classes=self.classes.facts,
@@ -202,6 +216,9 @@ class Control:
             self.vdis, self.commands, self.header_writes, listing, holdings, self.terms, contents, services.random
         )
         self._add_commands(listing, creation, Status(self.vdis, self.overview, peers))
+        job_commands = JobCommands(self.vdis, self.jobs, self.overview)
+        self.commands.add("jobs", job_commands.list)
+        self.commands.add("cancel-job", job_commands.cancel)
         self.trash: Trash = Trash(self.vdis, listing, self.overview.ask_all, clock)
         self.commands.into_trash = self.trash.take
         self.commands.add("trash-retention", self.trash.set_retention)
@@ -209,7 +226,7 @@ class Control:
         self.commands.add("purge", self.trash.purge)
         switch = SchemeSwitch(self.vdis, staging, backend, peers)
         self.reshaping: Reshaping = Reshaping(
-            self.vdis, switch, room, self.classes.cancel, self.codings.bind, contents, services.random, spawn
+            self.vdis, switch, room, self.classes.take_back, self.codings.bind, contents, services.random, spawn
         )
         for name, handler in {**self.reshaping.handlers, **({} if staging is None else staging.handlers)}.items():
             self.commands.add(name, handler)
@@ -237,7 +254,6 @@ class Control:
             ("clone", creation.clone),
             ("take", creation.take),
             ("resize", creation.resize),
-            ("jobs", status.jobs),
             ("wait", status.wait),
         ):
             self.commands.add(command, handler)

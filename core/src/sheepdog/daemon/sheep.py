@@ -226,7 +226,7 @@ class Sheep:
             gateway=self.gateway, dispatcher=self.dispatcher, lifecycle=self, services=services, spawn=self.spawn,
             auto_vnodes=config.vnodes is None, schemes=schemes, keys=keys, version=config.version, repairs=repairs,
             health=health, before_shutdown=lambda: self.directories.generations.advance_all(),
-            contents=lambda: self._contents, inventory=inventory,
+            contents=lambda: self._contents, inventory=inventory, hostname=config.hostname, witness=config.witness,
             staging=self.recovery.make_staging(schemes, lambda: self.objects, self.peers),
         )  # fmt: skip
         membership = self.control.membership
@@ -270,8 +270,8 @@ class Sheep:
         self.dispatcher.path(OPEN_VOLUME, remote.serve)
         self.server.gone.append(remote.closed)
         self.schedules: Schedules = Schedules(
-            self.control.settings, self.control.front_end_orders, self.control.list_vdis, self._leads, clock,
-            self.spawn, parts.run_dog, self.control.orders_of,
+            self.control.settings, self.control.front_end_orders, self.control.list_vdis, self.control.jobs, clock,
+            parts.run_dog, self.control.orders_of,
         )  # fmt: skip
         self.progress = ProgressReport(self.recovery.status, self.state, parts.announcer)
         self.measuring: Measuring = Measuring(
@@ -301,11 +301,6 @@ class Sheep:
             self.exit_code = exit_code
             self._stopping.set()
             self.parts.supervisor.stopping()
-
-    def _leads(self) -> bool:
-        """Whether this sheep does the cluster's background work. None does so by settings that may be outdated."""
-        state = self.state
-        return state.serving and not state.joining and state.settings_complete and self.control.membership.oldest
 
     def _settle_encryption(self, vid: int, done: Callable[[int, bool], None]) -> None:
         async def settle() -> None:
@@ -431,9 +426,7 @@ class Sheep:
                 tasks.start_soon(self.recovery.run)
                 tasks.start_soon(self.scrubber.run)
                 tasks.start_soon(self.control.membership.known.run)
-                tasks.start_soon(self.schedules.run)
-                tasks.start_soon(self.control.trash.run, self._leads)
-                tasks.start_soon(self.control.reshaping.run, self._leads)
+                tasks.start_soon(self.control.jobs.run)
                 tasks.start_soon(self.control.censuses.run)
                 tasks.start_soon(self.directories.run)
                 tasks.start_soon(self._run_membership)

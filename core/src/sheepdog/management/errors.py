@@ -81,6 +81,12 @@ class FencingIncomplete(RequestError):
     retryable = True
 
 
+class JobFailed(RequestError):
+    """The awaited job has failed or was cancelled. The message says why, and ``get_job`` returns its state."""
+
+    result = Result.EIO
+
+
 _BY_RESULT: dict[int, type[RequestError]] = {
     error.result: error for error in (MemberTooOld, NotPermitted, QuotaExceeded, Changed, Unrestricted)
 }

@@ -6,11 +6,15 @@ import re
 from collections.abc import Callable
 from dataclasses import replace
 
-from sheepdog.management.base import PAGE_BYTES, Operations
-from sheepdog.management.errors import NotFound
+from sheepdog.errors import ObjectNotFound
+from sheepdog.management.base import PAGE_BYTES, ROW_BYTES, Operations
+from sheepdog.management.errors import JobFailed, NotFound
 from sheepdog.management.records import Job, Rollback
+from sheepdog.model.hosts import from_fields
+from sheepdog.model.jobs import CANCELLED, DONE, FAILED, RUNNING, WAITING
 
 FREEING = "freeing what was deleted"
+VANISHED = "the cluster has no record of its end"
 _FREEING_ID = re.compile(r"free((?:-[0-9a-f]{1,6}){0,1000})")
 
 
@@ -22,50 +26,87 @@ def freeing_job(*vids: int) -> Job:
 class JobOperations(Operations):
     """The operations on jobs."""
 
-    async def list_jobs(self) -> list[Job]:
-        """Returns the work in progress, as ``dog cluster jobs`` lists it: backups, imports, recovery and so on."""
-        self._check_unrestricted()
-        return await self._jobs(0.0)
+    async def list_jobs(self, *, finished: bool = False) -> list[Job]:
+        """Returns the work in progress, as ``dog cluster jobs`` lists it: moves, backups, recovery and so on.
 
-    async def _jobs(self, wait_s: float) -> list[Job]:
+        :param finished: also the jobs that have ended within the last day, the newest first.
+        """
+        self._check_unrestricted()
+        return (await self._jobs(0.0, finished=finished))[0]
+
+    async def _jobs(self, wait_s: float, **which: str | bool) -> tuple[list[Job], bool]:
+        """The jobs, and whether all members record outcomes."""
         await self._check_tenants()
-        answer = await self._scoped_order("jobs", room=PAGE_BYTES, wait=round(1000 * wait_s))
-        return [Job(finished=False, **fields) for fields in answer["jobs"]]
+        answer = await self._scoped_order("jobs", room=PAGE_BYTES, wait=round(1000 * wait_s), outcomes=True, **which)
+        return [from_fields(Job, {"finished": False, **fields}) for fields in answer["jobs"]], bool(answer.get("exact"))
 
     async def get_job(self, job: Job | Rollback | str) -> Job:
         """Returns the present state of a job, which is given as a record, as the result of a rollback, or by its id.
 
-        :raises NotFound: no job with that id is in progress. A record, or the id of a deletion, never raises this.
+        A record of which the cluster knows nothing any more comes back as ``failed``.
+
+        :raises NotFound: no job has that id. The cluster keeps an outcome for a day, and that of a deletion for good.
         """
         return await self._follow(job, 0.0)
 
     async def wait(self, job: Job | Rollback | str, progress: Callable[[Job], object] | None = None) -> Job:
-        """Returns a job when it has finished. The job goes on if the caller stops waiting.
+        """Returns a job when it is done. The job goes on if the caller stops waiting.
 
         :param progress: is called with the job's state about once a second.
+        :raises JobFailed: it has failed, was cancelled, or has vanished.
         """
-        while not (job := await self._follow(job, 1.0)).finished:
+        now = await self._follow(job, 1.0)
+        while now.state in (WAITING, RUNNING):
             if progress is not None:
-                progress(job)
-        return job
+                progress(now)
+            now = await self._follow(now, 1.0)
+        if now.state != DONE:
+            how = "was cancelled" if now.state == CANCELLED else "has failed"
+            raise JobFailed(f"the job '{now.what}' {how}: {now.reason}")
+        return now
+
+    async def cancel_job(self, job: Job | str) -> Job:
+        """Cancels a job, or dismisses one that has failed, and returns it. A move goes back in a new job.
+
+        A job that another node or a program runs may take a few seconds to end. A finished job stays as it is.
+
+        :raises InvalidParameters: such a job cannot be cancelled, such as a deletion.
+        :raises NotFound: no job has that id.
+        """
+        self._check_unrestricted()
+        number = job if isinstance(job, str) else job.id
+        try:
+            await self._scoped_order("cancel-job", room=ROW_BYTES, job=number)
+        except ObjectNotFound as error:
+            raise NotFound(str(error)) from None
+        return await self._follow(number, 0.0)
 
     async def _follow(self, job: Job | Rollback | str, wait_s: float) -> Job:
         job = job.job if isinstance(job, Rollback) else job
         if isinstance(job, Job) and job.finished:
             return job
         number = job if isinstance(job, str) else job.id
+        before = Job(number, FREEING, False) if isinstance(job, str) else job
         if freeing := _FREEING_ID.fullmatch(number):
-            now = None
             for vid in freeing[1].split("-")[1:]:
                 answer = await self._scoped_order("wait", vid=int(vid, 16), wait=round(1000 * wait_s))
+                if failure := answer.get("failure"):
+                    return Job(number, FREEING, False, state=FAILED, reason=failure)
                 if answer["left"]:
-                    now = Job(number, FREEING, False, *answer.get("progress", ()))
-                    break
-            job = Job(number, FREEING, False) if isinstance(job, str) else job
-        else:
-            now = next((one for one in await self._jobs(wait_s) if one.id == number), None)
+                    return Job(number, FREEING, False, *answer.get("progress", ()))
+            return _ended(before, DONE)
+        jobs, exact = await self._jobs(wait_s, job=number)
+        now = next((one for one in jobs if one.id == number), None)
         if now is not None:
-            return now
+            return (
+                _ended(replace(now, total=before.total, unit=before.unit), now.state, now.reason)
+                if now.finished
+                else now
+            )
         if isinstance(job, str):
-            raise NotFound(f"no job {job!r:.60} is in progress")
-        return replace(job, finished=True, done=job.total)
+            raise NotFound(f"there is no job {job!r:.60}")
+        return _ended(job, FAILED, VANISHED) if exact else _ended(job, DONE)  # release 1.2 records no outcome
+
+
+def _ended(job: Job, state: str, reason: str = "") -> Job:
+    return replace(job, finished=True, state=state, reason=reason, done=job.total if state == DONE else job.done)

@@ -126,6 +126,15 @@ class Job:
     who: str = ""
     began: float = 0.0
     """0 if it is unknown."""
+    state: str = ""
+    """``waiting``, ``running``, ``done``, ``failed`` or ``cancelled``. The cluster retries its own work after a
+    failure, so such a job is not ``finished``."""
+    reason: str = ""
+    """Why it waits, has failed or was cancelled."""
+
+    def __post_init__(self) -> None:
+        if not self.state:
+            object.__setattr__(self, "state", "done" if self.finished else "running")
 
 
 @dataclass(frozen=True, slots=True)

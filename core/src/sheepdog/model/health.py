@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from os import fsdecode
 from statistics import median_high
@@ -16,6 +16,7 @@ from sheepdog.model.class_health import class_findings, unfinished_moves
 from sheepdog.model.electorate import Electorate
 from sheepdog.model.host_health import refused_hosts, waiting_advice
 from sheepdog.model.hosts import host_of
+from sheepdog.model.jobs import RUNNING, job_findings
 from sheepdog.model.plural import plural
 from sheepdog.model.sizes import format_size
 from sheepdog.model.store_health import damage_findings, filesystem_notices
@@ -37,7 +38,7 @@ LOOPBACK_NOTICE = (
 WRONG = (
     "waiting", "unformatted", "outside", "unavailable", "lost", "silent", "copies", "recovery", "missing", "disk",
     "space", "voter", "certificate", "schedule", "clock", "network", "stuck", "replicas", "damaged", "absent",
-    "class", "census", "degraded", "unreadable",
+    "class", "census", "degraded", "unreadable", "job",
 )  # fmt: skip
 """What a problem that is one can be about. Monitoring has an alert for each."""
 
@@ -103,7 +104,7 @@ def judge(facts: Facts) -> list[Problem]:
     """The worst first."""
     looks = (
         _status, _members, _data_path, _slow, _volumes, _recovery, _awaited, _drains, _replicas, _disks, _refused,
-        _voters, _certificates, _schedules, _hosts, _local_access, _classes, _stores,
+        _voters, _certificates, _schedules, _hosts, _local_access, _classes, _stores, _jobs,
     )  # fmt: skip
     found = [problem for look in looks for problem in look(facts)]
     if facts.census is not None:
@@ -124,16 +125,25 @@ class Job(NamedTuple):
     unit: str
     done: int
     total: int
+    state: str = RUNNING
+    reason: str = ""
+    kind: str = ""  # of the runner; empty for the work that a node only reports
 
 
-def jobs_of(members: Sequence[Member]) -> list[Job]:
-    """What programs outside report to any of them, the oldest first."""
-    return list(_reported_jobs(members).values())
+RELEASED_JOB_FIELDS = Job._fields[:6]
+
+
+def job_of(told: Mapping[str, Any]) -> Job:  # Any: as HEALTH says
+    """One job of a health report."""
+    return Job(**{name: told[name] for name in Job._fields if name in told})
 
 
 def all_jobs(members: Sequence[Member]) -> dict[str, Job]:
     """By id, the jobs of programs, and then those of the sheep themselves."""
-    found = _reported_jobs(members) | dict(_moving_jobs(members))
+    found = _reported_jobs(members)
+    for number, job in _moving_jobs(members):
+        told = found.get(number, job)
+        found[number] = job._replace(state=told.state if told.reason else RUNNING, reason=told.reason, kind=told.kind)
     for member in members:
         health, name = member.health or {}, member.name
         recovery = health.get("recovery", {})
@@ -148,12 +158,10 @@ def all_jobs(members: Sequence[Member]) -> dict[str, Job]:
 
 
 def _reported_jobs(members: Sequence[Member]) -> dict[str, Job]:
-    found: dict[str, Job] = {}  # who went on to another sheep is heard of by two
-    for member in members:
-        for told in (member.health or {}).get("jobs", []):
-            job = Job(told["what"], told["who"], told["began"], told["unit"], told["done"], told["total"])
-            if told["id"] not in found or found[told["id"]][-2:] < (job.done, job.total):
-                found[told["id"]] = job
+    reports = [told for member in members for told in (member.health or {}).get("jobs", [])]
+    # The node that runs a job knows best. A program that has gone on to another sheep is heard of by two.
+    reports.sort(key=lambda told: (told.get("own", False), told["done"], told["total"]))
+    found = {told["id"]: job_of(told) for told in reports}
     return dict(sorted(found.items(), key=lambda item: item[1].began))
 
 
@@ -389,6 +397,11 @@ def _stores(facts: Facts) -> Iterator[Problem]:
         yield Problem(DEGRADED, "damaged", text, advice)
     for text, advice in filesystem_notices(dict(_answers(facts))):
         yield Problem(HEALTHY, "filesystem", text, advice)
+
+
+def _jobs(facts: Facts) -> Iterator[Problem]:
+    for needed, text, advice in job_findings(health for _, health in _answers(facts)):
+        yield Problem(DEGRADED if needed else HEALTHY, "job", text, advice)
 
 
 def duration_text(seconds: float) -> str:

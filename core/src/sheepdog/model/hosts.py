@@ -30,6 +30,9 @@ class NodeState:
     :param draining_disk: the path of the disk that it is emptying; empty for none.
     :param removed: it has been removed from the cluster.
     :param revoked: the cluster refuses all certificates that it has on record for the node, and there is one.
+    :param hostname: as the node has last reported it. It is empty without the feature ``metadata``, as ``id`` is.
+    :param id: random; a node that joins at the address of a removed one gets another.
+    :param witness: it is a gateway that votes.
     """
 
     name: str
@@ -42,6 +45,18 @@ class NodeState:
     draining_disk: str = ""
     removed: bool = False
     revoked: bool = False
+    hostname: str = ""
+    id: str = ""
+    witness: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class HostRow:
+    """A row of the table ``host``; see ``NodeState``."""
+
+    id: str = ""
+    hostname: str = ""
+    witness: bool = False
 
 
 @dataclass(frozen=True, slots=True)

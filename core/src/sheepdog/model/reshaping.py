@@ -26,11 +26,6 @@ def replicas_between(codes: Iterable[CopyPolicy], wanted: CopyPolicy) -> CopyPol
     return CopyPolicy(min(parity + 1, wanted.copies))
 
 
-def cancelled_text(job_id: str) -> str:
-    """What the setting says after that job was cancelled. It is no valid intent, and tells a waiting command why."""
-    return f"{job_id} cancelled"
-
-
 class Intent(NamedTuple):
     """The work that a volume waits for.
 

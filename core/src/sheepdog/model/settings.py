@@ -52,6 +52,8 @@ ATTACHED = "attached"  # the hosts that may write to a volume, as ``model.attach
 HOST_SECRETS = "host-secrets"  # an NVMe host's NQN -> what ``model.nvme.HostSecrets`` packs; no command returns it
 MOVING = "moving"  # the redundancy that a volume is getting, as ``model.reshaping.Intent`` packs it
 FLATTENING = "flattening"  # likewise for a clone that is being flattened
+JOB = "job"  # the id of a job -> a ``model.jobs.JobRecord``
+HOST = "host"  # a sheep's address -> a ``model.hosts.HostRow``
 
 # What tenants have made and set. These are named by stable ids, so they need not follow a volume's name.
 TENANT_BYTES = "tenant-bytes"  # a volume -> the two sizes between which its bytes count against a quota

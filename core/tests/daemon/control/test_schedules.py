@@ -2,10 +2,13 @@
 
 import calendar
 import time
+from types import SimpleNamespace
 
+import anyio
 import pytest
 
-from sheepdog.daemon.admin.schedules import COMMAND_RETRY_S, RETRY_S, Schedules
+from sheepdog.daemon.admin.schedules import COMMAND_RETRY_S, RETRY_S, SNAPSHOTS, Schedules
+from sheepdog.daemon.jobs.kinds import Progress
 from sheepdog.model.ids import data_oid
 from sheepdog.model.labels import pack
 from sheepdog.model.retention import Retention
@@ -43,12 +46,26 @@ class Calendar:
         return self.now
 
 
+class Care(Schedules):
+    """The test plays the runner: a look takes the snapshots that are due, and starts the commands."""
+
+    def __init__(self, world, control, clock, run_dog):
+        self._world = world
+        runner = SimpleNamespace(leads=lambda: control.membership.oldest, add=lambda kind: None)
+        super().__init__(control.settings, control.front_end_orders, control.list_vdis, runner, clock, run_dog)
+
+    async def look(self):
+        await super().look()
+        for one in self.wanted():
+            if one is SNAPSHOTS:
+                await self.step(one, Progress())
+            elif one.id not in self._running:
+                self._world.tasks.start_soon(self.step, one, Progress())
+                await anyio.lowlevel.checkpoint()
+
+
 def schedules(world, sheep, clock, run_dog=None):
-    control = sheep.control
-    return Schedules(
-        control.settings, control.front_end_orders, control.list_vdis, lambda: control.membership.oldest, clock,
-        lambda function, *args: world.tasks.start_soon(function, *args), run_dog,
-    )  # fmt: skip
+    return Care(world, sheep.control, clock, run_dog)
 
 
 async def work(world, sheep, *names):

@@ -421,6 +421,7 @@ class Sheep:
     async def run(self):
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self.control.membership.known.run)
+            tasks.start_soon(self.control.jobs.run)
             with self.scope:
                 try:
                     await self.control.run()

@@ -13,6 +13,7 @@ import contextlib
 import logging
 import time
 from collections import deque
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -34,9 +35,11 @@ from sheepdog_cluster_raft.asking import ask_voters, placed_among
 from sheepdog_cluster_raft.followed import read_followed, write_followed
 from sheepdog_cluster_raft.journal import stored_voters
 from sheepdog_cluster_raft.log import Applied, Kind, beat_entry, death_entry, record_entry
-from sheepdog_cluster_raft.options import RaftOptions
+from sheepdog_cluster_raft.options import RaftOptions, checked_address
 from sheepdog_cluster_raft.replacing import replace_voter
+from sheepdog_cluster_raft.restoring import begin_alone
 from sheepdog_cluster_raft.server import Server
+from sheepdog_cluster_raft.voters import Voters
 
 logger = logging.getLogger(__name__)
 
@@ -59,12 +62,26 @@ class RaftDriver(ServiceDriver):
         self.options = options
         self.detection_s = detection_s(options.timeout_s)
         self._known: list[str] = []  # the voters of the last session; who is in the list may be gone since
+        self._restored: list[str] = []  # the only voter, from the operator's command until the next join
 
     def session(self, me: Node) -> RaftSession:
-        return RaftSession(self.options, me, self.ended, self._known)
+        return RaftSession(self.options, me, self.ended, self._known, self._restored)
 
     def rotate_secret(self, step: str, secret: str) -> None:
         self.options.keys.rotate(step, secret)
+
+    async def servers(self, me: Node) -> tuple[Sequence[str], str | None]:
+        def read() -> tuple[Sequence[str], str | None]:
+            options = self.options.placed(me.id.host)
+            stored = stored_voters(options.directory, options.answers_at)
+            followed = read_followed(self.options)
+            logged = stored.addresses if stored is not None and options.answers_at in stored.addresses else ()
+            return self._known or logged or followed or options.voters, options.answers_at
+
+        return await anyio.to_thread.run_sync(read)
+
+    async def restore_quorum(self, me: Node, server: str) -> None:
+        self._restored[:] = [checked_address(server)]
 
 
 def detection_s(timeout_s: float) -> float:
@@ -76,11 +93,17 @@ class RaftSession(ServiceSession):
 
     disconnect_limit_s = 10.0  # what was started must be stopped: the next session wants the same port and directory
 
-    def __init__(self, options: RaftOptions, me: Node, ended: set[bytes], known: list[str]) -> None:
-        """``known``: voters of an earlier session, which may be asked; those of this one take their place."""
+    def __init__(
+        self, options: RaftOptions, me: Node, ended: set[bytes], known: list[str], restored: list[str]
+    ) -> None:
+        """
+        :param known: voters of an earlier session, which may be asked; those of this one take their place.
+        :param restored: the server of ``restore_quorum``, if there is one; a successful join empties the list.
+        """
         super().__init__(me, f"raft {options.text}", options.timeout_s, ended)
         self._given = self._options = options
         self._known = known
+        self._restored = restored
         self._server: Server | None = None
         self._position: int | None = None  # of the last entry seen; none before our join
         self._backlog: deque[Applied] = deque()
@@ -119,6 +142,7 @@ class RaftSession(ServiceSession):
                     "same secret"
                 )
             )
+        self._restored.clear()
         tasks.start_soon(self.beat)
         tasks.start_soon(self._keep_voters)
 
@@ -141,8 +165,10 @@ class RaftSession(ServiceSession):
         followed = await anyio.to_thread.run_sync(read_followed, self._given)
         while True:
             logged = stored.addresses if stored is not None else ()
-            known = dict.fromkeys([*logged, *options.peers, *self._known, *followed])
+            known = dict.fromkeys([*logged, *options.peers, *self._known, *followed, *self._restored])
             answers = await ask_voters(known, options)
+            if self._restored == [options.answers_at] and not any(answer.leader for answer in answers):
+                stored = await self._begin_alone(options, [stored, *(answer.voters for answer in answers)])
             agreed = await anyio.to_thread.run_sync(placed_among, options, stored, answers)
             if agreed is not None:
                 break
@@ -154,6 +180,15 @@ class RaftSession(ServiceSession):
                 "the raft voters are %s; ignoring the list on the command line: %s", agreed.text, options.text
             )
         return agreed
+
+    async def _begin_alone(self, options: RaftOptions, lists: Sequence[Voters | None]) -> Voters | None:
+        directory, address = options.directory, self._restored.pop()
+        if directory is None:
+            raise ConfigError("a raft voter needs a directory for its vote and its log; add dir=PATH")
+        logger.warning("giving up the former raft voters; %s is the only one now", address)
+        index = max((voters.index for voters in lists if voters is not None), default=0)
+        await anyio.to_thread.run_sync(begin_alone, directory, address, index)
+        return await anyio.to_thread.run_sync(stored_voters, directory, address)
 
     async def enter(self, greeting: bytes, notes: tuple[int, ...] = ()) -> None:
         record = GroupState.join_record(GroupMember(self.id, self.me, notes), greeting)

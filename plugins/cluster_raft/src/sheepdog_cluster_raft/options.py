@@ -122,7 +122,7 @@ class RaftOptions:
             elif values:
                 raise ConfigError(f"raft voter {part!r} must come before the options")
             else:
-                peers.append(_address(part))
+                peers.append(checked_address(part))
         if not peers:
             raise ConfigError("no raft voter given; use -c raft:HOST:PORT,HOST:PORT,HOST:PORT,password-file=PATH")
         if len(set(peers)) != len(peers):
@@ -131,10 +131,10 @@ class RaftOptions:
         voters_max = _number(values, "voters", DEFAULT_VOTERS, 1, VOTERS_MAX, "")
         self_address = values.pop("self", AUTOMATIC)
         if self_address not in (AUTOMATIC, NONE):
-            self_address = _address(self_address)
+            self_address = checked_address(self_address)
         if self_address not in (*peers, AUTOMATIC, NONE):
             raise ConfigError(f"raft option self={self_address} is not one of the voters {','.join(peers)}")
-        listen = _address(values.pop("listen")) if "listen" in values else None
+        listen = checked_address(values.pop("listen")) if "listen" in values else None
         directory = values.pop("dir", directory)
         secret = values.pop("password-file", None)
         if values:
@@ -168,7 +168,7 @@ def _number(values: dict[str, str], key: str, default: int, least: int, most: in
     return number
 
 
-def _address(text: str) -> str:
+def checked_address(text: str) -> str:
     """As the library takes it: without the brackets of an IPv6 address."""
     host, _, port = text.rpartition(":")
     if host.startswith("[") and host.endswith("]"):

@@ -83,6 +83,11 @@ async def _delete(orders: Orders, form: Form) -> Outcome:
     return Outcome(f"A snapshot of {shown(target.name)} was deleted.", page_of(target.name))
 
 
+async def _cancel(orders: Orders, form: Form) -> Outcome:
+    await orders.cancel_job(form.get("job", ""))
+    return Outcome("The job was cancelled.")
+
+
 def _confirmed(form: Form) -> Target:
     target = Target.of(form)
     if not typed_as(form.get("confirm", ""), target.name):
@@ -127,6 +132,7 @@ ACTIONS: Final = {
             _roll_back, True, True,
         ),
         Action("delete", "Delete {name}", "Delete", "Failed to delete {name}", "Deleting {name}", _delete, None, True),
+        Action("cancel", "Cancel a job", "Cancel the job", "Failed to cancel the job", "Cancelling the job", _cancel),
     )
 }  # fmt: skip
 

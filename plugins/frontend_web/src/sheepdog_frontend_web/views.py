@@ -152,7 +152,12 @@ class Views:
         values: dict[str, Any] = {"family": None, "snapshot": None, "users": (), "typed": typed}
         state = await self._watch.cluster()
         title = action.title
-        if action.path != "create":
+        if action.path == "cancel":
+            wanted = request.query.get("job") or typed.get("job")
+            values["job"] = next((job for job in state.jobs if job.id == wanted), None)
+            if values["job"] is None:
+                raise Refused(404, "This job has ended.")
+        elif action.path != "create":
             family = values["family"] = await self._family(request.query.get("name", ""))
             chosen = request.query.get("snapshot", "")
             if chosen:

@@ -27,4 +27,5 @@ MODULES = {
     "thin": "thin",
     "add-voter": "voters",
     "replace-voter": "voters",
+    "restore-quorum": "quorum",
 }

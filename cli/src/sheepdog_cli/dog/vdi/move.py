@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 import sys
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from typing import Annotated
 
 from typer import Option, Typer
 
-from sheepdog.client import orders
 from sheepdog.client.management import Client, Job
-from sheepdog.model.reshaping import cancelled_text
-from sheepdog.model.settings import FLATTENING
-from sheepdog.toolkit.volume_info import encode_name
+from sheepdog_cli.dog.following import follow
 from sheepdog_cli.dog.management import api_name, cluster, failing
-from sheepdog_cli.dog.node.hosts import Obstacles
 from sheepdog_cli.dog.options import Json
-from sheepdog_cli.dog.output import Progress, print_json
+from sheepdog_cli.dog.output import print_json
 from sheepdog_cli.dog.room import SpaceDryRun, print_plan
-from sheepdog_cli.dog.session import Session, as_text, complain, fail, misuse
+from sheepdog_cli.dog.session import Session, as_text, fail, misuse
 from sheepdog_cli.dog.vdi.options import Copies, DiskClass, VolumeName
 
 NoWait = Annotated[bool, Option("--no-wait", help="return as soon as the work has started")]
@@ -54,7 +50,7 @@ def move(
         job = api.move_volume(volume, disk_class=disk_class, redundancy=wanted)
     if not no_wait:
         with failing(f"follow the {job.what}"):
-            job = _follow(api, job, quiet=as_json)
+            job = follow(api, job, quiet=as_json)
             now = api.get_volume(volume)
         if wanted not in (None, now.redundancy):
             fail(f"Another command has replaced the move: {shown} has the redundancy {now.redundancy} now.")
@@ -66,7 +62,7 @@ def _cancel_move(api: Client, shown: str, *, wait: bool, as_json: bool) -> None:
         jobs = api.cancel_move(api_name(shown))
     if wait:
         with failing(f"follow {shown} on its way back"):
-            jobs = [_follow(api, job, quiet=as_json) for job in jobs]
+            jobs = [follow(api, job, quiet=as_json) for job in jobs]
     if as_json:
         print_json([asdict(job) for job in jobs])
         return
@@ -106,31 +102,8 @@ def flatten(
         job = api.flatten_volume(volume)
     if not no_wait:
         with failing(f"follow the {job.what}"):
-            job = _follow(api, job, quiet=as_json)
-            name = encode_name(api.get_volume(volume).name)  # a deletion also ends the job
-            if orders.settings(session.call, FLATTENING).get(name, (0, ""))[1] == cancelled_text(job.id):
-                fail(f"Another command has cancelled the flattening of {shown}.")
+            job = follow(api, job, quiet=as_json)
     _print(job, as_json=as_json)
-
-
-def _follow(api: Client, job: Job, *, quiet: bool) -> Job:
-    """Returns the job when it has finished, and says why it waits."""
-    progress, told = Progress(0, count=True), {job.what}
-    obstacles = Obstacles(api, progress, f"the {job.what}")
-
-    def show(now: Job) -> None:
-        if now.done < now.total and not quiet:
-            progress.total = now.total
-            progress.set(now.done)
-        if now.what not in told:
-            told.add(now.what)
-            progress.end()
-            complain(f"In progress: the {now.what}")
-        obstacles.tell()
-
-    finished = api.wait(job, show)
-    progress.set(progress.total)
-    return replace(finished, what=job.what)
 
 
 def _print(job: Job, *, as_json: bool) -> None:

@@ -45,7 +45,9 @@ def choose(given: Given, questions: Questions, towards: str | None = None) -> Se
     :param towards: the address that this host uses when it talks to the cluster.
     :raises ConfigError: they cannot be had.
     """
-    processes, gateway = "processes" in given.flags, "gateway" in given.flags
+    processes, gateway, witness = (flag in given.flags for flag in ("processes", "gateway", "witness"))
+    if witness and (gateway or processes or given.disks or given.disk_classes or "nvme" in given.values):
+        raise ConfigError("a witness only votes: omit --gateway, --disk, --disk-class, --processes and --nvme")
     if gateway and (processes or given.disks):
         raise ConfigError("a gateway stores no objects: omit --disk and --processes, or omit --gateway")
     if gateway and given.disk_classes:
@@ -70,6 +72,8 @@ def choose(given: Given, questions: Questions, towards: str | None = None) -> Se
     if directory is None:
         directory = questions.answer("Directory for the data", store_path(), _directory, "--directory")
     directory = _directory(directory)
+    if witness:
+        return Settings("", address, port, directory, zone=zone, witness=True)
     further = _disks(given.disks)
     if not gateway and not given.disks and "directory" not in given.values:
         question = "Directories of additional disks for objects, separated by spaces (none)"

@@ -38,12 +38,17 @@ _CLUSTER = (
 )
 _NEW_KEYS = Option("", "new-keys", "", "only update the secrets of a host that was down during a rotation")
 _GATEWAY = Option("", "gateway", "", "store no objects and never become a Raft voter; for a compute-only host")
+_WITNESS = Option("", "witness", "", "store no objects and only vote; for a cluster with two storage hosts")
 _HELP = Option("h", "help", "", "show this help")
 _LEAVE = (
     Option("", "config", "FILE", "path of the configuration file"),
     Option("", "yes", "", "do not ask for confirmation"),
 )
-OPTIONS = {"init": (*_HOST, *_CLUSTER, _HELP), "join": (*_HOST, _GATEWAY, _NEW_KEYS, _HELP), "leave": (*_LEAVE, _HELP)}
+OPTIONS = {
+    "init": (*_HOST, *_CLUSTER, _HELP),
+    "join": (*_HOST, _GATEWAY, _WITNESS, _NEW_KEYS, _HELP),
+    "leave": (*_LEAVE, _HELP),
+}
 
 _WHAT = {
     "init": """\

@@ -32,6 +32,7 @@ class Settings:
     :param gateway: the sheep stores no objects.
     :param nvme: where it serves NVMe over TCP, if it does.
     :param classes: the values of ``--disk-class``.
+    :param witness: the sheep stores no objects, and votes.
     """
 
     cluster: str
@@ -47,6 +48,7 @@ class Settings:
     gateway: bool = False
     nvme: str | None = None
     classes: tuple[str, ...] = ()
+    witness: bool = False
 
     @property
     def encrypts(self) -> bool:
@@ -76,6 +78,7 @@ class Settings:
             "port": self.port,
             "zone": self.zone,
             "gateway": self.gateway or None,
+            "witness": self.witness or None,
             "nbd": self.nbd,
             "nvme": self.nvme,
             "transport": self.transport,
@@ -123,6 +126,7 @@ def read(path: str) -> tuple[Settings, str] | None:
             processes=several,
             sockets_only=found.get("local-access") == SOCKET,
             gateway=found.get("gateway") is True,
+            witness=found.get("witness") is True,
             classes=(named,) if isinstance(named := found.get("disk-class", ()), str) else tuple(named),
         )
     except ConfigError as error:

@@ -113,11 +113,15 @@ class Host:
                 "an earlier run was interrupted, and chose another --disk-class. Run the command without it, and then "
                 f"set disk-class in {self.config}"
             )
-        if "gateway" in given.flags and not settings.gateway:
-            raise ConfigError(
-                "an earlier run was interrupted, and set this host up to store objects. Run the command without "
-                f"--gateway, or stop the sheep and remove {self.config}"
-            )
+        for role in ("gateway", "witness"):
+            if role in given.flags and not getattr(settings, role):
+                what = (
+                    "as a gateway" if settings.gateway else "as a witness" if settings.witness else "to store objects"
+                )
+                raise ConfigError(
+                    f"an earlier run was interrupted, and set this host up {what}. Run the command without "
+                    f"--{role}, or stop the sheep and remove {self.config}"
+                )
         sys.stdout.write(f"Resuming with {self.config}.\n")
         return settings
 

@@ -57,6 +57,8 @@ def join(given: Given, rest: Sequence[str]) -> None:
     if settings.gateway:
         sys.stdout.write("\nThis host is a gateway and stores no objects. 'dog vdi map NAME' attaches a volume.\n")
     else:
+        if settings.witness:
+            sys.stdout.write("\nThis host is a witness. It stores no objects, and votes when there are three hosts.\n")
         _say_next(len(made.nodes), electorate)
 
 
@@ -84,6 +86,8 @@ def _new_keys(host: Host, token: Token, authority: Authority | None) -> None:
 def _begin(host: Host, given: Given, token: Token, authority: Authority | None) -> Settings:
     """The files are there, for a cluster that answers."""
     require("cluster", token.cluster.partition(":")[0])
+    if "witness" in given.flags and not driver.uses_raft(token.cluster):
+        raise ConfigError("only a Raft cluster has a witness; this one has an external coordination service")
     member = next((one for one in token.members if sheep.health(one) is not None), None)
     if member is None:
         raise ConfigError(

@@ -7,6 +7,7 @@ returns continues by itself.
 
 from __future__ import annotations
 
+import anyio
 import cbor2
 
 from sheepdog.contracts.store import ObjectStore
@@ -15,20 +16,30 @@ from sheepdog.daemon.cluster.features import Features
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Sections
-from sheepdog.daemon.interfaces import Backend
+from sheepdog.daemon.interfaces import Backend, PeerCaller
+from sheepdog.daemon.jobs.kinds import Kind, Progress, Work
+from sheepdog.daemon.jobs.runner import Runner
+from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import RequestError
+from sheepdog.errors import InvalidParameters, RequestError
 from sheepdog.model.features import KNOWN, Feature
+from sheepdog.model.jobs import DONE, Outcome
 from sheepdog.model.node import NodeId
-from sheepdog.wire.extensions import ThinOrder
+from sheepdog.wire.extensions import THIN, ThinOrder
 from sheepdog.wire.header import Request, Response
+from sheepdog.wire.opcodes import SHEEP_PROTO_VER
 from sheepdog.wire.results import Result
 
 CONVERT = "cluster.thin"
+WORK = Work("thin-conversion", "conversion to a thin cluster")
+LOOK_S = 2.0
+REST = 20  # times as long as a count has taken
 
 
-class Conversion:
-    """Serves THIN, and applies the change on every member."""
+class Conversion(Kind):
+    """Serves THIN, and applies the change on every member. The job only watches what recovery does."""
+
+    name = "conversion"
 
     def __init__(
         self,
@@ -38,6 +49,9 @@ class Conversion:
         barrier: Barrier,
         backend: Backend,
         features: Features,
+        settings: Settings,
+        jobs: Runner,
+        peers: PeerCaller,
     ) -> None:
         self._state = state
         self._membership = membership
@@ -45,6 +59,10 @@ class Conversion:
         self._barrier = barrier
         self._backend = backend
         self._features = features
+        self._settings = settings
+        self._jobs = jobs
+        self._peers = peers
+        jobs.add(self)
         sections.register(CONVERT, self._apply)
 
     async def serve(self, request: Request) -> Response:
@@ -72,10 +90,36 @@ class Conversion:
         except RequestError as error:
             return {"refused": str(error)}
         async with self._sections.exclusive() as section:  # no snapshot is half done
+            converts = not self._state.thin
             await section.finish(CONVERT)
+        if converts:
+            await self._settings.change_even_if_full([self._jobs.records.started(self.name, WORK)])
         await self._barrier.wait()
         return {}
 
     async def _apply(self, fields: Fields, sender: NodeId) -> None:
         await self._membership.log.become_thin()
         self._backend.recovery.disks_changed()
+
+    # ---- the job
+
+    def wanted(self) -> list[Work]:
+        return [WORK] if WORK.id in self._jobs.records.all and self._jobs.records.all[WORK.id].state != DONE else []
+
+    async def step(self, work: Work, progress: Progress) -> Outcome | None:
+        began, left = anyio.current_time(), (await self._status())["left"]
+        for node in self._membership.other_members():
+            request = Request(THIN, proto=SHEEP_PROTO_VER, variant=bytes([ThinOrder.STATUS]), data_length=256)
+            response = await self._peers.call(node, request)
+            if response.result:
+                raise RequestError(f"{node.text} does not report its conversion", result=response.result)
+            left += cbor2.loads(response.body)["left"]
+        if not left:
+            return Outcome(DONE)
+        total = max(progress.total, left)
+        progress.report(total - left, total)
+        await anyio.sleep(max(LOOK_S, REST * (anyio.current_time() - began)))
+        return None
+
+    async def cancel(self, number: str) -> None:
+        raise InvalidParameters("a conversion cannot be undone; 'dog cluster recover disable' pauses it")

@@ -54,6 +54,7 @@ class HealthSources:
     waits: Callable[[], Mapping[bytes, Waits]] = dict
     failing: Callable[[], Mapping[str, str]] = dict
     jobs: Callable[[], list[dict[str, Any]]] = list
+    job_troubles: Callable[[], Sequence[object]] = list
     directories: Callable[[], Awaitable[dict[str, Any]]] | None = None  # see ``Directories.facts``
     local_access: Callable[[], str] = str
     trashed: Callable[[], int] = int
@@ -116,8 +117,8 @@ class Health:
         last epoch for whom the cluster waits; ``recovery``: ``active``, ``unfinished``, ``disabled``, ``finished`` and
         ``total`` objects, ``object_bytes`` of the largest; ``disks``: path -> (size, free); ``failed``: path -> why
         the disk was taken out; ``driver``: what the cluster driver says of itself; ``codings``: policy byte -> the
-        redundancy plugin that it belongs to in this cluster; ``jobs``: long work of programs outside, as
-        ``Jobs.told``; ``freed``: how many objects of deleted volumes are freed here, of how many; ``limited``: volumes
+        redundancy plugin that it belongs to in this cluster; ``jobs`` and ``job_troubles``: as ``Runner.told`` and
+        ``troubles``; ``freed``: how many objects of deleted volumes are freed here, of how many; ``limited``: volumes
         whose limits were felt -> requests that wait, that waited, and for how many seconds together; ``failing``:
         schedules whose last run failed -> why; ``certificate``,
         where the transport has one: its ``file``, when it should be renewed (``due``) and when it runs out (``ends``).
@@ -173,6 +174,7 @@ class Health:
             "driver": await self._membership.driver_words(),
             "codings": {policy: coding.plugin for policy, coding in state.codings.items()},
             "jobs": self._sources.jobs(),
+            "job_troubles": self._sources.job_troubles(),
             "trashed": self._sources.trashed(),
             "freed": self._sources.freed(),
             "failing": dict(islice(self._sources.failing().items(), FAILING_MAX)),

@@ -48,13 +48,13 @@ from sheepdog.model.health import (
     Job,
     Member,
     all_jobs,
-    jobs_of,
     judge,
     missed,
     serving,
     worth_asking,
     worth_counting,
 )
+from sheepdog.model.jobs import OF_A_NODE
 from sheepdog.model.node import Node
 from sheepdog.model.policy import redundancy_text
 from sheepdog.model.settings import ATTACHED
@@ -142,6 +142,12 @@ class ClusterOverview(Overview):
                 self._ended = number
             return self._jobs
 
+    async def answers(self, name: str) -> bool:
+        """Whether the node at ``address:port`` is a member and reports its health."""
+        return any(
+            member.health for member in await self.ask_all([one for one in self._nodes() if one.id.text == name])
+        )
+
     async def history(self, count: int) -> Sequence[EpochState]:
         newest = self._state.epoch
         found = []
@@ -196,7 +202,11 @@ class ClusterOverview(Overview):
             copies=redundancy_text(state.copies, state.copy_policy) if state.formatted else "",
             freeing=len(state.vdis.going),
             freed=(sum(done for done, _ in freed), sum(total for _, total in freed)),
-            jobs=tuple(JobState(*job) for job in jobs_of(members)),
+            jobs=tuple(
+                JobState(job.what, job.who, job.began, job.unit, job.done, job.total, number, job.state, job.reason)
+                for number, job in all_jobs(members).items()
+                if not number.startswith(OF_A_NODE)
+            ),
             absent=tuple(AbsentNode(*one) for one in missed(facts)) or tuple(map(AbsentNode, awaited)),
             census=facts.census or Census(reason="a member does not answer, or this node does not serve"),
         )

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from itertools import count
 from typing import TypeAlias
+from zlib import crc32
 
 import anyio
 import anyio.lowlevel
@@ -18,10 +19,12 @@ import anyio.lowlevel
 from sheepdog.contracts.orders import Orders
 from sheepdog.contracts.services import Clock, VolumeInfo
 from sheepdog.daemon.catalog.interface import ListedVdi
-from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.jobs.kinds import Kind, Progress, Work
+from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.errors import ProtocolError, SheepdogError, VdiExists, VdiLocked
 from sheepdog.model import labels
+from sheepdog.model.jobs import BY_OPERATOR, CANCELLED, DONE, FAILED, Outcome
 from sheepdog.model.schedule import (
     TENANT_SUFFIX,
     Run,
@@ -40,7 +43,7 @@ from sheepdog.toolkit.volume_info import decode_name, encode_name, info_of
 
 logger = logging.getLogger(__name__)
 
-LOOK_S = 5.0
+SNAPSHOTS = Work("schedule-snapshots", "scheduled snapshots")
 RETRY_S = 60.0  # after snapshots that could not be made
 COMMAND_RETRY_S = 600.0
 SKIP_S = 900.0  # later than that, it was missed
@@ -52,6 +55,7 @@ ERROR_MAX = 500
 
 Key: TypeAlias = tuple[str, bytes]  # subject and name of the setting
 
+Step: TypeAlias = Callable[[Progress], Awaitable[Outcome | None]]
 RunDog: TypeAlias = Callable[[str], Awaitable[tuple[int, str]]]
 """``await run_dog(words)``: dog ended with that code, and had that to say at the end."""
 
@@ -60,39 +64,49 @@ async def _no_dog(words: str) -> tuple[int, str]:
     return 127, "this sheep cannot run dog"
 
 
-class Schedules:
-    """Of one sheep."""
+def _work(name: bytes) -> Work:
+    shown = name.decode(errors="backslashreplace")
+    return Work(f"schedule-{crc32(name):08x}", f"scheduled command {shown}")
+
+
+class Schedules(Kind):
+    """One job takes all snapshots that are due, and each command has a job of its own."""
+
+    name = "schedule"
+    at_once = COMMANDS_MAX + 1
+    look_s = 5.0
+    recurs = True
 
     def __init__(
         self,
         settings: Settings,
         orders: Orders,
         volumes: Callable[[], Awaitable[Sequence[ListedVdi]]],
-        leads: Callable[[], bool],
+        jobs: Runner,
         clock: Clock,
-        spawn: Spawn,
         run_dog: RunDog | None,
         orders_of: Callable[[Schedule], Orders] = lambda schedule: Orders(),
     ) -> None:
         """
         :param volumes: all volumes and snapshots.
-        :param leads: this sheep does what is due, and no other one.
         :param orders_of: what a tenant's schedule may order, within its scope and quota.
         """
         self._settings = settings
         self._orders = orders
         self._orders_of = orders_of
         self._volumes = volumes
-        self._leads = leads
+        self._jobs = jobs
+        self._leads = jobs.leads
         self._clock = clock
-        self._spawn = spawn
         self._run_dog = run_dog or _no_dog
         self._schedules: dict[Key, Schedule] | None = None  # as they were set when we last looked
         self._due: dict[Key, float] = {}  # when to look at each again
         self._looked = 0.0
         self._edits = 0  # of schedules, counted to notice one during a wait
-        self._running: set[Key] = set()
+        self._runs: dict[str, tuple[Work, Step]] = {}  # that are due, by id
+        self._running: set[str] = set()
         self._failing: dict[Key, str] = {}
+        jobs.add(self)
         for subject in (SCHEDULE, TASK):
             settings.follow(subject, self._changed)
             settings.follow(subject + RUN, partial(self._ran, subject))
@@ -113,17 +127,6 @@ class Schedules:
             else:
                 self._failing.pop(key, None)
 
-    async def run(self) -> None:
-        """Until cancelled."""
-        while True:
-            await anyio.sleep(LOOK_S)
-            try:
-                await self.look()
-            except SheepdogError as error:
-                logger.info("scheduled work is deferred: %s", error)
-            except Exception:  # clients write the schedules, so one of them must not end each leader in turn
-                logger.exception("scheduled work failed")
-
     def failing(self) -> Mapping[str, str]:
         """The operator's schedules whose last run failed, and why. That of a tenant is not the cluster's trouble."""
         return {
@@ -133,7 +136,8 @@ class Schedules:
         }
 
     async def look(self) -> None:
-        """What is due is done, or under way if it is a command."""
+        """Finds what is due."""
+        self._runs = {number: run for number, run in self._runs.items() if number in self._running}
         if not (self._settings.of(SCHEDULE) or self._settings.of(TASK)) or not self._leads():
             self._schedules = None  # another one has had its turn when we lead again
             return
@@ -146,23 +150,42 @@ class Schedules:
             self._schedules = schedules
         self._looked = now
         snapshots: list[bytes] = []
-        for key in [key for key, when in self._due.items() if when <= now and key not in self._running]:
+        for key in [key for key, when in self._due.items() if when <= now]:
             schedule = schedules[key]
+            work = SNAPSHOTS if key[0] == SCHEDULE else _work(key[1])
+            if work.id in self._running:
+                continue
             if schedule.skip and now - schedule.last(now) > SKIP_S:
                 await self._ended(key, schedule, now, "")
             elif key[0] == SCHEDULE:
                 snapshots.append(key[1])
-            elif len(self._running) < COMMANDS_MAX:
-                self._running.add(key)
-                self._spawn(self._command, key, schedule, now)
-        for suffix in ("", TENANT_SUFFIX):  # the operator's come first
-            plans = {
-                name: schedule
-                for (subject, name), schedule in schedules.items()
-                if snapshots and subject == SCHEDULE and bool(schedule.tenant) == bool(suffix)
-            }
-            if due := [name for name in snapshots if name in plans]:
-                await self._snapshots(due, plans, now, suffix, lambda: edits == self._edits and self._leads())
+            elif len(self._runs.keys() - {SNAPSHOTS.id}) < COMMANDS_MAX:
+                self._runs[work.id] = work, partial(self._command, key, schedule, now)
+        if snapshots and SNAPSHOTS.id not in self._running:
+            self._runs[SNAPSHOTS.id] = SNAPSHOTS, partial(self._all_snapshots, snapshots, schedules, now, edits)
+
+    def wanted(self) -> list[Work]:
+        return [work for work, _ in self._runs.values()]
+
+    async def step(self, work: Work, progress: Progress) -> Outcome | None:
+        self._running.add(work.id)
+        try:
+            outcome = await self._runs[work.id][1](progress)
+        except SheepdogError:
+            self._schedules = None  # the next look finds what is left to do
+            del self._runs[work.id]
+            raise
+        finally:
+            self._running.discard(work.id)
+        del self._runs[work.id]
+        return outcome
+
+    async def cancel(self, number: str) -> None:
+        """The leader sees the record, and skips this run."""
+        record = self._jobs.records.all.get(number)
+        work = self.find(number) or Work(number, record.what if record else "a scheduled run")
+        ended = self._jobs.records.ended(self.name, work, Outcome(CANCELLED, BY_OPERATOR))
+        await self._settings.change_even_if_full([ended])
 
     async def _learn(self, now: float) -> dict[Key, Schedule]:
         """All schedules; and when each is due next, by what was done."""
@@ -199,37 +222,52 @@ class Schedules:
 
     # ---- commands
 
-    async def _command(self, key: Key, schedule: Schedule, now: float) -> None:
-        shown = decode_name(key[1])
+    async def _command(self, key: Key, schedule: Schedule, now: float, progress: Progress) -> Outcome | None:
+        """Returns no outcome if another member has taken over, which runs the command again."""
+        shown, refused, errors = decode_name(key[1]), refusal(schedule.command), list[str]()
         logger.info("schedule %s: dog %s", shown, schedule.command)
-        try:
-            with anyio.CancelScope() as scope:
-                self._spawn(self._stop_if_led_elsewhere, scope, key)
-                error = refusal(schedule.command) or ""
-                if not error:
-                    code, said = await self._run_dog(schedule.command)
-                    error = f"exit code {code}: {said}" if code else ""
-                if error:
-                    logger.warning("schedule %s: dog %s: %s", shown, schedule.command, error)
-                await self._ended(key, schedule, now, error, COMMAND_RETRY_S)
-        except SheepdogError as error_:
-            logger.info("schedule %s: cannot record the result in the cluster: %s", shown, error_)
-            self._schedules = None
-        finally:
-            self._running.discard(key)
-
-    async def _stop_if_led_elsewhere(self, scope: anyio.CancelScope, key: Key) -> None:
-        """The next one runs it again: two at once help nobody."""
-        while key in self._running:
-            if not self._leads():
-                scope.cancel()
-                return
-            await anyio.sleep(LOOK_S)
+        with progress.interruptible():
+            code, said = (0, "") if refused else await self._run_dog(schedule.command)
+            errors.append(refused or (f"exit code {code}: {said}" if code else ""))
+        if not errors and not progress.cancelled:
+            return None
+        if error := "".join(errors):
+            logger.warning("schedule %s: dog %s: %s", shown, schedule.command, error)
+        await self._ended(key, schedule, now, error, COMMAND_RETRY_S)
+        return Outcome(FAILED, error) if error else Outcome(DONE) if errors else Outcome(CANCELLED, BY_OPERATOR)
 
     # ---- snapshots
 
+    async def _all_snapshots(
+        self, names: Sequence[bytes], schedules: Mapping[Key, Schedule], now: float, edits: int, progress: Progress
+    ) -> Outcome | None:
+        def going_on() -> bool:
+            return self._leads() and not progress.cancelled
+
+        for suffix in ("", TENANT_SUFFIX) if edits == self._edits else ():  # the operator's come first
+            plans = {
+                name: schedule
+                for (subject, name), schedule in schedules.items()
+                if subject == SCHEDULE and bool(schedule.tenant) == bool(suffix)
+            }
+            if due := [name for name in names if name in plans]:
+                await self._snapshots(due, plans, now, suffix, going_on, lambda: edits == self._edits and going_on())
+        if progress.cancelled:
+            for key in [(SCHEDULE, name) for name in names if self._due.get((SCHEDULE, name), now) <= now]:
+                await self._ended(key, schedules[key], now, "")
+            return Outcome(CANCELLED, BY_OPERATOR)
+        failing = self.failing()
+        errors = [failing[text] for name in names if (text := decode_name(name)) in failing]
+        return None if not self._leads() else Outcome(FAILED, errors[0]) if errors else Outcome(DONE)
+
     async def _snapshots(
-        self, due: Sequence[bytes], plans: Mapping[bytes, Schedule], now: float, suffix: str, valid: Callable[[], bool]
+        self,
+        due: Sequence[bytes],
+        plans: Mapping[bytes, Schedule],
+        now: float,
+        suffix: str,
+        going_on: Callable[[], bool],
+        valid: Callable[[], bool],
     ) -> None:
         """
         :param suffix: of the tags of these plans, which are all the operator's or all tenants'.
@@ -264,7 +302,7 @@ class Schedules:
             size = TOGETHER_MAX if schedule.together else 1
             for start in range(0, len(meant), size):
                 group = meant[start : start + size]
-                if not self._leads():
+                if not going_on():
                     return
                 if all(_is_idle(volumes[one], listed, suffix) for one in group):
                     continue  # each snapshot takes one of 16 million numbers, for good unless they are used again

@@ -11,6 +11,8 @@ the inodes of deleted volumes for these.
 from __future__ import annotations
 
 import logging
+import re
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -23,13 +25,16 @@ from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section, Sections
-from sheepdog.daemon.interfaces import Objects, Spawn
+from sheepdog.daemon.interfaces import Objects
+from sheepdog.daemon.jobs.kinds import Kind, Progress, Work
+from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.vdi_table import Going
-from sheepdog.errors import ObjectNotFound, ProtocolError, SheepdogError
+from sheepdog.errors import InvalidParameters, ObjectNotFound, ProtocolError, SheepdogError
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import FIELDS_BYTES, InodeHeader
+from sheepdog.model.jobs import FAILED
 from sheepdog.model.node import NodeId
 from sheepdog.model.vdi_lookup import LookupResult
 from sheepdog.wire.results import Result
@@ -40,9 +45,8 @@ DELETING = "vdi.deleting"  # the volume is no more, but still holds something
 DELETED = "vdi.deleted"
 SEARCHED = "vdi.searched"  # the inodes of deleted volumes were looked at
 
-AT_ONCE_MAX = 4  # volumes that one sheep frees at the same time
-RETRY_S = 1.0
-RETRY_S_MAX = 60.0
+SEARCH = Work("free-search", "search for interrupted deletions")
+_ID = re.compile(r"free-([0-9a-f]{1,6})")
 ATTEMPTS_MAX = 5  # to read an inode that no member has now
 LOOK_S = 0.2
 
@@ -55,8 +59,16 @@ def to_delete(found: LookupResult) -> int:
     return found.vid if found.unreadable is not None else found.found()[0]
 
 
-class Deletions:
+def _work(vid: int, node: NodeId) -> Work:
+    return Work(f"free-{vid:x}", f"freeing of the deleted vid {vid:x}", node=node)
+
+
+class Deletions(Kind):
     """Gives back what deleted volumes hold, and knows how far that is."""
+
+    name = "deletion"
+    pause_s_max = 60.0
+    quiet = True
 
     def __init__(
         self,
@@ -66,7 +78,7 @@ class Deletions:
         barrier: Barrier,
         objects: Objects,
         reclaimer: Reclaimer,
-        spawn: Spawn,
+        runner: Runner,
     ) -> None:
         self._state = state
         self._membership = membership
@@ -74,16 +86,13 @@ class Deletions:
         self._barrier = barrier
         self._objects = objects
         self._reclaimer = reclaimer
-        self._spawn = spawn
-        self._running: set[int] = set()
-        self._searching = False
+        self._runner = runner
         self._unsearched = False  # replicated: there may be more than ``state.vdis.going`` says
         self._ended = anyio.Event()
-        self._places: anyio.Semaphore | None = None
         sections.register(SEARCHED, self._apply_searched)
         membership.extra("going", self._export, self._restore)
         membership.on_left(self._member_left)
-        state.observe(self._resume)
+        runner.add(self)
 
     # ---- for orders
 
@@ -127,6 +136,11 @@ class Deletions:
         """As ``freed``, for one volume; zeros unless this sheep is freeing it now."""
         return self._reclaimer.progress.get(vid, (0, 0))
 
+    def failure(self, vid: int) -> str:
+        """Why the last attempt to free the volume has failed unexpectedly; empty if it has not."""
+        record = self._runner.records.all.get(f"free-{vid:x}")
+        return record.reason if record is not None and record.state == FAILED else ""
+
     async def finished(self, vid: int) -> None:
         """The deleted volume holds nothing any more, or this sheep stops serving."""
         while self._state.status is ClusterStatus.OK and not await self.wait(vid, LOOK_S):
@@ -138,7 +152,7 @@ class Deletions:
         """DELETING was delivered: ``sender`` frees what the volume holds."""
         batch, pause = messages.integer(fields, "batch"), messages.integer(fields, "pause")
         self._state.vdis.going[vid] = Going(sender, batch, pause)
-        self._resume()
+        self._runner.offer(self, _work(vid, sender))
 
     def ended(self, vid: int) -> None:
         """DELETED was delivered."""
@@ -155,43 +169,37 @@ class Deletions:
         for vid, how in list(going.items()):
             if how.runner == node:
                 going[vid] = replace(how, runner=heir)
-        self._resume()
+        self._runner.wake()
 
     # ---- the work
 
-    def _resume(self) -> None:
-        """What is this sheep's to do is being done."""
-        if self._state.status is not ClusterStatus.OK or not self._membership.admitted:
-            return
-        for vid, how in self._state.vdis.going.items():
-            if how.runner == self._state.me.id and vid not in self._running:
-                self._running.add(vid)
-                self._spawn(self._run, vid)
-        if self._unsearched and not self._searching and self._membership.oldest:
-            self._searching = True
-            self._spawn(self._search)
+    def wanted(self) -> Iterator[Work]:
+        yield from (_work(vid, how.runner) for vid, how in self._state.vdis.going.items())
+        yield from [SEARCH] * self._unsearched
+
+    def find(self, number: str) -> Work | None:
+        if (match := _ID.fullmatch(number)) and (how := self._state.vdis.going.get(vid := int(match[1], 16))):
+            return _work(vid, how.runner)
+        return SEARCH if number == SEARCH.id and self._unsearched else None
+
+    async def cancel(self, number: str) -> None:
+        raise InvalidParameters("a deletion cannot be cancelled, because the volume is gone already")
 
     def _mine(self, vid: int) -> Going | None:
         how = self._state.vdis.going.get(vid)
         return how if how is not None and how.runner == self._state.me.id else None
 
-    async def _run(self, vid: int) -> None:
-        if self._places is None:
-            self._places = anyio.Semaphore(AT_ONCE_MAX)
-        failures = 0
+    async def step(self, work: Work, progress: Progress) -> None:
+        if work is SEARCH:
+            await self._search()
+            return
+        vid = int(work.id.removeprefix("free-"), 16)
         try:
-            while self._mine(vid):
-                try:
-                    async with self._places:
-                        await self._free(vid)
-                except SheepdogError as error:
-                    logger.info("the objects of vid=%x cannot be freed yet: %s", vid, error)
-                    failures += 1
-                    if failures >= ATTEMPTS_MAX and error.result in (Result.NO_OBJ, Result.EIO):
-                        await self._give_up(vid)
-                    await anyio.sleep(min(RETRY_S * 2**failures / 2, RETRY_S_MAX))
-        finally:
-            self._running.discard(vid)
+            await self._free(vid)
+        except SheepdogError as error:
+            if progress.failures + 1 >= ATTEMPTS_MAX and error.result in (Result.NO_OBJ, Result.EIO):
+                await self._give_up(vid)
+            raise
 
     async def _free(self, vid: int) -> None:
         how = self._mine(vid)
@@ -225,27 +233,17 @@ class Deletions:
 
     async def _search(self) -> None:
         """Deletions that a stop of all sheep interrupted go on."""
-        try:
-            for vid in list(self._state.vdis.deleted):
-                try:
-                    header = await self._header(vid)
-                except ObjectNotFound:
-                    continue
-                if header.is_deleted and header.vdi_size and vid not in self._state.vdis.going:
-                    logger.info("resuming the interrupted deletion of vid=%x", vid)
-                    async with self._sections.exclusive() as section:
-                        if vid in self._state.vdis.deleted:
-                            await section.finish(DELETING, vid=vid)
-            await self._sections.submit(SEARCHED)
-        except SheepdogError as error:
-            logger.info("cannot search for interrupted deletions yet: %s", error)
-            await anyio.sleep(RETRY_S)
-            self._spawn(self._again)
-        finally:
-            self._searching = False
-
-    async def _again(self) -> None:
-        self._resume()
+        for vid in list(self._state.vdis.deleted):
+            try:
+                header = await self._header(vid)
+            except ObjectNotFound:
+                continue
+            if header.is_deleted and header.vdi_size and vid not in self._state.vdis.going:
+                logger.info("resuming the interrupted deletion of vid=%x", vid)
+                async with self._sections.exclusive() as section:
+                    if vid in self._state.vdis.deleted:
+                        await section.finish(DELETING, vid=vid)
+        await self._sections.submit(SEARCHED)
 
     # ---- state transfer
 

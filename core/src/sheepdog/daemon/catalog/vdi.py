@@ -37,6 +37,7 @@ from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section, Sections
 from sheepdog.daemon.interfaces import Backend, Objects, PeerCaller, Spawn
+from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.requests.client import ASKED_FROM, ASKED_OVER
 from sheepdog.daemon.state import SheepState
@@ -103,10 +104,12 @@ class Vdis:
         spawn: Spawn,
         bind: Callable[[int], Awaitable[object]],
         settings: Settings,
+        jobs: Runner,
     ) -> None:
         """:param bind: ``await bind(policy)``: every member knows what that policy byte means; or it raises."""
         self.state = state
         self.settings = settings
+        self.jobs = jobs
         self._bind = bind
         self.sections = sections
         self.barrier = barrier
@@ -125,7 +128,7 @@ class Vdis:
         self.children = ChildMaker(state, objects, clock)
         self.half_done = PendingChildren(state, membership, sections, objects, self.children, spawn, self._retire)
         self._reclaimer = Reclaimer(objects, state.anchor_record)
-        self.deletions = Deletions(state, membership, sections, barrier, objects, self._reclaimer, spawn)
+        self.deletions = Deletions(state, membership, sections, barrier, objects, self._reclaimer, jobs)
         self.tags = SentTags(clock)
         self.users = Users(state, membership, settings, peers, lambda vid: self.opened.users(vid))
         membership.extra("moved_locks", self._export_moved, self._restore_moved)

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from itertools import islice
 
 import anyio
 
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.cluster.epoch_log import EpochLog
-from sheepdog.daemon.interfaces import PeerCaller
+from sheepdog.daemon.interfaces import Backend, PeerCaller
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ProtocolError, TransportError
 from sheepdog.model.epochs import EPOCH_LOG_HEAD_BYTES, EpochLogEntry
@@ -27,16 +28,38 @@ ASKED_MAX = 8  # members of the newest epoch that we know: enough for one of the
 ANSWER_S = 2.0
 NOTICED_S = 1.0  # beyond the time in which a cluster driver notices a death
 LOOK_S = 0.1
+MANY_OBJECTS = 1000
 
 
 class Absence:
     """Questions to the members of the newest epoch that this sheep knows."""
 
-    def __init__(self, state: SheepState, log: EpochLog, peers: PeerCaller, clock: Clock) -> None:
+    def __init__(self, state: SheepState, log: EpochLog, peers: PeerCaller, backend: Backend, clock: Clock) -> None:
         self._state = state
         self._log = log
         self._peers = peers
+        self._backend = backend
         self._clock = clock
+
+    async def mark_stale(self, members: Sequence[Node], noticed_s: float) -> None:
+        """Marks all shards stale if the cluster has gone on without this sheep. Nobody waits for that before the join.
+
+        The parameters are those of ``missed``.
+        """
+        log = self._log
+        if (
+            self._backend.store is not None
+            and log.own_epoch
+            and await self.missed(members, noticed_s, self._holds_many)
+        ):
+            if log.clean:
+                log.clean = False
+                await log.write_config()
+            await self._backend.recovery.retire_all(log.own_epoch)
+
+    async def _holds_many(self) -> bool:
+        """Whether marking the shards would take long enough for others to notice."""
+        return await self._backend.use(lambda store: next(islice(store.keys(), MANY_OBJECTS, None), None) is not None)
 
     async def missed(
         self, members: Sequence[Node], noticed_s: float, worth_waiting: Callable[[], Awaitable[bool]]

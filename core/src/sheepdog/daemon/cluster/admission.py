@@ -48,7 +48,8 @@ class Member:
 
     def admit(self) -> Member:
         """It belongs to the cluster, and what it brought is part of the state: nobody needs to remember that."""
-        greeting = replace(self.greeting, members=(), classes=NO_CLASSES, inventory=(), unfinished=(), directory={})
+        own = {key: value for key, value in self.greeting.directory.items() if key == "report"}
+        greeting = replace(self.greeting, members=(), classes=NO_CLASSES, inventory=(), unfinished=(), directory=own)
         return replace(self, admitted=True, inventory=(), greeting=greeting)
 
 

@@ -44,13 +44,16 @@ class EpochLog:
         self._backend = backend
         self._peers = peers
 
-    async def load_config(self) -> DiskConfig | None:
-        """The config of the cluster that the disks belong to, ``None`` for none."""
-        config = await self._backend.executor.run(self._backend.storedir.read_config)
+    async def load_config(self) -> bool:
+        """The state has the configuration of the cluster that the disks belong to. Returns whether there is one."""
+        config, state = await self._backend.executor.run(self._backend.storedir.read_config), self._state
         if config is None or not config.ctime:
-            return None
+            return False
         self.own_ctime, self.clean = config.ctime, config.shutdown
-        return config
+        state.ctime, state.flags = config.ctime, config.flags
+        state.copies, state.copy_policy = config.copies, config.copy_policy
+        state.block_size_shift, state.store_name = config.block_size_shift, config.default_store
+        return True
 
     async def load_newest(self) -> tuple[int, tuple[Node, ...], ClassMap]:
         """The newest epoch of this sheep, its members and its disk classes; 0 without any."""
@@ -182,7 +185,7 @@ class EpochLog:
         for epoch in range(state.epoch, 0, -1):
             if epoch in known:
                 continue
-            record = await self._fetch(members, epoch)
+            record = await self.fetch(members, epoch)
             if state.ctime != ctime:
                 return  # formatted meanwhile: these epochs are history of another cluster
             if record is not None:
@@ -198,7 +201,7 @@ class EpochLog:
         while self._doubtful and members:
             epoch = self._doubtful
             ours = await self._backend.executor.run(partial(storedir.read_epoch, epoch))
-            theirs = await self._fetch(members, epoch)
+            theirs = await self.fetch(members, epoch)
             if self._doubtful != epoch:
                 continue  # another task is ahead, or the cluster was formatted
             same = same + 1 if ours == theirs else 0
@@ -217,10 +220,11 @@ class EpochLog:
         """The ring of an epoch as it was logged here or at a member; ``None`` when nobody knows it."""
         record = await self._backend.executor.run(partial(self._backend.storedir.read_epoch, epoch))
         if record is None:
-            record = await self._fetch(members, epoch)
+            record = await self.fetch(members, epoch)
         return None if record is None else Ring(record.nodes, record.classes)
 
-    async def _fetch(self, members: Sequence[NodeId], epoch: int) -> EpochRecord | None:
+    async def fetch(self, members: Sequence[NodeId], epoch: int) -> EpochRecord | None:
+        """The record of the first of these members that has stored the epoch."""
         for node in members:
             request = Request(Op.GET_EPOCH, proto=SHEEP_PROTO_VER, tgt_epoch=epoch, data_length=RECORD_BYTES_MAX)
             try:

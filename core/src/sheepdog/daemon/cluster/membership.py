@@ -17,7 +17,6 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import islice
 from typing import Any
 
 from sheepdog.contracts.cluster import ClusterDriver, Delivered, Event, Joined, Left, Updated
@@ -40,6 +39,7 @@ from sheepdog.daemon.cluster.messages import Fields, Greeting
 from sheepdog.daemon.cluster.sections import Sections
 from sheepdog.daemon.cluster.session import SessionKeeper
 from sheepdog.daemon.cluster.transfer import FrozenStates, fetch
+from sheepdog.daemon.cluster.witness import witnessed
 from sheepdog.daemon.interfaces import Backend, Lifecycle, PeerCaller
 from sheepdog.daemon.schemes import Coding, unpack_record
 from sheepdog.daemon.state import SheepState
@@ -53,8 +53,6 @@ from sheepdog.model.vdi_state import VdiState
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER
 
 logger = logging.getLogger(__name__)
-
-MANY_OBJECTS = 1000
 
 Distrusted = Callable[[NodeId], Awaitable[str | None]]  # why that sheep is not believed, if it is not
 Export = Callable[[], Any]
@@ -87,6 +85,8 @@ class Membership(SessionKeeper):
         self.sections = sections
         self.auto_vnodes = auto_vnodes
         self.gateway = state.me.gateway
+        self.witness = False  # this gateway is one
+        self.objection: Callable[[Member], str | None] = lambda joiner: None  # a further reason for a refusal
         self.epoch_nodes: tuple[Node, ...] = ()  # members of state.epoch as logged
         self.classes = NO_CLASSES  # of state.epoch
         self.frozen = FrozenStates()
@@ -109,7 +109,7 @@ class Membership(SessionKeeper):
         self._left_hooks: list[Callable[[NodeId], None]] = []
         self._returned_hooks: list[Callable[[NodeId, Sequence[VdiState]], None]] = []
         self._members: dict[NodeId, Member] = {}  # in the order of joining
-        self._absence = Absence(state, self.log, peers, clock)
+        self._absence = Absence(state, self.log, peers, backend, clock)
         self._deciding: tuple[NodeId, int] | None = None
         self._nonce = 0
         self._attached = False
@@ -201,7 +201,8 @@ class Membership(SessionKeeper):
             # The session may have ended while an epoch was being written.
             epoch, self.epoch_nodes, self.classes = await self.log.load_newest()
             self.state.install(epoch=epoch)
-        await self._set_aside_what_is_old()
+        if not self.gateway:
+            await self._absence.mark_stale(self.epoch_nodes, self._driver.detection_s)
         self._nonce = self._random_u64()
         metadata = await self.metadata.greeting()
         states, unfinished = self.inventory()
@@ -209,29 +210,11 @@ class Membership(SessionKeeper):
         greeting = replace(self._greeting(first, unfinished, complete=not others), metadata=metadata)
         return greeting.pack(), messages.inventory_messages(others)
 
-    async def _set_aside_what_is_old(self) -> None:
-        """If the cluster goes on without us: nobody waits for that yet, as they would after the join."""
-        if self.gateway or self._backend.store is None or not self.log.own_epoch:
-            return
-        if await self._absence.missed(self.epoch_nodes, self._driver.detection_s, self._holds_many):
-            if self.log.clean:
-                self.log.clean = False
-                await self.log.write_config()
-            await self._backend.recovery.retire_all(self.log.own_epoch)
-
-    async def _holds_many(self) -> bool:
-        """To set aside what is here would take long enough for others to notice."""
-        return await self._backend.use(lambda store: next(islice(store.keys(), MANY_OBJECTS, None), None) is not None)
-
     async def _load(self) -> None:
         """What this sheep's own disks say."""
-        config = await self.log.load_config()
-        if config is None:
+        if not await self.log.load_config():
             return
         state = self.state
-        state.ctime, state.flags = config.ctime, config.flags
-        state.copies, state.copy_policy = config.copies, config.copy_policy
-        state.block_size_shift, state.store_name = config.block_size_shift, config.default_store
         epoch, self.epoch_nodes, self.classes = await self.log.load_newest()
         drain_zones = next((node.drain_zones for node in self.epoch_nodes if node.id == state.me.id), 0)
         state.me = replace(state.me, drain_zones=drain_zones)
@@ -254,6 +237,7 @@ class Membership(SessionKeeper):
             auto_vnodes=self.auto_vnodes,
             vnode_mode=state.mode,
             gateway=self.gateway,
+            witness=self.witness,
             members=self.epoch_nodes,
             classes=self.classes,
             inventory=tuple(inventory),
@@ -302,8 +286,7 @@ class Membership(SessionKeeper):
 
     async def _left(self, event: Left) -> None:
         member = self._members.pop(event.node.id, None)
-        if self._deciding is not None and self._deciding[0] == event.node.id:
-            self._deciding = None
+        self._decided(event.node.id)
         if member is not None:
             self.frozen.drop(member.greeting.nonce)
         if not self.admitted:
@@ -319,11 +302,12 @@ class Membership(SessionKeeper):
     async def _member_left(self, member: Member) -> None:
         if self._ending:
             return
-        if (
-            self.state.status is ClusterStatus.OK
-            and member.node.space
-            and not any(other.node.space for other in self.members())
-        ):
+        last = member.node.space and not any(other.node.space for other in self.members())
+        if last and self.state.status is ClusterStatus.OK:
+            if self.witness:  # it joins anew, and then waits for the storage node that was the last to serve
+                self._give_up = True
+                self._stop_serving()
+                return
             logger.info("only gateway nodes are remaining, exiting")
             self._lifecycle.stop(0, "only gateway nodes are remaining, exiting")
             return
@@ -392,7 +376,7 @@ class Membership(SessionKeeper):
             return
         node, nonce = joiner.node.id, joiner.greeting.nonce
         self._deciding = (node, nonce)
-        reason = refusal(self.state, self._members, joiner)
+        reason = refusal(self.state, self._members, joiner) or self.objection(joiner)
         doubts = self.distrusted is not None or self.guard.is_suspect(joiner)
         if reason is None and doubts and node != self.state.me.id and self._tasks is not None:
             self._tasks.start_soon(self._look_at, joiner)
@@ -414,12 +398,15 @@ class Membership(SessionKeeper):
             logger.warning("node=%s is refused: %s", node.text, reason)
             self._send_soon(messages.REFUSE, node=node.pack(), nonce=nonce, why=reason)
 
+    def _decided(self, node: NodeId) -> None:
+        if self._deciding is not None and self._deciding[0] == node:
+            self._deciding = None
+
     def _judged(self, sender: NodeId, fields: Fields) -> Member | None:
         """The member that a verdict is about, unless it is not valid (any more)."""
         node = messages.node_id_field(fields, "node")
         member = self._members.get(node)
-        if self._deciding is not None and self._deciding[0] == node:
-            self._deciding = None
+        self._decided(node)
         if member is None or not member.pending or member.greeting.nonce != messages.integer(fields, "nonce"):
             return None
         if self.admitted and self.members()[0].node.id != sender:
@@ -539,9 +526,7 @@ class Membership(SessionKeeper):
             time = transfer.epoch_time or self.log.time(transfer.epoch)
             await self.log.write(transfer.epoch, transfer.epoch_nodes, time, self.classes)
         ring = self._ring()
-        state.install(
-            status=transfer.status, epoch=transfer.epoch, members=tuple(m.node for m in self.members()), ring=ring
-        )
+        state.install(status=transfer.status, epoch=transfer.epoch, members=self._nodes(), ring=ring)
         if transfer.status is ClusterStatus.OK:
             if transfer.lifted:
                 self._backend.recovery.membership_changed(Ring(transfer.before_nodes, self.classes), True)
@@ -580,11 +565,12 @@ class Membership(SessionKeeper):
 
     # ---- epochs
 
+    def _nodes(self) -> tuple[Node, ...]:
+        return tuple(member.node for member in self.members())
+
     def _ring(self) -> Ring:
         auto = ClusterFlag.AUTO_VNODES in self.state.flags if self.state.ctime else self.auto_vnodes
-        return weighted_ring(
-            [member.node for member in self.members()], self.state.mode, auto=auto, classes=self.classes
-        )
+        return weighted_ring(self._nodes(), self.state.mode, auto=auto, classes=self.classes)
 
     async def _refresh(self, *, changed: bool) -> None:
         """Status, epoch and ring follow the members.
@@ -620,7 +606,7 @@ class Membership(SessionKeeper):
             await self._refresh(changed=False)
 
     def _install_ring(self) -> None:
-        self.state.install(members=tuple(member.node for member in self.members()), ring=self._ring())
+        self.state.install(members=self._nodes(), ring=self._ring())
 
     async def lift(self, change: Callable[[], None] = lambda: None) -> None:
         """A new epoch of the present members stands, the cluster runs, and recovery from the previous epoch began.
@@ -636,10 +622,9 @@ class Membership(SessionKeeper):
         self.epoch_nodes = ring.nodes
         await self.metadata.begin(epoch)
         await self.log.write(epoch, ring.nodes, int(self._clock.time()), self.classes)
+        await witnessed(self.log, epoch, old_ring, ring, self._witnesses)
         change()
-        state.install(
-            status=ClusterStatus.OK, epoch=epoch, members=tuple(member.node for member in self.members()), ring=ring
-        )
+        state.install(status=ClusterStatus.OK, epoch=epoch, members=self._nodes(), ring=ring)
         self.log.clean = False
         logger.info("epoch=%d members=%d zones=%d", epoch, len(ring.nodes), ring.zones)
         self._backend.recovery.membership_changed(old_ring, True)
@@ -647,13 +632,17 @@ class Membership(SessionKeeper):
         if self.oldest:
             self._send_soon(messages.STAMP, e=self.log.stamp())
 
+    def _witnesses(self) -> list[NodeId]:
+        others = () if self.gateway else self.members()
+        return [one.node.id for one in others if one.greeting.witness and not self._is_leaving(one.node.id)]
+
     async def _resume(self) -> None:
         """Exactly the members of the newest epoch are back: the cluster runs in that epoch."""
         state = self.state
         await self._start_serving(self.epoch_nodes, state.epoch)
         await self.metadata.begin(state.epoch)
         ring = self._ring()
-        state.install(status=ClusterStatus.OK, members=tuple(member.node for member in self.members()), ring=ring)
+        state.install(status=ClusterStatus.OK, members=self._nodes(), ring=ring)
         logger.info("epoch=%d continues, members=%d", state.epoch, len(ring.nodes))
         self._continue_epoch(ring)
         self._fetch_epochs()
@@ -677,9 +666,7 @@ class Membership(SessionKeeper):
         await self.metadata.begin(1)
         await self.log.write(1, ring.nodes, time, self.classes)
         await self.guard.serving()
-        state.install(
-            status=ClusterStatus.OK, epoch=1, members=tuple(member.node for member in self.members()), ring=ring
-        )
+        state.install(status=ClusterStatus.OK, epoch=1, members=self._nodes(), ring=ring)
 
     async def _start_serving(self, before: tuple[Node, ...], epoch: int, *, lifted: bool = False) -> None:
         """The disks of this sheep are fit for the running cluster; done once per membership.
@@ -705,5 +692,4 @@ class Membership(SessionKeeper):
         try:
             await self.complete_epochs()
         except Exception as error:
-            # STAT_CLUSTER tries again; an incomplete log loses nothing but history.
-            logger.warning("older epochs could not be fetched: %s", error)
+            logger.warning("older epochs could not be fetched: %s", error)  # STAT_CLUSTER tries again

@@ -62,6 +62,9 @@ class ManagedOrders(Orders):
                 return await self._management.volume_users(name)
             return await self._management.snapshot_users((name, snapshot))
 
+    async def cancel_job(self, job: str) -> None:
+        await self._management.cancel_job(job)
+
 
 @contextmanager
 def _classic_words() -> Iterator[None]:

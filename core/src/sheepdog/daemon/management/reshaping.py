@@ -12,11 +12,8 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Awaitable, Callable
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, replace
 from functools import partial
-from typing import Any
-
-import anyio
 
 from sheepdog.daemon.admin.room import Room
 from sheepdog.daemon.catalog.interface import VolumeContents
@@ -25,39 +22,28 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section
 from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.jobs.kinds import Kind, Progress, Work
 from sheepdog.daemon.management.move_checks import MoveChecks
 from sheepdog.daemon.management.scheme_switch import SchemeSwitch
-from sheepdog.errors import ConfigError, InvalidParameters, RequestError, SheepdogError
+from sheepdog.errors import ConfigError, InvalidParameters, RequestError
 from sheepdog.model.disk_classes import class_name
 from sheepdog.model.features import Feature
 from sheepdog.model.inode import InodeHeader
+from sheepdog.model.jobs import BY_OPERATOR, CANCELLED, DELETED, DONE, REPLACED, JobRecord, Outcome
 from sheepdog.model.policy import CopyPolicy
-from sheepdog.model.reshaping import Intent, cancelled_text
-from sheepdog.model.settings import FLATTENING, MOVING, Change
+from sheepdog.model.reshaping import Intent
+from sheepdog.model.settings import FLATTENING, IDENTITY, MOVING, Change
 from sheepdog.model.vdi_lookup import LookupResult
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
-LOOK_S = 0.25
-RETRY_S = 1.0
-PATIENCE_S = 5.0  # after which a job says why it waits
-AT_ONCE = 4  # jobs; the others wait
 
-
-@dataclass(slots=True)
-class _Progress:
-    done: int = 0
-    total: int = 1
-    obstacle: str = ""
-    since: float = 0.0  # of the obstacle
-
-    def report(self, done: int, total: int) -> None:
-        self.done, self.total = done, max(total, 1)
-
-
-class Reshaping:
+class Reshaping(Kind):
     """Serves the commands about moves and flattening, and does their work while this sheep leads."""
+
+    name = "reshaping"
+    look_s = 1.0
 
     def __init__(
         self,
@@ -82,9 +68,11 @@ class Reshaping:
         self._contents = contents
         self._dice = dice
         self._spawn = spawn
-        self._working: dict[str, _Progress] = {}  # by token
-        self._places = anyio.Semaphore(AT_ONCE)
+        self._jobs = vdis.jobs
+        self._recorded = 0  # the epoch in which the inodes of moved volumes were checked
         self._settings.follow(MOVING, self._moves_changed)
+        self._settings.follow(FLATTENING, lambda _: self._jobs.wake())
+        self._jobs.add(self)
         self.handlers: dict[str, Callable[[Fields], Awaitable[Fields]]] = {
             "recode": partial(self._start, MOVING),
             "flatten": partial(self._start, FLATTENING),
@@ -105,20 +93,16 @@ class Reshaping:
 
     def _moves_changed(self, name: bytes | None) -> None:
         self._spawn(self._retain)  # not at once, because a rename removes the setting before it puts it back
+        self._jobs.wake()
 
     async def _retain(self) -> None:
         self._switch.retain(self._intents().keys())
 
-    def jobs(self) -> list[dict[str, Any]]:  # Any: as ``Jobs.told``
-        """Every member lists all jobs, so that none seems to have finished while its leader is down."""
-        found = []
-        for token, (_, name, intent) in self._intents().items():
-            now = self._working.get(token, _Progress(total=0))
-            waits = now.obstacle and anyio.current_time() - now.since > PATIENCE_S
-            what = intent.job_text(name) + (f", which waits: {now.obstacle}" if waits else "")
-            fields = {"who": self._state.me.id.text, "began": 0, "unit": "objects"}
-            found.append({"id": intent.job_id, "what": what, "done": now.done, "total": now.total, **fields})
-        return found
+    def _work(self, name: bytes, intent: Intent) -> Work:
+        return Work(intent.job_id, intent.job_text(name), self._settings.text(IDENTITY, name) or "")
+
+    def _ended(self, name: bytes, intent: Intent, outcome: Outcome) -> Change:
+        return self._jobs.records.ended(self.name, self._work(name, intent), outcome)
 
     # ---- commands
 
@@ -154,8 +138,13 @@ class Reshaping:
         expect_vid(messages.integer(fields, "vid"), found.found()[0])
         return found
 
-    async def _record(self, section: Section, found: LookupResult, subject: str, wanted: CopyPolicy | None) -> Fields:
-        """Records the intent, unless it is there already, and returns its job."""
+    async def _record(
+        self, section: Section, found: LookupResult, subject: str, wanted: CopyPolicy | None, why: str = REPLACED
+    ) -> Fields:
+        """Records the intent, unless it is there already, and returns its job.
+
+        :param why: the move that was under way has ended.
+        """
         _, header = found.found()
         self._vdis.refuse_incomplete(header.name, b"", 0)
         intent, now = self._intent(subject, header.name), CopyPolicy(header.nr_copies, header.copy_policy)
@@ -165,8 +154,10 @@ class Reshaping:
             await self._state.require(Feature.RECODING)
             await self._bind(wanted.policy)
         if intent is None or intent.redundancy != wanted:
+            changes = [] if intent is None else [self._ended(header.name, intent, Outcome(CANCELLED, why))]
             intent = Intent.new(self._dice.getrandbits(48), wanted, former)
-            await self._settings.change_even_if_full([Change(subject, header.name, intent.pack())])
+            changes.append(self._jobs.records.started(self.name, self._work(header.name, intent)))
+            await self._settings.change_even_if_full([Change(subject, header.name, intent.pack()), *changes])
         await self._renew(section, found, wanted)
         return {"id": intent.job_id, "what": intent.job_text(header.name)}
 
@@ -179,7 +170,7 @@ class Reshaping:
             intent = self._intent(MOVING, header.name)
             answer = {"class": await self._cancel_class_move(header.name, vid), "redundancy": None}
             if intent is not None and intent.former is not None:
-                answer["redundancy"] = await self._record(section, found, MOVING, intent.former)
+                answer["redundancy"] = await self._record(section, found, MOVING, intent.former, BY_OPERATOR)
             elif intent is not None:
                 raise InvalidParameters("this move does not record the former redundancy; move the volume back to it")
         await self._vdis.barrier.wait()
@@ -192,7 +183,8 @@ class Reshaping:
             name = (await self._look_up(section, fields)).found()[1].name
             running = self._intent(FLATTENING, name)
             if running is not None:
-                await self._settings.change_even_if_full([Change(FLATTENING, name, cancelled_text(running.job_id))])
+                ended = self._ended(name, running, Outcome(CANCELLED, BY_OPERATOR))
+                await self._settings.change_even_if_full([Change(FLATTENING, name, None), ended])
         await self._vdis.barrier.wait()
         return {"cancelled": running is not None}
 
@@ -209,52 +201,41 @@ class Reshaping:
 
     # ---- the work
 
-    async def run(self, leads: Callable[[], bool]) -> None:
-        """Starts the work of each intent while this sheep leads. Runs until it is cancelled."""
-        recorded = 0
-        while True:
-            await anyio.sleep(LOOK_S)
-            if (self._settings.of(MOVING) or self._settings.of(FLATTENING)) and self._state.settings_complete:
-                for token in self._intents().keys() - self._working.keys() if leads() else ():
-                    self._working[token] = _Progress()
-                    self._spawn(self._work, token, leads)
-            elif self._state.epoch != recorded and leads() and not self._working:
-                recorded = self._state.epoch  # every switch begins an epoch
-                self._spawn(self._record_all)
+    def wanted(self) -> list[Work]:
+        return [self._work(name, intent) for _, name, intent in self._intents().values()]
 
-    async def _record_all(self) -> None:
-        try:
+    async def look(self) -> None:
+        """Every switch begins an epoch. Once in each, the inodes of moved volumes get the redundancy that they have."""
+        if self._state.epoch != self._recorded and self._jobs.leads() and not self._intents():
+            self._recorded = self._state.epoch
             await self._switch.record_all()
-        except SheepdogError as error:
-            logger.info("the inodes of moved volumes are checked again in the next epoch: %s", error)
 
-    async def _work(self, token: str, leads: Callable[[], bool]) -> None:
-        progress = self._working[token]
+    async def cancel(self, number: str) -> None:
+        for subject, name, intent in self._intents().values():
+            if intent.job_id == number:
+                await (self._cancel_move if subject == MOVING else self._cancel_flatten)({"name": name})
+
+    async def outcome(self, number: str, record: JobRecord) -> Outcome:
+        """The volume was deleted, or a node of release 1.2 has finished or replaced the job."""
+        name = self._settings.name_of(record.target)
+        if not name:
+            return Outcome(CANCELLED, DELETED)
+        _, header = await self._vdis.find(name, b"", 0, incomplete=True)
+        reached = record.what.endswith(f" {CopyPolicy(header.nr_copies, header.copy_policy)}")
+        return Outcome(DONE) if reached or not number.startswith("move-") else Outcome(CANCELLED, REPLACED)
+
+    async def step(self, work: Work, progress: Progress) -> None:
+        """One round."""
+        token = work.id.partition("-")[2]
+        progress.total = max(progress.total, 1)
 
         def wanted() -> bool:
-            return leads() and token in self._intents()
+            return self._jobs.leads() and token in self._intents()
 
-        try:
-            while wanted():
-                try:
-                    async with self._places:
-                        await self._round(token, progress, wanted)
-                except SheepdogError as error:
-                    if str(error) != progress.obstacle:
-                        logger.info("job %s waits: %s", token, error)
-                    progress.since = progress.since if progress.obstacle else anyio.current_time()
-                    progress.obstacle = str(error)
-                    await anyio.sleep(RETRY_S)
-        finally:
-            del self._working[token]
-
-    async def _round(self, token: str, progress: _Progress, wanted: Callable[[], bool]) -> None:
         def report(done: int, total: int) -> None:
             if not wanted():
                 raise RequestError("the job has ended", result=Result.AGAIN)
-            if done > progress.done:
-                progress.obstacle = ""
-            progress.report(done, total)
+            progress.report(done, max(total, 1))
 
         async with self._vdis.sections.exclusive() as section:
             if not wanted():
@@ -279,7 +260,9 @@ class Reshaping:
             now = await self._vdis.lookup(section, name)
             not_rolled_back = self._state.vdis.descends(now.vid, working.vdi_id)
             if self._settings.text(subject, name) == intent.pack() and not_rolled_back:
-                await self._settings.change_even_if_full([Change(subject, name, None)])
+                await self._settings.change_even_if_full(
+                    [Change(subject, name, None), self._ended(name, intent, Outcome(DONE))]
+                )
                 logger.info("the %s has finished", intent.job_text(name))
 
     async def _generations(self, name: bytes) -> frozenset[int]:

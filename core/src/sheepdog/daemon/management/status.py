@@ -1,4 +1,4 @@
-"""The commands that report health, nodes and jobs (docs/reference/wire-protocol.md#management-commands)."""
+"""The commands that report health, nodes and deletions (docs/reference/wire-protocol.md#management-commands)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PAGE_BYTES_MAX = 240 * 1024
 
 
 class Status:
-    """Serves ``health``, ``nodes``, ``jobs`` and ``wait``."""
+    """Serves ``health``, ``nodes`` and ``wait``."""
 
     def __init__(self, vdis: Vdis, overview: ClusterOverview, peers: PeerCaller) -> None:
         self._vdis = vdis
@@ -38,7 +38,7 @@ class Status:
         disks = [disk for member in state.members for disk in member.disks if not disk.failure]
         problems = [[one.severity, one.about, _bytes(one.text), _bytes(one.advice)] for one in state.problems]
         return {
-            "state": state.health, "problems": _fitting(problems), "serving": state.serving, "epoch": state.epoch,
+            "state": state.health, "problems": fitting(problems), "serving": state.serving, "epoch": state.epoch,
             "redundancy": state.copies, "size_bytes": sum(disk.size_bytes for disk in disks),
             "free_bytes": sum(disk.free_bytes for disk in disks),
             **({"objects": astuple(state.census.objects)} if fields.get("census") and state.census.counted else {}),
@@ -51,23 +51,19 @@ class Status:
         rows = [_node(member) for member in state.members]
         rows += [_node(MemberState(one.name, 0)) | absent | {"absent_since": one.since} for one in state.absent]
         rest = rows[messages.integer(fields, "skip") :]
-        page = _fitting(rest)
+        page = fitting(rest)
         return {"rows": page, "more": len(page) < len(rest)}
-
-    async def jobs(self, fields: Fields) -> Fields:
-        """The command ``jobs``."""
-        await anyio.sleep(_wait_s(fields, 0))
-        await self._vdis.settings.complete()  # they record some of the jobs
-        return {"jobs": _fitting([{"id": key, **job._asdict()} for key, job in (await self._overview.jobs()).items()])}
 
     async def wait(self, fields: Fields) -> Fields:
         """The command ``wait``."""
         vid, state = messages.integer(fields, "vid"), self._vdis.state
-        if await self._vdis.deletions.wait(vid, _wait_s(fields, WAIT_MS_MAX)):
+        if await self._vdis.deletions.wait(vid, wait_s(fields, WAIT_MS_MAX)):
             return {"left": False}
         runner = state.vdis.going[vid].runner
         if "wait" not in fields:  # as dog of release 1.1 asks
             return {"left": True}
+        if reason := self._vdis.deletions.failure(vid):
+            return {"left": True, "failure": reason}
         if runner != state.me.id and not fields.get("here"):
             body = cbor2.dumps({"do": "wait", "vid": vid, "wait": 0, "here": True, "room": bytes(64)})
             request = Request(VOLUME_ORDER, proto=SHEEP_PROTO_VER, flags=FLAG_WRITE, body=body)
@@ -78,7 +74,8 @@ class Status:
         return {"left": True, "progress": self._vdis.deletions.progress(vid)}
 
 
-def _wait_s(fields: Fields, default_ms: int) -> float:
+def wait_s(fields: Fields, default_ms: int) -> float:
+    """How long the client wants the command to wait."""
     return min(messages.integer(fields, "wait", default_ms), WAIT_MS_MAX) / 1000
 
 
@@ -96,7 +93,7 @@ def _bytes(text: str) -> bytes:
     return text.encode("utf-8", "surrogateescape")
 
 
-def _fitting(rows: Sequence[object]) -> Sequence[object]:
+def fitting(rows: Sequence[object]) -> Sequence[object]:
     """The first rows, as far as they fit into one answer."""
     room = PAGE_BYTES_MAX
     for count, row in enumerate(rows):

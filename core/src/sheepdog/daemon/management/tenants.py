@@ -202,14 +202,19 @@ class Tenants:
         return await handler(fields)
 
     async def _jobs(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
-        jobs = (await handler(fields))["jobs"]
+        answer = await handler(fields)
         own = {
             intent.job_id
             for subject in (FLATTENING, MOVING)
             for name, setting in self._settings.of(subject).items()
             if self._listing.contains(scope, name) and (intent := Intent.unpack(setting.text))
         }
-        return {"jobs": [job for job in jobs if job["id"] in own]}
+
+        def is_own(job: Fields) -> bool:
+            name = self._settings.name_of(job.get("target", "")) if job.get("kind") == "reshaping" else b""
+            return job["id"] in own or (bool(name) and self._listing.contains(scope, name))
+
+        return answer | {"jobs": list(filter(is_own, answer["jobs"]))}
 
     # ---- volumes
 

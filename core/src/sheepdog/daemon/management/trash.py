@@ -17,16 +17,16 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from statistics import median_high, median_low
 
-import anyio
-
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.catalog.interface import ListedVdi
 from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section
+from sheepdog.daemon.jobs.kinds import Kind, Progress, Work
 from sheepdog.daemon.management.listing import Listing, visible_bytes
 from sheepdog.errors import InvalidParameters, SheepdogError, VdiExists, VdiNotFound
+from sheepdog.model import jobs
 from sheepdog.model.attachments import Attachments, TenantHosts
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.features import Feature
@@ -60,12 +60,16 @@ from sheepdog.toolkit.volume_info import decode_name, encode_name
 logger = logging.getLogger(__name__)
 
 MOVED = "vdi.trashed"
-LOOK_S = 10.0
+EXPIRY = Work("trash-expiry", "purge of expired volumes from the trash")
 KEPT = (LABELS, LIMIT, SCHEDULE, CACHE, ATTACHED)  # the settings that a restore brings back
 
 
-class Trash:
+class Trash(Kind):
     """Serves ``trash``, ``trash-retention``, ``restore`` and ``purge``, and purges what has expired."""
+
+    name = "trash expiry"
+    look_s = 10.0
+    recurs = True
 
     def __init__(
         self, vdis: Vdis, listing: Listing, ask: Callable[[Sequence[Node]], Awaitable[list[Member]]], clock: Clock
@@ -77,6 +81,8 @@ class Trash:
         self._listing = listing
         self._ask = ask
         self._clock = clock
+        self._expired: list[Trashed] = []
+        vdis.jobs.add(self)
         vdis.sections.register(MOVED, self._apply_moved)
         vdis.settlers[TRASHING] = self._settle
 
@@ -256,21 +262,26 @@ class Trash:
 
     # ---- expiry
 
-    async def run(self, leads: Callable[[], bool]) -> None:
-        """Purges what has expired, while this sheep leads. Runs until it is cancelled."""
-        while True:
-            await anyio.sleep(LOOK_S)
-            try:
-                if leads() and self._settings.of(TRASHED):
-                    await self._expire()
-            except SheepdogError as error:
-                logger.info("the trash cannot be emptied now: %s", error)
+    async def look(self) -> None:
+        expired = []
+        if self._vdis.jobs.leads() and self._settings.of(TRASHED):
+            now, deleted = median_low(await self._times()), self._state.vdis.deleted
+            expired = [entry for entry in self._records() if entry.expires <= now or entry.vid in deleted]
+        self._expired = expired
 
-    async def _expire(self) -> None:
-        now = median_low(await self._times())
-        for entry in self._records():
-            if entry.expires <= now or entry.vid in self._state.vdis.deleted:
-                async with self._vdis.sections.exclusive() as section:
-                    if self._settings.text(TRASHED, entry.id.encode()) == entry.pack():
-                        logger.info("purging %s (id %s) from the trash", entry.name, entry.id)
-                        await self._purge(section, entry)
+    def wanted(self) -> list[Work]:
+        return [EXPIRY] if self._expired else []
+
+    async def step(self, work: Work, progress: Progress) -> jobs.Outcome:
+        expired = self._expired
+        for number, entry in enumerate(expired):
+            progress.report(number, len(expired))
+            async with self._vdis.sections.exclusive() as section:
+                if self._settings.text(TRASHED, entry.id.encode()) == entry.pack():
+                    logger.info("purging %s (id %s) from the trash", entry.name, entry.id)
+                    await self._purge(section, entry)
+        self._expired = []
+        return jobs.Outcome(jobs.DONE)
+
+    async def cancel(self, number: str) -> None:
+        raise InvalidParameters("the expiry cannot be cancelled; restore the volumes that you want to keep")

@@ -40,12 +40,12 @@ AUDITED = frozenset(
 _QUERIES = (
     "users", "wait", "attributes", "find-attributes", "objects", "job", "settings", "status", "hosts", "describe",
     "list", "changes", "defaults", "health", "nodes", "jobs", "nvme-target", "node-states", "capacity",
-    "classes", "versions", "stage", "staged", "stage-shard", "quota", "tenants",
+    "classes", "versions", "stage", "staged", "stage-shard", "quota", "tenants", "quorum",
 )  # fmt: skip
 _FIELDS = (
     "then", "name", "names", "new", "tag", "id", "force", "policy", "plugin", "step", "keys", "mode", "group", "host",
     "shared", "all", "volumes", "snapshot", "size", "seconds", "disk", "cancel", "lost", "dry_run", "identity",
-    "trash", "redundancy", "class",
+    "trash", "redundancy", "class", "job", "server",
 )  # fmt: skip
 
 

@@ -309,6 +309,7 @@ class SimulatedSheep:
         self.storedir = SimulatedStoreDirectory(simulation.mode)
         self.notes = SimulatedNotes()
         self.identity = Identity()
+        self.witness = False  # for a gateway
         self.resume_after_s = 0
         self.disk_class = ""  # of all its disks
         self.recovery_delay_s = simulation.recovery_delay_s
@@ -362,7 +363,7 @@ class SimulatedSheep:
         config = SheepConfig(
             base="/simulated", disks=tuple(self.paths), nosync=simulation.nosync, vnode_mode=simulation.mode,
             gateway=self.gateway, resume_after_s=self.resume_after_s, recovery_delay_s=self.recovery_delay_s,
-            disk_classes=(("/", self.disk_class),),
+            disk_classes=(("/", self.disk_class),), witness=self.witness,
         )  # fmt: skip
         self.sheep = Sheep(node, config, parts)
         self._executor = executor

@@ -64,6 +64,13 @@ groups:
         annotations:
           summary: The redundancy of the data in {{ $labels.job }} is unknown
           description: '"dog cluster health" says why the objects are not counted.'
+      - alert: SheepdogJobFailed
+        expr: max by (job) (sheepdog_problems{about="job"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A job of {{ $labels.job }} has failed or is stuck
+          description: '"dog cluster jobs --all" shows the reason.'
       - alert: SheepdogSilent
         expr: max by (job) (sheepdog_problems{about="silent"}) > 0
         for: 1m

@@ -53,12 +53,18 @@ async def usage(api: Api, after: After = "", limit: Limit = LIMIT) -> UsagePage:
 
 
 @routes("GET", "/jobs")
-async def list_jobs(api: Api, after: After = "", limit: Limit = LIMIT) -> Page[Job]:
-    """Lists the long work that is in progress."""
-    return paged(await api.list_jobs(), lambda job: job.id, after, limit)
+async def list_jobs(api: Api, after: After = "", limit: Limit = LIMIT, finished: bool = False) -> Page[Job]:
+    """Lists the long work that is in progress, and with `finished` the jobs that have ended within the last day."""
+    return paged(await api.list_jobs(finished=finished), lambda job: job.id, after, limit)
 
 
 @routes("GET", "/jobs/{job}")
 async def get_job(api: Api, job: str) -> Job:
-    """Returns the progress of a job. After its end, a deletion is `finished`, and any other job gets 404."""
+    """Returns the progress of a job, and for a day after its end the outcome in `state` and `reason`."""
     return await api.get_job(job)
+
+
+@routes("POST", "/jobs/{job}/cancel")
+async def cancel_job(api: Api, job: str) -> Job:
+    """Cancels a job, or dismisses one that has failed. A move goes back in a new job."""
+    return await api.cancel_job(job)

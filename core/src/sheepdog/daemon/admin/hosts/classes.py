@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import asdict, replace
 
 from sheepdog.daemon.admin.hosts.class_maps import ClassMaps
+from sheepdog.daemon.admin.hosts.class_moves import ClassMoves
 from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, unsafe
 from sheepdog.daemon.admin.room import Room, Sizes
 from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
@@ -23,6 +24,7 @@ from sheepdog.model.capacity import FULL, SpacePlan, shares
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.disk_classes import ANY, CLASSES_MAX, MOVED_MAX, ClassMap, Move, class_name
 from sheepdog.model.features import Feature
+from sheepdog.model.jobs import BY_OPERATOR, REPLACED
 from sheepdog.model.node import NodeId
 from sheepdog.model.plural import plural
 from sheepdog.model.policy import data_strips
@@ -52,6 +54,7 @@ class DiskClasses:
         self._surveyor = surveyor
         self._backend = backend
         self._room = room
+        self._moves = ClassMoves(vdis, backend, self.take_back)
         vdis.use_class = self._use
         self.handlers: dict[str, Callable[[Fields], Awaitable[Fields]]] = {
             "move": self._move,
@@ -66,17 +69,12 @@ class DiskClasses:
         zones that it has, and those that its volumes need; ``moves``: epoch, volume name and class of each move that
         has not finished.
         """
-        state, clean_epoch = self._state, self._backend.recovery.clean_epoch
-        moves = {
-            move.epoch: (move.epoch, living.name, move.disk_class)
-            for anchor, move in state.ring.classes.moved.items()
-            if move.epoch > clean_epoch and (living := state.vdis.get(next(state.vdis.living(anchor), 0)))
-        }
+        state = self._state
         return {
             "disk_classes": dict(state.disk_classes),
             "class_sizes": self._maps.own_sizes(),
             "class_zones": {name: (state.ring.of_class(name).zones, n) for name, n in class_widths(state).items()},
-            "moves": sorted(moves.values())[:MOVES_TOLD_MAX],
+            "moves": sorted(self._moves.unfinished().values())[:MOVES_TOLD_MAX],
         }
 
     async def _list(self, fields: Fields) -> Fields:
@@ -126,7 +124,7 @@ class DiskClasses:
         sizes = await self._room.sizes([known.vid for known in family])
         return asdict(await self._check_room(survey, self._state.class_of(vid), name, family, sizes))
 
-    async def cancel(self, volume: bytes, vid: int) -> Fields | None:
+    async def take_back(self, volume: bytes, vid: int) -> Fields | None:
         """Moves the volume back if it is on its way to another class. The caller holds the cluster-wide lock.
 
         Returns the answer of that move with its ``class``, or ``None`` if there was nothing to cancel.
@@ -134,7 +132,9 @@ class DiskClasses:
         former = await self._former_class(vid)
         if former == self._state.class_of(vid):
             return None
-        return self._job(await self._move_family(self._family(volume, vid), vid, former, {})) | {"class": former}
+        return self._job(await self._move_family(self._family(volume, vid), vid, former, {}, BY_OPERATOR)) | {
+            "class": former
+        }
 
     async def _former_class(self, vid: int) -> str:
         """The class in the last clean epoch, on whose disks the volume still has its shards."""
@@ -144,8 +144,13 @@ class DiskClasses:
     def _family(self, volume: bytes, vid: int) -> list[VdiState]:
         return [known for known in self._state.vdis.states() if known.name == volume or known.vid == vid]
 
-    async def _move_family(self, family: list[VdiState], vid: int, name: str, sizes: Mapping[int, Sizes]) -> set[int]:
-        """Returns the anchors. The way back from an unfinished move needs no room, and is never refused."""
+    async def _move_family(
+        self, family: list[VdiState], vid: int, name: str, sizes: Mapping[int, Sizes], why: str = REPLACED
+    ) -> set[int]:
+        """Returns the anchors. The way back from an unfinished move needs no room, and is never refused.
+
+        :param why: a move that was under way has ended.
+        """
         anchors = set(self._anchors(family))
         back = name == await self._former_class(vid) != self._state.class_of(vid)
 
@@ -157,7 +162,8 @@ class DiskClasses:
             return self._with_move(classes, anchors, Move(name, survey.epoch + 1), survey.clean_epoch)
 
         if any(self._state.class_of(anchor) != name for anchor in anchors):
-            await self._change(moved)
+            async with self._moves.recorded(why):
+                await self._change(moved)
         return anchors
 
     def _job(self, anchors: set[int]) -> Fields:

@@ -29,6 +29,7 @@ from sheepdog.daemon.admin.hosts.capacity import ClusterCapacity, ListVolumes
 from sheepdog.daemon.admin.hosts.disk_draining import DiskDrains
 from sheepdog.daemon.admin.hosts.draining import HostDrains
 from sheepdog.daemon.admin.hosts.maintenance import HostMaintenance
+from sheepdog.daemon.admin.hosts.records import HostRows
 from sheepdog.daemon.admin.hosts.removal import HostRemoval
 from sheepdog.daemon.admin.hosts.survey import Surveyor
 from sheepdog.daemon.cluster import messages
@@ -36,6 +37,7 @@ from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend, Lifecycle, Spawn
+from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.hosts import NodeState, nodes_of
@@ -55,6 +57,8 @@ class HostCommands:
         lifecycle: Lifecycle,
         surveyor: Surveyor,
         list_volumes: ListVolumes,
+        jobs: Runner,
+        rows: HostRows,
         clock: Clock,
         spawn: Spawn,
     ) -> None:
@@ -64,9 +68,10 @@ class HostCommands:
         self._barrier = barrier
         self._backend = backend
         self._surveyor = surveyor
+        self._rows = rows
         self._maintenance = HostMaintenance(state, membership, settings, self._surveyor, backend.recovery, clock, spawn)
-        self._drains = HostDrains(state, membership, settings, self._surveyor, spawn)
-        self._disk_drains = DiskDrains(state, settings, self._surveyor, backend, spawn)
+        self._drains = HostDrains(state, membership, settings, self._surveyor, backend.recovery, jobs, spawn)
+        self._disk_drains = DiskDrains(state, settings, self._surveyor, backend, jobs)
         self._removal = HostRemoval(state, membership, settings, self._surveyor, lifecycle, spawn)
         self._capacity = ClusterCapacity(state, membership, self._surveyor, list_volumes, backend.executor, spawn)
         self.handlers: dict[str, Callable[[Fields], Awaitable[Fields]]] = {
@@ -124,7 +129,7 @@ class HostCommands:
         async with self._sections.exclusive():
             nodes = await self._named(fields)
             if cancel:
-                await (self._disk_drains.cancel(nodes, disk) if disk else self._drains.cancel(nodes))
+                await (self._disk_drains.end(nodes, disk) if disk else self._drains.end(nodes))
             elif disk:
                 nodes = [await self._disk_drains.begin(nodes, disk)]
             else:
@@ -181,6 +186,7 @@ class HostCommands:
                 draining_disk=self._disk_drains.path(node.id),
                 removed=node.id.text in removed,
                 revoked=self._removal.is_revoked(node.id),
+                **asdict(self._rows.of(node.id)),
             )
             for node in sorted((members.get(node.id, node) for node in nodes), key=lambda node: node.id)
         ]

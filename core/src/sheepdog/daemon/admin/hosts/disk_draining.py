@@ -11,11 +11,15 @@ import logging
 import anyio
 
 from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, unsafe
-from sheepdog.daemon.interfaces import Backend, Spawn
+from sheepdog.daemon.interfaces import Backend
+from sheepdog.daemon.jobs.kinds import Kind, Progress, Work
+from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import InvalidParameters, RequestError, SheepdogError
+from sheepdog.errors import InvalidParameters, RequestError
 from sheepdog.model.capacity import FULL, SpacePlan
+from sheepdog.model.hosts import split_host
+from sheepdog.model.jobs import BY_OPERATOR, CANCELLED, DONE, FAILED, JobRecord, Outcome
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.settings import DRAINING_DISK, Change
 from sheepdog.wire.results import Result
@@ -26,20 +30,25 @@ LOOK_S = 1.0
 AGAIN_LOOKS = 30  # between two recoveries, while some shards cannot be moved
 
 
-class DiskDrains:
+def _work(node: NodeId, path: str) -> Work:
+    return Work(f"disk-drain-{node.text}", f"drain of disk {path}", node.text, node)
+
+
+class DiskDrains(Kind):
     """The disks that are drained, at most one of each node."""
 
+    name = "disk drain"
+
     def __init__(
-        self, state: SheepState, settings: Settings, surveyor: Surveyor, backend: Backend, spawn: Spawn
+        self, state: SheepState, settings: Settings, surveyor: Surveyor, backend: Backend, jobs: Runner
     ) -> None:
         self._state = state
         self._settings = settings
         self._surveyor = surveyor
         self._backend = backend
-        self._spawn = spawn
-        self._running = False
-        self._applied = False  # the store has been told
-        settings.follow(DRAINING_DISK, lambda _: self._changed())
+        self._jobs = jobs
+        jobs.add(self)
+        settings.follow(DRAINING_DISK, lambda _: jobs.wake())
 
     def path(self, node: NodeId) -> str:
         """Of the node's disk that is being drained; empty for none."""
@@ -53,7 +62,9 @@ class DiskDrains:
         """
         node, _ = await self.plan(nodes, path)
         if not self.path(node.id):
-            await self._settings.change([Change(DRAINING_DISK, node.id.text.encode(), path.rstrip("/") or "/")])
+            path = path.rstrip("/") or "/"
+            started = self._jobs.records.started(self.name, _work(node.id, path))
+            await self._settings.change([Change(DRAINING_DISK, node.id.text.encode(), path), started])
         return node
 
     async def plan(self, nodes: list[Node], path: str) -> tuple[Node, SpacePlan]:
@@ -88,45 +99,49 @@ class DiskDrains:
             else:
                 await self._surveyor.check_room(part, [node.id], f"{path} of {node.id.text}")
 
-    async def cancel(self, nodes: list[Node], path: str) -> None:
+    async def end(self, nodes: list[Node], path: str) -> None:
         """The disk will store its share again, unless it has been unplugged already."""
         path = path.rstrip("/") or "/"
         if owners := [node for node in nodes if self.path(node.id) == path]:
             await self._settings.change([Change(DRAINING_DISK, node.id.text.encode(), None) for node in owners])
 
-    # ---- on the node itself
+    # ---- the job, which the node itself runs
 
-    def _changed(self) -> None:
-        if not self._running and self.path(self._state.me.id):
-            self._running = True
-            self._spawn(self._run)
+    def wanted(self) -> list[Work]:
+        names = (split_host(name.decode()) for name in self._settings.of(DRAINING_DISK))
+        nodes = [NodeId.of(host, port or 0) for host, port in names]
+        return [_work(node, self.path(node)) for node in nodes]
 
-    async def _run(self) -> None:
-        while (path := self.path(self._state.me.id)) or self._applied:
-            try:
-                if path and self._state.serving and self._state.settings_complete:
-                    await self._drain(path)
-                if self._applied:
-                    await self._backend.drain_disk(None)
-                    self._applied = False
-            except SheepdogError as error:
-                logger.warning("draining the disk %s will be tried again: %s", path, error)
-            await anyio.sleep(LOOK_S)
-        self._running = False
+    async def outcome(self, number: str, record: JobRecord) -> Outcome:
+        return Outcome(CANCELLED, BY_OPERATOR)
 
-    async def _drain(self, path: str) -> None:
+    async def cancel(self, number: str) -> None:
+        if (work := self.find(number)) is not None:
+            await self._settings.change([Change(DRAINING_DISK, work.target.encode(), None)])
+
+    async def step(self, work: Work, progress: Progress) -> None:
         """Returns when the disk is out of use, or the setting names it no more."""
-        backend, name = self._backend, self._state.me.id.text.encode()
+        await self._settings.complete()
+        backend, name, path = self._backend, work.target.encode(), self.path(self._state.me.id)
+        if not path:
+            return
         version = self._settings.of(DRAINING_DISK)[name].version
         if self._can_leave(path):
             logger.info("draining the disk %s", path)
-            self._applied = True
-            await backend.drain_disk(path)
-            if await self._emptied(path):
-                await backend.unplug(path)
-                logger.info("the disk %s is empty, and was unplugged", path)
+            try:
+                await backend.drain_disk(path)
+                if await self._emptied(path):
+                    await backend.unplug(path)
+                    logger.info("the disk %s is empty, and was unplugged", path)
+            except Exception:
+                await backend.drain_disk(None)
+                raise
+            await backend.drain_disk(None)
         if self.path(self._state.me.id) == path:
-            await self._settings.change([Change(DRAINING_DISK, name, None, version)])
+            stays = backend.store is not None and path in backend.store.weights()
+            outcome = Outcome(FAILED, "it is the last disk of its node") if stays else Outcome(DONE)
+            ended = self._jobs.records.ended(self.name, work, outcome)
+            await self._settings.change([Change(DRAINING_DISK, name, None, version), ended])
 
     def _can_leave(self, path: str) -> bool:
         """It may have failed meanwhile, or all other disks may have."""

@@ -17,12 +17,15 @@ import anyio
 
 from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, names, unsafe
 from sheepdog.daemon.cluster.membership import Membership
-from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.interfaces import Recovery, Spawn
+from sheepdog.daemon.jobs.kinds import Kind, Progress, Work
+from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
 from sheepdog.model.capacity import SpacePlan
 from sheepdog.model.features import Feature
+from sheepdog.model.jobs import BY_OPERATOR, CANCELLED, DONE, JobRecord, Outcome
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.ring import ZONES_MAX
 from sheepdog.model.settings import DRAINING, REMOVED, Change
@@ -30,11 +33,19 @@ from sheepdog.model.settings import DRAINING, REMOVED, Change
 logger = logging.getLogger(__name__)
 
 RETRY_S = 1.0
+LOOK_S = 0.5
 ANNOUNCE_S = 30.0
 
 
-class HostDrains:
-    """The nodes that are drained, as one sheep knows them."""
+def _work(node: str) -> Work:
+    return Work(f"drain-{node}", f"drain of {node}", node)
+
+
+class HostDrains(Kind):
+    """The nodes that are drained, as one sheep knows them. The job only watches what recovery does."""
+
+    name = "drain"
+    at_once = 64
 
     def __init__(
         self,
@@ -42,6 +53,8 @@ class HostDrains:
         membership: Membership,
         settings: Settings,
         surveyor: Surveyor,
+        recovery: Recovery,
+        jobs: Runner,
         spawn: Spawn,
     ) -> None:
         self._state = state
@@ -49,7 +62,10 @@ class HostDrains:
         self._settings = settings
         self._surveyor = surveyor
         self._spawn = spawn
+        self._recovery = recovery
+        self._jobs = jobs
         self._announcing = False
+        jobs.add(self)
         settings.follow(DRAINING, lambda _: self._changed())
         state.observe(self._changed)
 
@@ -71,7 +87,10 @@ class HostDrains:
         zones = self._surveyor.redundancies(survey)[0].shards
         await self._state.require(Feature.DRAIN)
         self._surveyor.check_unchanged(survey)
-        await self._settings.change([Change(DRAINING, node.id.text.encode(), str(zones)) for node in nodes])
+        started = [self._jobs.records.started(self.name, _work(node.id.text)) for node in nodes]
+        await self._settings.change(
+            [*(Change(DRAINING, node.id.text.encode(), str(zones)) for node in nodes), *started]
+        )
 
     async def plan(self, nodes: Collection[Node], away: Collection[NodeId]) -> tuple[Survey, SpacePlan]:
         """Makes the checks of ``begin``, and returns what they have found."""
@@ -89,13 +108,38 @@ class HostDrains:
                 await self._surveyor.check_room(survey.of_class(name), gone, names(nodes))
         return survey, plan
 
-    async def cancel(self, nodes: Collection[Node]) -> None:
+    async def end(self, nodes: Collection[Node]) -> None:
         """The nodes will store their share again."""
         await self._settings.change([Change(DRAINING, node.id.text.encode(), None) for node in nodes])
+
+    # ---- the job
+
+    def wanted(self) -> list[Work]:
+        return [_work(name.decode(errors="replace")) for name in self._settings.of(DRAINING)]
+
+    async def step(self, work: Work, progress: Progress) -> Outcome | None:
+        ring = self._state.ring
+        node = next((node for node in ring.nodes if node.id.text == work.target), None)
+        if work.target not in {one.text for one in await self._surveyor.needed(self._recovery.clean_epoch)}:
+            return Outcome(DONE) if self.find(work.id) else None
+        if node is not None and node.drain_zones and any(one.id == node.id for one in ring.storage):
+            raise unsafe("too few other zones are left")
+        await anyio.sleep(LOOK_S)
+        return None
+
+    async def outcome(self, number: str, record: JobRecord) -> Outcome:
+        removed = record.target.encode() in self._settings.of(REMOVED)
+        return Outcome(DONE) if removed else Outcome(CANCELLED, BY_OPERATOR)
+
+    async def cancel(self, number: str) -> None:
+        async with self._membership.sections.exclusive():
+            if (work := self.find(number)) is not None:
+                await self._settings.change([Change(DRAINING, work.target.encode(), None)])
 
     # ---- on the node itself
 
     def _changed(self) -> None:
+        self._jobs.wake()
         if not self._announcing and self._is_outdated():
             self._announcing = True
             self._spawn(self._announce)

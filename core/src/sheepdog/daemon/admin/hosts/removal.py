@@ -1,8 +1,8 @@
 """Removes nodes for good: takes away their votes and certificates, and records that nobody expects them back.
 
 The votes go first, and everything else is one change of settings, so an interrupted removal can be repeated. A removed
-node that is running stops. If it is started again and can still authenticate, it joins like any other node, because it
-may hold data that the cluster has lost meanwhile.
+node that is running stops. The cluster refuses its directory from then on, unless the operator accepts it, because it
+may hold data that the cluster has lost meanwhile. A node with an empty directory may take the address.
 """
 
 from __future__ import annotations
@@ -12,7 +12,10 @@ from collections import Counter
 from collections.abc import Collection
 
 from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, names, unsafe
+from sheepdog.daemon.cluster.admission import Member
+from sheepdog.daemon.cluster.host_reports import Report
 from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.identity import ACCEPT_FILE
 from sheepdog.daemon.interfaces import Lifecycle, Spawn
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState
@@ -20,7 +23,16 @@ from sheepdog.errors import InvalidParameters, SheepdogError
 from sheepdog.model.hosts import host_of
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.plural import plural
-from sheepdog.model.settings import DRAINING, DRAINING_DISK, HOST_CERTIFICATES, MAINTENANCE, REMOVED, REVOKED, Change
+from sheepdog.model.settings import (
+    DRAINING,
+    DRAINING_DISK,
+    HOST,
+    HOST_CERTIFICATES,
+    MAINTENANCE,
+    REMOVED,
+    REVOKED,
+    Change,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -45,6 +57,7 @@ class HostRemoval:
         self._spawn = spawn
         self._stopping = self._clearing = False
         settings.follow(REMOVED, self._changed)
+        membership.objection = self._objection
         state.observe(self._look)
 
     def names(self) -> list[str]:
@@ -153,8 +166,22 @@ class HostRemoval:
         return [
             *(Change(REMOVED, name, "removed") for name in gone),
             *(Change(REVOKED, key.encode(), "") for key in revoked),
-            *(Change(one, name, None) for one in (MAINTENANCE, DRAINING, DRAINING_DISK) for name in gone),
+            *(Change(one, name, None) for one in (MAINTENANCE, DRAINING, DRAINING_DISK, HOST) for name in gone),
         ]
+
+    def _objection(self, member: Member) -> str | None:
+        """Why the node must stay out."""
+        report = Report.unpack(member.greeting.directory.get("report")) or Report(base="DIRECTORY")
+        if (
+            member.node.id.text.encode() not in self._settings.of(REMOVED)
+            or report.accepted
+            or not member.greeting.ctime
+        ):
+            return None
+        return (
+            f"{member.node.id.text} was removed from the cluster. Take it out of the host's configuration, or start it "
+            f"with an empty directory. To bring it back with its old objects: touch {report.base}/{ACCEPT_FILE}"
+        )
 
     # ---- on the node itself
 
@@ -167,7 +194,13 @@ class HostRemoval:
 
     def _look(self) -> None:
         listed = self._state.me.id.text.encode() in self._settings.of(REMOVED)
-        if listed and self._state.serving and not self._stopping and not self._clearing:
+        if not listed or not self._state.serving or self._stopping or self._clearing:
+            return
+        me = next((one for one in self._membership.members() if one.node.id == self._state.me.id), None)
+        if me is not None and (why := self._objection(me)):  # it has joined while the cluster waited for members
+            self._stopping = True
+            self._lifecycle.stop(1, why)
+        else:
             self._clearing = True
             self._spawn(self._clear)
 

@@ -1,0 +1,147 @@
+"""``dog cluster restore-quorum``: the surviving hosts go on after most Raft voters are lost for good.
+
+One survivor becomes the only voter, the others follow it, the cluster starts without the lost hosts, and the voters
+grow again. Each step looks at the present state, so the same command continues after an interruption.
+"""
+
+from __future__ import annotations
+
+import socket
+import sys
+import time
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Annotated, Any, TypeAlias
+
+from typer import Option, Typer
+
+from sheepdog.client.connection import Connection
+from sheepdog.client.orders import order
+from sheepdog.errors import ConfigError, ProtocolError, TransportError
+from sheepdog.model.plural import plural
+from sheepdog_cli.dog.cluster.admin import force_start
+from sheepdog_cli.dog.cluster.ask_members import ANSWER_S, SIDE_BY_SIDE
+from sheepdog_cli.dog.management import failing
+from sheepdog_cli.dog.output import QUESTION, confirm
+from sheepdog_cli.dog.session import Session, as_text, fail
+from sheepdog_cli.sheep.setup.voters import balance
+
+JOIN_S = 90.0
+LOOK_S = 0.5
+ROOM_BYTES = 64 << 10
+
+Answer: TypeAlias = dict[str, Any]  # Any: what the command ``quorum`` returns
+
+app = Typer()
+
+
+@app.command("restore-quorum")
+def restore_quorum(
+    session: Session,
+    force: Annotated[bool, Option("--force", "-f", help="do not ask for confirmation")] = False,
+    dry_run: Annotated[bool, Option("--dry-run", help="only say what may be lost")] = False,
+) -> None:
+    """Continue with the surviving hosts after most Raft voters are lost for good."""
+    with failing("restore the quorum"):
+        survivors = _survivors(session)
+        if any(answer["serving"] for answer in survivors.values()):
+            sys.stdout.write("The cluster has a quorum and is running. Nothing was changed.\n")
+            return
+        newest = max(survivors, key=lambda node: survivors[node]["epoch"])
+        facts = _ask(session, newest, "quorum", present=list(survivors)) or survivors[newest]
+        server = _choose_server(list(survivors.values()), facts["voters"])
+        lost = [node for node in facts["members"] if node not in survivors]
+        _warn(facts, list(survivors), lost)
+        if dry_run:
+            return
+        if not force:
+            confirm(QUESTION)
+        for node in sorted(survivors, key=lambda node: survivors[node]["answers_at"] != server):
+            if not _is_member(session, node):
+                _ask(session, node, "restore-quorum", server=server)
+        if not all(answer["serving"] for answer in _await_members(session, survivors)):
+            force_start(session, force=True)
+        voters = balance(session).voters
+    sys.stdout.write(f"\nThe cluster is running. The voters are {', '.join(voters)}.\nRemove the lost hosts:\n")
+    sys.stdout.write("".join(f"  dog node remove --lost {node}\n" for node in lost))
+    sys.stdout.write("'dog cluster census' lists the volumes that lack data.\n")
+
+
+def _ask(session: Session, node: str, command: str, **fields: object) -> Answer | None:
+    """Returns ``None`` if the node does not answer."""
+
+    def connect(address: str) -> socket.socket:
+        stream = session.connect(address)
+        stream.settimeout(ANSWER_S)
+        return stream
+
+    try:
+        with Connection(node, connect=connect) as connection:
+            answer = order(connection.request, command, room=ROOM_BYTES, **fields)
+    except (TransportError, ProtocolError):
+        return None
+    if answer is None:
+        raise ConfigError(f"{node} runs an older release; upgrade it first")
+    return answer
+
+
+def _is_member(session: Session, node: str) -> bool:
+    return bool((_ask(session, node, "quorum") or {}).get("admitted"))
+
+
+def _survivors(session: Session) -> dict[str, Answer]:
+    """The contacted node first, and then all others that the last epochs of those name, if they answer."""
+    first = _ask(session, session.address, "quorum")
+    if first is None:
+        fail(f"The sheep at {session.address} does not answer. Start it, also if it cannot join.")
+    found, asked = {first["node"]: first}, {first["node"]}
+    while others := sorted({node for answer in found.values() for node in answer["members"]} - asked):
+        asked.update(others)
+        with ThreadPoolExecutor(SIDE_BY_SIDE) as threads:
+            answers = list(threads.map(lambda node: _ask(session, node, "quorum"), others))
+        found |= {node: answer for node, answer in zip(others, answers, strict=True) if answer}
+    return found
+
+
+def _choose_server(survivors: Sequence[Answer], voters: Sequence[str]) -> str:
+    """The Raft address that the survivors are to follow. A former voter is best, because a lost one would ask it."""
+    if member := next((answer for answer in survivors if answer["admitted"]), None):
+        return str(member["voters"][0])
+    addresses: list[str] = [answer["answers_at"] for answer in survivors if answer["answers_at"]]
+    living = [address for address in addresses if address in voters]
+    if 2 * len(living) > len(voters):
+        raise ConfigError(
+            f"{len(living)} of {plural(len(voters), 'voter')} answer, which is a quorum. If the sheep do not join "
+            "within a minute, check the Raft port and the secret; their logs have details"
+        )
+    if not addresses:
+        raise ConfigError("only gateways that cannot vote have survived; start a storage host")
+    return (living or addresses)[0]
+
+
+def _warn(facts: Answer, survivors: Sequence[str], lost: Sequence[str]) -> None:
+    data = f"Data may be lost: {facts['gap']}." if facts["gap"] else "The survivors have all data up to that epoch."
+    lines = [
+        f"Surviving:  {', '.join(survivors)}",
+        f"Lost:       {', '.join(lost) or 'none'}",
+        f"Voters:     {', '.join(facts['voters'])}",
+        "",
+        f"The last epoch that the survivors know is {facts['epoch']}. Whatever the lost hosts did later is lost.",
+        data,
+        "Make sure that the lost hosts are off. If they still run, there will be two clusters with the same volumes.",
+    ]
+    sys.stdout.write("".join(f"{as_text(line)}\n" for line in lines))
+
+
+def _await_members(session: Session, survivors: Iterable[str]) -> list[Answer]:
+    sys.stdout.write("Waiting for the survivors to join.\n")
+    sys.stdout.flush()
+    end = time.monotonic() + JOIN_S
+    while True:
+        answers = {node: _ask(session, node, "quorum") or {} for node in survivors}
+        absent = [node for node, answer in answers.items() if not answer.get("admitted")]
+        if not absent and not any(answer["exchanging"] for answer in answers.values()):
+            return list(answers.values())
+        if time.monotonic() > end:
+            raise ConfigError(f"{', '.join(absent)} has not joined; see its log, and run the same command again")
+        time.sleep(LOOK_S)

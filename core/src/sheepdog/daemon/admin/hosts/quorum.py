@@ -1,0 +1,59 @@
+"""The commands behind ``dog cluster restore-quorum``. A node serves them in any status, also without a session.
+
+============== ============ =================================================================================
+do             more fields  the answer
+============== ============ =================================================================================
+quorum         present      ``voters`` and ``answers_at`` as ``ClusterDriver.servers`` says, ``admitted``,
+                            ``serving``, the node's last ``epoch`` and its ``members``, and the ``gap``: which
+                            data may be missing if only the ``present`` nodes are left
+restore-quorum server       nothing; the node calls ``ClusterDriver.restore_quorum``
+============== ============ =================================================================================
+"""
+
+from __future__ import annotations
+
+import logging
+
+from sheepdog.contracts.cluster import ClusterDriver
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.coverage import find_gap, redundancies
+from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.interfaces import Backend
+from sheepdog.daemon.state import SheepState
+from sheepdog.errors import InvalidParameters
+
+logger = logging.getLogger(__name__)
+
+
+class Quorum:
+    """Answers for one node."""
+
+    def __init__(self, state: SheepState, membership: Membership, driver: ClusterDriver, backend: Backend) -> None:
+        self._state = state
+        self._membership = membership
+        self._driver = driver
+        self._backend = backend
+
+    async def describe(self, fields: Fields) -> Fields:
+        """The command ``quorum``."""
+        state, present = self._state, messages.sequence(fields, "present")
+        voters, own = await self._driver.servers(state.me)
+        epochs = range(max(1, min(self._backend.recovery.clean_epoch, state.epoch)), state.epoch + 1)
+        gap = await find_gap(
+            epochs, self._membership.epoch_ring, redundancies(state), lambda node, _: node.text in present
+        )
+        return {
+            "voters": list(voters), "answers_at": own, "admitted": self._membership.admitted, "serving": state.serving,
+            "epoch": state.epoch, "members": [node.id.text for node in self._membership.epoch_nodes], "gap": gap,
+            "node": state.me.id.text, "exchanging": self._membership.metadata.is_awaited(),
+        }  # fmt: skip
+
+    async def restore(self, fields: Fields) -> Fields:
+        """The command ``restore-quorum``."""
+        if self._membership.admitted:
+            raise InvalidParameters(f"{self._state.me.id.text} is a member of a cluster that has a quorum")
+        server = messages.text(fields, "server")
+        await self._driver.restore_quorum(self._state.me, server)
+        logger.warning("the operator restores the quorum, with %s as the only voter", server)
+        return {}

@@ -1,0 +1,69 @@
+"""The table ``host``: each node records its host name, its id and its role, which stay until it is removed."""
+
+from __future__ import annotations
+
+import logging
+import random
+from dataclasses import replace
+
+from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.metadata.settings import Settings
+from sheepdog.daemon.metadata.tables import Table
+from sheepdog.daemon.state import SheepState
+from sheepdog.errors import SheepdogError
+from sheepdog.model.hosts import HostRow
+from sheepdog.model.node import NodeId
+from sheepdog.model.settings import HOST, REMOVED
+
+logger = logging.getLogger(__name__)
+
+
+class HostRows:
+    """Keeps this node's row up to date. A cluster without the feature ``metadata`` has no rows."""
+
+    def __init__(
+        self,
+        state: SheepState,
+        membership: Membership,
+        settings: Settings,
+        hostname: str,
+        dice: random.Random,
+        spawn: Spawn,
+    ) -> None:
+        self._state = state
+        self._membership = membership
+        self._settings = settings
+        self._hostname = hostname
+        self._dice = dice
+        self._spawn = spawn
+        self._writing = False
+        self._table = Table(settings, HOST, HostRow, lambda _: self._look())
+        state.observe(self._look)
+
+    def of(self, node: NodeId) -> HostRow:
+        return self._table.records.get(node.text, HostRow())
+
+    def _wanted(self) -> HostRow:
+        return replace(self.of(self._state.me.id), hostname=self._hostname, witness=self._membership.witness)
+
+    def _is_due(self) -> bool:
+        me, settings = self._state.me.id, self._settings
+        if not (settings.is_ordered and self._state.serving) or me.text.encode() in settings.of(REMOVED):
+            return False
+        return not self.of(me).id or self.of(me) != self._wanted()
+
+    def _look(self) -> None:
+        if not self._writing and self._is_due():
+            self._writing = True
+            self._spawn(self._write)
+
+    async def _write(self) -> None:
+        try:
+            if self._is_due():
+                row = replace(self._wanted(), id=self._wanted().id or f"{self._dice.getrandbits(64):016x}")
+                await self._settings.change_even_if_full([self._table.change(self._state.me.id.text, row)])
+        except SheepdogError as error:
+            logger.info("this host is not recorded yet: %s", error)  # the next change of state tries again
+        finally:
+            self._writing = False

@@ -1,0 +1,100 @@
+"""What a kind of job supplies to the runner, and what the runner gives to a step."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import anyio
+
+from sheepdog.errors import InvalidParameters
+from sheepdog.model.jobs import DONE, JobRecord, Outcome
+from sheepdog.model.node import NodeId
+
+
+class Work(NamedTuple):
+    """A job that the state of the cluster asks for.
+
+    :param target: as in ``JobRecord``.
+    :param node: runs it; ``None`` stands for the oldest member.
+    """
+
+    id: str
+    what: str
+    target: str = ""
+    node: NodeId | None = None
+
+
+@dataclass(slots=True)
+class Progress:
+    """How far a job is on the node that runs it."""
+
+    done: int = 0
+    total: int = 0
+    running: bool = False
+    obstacle: str = ""
+    since: float = 0.0  # of the obstacle, by the loop's clock
+    failures: int = 0  # steps in a row that met an obstacle
+    cancelled: bool = False  # by the operator
+    scope: anyio.CancelScope | None = None
+
+    def report(self, done: int, total: int) -> None:
+        if done > self.done:
+            self.obstacle, self.failures = "", 0
+        self.done, self.total = done, total
+
+    @contextmanager
+    def interruptible(self) -> Iterator[None]:
+        """The block ends early if the job is cancelled, or becomes another node's."""
+        with anyio.CancelScope() as self.scope:
+            if self.cancelled:
+                self.scope.cancel()
+            yield
+
+    def interrupt(self) -> None:
+        if self.scope is not None:
+            self.scope.cancel()
+
+
+class Kind:
+    """One kind of job. Whether a job exists follows from the cluster's state, so a takeover needs no handover."""
+
+    name: str
+    at_once = 4
+    """Jobs that one node runs at the same time. With 0 there are no steps, because recovery does the work."""
+    pause_s_max = 4.0
+    """Between two attempts, while an obstacle lasts."""
+    look_s = 0.0
+    """Between two calls of ``look``; 0 for none."""
+    quiet = False
+    """There can be very many, so a job is listed and recorded only while it has trouble."""
+    recurs = False
+    """Only the node that runs a job knows of it, and each run has the same id."""
+
+    async def look(self) -> None:
+        """Finds the work that time brings. Every member calls this."""
+
+    def wanted(self) -> Iterable[Work]:
+        """All jobs that have not finished."""
+        return ()
+
+    def find(self, number: str) -> Work | None:
+        """The one of ``wanted`` that has this id."""
+        return next((work for work in self.wanted() if work.id == number), None)
+
+    async def step(self, work: Work, progress: Progress) -> Outcome | None:
+        """Does some of the work, and can be repeated. The runner calls it while the job is wanted and has no outcome.
+
+        :raises SheepdogError: an obstacle. The job waits and is tried again; any other exception makes it fail.
+        """
+        raise NotImplementedError
+
+    async def outcome(self, number: str, record: JobRecord) -> Outcome:
+        """How a job has ended that is not wanted any more, if nothing has recorded that."""
+        return Outcome(DONE)
+
+    async def cancel(self, number: str) -> None:
+        """:raises InvalidParameters: such a job cannot be cancelled."""
+        raise InvalidParameters(f"a job of the kind '{self.name}' cannot be cancelled")

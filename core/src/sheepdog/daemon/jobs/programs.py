@@ -1,0 +1,117 @@
+"""Long work of programs outside, such as a backup or an import, as they report it: ``dog cluster jobs`` lists it.
+
+A program tells its sheep every few seconds how far it is, and at last how it has ended. One that falls silent has
+failed, unless it reports to another sheep afterwards. The answer to a report says if the job was cancelled.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any
+
+from sheepdog.contracts.services import Clock
+from sheepdog.daemon.jobs.kinds import Kind, Work
+from sheepdog.daemon.jobs.runner import Runner
+from sheepdog.daemon.metadata.settings import Settings
+from sheepdog.errors import InvalidParameters
+from sheepdog.model.jobs import BY_OPERATOR, CANCELLED, DONE, FAILED, PROGRAM, Outcome
+
+SILENT_S = 20.0
+JOBS_MAX = 100  # they are part of every answer about the health of this sheep
+TEXT_MAX = 200
+ID_MAX = 64
+SILENT = "the program has stopped reporting"
+
+
+@dataclass(slots=True)
+class Job:
+    """``done`` of ``total`` in that unit; ``total`` is 0 while nobody knows it."""
+
+    what: str
+    who: str
+    began: float
+    unit: str
+    done: int
+    total: int
+    heard: float
+
+
+class ProgramJobs(Kind):
+    """Those that this sheep hears of."""
+
+    name = PROGRAM
+    at_once = 0
+    look_s = SILENT_S / 4
+
+    def __init__(self, runner: Runner, settings: Settings, clock: Clock) -> None:
+        self._records = runner.records
+        self._settings = settings
+        self._clock = clock
+        self._jobs: dict[str, Job] = {}
+        runner.add(self)
+
+    def told(self) -> list[dict[str, Any]]:  # Any: what CBOR carries
+        """All, the oldest first."""
+        return [
+            {
+                "id": number, "what": job.what, "who": job.who, "began": job.began, "unit": job.unit,
+                "done": job.done, "total": job.total, "kind": self.name,
+            }
+            for number, job in sorted(self._jobs.items(), key=lambda item: item[1].began)
+        ]  # fmt: skip
+
+    async def order(self, fields: dict[str, Any]) -> dict[str, Any]:  # Any: as above
+        """The command ``job``."""
+        number, seconds, outcome = _text(fields, "id"), fields.get("seconds", 0), _text(fields, "outcome")
+        if not isinstance(seconds, int | float) or not abs(seconds) < 1 << 32:
+            raise InvalidParameters("the field seconds of a job is not a duration")
+        began, done, total = self._clock.time() - seconds, _number(fields, "done"), _number(fields, "total")
+        what, who, unit = (_text(fields, key) for key in ("what", "who", "unit"))
+        job = Job(what, who, began, unit, done, total, self._clock.monotonic())
+        if fields.get("ended"):
+            if outcome in (DONE, FAILED, CANCELLED):  # a program of release 1.2 does not say
+                await self._record(number, job, Outcome(outcome, _text(fields, "reason")))
+            self._jobs.pop(number, None)
+            return {}
+        if number not in self._jobs and len(self._jobs) >= JOBS_MAX:
+            raise InvalidParameters(f"this sheep already tracks {JOBS_MAX} jobs, which is the limit")
+        self._jobs[number] = job
+        record = self._records.all.get(number)
+        if record is not None and (record.kind, record.reason) == (self.name, SILENT):
+            await self._settings.change_even_if_full([self._records.change(number, None)])
+        return {"cancelled": True} if record is not None and record.state == CANCELLED else {}
+
+    async def look(self) -> None:
+        for number, job in list(self._jobs.items()):
+            if self._clock.monotonic() - job.heard >= SILENT_S:
+                try:
+                    if number not in self._records.all:  # else it has ended through another sheep
+                        await self._record(number, job, Outcome(FAILED, SILENT))
+                finally:
+                    self._jobs.pop(number, None)
+
+    async def cancel(self, number: str) -> None:
+        job = self._jobs.get(number) or Job("the job of a program", "", self._clock.time(), "", 0, 0, 0)
+        await self._record(number, job, Outcome(CANCELLED, BY_OPERATOR))
+
+    async def _record(self, number: str, job: Job, outcome: Outcome) -> None:
+        if number.isascii() and number.isalnum() and len(number) <= ID_MAX:  # the ids of the cluster's jobs have a dash
+            record = replace(
+                self._records.new(self.name, Work(number, job.what)), who=job.who[:ID_MAX], began=job.began
+            )
+            change = self._records.change(number, self._records.finished(record, outcome))
+            await self._settings.change_even_if_full([change])
+
+
+def _text(fields: dict[str, Any], key: str) -> str:
+    value = fields.get(key, "")
+    if not isinstance(value, str) or len(value) > TEXT_MAX:
+        raise InvalidParameters(f"a job has no such {key}")
+    return value
+
+
+def _number(fields: dict[str, Any], key: str) -> int:
+    value = fields.get(key, 0)
+    if not isinstance(value, int) or not 0 <= value < 1 << 64:
+        raise InvalidParameters(f"a job has no such {key}")
+    return value

@@ -1,0 +1,66 @@
+"""Long work in the cluster: its states, its stored record, and what health says about it (docs/jobs.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+WAITING, RUNNING, DONE, FAILED, CANCELLED = "waiting", "running", "done", "failed", "cancelled"
+STUCK = "stuck"  # only in health reports: it has been waiting for ``STUCK_S``
+STUCK_S = 600.0
+PROGRAM = "program"  # the kind of the jobs that programs outside report
+OF_A_NODE = ("recovery-", "freeing-")  # begin the ids of the work that a node only reports
+BY_OPERATOR = "an operator has cancelled it"
+DELETED = "the volume was deleted"
+REPLACED = "another move has replaced it"
+TROUBLES_MAX = 3  # that health names
+
+
+class Outcome(NamedTuple):
+    """How a job has ended."""
+
+    state: str
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class JobRecord:
+    """A row of the table ``job``.
+
+    :param target: the id of its volume, or the address of its node; empty for the whole cluster.
+    :param began: seconds since 1970, as ``ended`` is.
+    """
+
+    kind: str = ""
+    what: str = ""
+    target: str = ""
+    who: str = ""
+    began: float = 0.0
+    state: str = RUNNING
+    reason: str = ""
+    ended: float = 0.0
+
+    @property
+    def finished(self) -> bool:
+        return self.state not in (WAITING, RUNNING)
+
+
+def job_findings(answers: Iterable[Mapping[str, Any]]) -> Iterator[tuple[bool, str, str]]:  # Any: as HEALTH says
+    """For jobs that have failed or are stuck: whether the cluster still needs the work, the finding and the advice."""
+    troubles = {one[0]: one[1:5] for health in answers for one in health.get("job_troubles", ())}
+    for number, (what, state, reason, needed) in sorted(troubles.items(), key=lambda one: not one[1][3])[:TROUBLES_MAX]:
+        if state == STUCK:
+            yield True, f"the job '{what}' is stuck: {reason}", "it continues when the cause is gone"
+        elif needed:
+            yield (
+                True,
+                f"the job '{what}' has failed: {reason}",
+                "the cluster retries it; the log of its node has details",
+            )
+        else:
+            yield (
+                False,
+                f"the job '{what}' has failed: {reason}",
+                f"'dog cluster jobs --cancel {number}' dismisses this",
+            )
