@@ -12,6 +12,7 @@ from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .cases import seeds, slow_except
 from .guests import BLOCK, ZEROS, Guest, MiB, SharedDisk, make_disk
+from .managing import api
 from .test_faults import broken_connections
 
 OBJECTS = 3
@@ -106,6 +107,19 @@ def test_read_that_waited_for_its_sheep_to_return():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(heal)
             assert await away.read(0) == b"n" * BLOCK
+
+    simulate(1, scenario)
+
+
+def test_new_snapshot_is_not_in_use():
+    """The guest's volume may not have read its new inode yet, and must not count as a user of the old one."""
+
+    async def scenario(simulation):
+        await make_disk(simulation, 3, 1)
+        guest = await Guest.open(simulation.nodes[0])
+        async with guest.volume.shared.device._reload_lock:
+            await api(simulation, 1).delete_snapshot(await api(simulation, 1).take_snapshot("disk", "short"))
+        await guest.write(0, b"n" * BLOCK)
 
     simulate(1, scenario)
 

@@ -345,7 +345,8 @@ class GatewayVolumes(VolumeListener):
 
     def users(self, vid: int) -> tuple[str, ...]:
         """Who has that volume or snapshot open through this sheep, in the order in which they came."""
-        return tuple(user.user for opened in self._opens_of(vid) for user in opened.clients())
+        opens = (one for one in self._opens_of(vid) if one.device.coming == vid)  # not those that follow a snapshot
+        return tuple(user.user for opened in opens for user in opened.clients())
 
     def hosts(self) -> Sequence[tuple[int, str]]:
         working = (opened for opened in self._opened.values() if not opened.device.snapshot)
