@@ -151,6 +151,8 @@ class LibraryServer(SyncObj):  # type: ignore[misc]  # the library is not typed
         self._SyncObj__serializer = _Serializer(snapshots)
         if snapshots.stored_snapshot() is not None:
             self._SyncObj__loadDumpFile(clearJournal=False)
+            # A new leader counts up from its commit index, which would otherwise be 1 however old the log is.
+            self._SyncObj__raftCommitIndex = self.raftLastApplied
         self.bell, self.bell_push = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         self._poller.subscribe(self.bell.fileno(), lambda *_: self.bell.recv(4096), POLL_EVENT_TYPE.READ)
 
