@@ -43,7 +43,7 @@ def restore_quorum(
 ) -> None:
     """Continue with the surviving hosts after most Raft voters are lost for good."""
     with failing("restore the quorum"):
-        survivors = _survivors(session)
+        survivors = _settled_survivors(session)
         if any(answer["serving"] for answer in survivors.values()):
             sys.stdout.write("The cluster has a quorum and is running. Nothing was changed.\n")
             return
@@ -87,6 +87,18 @@ def _ask(session: Session, node: str, command: str, **fields: object) -> Answer 
 
 def _is_member(session: Session, node: str) -> bool:
     return bool((_ask(session, node, "quorum") or {}).get("admitted"))
+
+
+def _settled_survivors(session: Session) -> dict[str, Answer]:
+    """Right after the loss, a node needs some seconds to find out whether it still has a quorum."""
+    end = time.monotonic() + JOIN_S
+    while True:
+        survivors = _survivors(session)
+        if not any(answer["doubtful"] for answer in survivors.values()):
+            return survivors
+        if time.monotonic() > end:
+            raise ConfigError("the survivors cannot tell yet whether they have a quorum; run the same command again")
+        time.sleep(LOOK_S)
 
 
 def _survivors(session: Session) -> dict[str, Answer]:

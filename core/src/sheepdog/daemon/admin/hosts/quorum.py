@@ -5,7 +5,8 @@ do             more fields  the answer
 ============== ============ =================================================================================
 quorum         present      ``voters`` and ``answers_at`` as ``ClusterDriver.servers`` says, ``admitted``,
                             ``serving``, the node's last ``epoch`` and its ``members``, and the ``gap``: which
-                            data may be missing if only the ``present`` nodes are left
+                            data may be missing if only the ``present`` nodes are left; ``doubtful``: its
+                            lease has expired, but its session has not ended yet
 restore-quorum server       nothing; the node calls ``ClusterDriver.restore_quorum``
 ============== ============ =================================================================================
 """
@@ -47,6 +48,7 @@ class Quorum:
             "voters": list(voters), "answers_at": own, "admitted": self._membership.admitted, "serving": state.serving,
             "epoch": state.epoch, "members": [node.id.text for node in self._membership.epoch_nodes], "gap": gap,
             "node": state.me.id.text, "exchanging": self._membership.metadata.is_awaited(),
+            "doubtful": not state.alive(),
         }  # fmt: skip
 
     async def restore(self, fields: Fields) -> Fields:
