@@ -84,7 +84,7 @@ class Settings(MetadataKeeper):
 
     def follow(self, subject: str, changed: Callable[[bytes | None], None]) -> None:
         """``changed(name)`` is called when the setting of that name changes, ``changed(None)`` when all may have."""
-        self._view.followers[subject] = changed
+        self._view.followers.setdefault(subject, []).append(changed)
 
     def name_of(self, identity: str) -> bytes:
         """The name of the volume with that id; empty if there is none."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import chain
 from typing import NamedTuple, TypeAlias
 
 from sheepdog.model.settings import IDENTITY
@@ -30,7 +31,7 @@ class View:
         self.size_bytes = 0
         self.names: dict[str, bytes] = {}
         """The name of each volume by its id."""
-        self.followers: dict[str, Callable[[bytes | None], None]] = {}
+        self.followers: dict[str, list[Callable[[bytes | None], None]]] = {}
         self._by_subject: dict[str, dict[bytes, Setting]] = {}
 
     def of(self, subject: str) -> Mapping[bytes, Setting]:
@@ -49,15 +50,15 @@ class View:
     def show(self, key: Key, setting: Setting | None) -> None:
         """The setting is in force, or none is."""
         self._keep(key, setting)
-        if key[0] in self.followers:
-            self.followers[key[0]](key[1])
+        for changed in self.followers.get(key[0], ()):
+            changed(key[1])
 
     def replace(self, settings: Iterable[tuple[Key, Setting]]) -> None:
         """Only these are in force."""
         self._by_subject, self.names, self.size_bytes = {}, {}, 0
         for key, setting in settings:
             self._keep(key, setting)
-        for changed in self.followers.values():
+        for changed in chain.from_iterable(self.followers.values()):
             changed(None)
 
     def _keep(self, key: Key, setting: Setting | None) -> None:

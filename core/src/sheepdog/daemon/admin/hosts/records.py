@@ -39,6 +39,7 @@ class HostRows:
         self._spawn = spawn
         self._writing = False
         self._table = Table(settings, HOST, HostRow, lambda _: self._look())
+        settings.follow(REMOVED, lambda _: self._look())
         state.observe(self._look)
 
     def of(self, node: NodeId) -> HostRow:

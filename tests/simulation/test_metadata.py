@@ -1,0 +1,330 @@
+"""What the cluster has acknowledged is never lost or undone, after any outage and any absence."""
+
+import itertools
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+import trio
+
+from sheepdog.daemon.cluster.barrier import Barrier
+from sheepdog.daemon.metadata.ordered import OrderedSettings
+from sheepdog.daemon.metadata.rows import Rows
+from sheepdog.errors import ConfigError, SheepdogError
+from sheepdog.model.features import KNOWN, FeatureSet
+from sheepdog.model.settings import LABELS, Change
+from sheepdog.testing.simulation.cluster import SimulationFailed
+
+from .cases import seeds, slow_except
+from .guests import MiB
+from .managing import api
+from .operations import run, vote
+from .outages import Scene, survive_ends
+
+SUBJECT, KEYS = "task-run", (b"a", b"b", b"c")
+
+
+def texts(node, subject=SUBJECT):
+    return {name: setting.text for name, setting in node.sheep.control.settings.of(subject).items()}
+
+
+async def cluster(simulation, hosts=3):
+    await simulation.start(hosts)
+    for node in simulation.nodes:
+        node.resume_after_s = 5
+    await simulation.format(copies=3, shift=20)
+    await simulation.kill(0)  # it has started without the option
+    await simulation.restart(0)
+    await serving(simulation)
+    await simulation.settled()
+
+
+async def serving(simulation):
+    def all_serve():
+        nodes = simulation.running()
+        return all(node.sheep.state.serving and len(node.sheep.state.members) == len(nodes) for node in nodes)
+
+    await simulation.until(all_serve, "the running hosts to serve")
+
+
+async def outage(simulation, *back):
+    await Scene(simulation).crash()
+    for number in back:
+        await simulation.restart(number)
+        await trio.sleep(simulation.random.choice((0, 0.05, 2)))
+
+
+class Registers:
+    """Writers of a few settings. Each may have its last acknowledged text, or that of a later attempt."""
+
+    def __init__(self, simulation):
+        self.simulation, self.random = simulation, simulation.fork_random()
+        self.allowed, self.numbers = {key: {None} for key in KEYS}, itertools.count()
+
+    async def write(self, key):
+        while True:
+            node, text = self.random.choice(self.simulation.running()), str(next(self.numbers))
+            text = self.random.choice((text, text, None))
+            self.allowed[key].add(text)
+            with suppress(SheepdogError):
+                await node.sheep.control.settings.change([Change(SUBJECT, key, text)])
+                self.allowed[key] = {text}
+                if self.random.random() < 0.3:
+                    return
+
+    async def write_until(self, fault):
+        """The fault comes in the middle of changes, or in the instant in which one is acknowledged."""
+        async with trio.open_nursery() as nursery:
+            for key in KEYS[1:]:
+                nursery.start_soon(self.write, key)
+            await self.write(KEYS[0])
+            nursery.cancel_scope.cancel()
+        await fault()
+
+    def check(self):
+        """All hosts agree, and what they show now must not change by itself."""
+        first, *others = (texts(node) for node in self.simulation.running())
+        for key in KEYS:
+            assert first.get(key) in self.allowed[key], f"{key} is {first.get(key)}, not one of {self.allowed[key]}"
+            self.allowed[key] = {first.get(key)}
+        assert all(other == first for other in others), "the hosts disagree"
+
+
+async def outages(simulation, rounds=8):
+    await cluster(simulation)
+    registers, dice = Registers(simulation), simulation.fork_random()
+    for _ in range(rounds):
+        away = dice.choice((None, 0, 1, 2))
+        if away is not None:
+            await simulation.kill(away, power=True)
+            await serving(simulation)
+        late = dice.choice(simulation.running())
+        simulation.cluster.delay(late.node.id, dice.choice((0, 0.5)))
+        await registers.write_until(lambda: Scene(simulation).crash())
+        simulation.cluster.delay(late.node.id, 0)
+        order = dice.sample(range(3), 3)
+        await outage(simulation, *order[:2])
+        if dice.random() < 0.3:  # again, while the hosts compare their copies
+            await trio.sleep(dice.uniform(0, 3))
+            await outage(simulation, *order[1::-1])
+        await trio.sleep(30)
+        if all(node.sheep.state.serving for node in simulation.running()):
+            registers.check()
+        await simulation.restart(order[2])
+        await serving(simulation)
+        await simulation.settled()
+        registers.check()
+
+
+@pytest.mark.parametrize("seed", slow_except(seeds("1-12"), 1))
+def test_outages_in_the_middle_of_changes(monkeypatch, seed):
+    """Hosts are absent, slow and lose power, and the cluster continues with any two of them if it may."""
+    vote(monkeypatch, 0, 1, 2)
+    run(outages, seed, setup="init")
+
+
+def acknowledge_at_once(monkeypatch):
+    async def wait(barrier, **_):
+        await barrier._membership.metadata.settle()
+        return True
+
+    monkeypatch.setattr(Barrier, "wait", wait)
+
+
+def trust_the_first_host(monkeypatch):
+    monkeypatch.setattr(OrderedSettings, "newer", lambda _: None)
+
+
+def forget_to_log_removals(monkeypatch):
+    take = Rows.take_written
+    monkeypatch.setattr(Rows, "take_written", lambda rows: [row for row in take(rows) if row[3] is not None])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("plant", [acknowledge_at_once, trust_the_first_host, forget_to_log_removals])
+def test_finds_planted_bugs(monkeypatch, plant):
+    vote(monkeypatch, 0, 1, 2)
+    plant(monkeypatch)
+    with pytest.raises(SimulationFailed, match="not one of"):
+        for seed in range(1, 20):
+            run(outages, seed, setup="init")
+
+
+def test_a_host_that_cannot_store_is_not_relied_on(monkeypatch):
+    """It and a host that was absent have all objects, but the change is only on the third host."""
+    vote(monkeypatch, 0, 1, 2)
+
+    async def scenario(simulation):
+        await cluster(simulation)
+        await simulation.kill(2)
+        await serving(simulation)
+        storedir = simulation.nodes[1].storedir
+        write = storedir.write_metadata
+
+        def fail(data, *, more):
+            write(b"\0", more=True)
+            raise ConfigError("no space left")
+
+        storedir.write_metadata = fail
+        await simulation.nodes[0].sheep.control.settings.change([Change(SUBJECT, b"a", "new")])
+        await outage(simulation, 1, 2)
+        storedir.write_metadata = write
+        await trio.sleep(60)
+        assert not simulation.nodes[1].sheep.state.serving
+        assert "no present host has intact metadata" in str((await api(simulation, 1).health()).problems)
+
+        await simulation.restart(0)
+        await serving(simulation)
+        assert [texts(node) for node in simulation.nodes] == [{b"a": "new"}] * 3
+
+    run(scenario, setup="init")
+
+
+@pytest.mark.parametrize("damage", [lambda data: b"", lambda data: data[: len(data) // 2], lambda data: data[::-1]])
+def test_a_damaged_file_costs_only_its_node(damage):
+    """The first host has it, so the cluster starts with a copy that takes several broadcasts."""
+
+    async def scenario(simulation):
+        await cluster(simulation)
+        wanted = {b"%d" % number: "x" * 4000 for number in range(40)}
+        for name, text in wanted.items():
+            await simulation.nodes[1].sheep.control.settings.change([Change(SUBJECT, name, text)])
+        await Scene(simulation).crash()
+        storedir = simulation.nodes[0].storedir
+        storedir.write_metadata(damage(*storedir.read_metadata()), more=False)
+        await Scene(simulation).start(0, 1, 2)
+        await serving(simulation)
+
+        assert [texts(node) for node in simulation.nodes] == [wanted] * 3
+
+    run(scenario, setup="init")
+
+
+@pytest.mark.parametrize("rows", [100, pytest.param(50_000, marks=pytest.mark.slow)])
+def test_a_change_writes_only_itself(rows):
+    async def scenario(simulation):
+        await simulation.start(1)
+        await simulation.format(copies=1)
+        await trio.sleep(5)  # the host records itself
+        settings, storedir = simulation.nodes[0].sheep.control.settings, simulation.nodes[0].storedir
+        for first in range(0, rows, 100):
+            await settings.change([Change(LABELS, b"v%d" % number, "{}") for number in range(first, first + 100)])
+        (before,) = storedir.read_metadata()
+        await settings.change([Change(LABELS, b"v1", None)])
+        (after,) = storedir.read_metadata()
+
+        assert after.startswith(before) and len(after) - len(before) < 64
+
+    run(scenario, setup="init")
+
+
+async def before_the_upgrade(simulation):
+    """A thin cluster as release 1.2 leaves it, with settings of several kinds."""
+    await cluster(simulation)
+    await Scene(simulation).crash()
+    former = FeatureSet(KNOWN - {"metadata"}, KNOWN - {"metadata"})
+    for node in simulation.nodes:
+        node.storedir.write_metadata(b"", more=False)
+        node.storedir.write_features(str([node.storedir.read_config().ctime, former.pack()]).replace("'", '"').encode())
+    await Scene(simulation).start(0, 1, 2)
+    await serving(simulation)
+    one = api(simulation, 0)
+    await one.set_trash_retention(3600)
+    for name in ("web", "old", "gone"):
+        await one.create_volume(name, MiB, labels={"of": name})
+    await one.set_limits("web", iops=100)
+    await one.attach("web", "10.0.0.2")
+    await one.rename_volume("web", "www")
+    await one.delete_volume("old")
+    assert not simulation.nodes[0].sheep.control.settings.is_ordered
+    return one
+
+
+async def listed(one):
+    """Without the sizes, which a node measures some time after its start."""
+    return [replace(volume, allocated_bytes=None, shared_bytes=None) for volume in await one.list_volumes()]
+
+
+async def check_upgraded(simulation, volumes):
+    await serving(simulation)
+    for node in simulation.nodes:
+        assert node.sheep.control.settings.is_ordered and await listed(api(simulation, node.number)) == volumes
+        assert not node.storedir.read_settings()
+    one = api(simulation, 1)
+    assert (await one.restore_volume(*await one.list_trash())).labels == {"of": "old"}
+
+
+def test_migration_with_an_absent_host():
+    """That host is the first after the next outage, and its former file has a volume that was deleted since."""
+
+    async def scenario(simulation):
+        one = await before_the_upgrade(simulation)
+        await simulation.kill(2)
+        await serving(simulation)
+        await one.finish_upgrade()
+        await one.delete_volume("gone", permanent=True)
+        volumes = await listed(one)
+        await outage(simulation, 2, 0, 1)
+
+        await check_upgraded(simulation, volumes)
+        assert list(texts(simulation.nodes[2], LABELS)) == [b"www", b"old"]
+
+    run(scenario, setup="init")
+
+
+@pytest.mark.parametrize("second_outage", [False, True])
+def test_migration_that_only_one_host_has_stored(monkeypatch, second_outage):
+    """The others continue without it and make changes. Its return brings the feature, and undoes none of them."""
+    vote(monkeypatch, 0, 1, 2)
+
+    async def scenario(simulation):
+        one = await before_the_upgrade(simulation)
+        for node in simulation.nodes[1:]:
+            simulation.cluster.delay(node.node.id, 3)
+        with trio.move_on_after(2):
+            await one.finish_upgrade()
+        assert [bool(*node.storedir.read_metadata()) for node in simulation.nodes] == [True, False, False]
+        await Scene(simulation).crash()
+        for node in simulation.nodes[1:]:
+            simulation.cluster.delay(node.node.id, 0)
+        await outage(simulation, 1, 2)
+        await serving(simulation)
+        await api(simulation, 1).set_labels("www", {"made": "later"})
+        volumes = await listed(api(simulation, 1))
+
+        await (outage(simulation, 0, 1, 2) if second_outage else simulation.restart(0))
+
+        await check_upgraded(simulation, volumes)
+
+    run(scenario, setup="init")
+
+
+def test_hosts_are_rows_until_they_are_removed(monkeypatch):
+    """A removed node stays out, also after an outage, and a new one at its address gets another id."""
+    refusals = survive_ends(monkeypatch)
+
+    async def scenario(simulation):
+        await cluster(simulation, 4)
+        node = simulation.nodes[3]
+        await node.kill()
+        await serving(simulation)
+        await trio.sleep(30)
+        (before,) = await api(simulation, 0).node_states(node.host)
+        assert before.id and not before.present
+        await api(simulation, 0).remove_host(node.host, lost=True)
+
+        await node.start()
+        await simulation.until(lambda: refusals, "the refusal")
+        assert "was removed from the cluster" in refusals[0]
+        await outage(simulation, 3, 0, 1, 2)
+        await simulation.until(lambda: node.sheep.exit_code, "the removed node to stop")
+        await node.kill()
+
+        Scene(simulation).put_back(3, Scene(simulation).empty_directory())
+        await node.start()
+        await serving(simulation)
+        await trio.sleep(5)
+        (after,) = await api(simulation, 0).node_states(node.host)
+        assert after.id not in ("", before.id) and after == replace(before, id=after.id, present=True)
+
+    run(scenario, setup="init")
