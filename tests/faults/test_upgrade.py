@@ -1,4 +1,4 @@
-"""A cluster that release 1.1.0 has set up is upgraded host by host, as docs/upgrade.md describes, under load."""
+"""A cluster that an earlier release has set up is upgraded host by host, as docs/upgrade.md describes, under load."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 
 from sheepdog.testing.processes import network
+from sheepdog.testing.processes.cluster import wait_until
 from sheepdog.testing.processes.services import missing_service
 
 from .hosts import Hosts
-from .upgrades import guests, install_release, restart_with, upgrade
+from .upgrades import WAIT_S, guests, install_release, restart_with, upgrade
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -21,8 +22,8 @@ VOLUMES = {0: "copies", 1: "coded", 2: "clone"}
 
 
 @pytest.fixture
-def released(tmp_path: Path) -> Path:
-    return install_release("1.1.0", tmp_path / "released")
+def released(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
+    return install_release(getattr(request, "param", "1.1.0"), tmp_path / "released")
 
 
 @pytest.fixture
@@ -68,6 +69,61 @@ def check_mixed(hosts: Hosts) -> None:
     assert f"restart {hosts.network.host(1)}:7000, " in refusal(hosts, "cluster", "finish-upgrade", "-f")
     assert f"restart {hosts.network.host(1)}:7000, " in refusal(hosts, "cluster", "thin", "convert", "-f")
     assert "dog cluster finish-upgrade" in refusal(hosts, "vdi", "attach", "copies", hosts.network.host(0))
+
+
+SETTINGS = (
+    "vdi label copies team=web", "vdi limit copies --iops 5000", "vdi schedule coded --daily 7 --skip-missed",
+    "token create kept --prefix co", "token create revoked", "token revoke revoked", "cluster revoke -f --name thief",
+    "vdi trash keep 7d", "vdi create --label was=here binned 4M", "vdi delete binned",
+)  # fmt: skip
+LISTINGS = ("vdi label copies", "vdi limit copies", "vdi attachments", "token list", "vdi trash list", "vdi trash keep")
+
+
+@pytest.mark.parametrize("released", ["1.2"], indirect=True)
+def test_upgrade_from_1_2_keeps_the_settings(hosts: Hosts, tmp_path: Path) -> None:
+    """They become tables while guests run and a move is under way, and are the same after an outage."""
+
+    def dog(command: str, host: int = 1) -> str:
+        return hosts.must(host, "dog", *command.split())
+
+    def succeeds(command: str) -> bool:
+        return not hosts.run(1, "dog", *command.split()).returncode
+
+    def settings() -> str:
+        return "".join(map(dog, LISTINGS)) + str([one["keep"] for one in json.loads(dog("vdi schedule list --json"))])
+
+    for command in (*SETTINGS, f"vdi attach coded {hosts.network.host(1)}"):
+        dog(command)
+    with guests(hosts, VOLUMES):
+        for host in (1, 2):
+            restart_with(hosts, host)
+        before = settings()
+        assert all(word in before for word in ("team=web", "5000", "exclusive", "kept", "binned", "'daily': 7"))
+        assert "revoked" not in before
+        dog("cluster recover disable")  # holds the move up
+        dog("vdi move copies -c 2:1 --no-wait", host=0)
+        hosts.send(0, signal.SIGTERM)
+        hosts.wait_exit(0)
+        del hosts.programs[0]
+        hosts.start(0)
+        wait_until(lambda: hosts.is_member(0, asked=1), "the last host", timeout_s=WAIT_S)
+        wait_until(lambda: succeeds("cluster finish-upgrade -f"), "the upgrade", timeout_s=WAIT_S)
+        assert settings() == before and "move of copies" in dog("cluster jobs")
+    assert not list(tmp_path.glob("host*/data/settings")) and len(list(tmp_path.glob("host*/data/metadata"))) == 3
+
+    for host in hosts.all:
+        hosts.send(host, signal.SIGKILL)
+    for host in hosts.all:
+        hosts.wait_exit(host)
+        (tmp_path / f"host{host}/data/access").unlink()  # only the table has the revocation now
+        (tmp_path / f"host{host}/data/copies/access").unlink(missing_ok=True)
+        hosts.start(host)
+    wait_until(lambda: succeeds("cluster recover enable"), "the cluster to run", timeout_s=WAIT_S)
+    (move,) = (job for job in json.loads(dog("cluster jobs --all --json")) if job["id"].startswith("move-"))
+    dog(f"cluster jobs --wait {move['id']}")
+    assert settings() == before and "thief" in (tmp_path / "host2/data/access").read_text(errors="replace")
+    dog("vdi trash restore binned")
+    assert dog("vdi label binned") == "was=here\n"
 
 
 def test_the_released_dog_with_overlays(hosts: Hosts, released: Path) -> None:

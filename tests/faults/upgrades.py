@@ -23,7 +23,7 @@ from sheepdog.testing.processes.services import missing_service
 from .hosts import Hosts
 
 CHECKOUT = Path(__file__).resolve().parents[2]
-COMMITS = {"1.1.0": "e60f7d8"}
+COMMITS = {"1.1.0": "e60f7d8", "1.2": "70bbe5d0"}
 BLOCK = 4096
 WAIT_S = 180.0
 
