@@ -41,7 +41,7 @@ class Guest:
         while not stopping.is_set():
             self._connect_and_work(stopping)
             if self._roams:
-                self._host = self._random.choice([host for host in self._hosts.all if host != self._host])
+                self._host = self._random.choice([host for host in self._hosts.with_nbd if host != self._host])
             stopping.wait(RECONNECT_S)
 
     def _connect_and_work(self, stopping: threading.Event) -> None:

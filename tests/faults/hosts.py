@@ -33,6 +33,7 @@ class Hosts:
         self.all = tuple(range(network.count))
         self.pids: dict[int, int] = {}
         self.programs: dict[int, Path] = {}  # the directory of sheep and dog, on hosts that run another release
+        self.witness: int | None = None  # the host that joins as one
         self._token = ""
         self._children: list[subprocess.Popen[bytes]] = []
 
@@ -41,6 +42,11 @@ class Hosts:
 
     def __exit__(self, *_: object) -> None:
         self.kill_all()
+
+    @property
+    def with_nbd(self) -> tuple[int, ...]:
+        """The hosts that can have guests."""
+        return tuple(host for host in self.all if host != self.witness)
 
     def kill_all(self) -> None:
         """No process is left on any host."""
@@ -62,7 +68,7 @@ class Hosts:
             self.join(host)
 
     def join(self, host: int) -> None:
-        self._set_up(host, "join", self._token)
+        self._set_up(host, "join", *["--witness"] * (host == self.witness), self._token)
 
     def _set_up(self, host: int, *words: str) -> str:
         self._config(host).parent.mkdir(parents=True)

@@ -28,8 +28,12 @@ TRACEBACK = "Traceback (most recent call last)"
 
 
 def run(base: Path, host_count: int, redundancy: str, seed: int, steps: Iterable[Step]) -> list[str]:
-    """The findings of one run. The logs and data of the hosts stay in ``base``, with the histories after a finding."""
+    """The findings of one run. The logs and data of the hosts stay in ``base``, with the histories after a finding.
+
+    With two replicas on three hosts, the last host is a witness.
+    """
     with Network(host_count) as network, Hosts(network, base) as hosts:
+        hosts.witness = 2 if (host_count, redundancy) == (3, "2") else None
         hosts.set_up(redundancy)
         return _Scenario(hosts, redundancy, seed).run(steps)
 

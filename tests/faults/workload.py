@@ -58,10 +58,10 @@ class Workload:
 
     def start(self) -> None:
         shared, roaming = self._create("shared", 4), self._create("roaming", 2)
-        private = [self._create(f"private{host}", 2) for host in self._hosts.all]
+        private = [self._create(f"private{host}", 2) for host in self._hosts.with_nbd]
         self._hosts.must(0, "dog", "vdi", "create", FENCED, "1M")
         self._hosts.must(0, "dog", "vdi", "trash", "keep", "20s")
-        for host in self._hosts.all:
+        for host in self._hosts.with_nbd:
             self._hosts.must(host, "dog", "vdi", "attach", private[host].name)
             self._start_guest(shared, host)
             self._start_guest(private[host], host)
@@ -82,11 +82,11 @@ class Workload:
     def read_everything(self) -> None:
         """Reads every volume and snapshot on every host. The guests must have stopped."""
         for volume in self._originals + self._clones:
-            reads = [self._read(volume, volume.name, host) for host in self._hosts.all]
+            reads = [self._read(volume, volume.name, host) for host in self._hosts.with_nbd]
             volume.requests += reads
             if len({tuple(read.values) for read in reads if read.acknowledged}) > 1:
                 self.findings.append(f"the hosts read different contents from the idle volume {volume.name}")
-        for snapshot, host in itertools.product(self._snapshots, self._hosts.all):
+        for snapshot, host in itertools.product(self._snapshots, self._hosts.with_nbd):
             self._verify(snapshot, host)
 
     def _create(self, name: str, object_count: int) -> Volume:
@@ -126,13 +126,13 @@ class Workload:
         """Flattens the newest clone. With enough hosts, it moves the volume to a redundancy that tolerates as much."""
         if self._clones:
             self._manage(self._any_host(), "flatten", "--no-wait", self._clones[-1].name)
-        if len(self._hosts.all) > 4:
+        if len(self._hosts.with_nbd) > 4:
             self._manage(self._any_host(), "move", "--no-wait", "-c", self._random.choice(("3", "2:2")), volume.name)
 
     def _fence(self, stopping: threading.Event) -> None:
         """Attaches a volume to one host after the other. Once a detach has returned, that host must not write."""
         dice, hosts = random.Random(f"{self._seed}/fencer"), self._hosts
-        certain = list(hosts.all)  # no attach of theirs can still be on its way
+        certain = list(hosts.with_nbd)  # no attach of theirs can still be on its way
         while certain and not stopping.wait(dice.uniform(*PAUSE_S)):
             host = dice.choice(certain)
             address = hosts.network.host(host)
@@ -203,4 +203,4 @@ class Workload:
         return done.returncode == 0
 
     def _any_host(self) -> int:
-        return self._random.choice(self._hosts.all)
+        return self._random.choice(self._hosts.with_nbd)

@@ -1,0 +1,93 @@
+"""Two storage hosts and a witness: either host may fail, and one that has missed writes never serves old data."""
+
+import pytest
+import trio
+
+from sheepdog.errors import SheepdogError
+from sheepdog.testing.simulation.cluster import SimulatedSheep
+
+from .guests import BLOCK, Guest, MiB
+from .managing import api
+from .operations import run, vote
+from .outages import Scene
+
+OLD, NEW = b"o" * BLOCK, b"n" * BLOCK
+WITNESS = 2
+
+
+async def cluster(simulation, monkeypatch):
+    vote(monkeypatch, 0, 1, WITNESS)
+    simulation.nodes += [SimulatedSheep(simulation, number, gateway=number == WITNESS) for number in range(3)]
+    for node in simulation.nodes:
+        node.witness, node.resume_after_s = node.gateway, 5
+    await simulation.nodes[0].start()
+    await trio.sleep(5)
+    await simulation.format(copies=2, shift=20)
+    await api(simulation, 0).create_volume("disk", MiB)
+    guest = await Guest.open(simulation.nodes[0])
+    await guest.write(0, OLD)
+    await guest.volume.aclose()
+    await trio.sleep(5)
+
+
+async def read(simulation, number):
+    """The first block, or ``None`` if the host refuses or keeps the guest waiting."""
+    with trio.move_on_after(60):
+        try:
+            return await (await Guest.open(simulation.nodes[number])).read(0)
+        except SheepdogError:
+            return None
+
+
+@pytest.mark.parametrize("first", [0, 1])
+@pytest.mark.parametrize("pause_s", [0, 30])
+def test_the_outdated_host_returns_while_the_other_is_down(monkeypatch, first, pause_s):
+    async def scenario(simulation):
+        await cluster(simulation, monkeypatch)
+        last = 1 - first
+        guest = await Guest.open(simulation.nodes[last])
+        await simulation.kill(first, power=True)
+        await guest.write(0, NEW)
+        await simulation.kill(last, power=True)
+        await trio.sleep(pause_s)
+        await simulation.restart(first)
+        await trio.sleep(60)
+
+        assert await read(simulation, first) is None
+        await simulation.restart(last)
+        await simulation.settled()
+        assert [await read(simulation, number) for number in (0, 1)] == [NEW, NEW]
+        assert (await api(simulation, 0).health()).state == "healthy"
+
+    run(scenario, setup="init")
+
+
+def test_power_cut_right_after_the_first_lone_write(monkeypatch):
+    """The witness is slow to hear that a host has left. The write waits for it, so that it knows after the outage."""
+
+    async def scenario(simulation):
+        await cluster(simulation, monkeypatch)
+        guest = await Guest.open(simulation.nodes[1])
+        simulation.cluster.delay(simulation.nodes[WITNESS].node.id, 3)
+        await simulation.kill(0, power=True)
+        await guest.write(0, NEW)
+        await Scene(simulation).crash()
+        simulation.cluster.delay(simulation.nodes[WITNESS].node.id, 0)
+        await Scene(simulation).start(0, WITNESS)
+        await trio.sleep(60)
+
+        assert await read(simulation, 0) is None
+
+    run(scenario, setup="init")
+
+
+def test_one_host_and_the_witness_continue_after_an_outage(monkeypatch):
+    async def scenario(simulation):
+        await cluster(simulation, monkeypatch)
+        await Scene(simulation).crash()
+        await Scene(simulation).start(WITNESS, 1)
+        await trio.sleep(30)
+
+        assert await read(simulation, 1) == OLD
+
+    run(scenario, setup="init")
