@@ -60,7 +60,11 @@ _OF_OPERATORS = {
             ["token", b"t", '{"role":"client","prefix":"","labels":{},"quota_bytes":1,"created":0,"digest":""}', 0]
         ]
     },
-    "job": {"id": "1", "what": "x", "who": "y", "unit": "bytes", "done": 1, "total": 2, "seconds": 5},
+    "job": {"id": "1", "what": "x", "who": "y", "unit": "bytes", "done": 1, "total": 2, "seconds": 5, "outcome": ""},
+    "jobs": {"outcomes": True, "job": "move-1", "finished": True, "wait": 1},
+    "cancel-job": {"job": "free-1-2"},
+    "quorum": {"present": ["10.0.0.1:7000"]},
+    "restore-quorum": {"server": "10.0.0.1:7100"},
     "coding": {"policy": 0x11, "plugin": "ec"},
     "key": {"mark": bytes(32), "key": bytes(64)},
     "recode": {"name": b"a", "redundancy": "2:1"},
@@ -102,6 +106,7 @@ _REQUESTS = {
     f"PUT /v1/host-secrets/{HOST}": {"secrets": "DHHC-1:00:AAAA:"},
     "PUT /v1/hosts/10.0.0.1/maintenance?duration_s=5": None,
     "GET /v1/jobs/free-1-2": None,
+    "POST /v1/jobs/move-1/cancel": None,
 }
 REQUESTS = [
     f"{who}{line}\n{'' if body is None else json.dumps(body)}".encode()

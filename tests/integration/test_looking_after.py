@@ -3,10 +3,12 @@
 import json
 import threading
 import time
+from contextlib import closing
 
 import pytest
 from scenes import MiB, out, pattern, read, refused, write
 
+from sheepdog.client.management import JobFailed
 from sheepdog.client.remote_volumes import ClusterVolumes
 from sheepdog.testing.processes.cluster import wait_until
 
@@ -64,6 +66,32 @@ def test_snapshots_of_one_moment(cluster):
     why = refused(cluster, 1, "vdi", "snapshot", "-s", "weekly", "a", "b")
     assert why == "No snapshot was made of a, b: b: a snapshot of the volume has that tag\n"
     assert "Snapshots of several volumes require a tag: -s TAG" in refused(cluster, 64, "vdi", "snapshot", "a", "b")
+
+
+def test_outcomes_of_jobs(cluster):
+    """A program's job fails, another is cancelled. Both keep their reason, and only success has the exit code 0."""
+
+    def jobs():
+        return {job["what"]: job for job in json.loads(out(cluster, "cluster", "jobs", "--all", "--json"))}
+
+    with closing(ClusterVolumes(cluster.address(2), user="a test")) as volumes:
+        with volumes.job("sound"):
+            pass
+        with pytest.raises(OSError), volumes.job("faulty"):
+            raise OSError("the disk is gone")
+        with pytest.raises(JobFailed), volumes.job("endless") as job:
+            wait_until(lambda: "endless" in jobs(), "the job")
+            out(cluster, "cluster", "jobs", "--cancel", jobs()["endless"]["id"])
+            wait_until(lambda: setattr(job, "done", 1), "the program to hear of it")
+    wait_until(lambda: all(job["finished"] for job in jobs().values()), "the outcomes")
+    sound, faulty, endless = (jobs()[what]["id"] for what in ("sound", "faulty", "endless"))
+
+    assert " done " in out(cluster, "cluster", "jobs", "--wait", sound)
+    assert "the disk is gone" in refused(cluster, 1, "cluster", "jobs", "--wait", faulty)
+    assert "an operator has cancelled it" in refused(cluster, 1, "cluster", "jobs", "--wait", endless)
+    assert f"--cancel {faulty}" in cluster.dog("cluster", "health", check=False).stdout.decode()
+    assert "dismissed; the disk is gone" in out(cluster, "cluster", "jobs", "--cancel", faulty)
+    assert "faulty" not in cluster.dog("cluster", "health", check=False).stdout.decode()
 
 
 @pytest.mark.slow

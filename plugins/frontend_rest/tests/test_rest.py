@@ -11,7 +11,7 @@ import cbor2
 import pytest
 
 from sheepdog.api import Role
-from sheepdog.testing.processes.cluster import SheepCluster
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog.wire.extensions import ACCESS
 
 pytestmark = [pytest.mark.processes]
@@ -59,6 +59,19 @@ def test_life_of_a_volume(site, admin):
     assert (status, admin("GET", f"/jobs/{job['id']}")[0], admin("DELETE", by_id)[0]) == (202, 200, 404)
     assert site.cluster.dog("vdi", "read", "life/clone", "4096", "4").stdout == b"data"
     assert [one["tag"] for one in admin("GET", "/snapshots?volume=name:name:odd")[1]["items"]] == ["first", "second"]
+
+
+def test_a_job_keeps_its_outcome(admin):
+    """Cancelling a job that is done changes nothing."""
+    admin("POST", "/volumes", {"name": "base", "size_bytes": MiB})
+    admin("POST", "/snapshots", {"volumes": ["base"], "tag": "s"})
+    admin("POST", "/snapshots/base@s/clone", {"name": "flat"})
+    path = f"/jobs/{admin('POST', '/volumes/flat/flatten')[1]['id']}"
+    wait_until(lambda: admin("GET", path)[1]["finished"], "the flattening")
+
+    assert admin("POST", f"{path}/cancel")[1]["state"] == "done"
+    assert "flattening of flat" in [job["what"] for job in admin("GET", "/jobs?finished=true")[1]["items"]]
+    assert admin("POST", "/jobs/move-1/cancel")[0] == 404
 
 
 def test_trash(site, admin):

@@ -16,7 +16,7 @@ from sheepdog.api import (
     RecoveryProgress,
     VolumeSpace,
 )
-from sheepdog.testing.fakes.orders import MemoryOverview
+from sheepdog.testing.fakes.orders import MemoryOrders, MemoryOverview
 from sheepdog_frontend_web import watch
 
 from .conftest import Browser
@@ -153,6 +153,23 @@ async def test_many_volumes(site, volumes, monkeypatch):
     assert [link for link in found.links if link.startswith("/volume")] == ["/volume?name=vm-00077"]
     assert "vm-09999" in large.text
     assert 'No name contains “"><script>”' in nothing.text
+
+
+async def test_cancel_a_job(site, monkeypatch):
+    cancelled = []
+
+    async def cancel_job(_, job):
+        cancelled.append(job)
+
+    monkeypatch.setattr(MemoryOrders, "cancel_job", cancel_job)
+    jobs = (JobState("move of a<b>", "me", 1.0, "objects", 3, 10, "move-1", "waiting"),)
+    async with site(overview=cluster(jobs=jobs)) as browser:
+        assert "/cancel?job=move-1" in (await browser.log_in()).links
+        form = await browser.get("/cancel?job=move-1")
+        assert "This cancels the job move of a<b>." in form.text and not cancelled
+
+        assert "The job was cancelled." in (await browser.send(form, "/cancel")).text
+        assert cancelled == ["move-1"] and (await browser.get("/cancel?job=move-2")).status == 404
 
 
 async def test_every_action(site, volumes):

@@ -4,7 +4,6 @@ import anyio
 import cbor2
 import pytest
 
-from sheepdog.daemon.catalog import deletions
 from sheepdog.errors import StoreError
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import data_oid, inode_oid
@@ -196,7 +195,7 @@ async def test_a_deletion_goes_on_after_a_restart(flags):
 
 async def test_a_deletion_whose_inode_is_lost(monkeypatch):
     """Nobody has the inode any more in the middle of a deletion: it ends, and nobody waits for ever."""
-    monkeypatch.setattr(deletions, "RETRY_S", 0.05)
+    monkeypatch.setattr("sheepdog.daemon.jobs.runner.RETRY_S", 0.05)
     async with machines() as world:
         sheep = await one_sheep(world)
         await sheep.new_vdi(b"test", size=40 * MiB)

@@ -1,0 +1,257 @@
+"""Every job keeps its outcome, can be followed through any node, and never ends the daemon."""
+
+import logging
+
+import pytest
+import trio
+
+from sheepdog.client.management import JobFailed, NotFound
+from sheepdog.daemon.catalog.vdi_reclaim import Reclaimer
+from sheepdog.daemon.jobs import programs, records
+from sheepdog.daemon.management.reshaping import Reshaping
+from sheepdog.errors import InvalidParameters, StoreFull
+from sheepdog.model.jobs import STUCK_S
+
+from .guests import BLOCK, MiB
+from .managing import api, read, write
+from .operations import Refused, Site, run
+from .outages import Scene
+
+DATA = b"d" * BLOCK
+
+
+async def cluster(simulation, hosts=3):
+    await simulation.start(hosts)
+    await simulation.format(copies=3, shift=20)
+    await api(simulation, 0).create_volume("disk", 2 * MiB)
+    await write(simulation, "disk", 0, DATA)
+    return api(simulation, 1)
+
+
+def hinder(monkeypatch, owner, name, error):
+    """The method raises the error until the returned list is emptied."""
+    method, errors = getattr(owner, name), [error]
+
+    async def hindered(*arguments, **options):
+        if errors:
+            raise errors[0]
+        return await method(*arguments, **options)
+
+    monkeypatch.setattr(owner, name, hindered)
+    return errors
+
+
+@pytest.fixture
+def expected_bugs(monkeypatch):
+    """The simulation takes a logged exception for a finding."""
+    monkeypatch.setattr(logging.getLogger("sheepdog.daemon.jobs.runner"), "disabled", True)
+
+
+async def findings(one):
+    await trio.sleep(2)
+    return [(problem.severity, problem.text) for problem in (await one.health()).problems if problem.about == "job"]
+
+
+def test_outcome_outlasts_an_outage_for_a_day():
+    async def scenario(simulation):
+        one = await cluster(simulation)
+        job = await one.wait(await one.move_volume("disk", redundancy="2:1"))
+        await Scene(simulation).crash()
+        await Scene(simulation).start(2, 1, 0)
+        await simulation.settled()
+        one = api(simulation, 2)
+
+        assert [(found.id, found.state) for found in await one.list_jobs(finished=True)] == [(job.id, "done")]
+        assert (await one.wait(job.id)).finished and await one.list_jobs() == []
+        for node in simulation.nodes:
+            node.clock.skew_s += records.KEPT_S
+        await trio.sleep(70)
+        with pytest.raises(NotFound):
+            await one.get_job(job.id)
+
+    run(scenario, setup="init")
+
+
+ENDS = {
+    "operator has cancelled": lambda one, job: one.cancel_job(job),
+    "another move has replaced": lambda one, job: one.move_volume("disk", redundancy="2"),
+    "volume was deleted": lambda one, job: one.delete_volume("disk"),
+}
+
+
+@pytest.mark.parametrize("reason", ENDS)
+def test_a_move_that_does_not_finish_is_no_success(monkeypatch, reason):
+    """Also if the leader dies at that moment."""
+    errors = hinder(monkeypatch, Reshaping, "step", StoreFull("no room"))
+
+    async def scenario(simulation):
+        one = await cluster(simulation, 4)
+        job = await one.move_volume("disk", redundancy="2:1")
+        await ENDS[reason](one, job)
+        await simulation.kill(0)
+        errors.clear()
+        with pytest.raises(JobFailed, match=f"was cancelled: .*{reason}"):
+            await one.wait(job)
+        await trio.sleep(60)
+        assert (await one.get_job(job.id)).state == "cancelled" and await one.list_jobs() == []
+
+    run(scenario, setup="init")
+
+
+def test_a_move_continues_after_a_rename_and_the_trash(monkeypatch):
+    errors = hinder(monkeypatch, Reshaping, "step", StoreFull("no room"))
+
+    async def scenario(simulation):
+        one = await cluster(simulation)
+        await one.set_trash_retention(3600)
+        job = await one.move_volume("disk", redundancy="2:1")
+        await one.rename_volume("disk", "other")
+        await one.delete_volume("other")
+        await trio.sleep(5)
+        await one.restore_volume(*await one.list_trash(), "back")
+        errors.clear()
+
+        assert (await one.wait(job)).state == "done" and await read(simulation, "back", 0, BLOCK) == DATA
+
+    run(scenario, setup="init")
+
+
+@pytest.mark.usefixtures("expected_bugs")
+@pytest.mark.parametrize("kind", ["move", "deletion"])
+def test_an_exception_fails_the_job_and_not_the_node(monkeypatch, kind):
+    """Health reports it until a later attempt succeeds."""
+    errors = hinder(monkeypatch, *((Reshaping, "step") if kind == "move" else (Reclaimer, "reclaim")), KeyError(7))
+
+    async def scenario(simulation):
+        one = await cluster(simulation)
+        job = await (one.move_volume("disk", redundancy="2:1") if kind == "move" else one.delete_volume("disk"))
+        with pytest.raises(JobFailed, match=r"has failed: internal error: KeyError\(7\)"):
+            await one.wait(job)
+        ((severity, text),) = await findings(one)
+        assert severity and "KeyError(7)" in text and [found.state for found in await one.list_jobs()] == ["failed"]
+
+        errors.clear()
+        await trio.sleep(70)
+        assert (await one.wait(job)).state == "done" and await findings(one) == []
+
+    run(scenario, setup="init")
+
+
+def test_a_job_that_waits_says_why_and_is_stuck_at_last(monkeypatch):
+    hinder(monkeypatch, Reshaping, "step", StoreFull("no room"))
+
+    async def scenario(simulation):
+        one = await cluster(simulation)
+        job = await one.flatten_volume("disk")
+        await trio.sleep(10)
+        now = await one.get_job(job)
+        assert (now.state, now.reason, await findings(one)) == ("waiting", "no room", [])
+        await trio.sleep(STUCK_S)
+        assert await findings(one) == [(1, "the job 'flattening of disk' is stuck: no room")]
+
+        assert (await one.cancel_job(job.id)).state == "cancelled"
+        await trio.sleep(10)
+        assert await findings(one) == []
+
+    run(scenario, setup="init")
+
+
+def test_a_drain_is_a_job():
+    async def scenario(simulation):
+        one, node = await cluster(simulation, 4), simulation.nodes[3]
+        await one.drain_host(node.host)
+        assert (await one.cancel_job(f"drain-{node.address}")).state == "cancelled"
+        assert not (await one.node_states(node.host))[0].draining
+
+        await simulation.settled()
+        await one.drain_host(node.host)
+        await one.wait(f"drain-{node.address}")
+        assert (await one.node_states(node.host))[0].drained
+
+    run(scenario, setup="init")
+
+
+def test_a_deletion_cannot_be_cancelled(monkeypatch):
+    hinder(monkeypatch, Reclaimer, "reclaim", StoreFull("no room"))
+
+    async def scenario(simulation):
+        one = await cluster(simulation)
+        with pytest.raises(InvalidParameters, match="the volume is gone already"):
+            await one.cancel_job(await one.delete_volume("disk"))
+        with pytest.raises(NotFound):
+            await one.cancel_job("move-nothing")
+
+    run(scenario, setup="init")
+
+
+def test_jobs_of_programs():
+    """One ends, one is cancelled, one falls silent, and the node of one dies. Only the first is a success."""
+
+    async def scenario(simulation):
+        one, site = await cluster(simulation), Site(simulation)
+
+        def report(number, via=0, **fields):
+            return site.ask("job", via, id=number, what=f"backup {number}", who="me", unit="bytes", **fields)
+
+        for number in "abcd":
+            await report(number, 2 if number == "d" else 0, done=1, total=2)
+        jobs = {job.id: job for job in await one.list_jobs()}
+        await report("a", ended=True, outcome="done")
+        await one.cancel_job("b")
+        assert await report("b") == {"cancelled": True}
+        await report("b", ended=True, outcome="cancelled", reason="as asked")
+        await simulation.kill(2)
+
+        assert (await one.wait(jobs["a"])).done == 2
+        for number, reason in (("b", "as asked"), ("c", programs.SILENT), ("d", "no record of its end")):
+            with pytest.raises(JobFailed, match=reason):
+                await one.wait(jobs[number])
+        assert await findings(one) == [(0, f"the job 'backup c' has failed: {programs.SILENT}")]
+        await one.cancel_job("c")
+        assert await findings(one) == []
+
+    run(scenario, setup="init")
+
+
+def test_programs_cannot_fill_the_memory_or_forge_an_outcome(monkeypatch):
+    monkeypatch.setattr(records, "KEPT_MAX", 3)
+    monkeypatch.setattr(programs, "JOBS_MAX", 2)
+
+    async def scenario(simulation):
+        one, site = await cluster(simulation), Site(simulation)
+        for number in ("move-1", *"abcde"):
+            await site.ask("job", 0, id=number, ended=True, outcome="done")
+        await trio.sleep(2)
+        assert [job.id for job in await one.list_jobs(finished=True)] == ["e", "d", "c"]
+        with pytest.raises(Refused, match="2 jobs, which is the limit"):
+            for number in "xyz":
+                await site.ask("job", 0, id=number)
+
+    run(scenario, setup="init")
+
+
+def test_a_scheduled_command_is_cancelled_through_another_node():
+    """That run is skipped, and does not count as a failure of the schedule."""
+
+    async def scenario(simulation):
+        one, ended = await cluster(simulation), []
+
+        async def run_dog(words):
+            try:
+                await trio.sleep_forever()
+            finally:
+                ended.append(words)
+
+        simulation.nodes[0].sheep.schedules._run_dog = run_dog
+        await one.schedule_command("nightly", "backup run disk /backups", every="hourly")
+        for node in simulation.nodes:
+            node.clock.skew_s += 3600
+        await trio.sleep(10)
+        (job,) = await one.list_jobs()
+        await one.cancel_job(job)
+        await trio.sleep(20)
+
+        assert len(ended) == 1 and (await one.get_job(job.id)).state == "cancelled"
+        assert await one.list_jobs() == [] and (await one.health()).state == "healthy"
+
+    run(scenario, setup="init")
