@@ -39,6 +39,7 @@ nav:
           - Manage disks: disks.md
           - Check that the data is safe: census.md
           - Maintain and remove hosts: maintenance.md
+          - Follow and cancel jobs: jobs.md
           - Upgrade a cluster: upgrade.md
           - Use disk classes: disk-classes.md
           - Use a thin cluster: thin.md
@@ -113,6 +114,7 @@ nav:
       - Erasure coding: internals/erasure-coding.md
       - Resync and fencing: internals/consistency.md
       - Recovery: internals/recovery.md
+      - Metadata and jobs: internals/metadata.md
       - The census: internals/census.md
       - Checksums: internals/checksums.md
       - Disk identity: internals/disk-identity.md
