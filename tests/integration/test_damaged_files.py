@@ -40,6 +40,30 @@ def test_the_files_of_the_store(fresh_cluster):
 
 
 @pytest.mark.slow
+def test_unreadable_metadata_after_an_outage(fresh_cluster):
+    """The first node to return can read neither the file nor its copy. It gets both from the others."""
+    cluster = fresh_cluster(3, redundancy="3", thin=True)
+    cluster.format()
+    cluster.dog("vdi", "create", "--label", "kept=yes", "disk", "4M")
+    paths = [cluster.sheep[0].directory / name for name in ("metadata", "copies/metadata")]
+    for number in range(3):
+        cluster.pause(number)
+    for number in range(3):
+        cluster.kill(number)
+    for path in paths:
+        path.unlink()
+        path.mkdir()
+
+    for number in range(3):
+        cluster.restart(number, wait=False)
+    wait_until(lambda: not cluster.dog("cluster", "health", check=False).returncode, "health", timeout_s=90)
+    write(cluster, "disk", 0, b"data")
+
+    assert cluster.dog("vdi", "label", "disk").stdout == b"kept=yes\n"
+    wait_until(lambda: all(path.is_file() and b"kept" in path.read_bytes() for path in paths), "new files")
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("redundancy", ["3", "2:1"])
 def test_writes_that_meet_wrong_bits(fresh_cluster, redundancy):

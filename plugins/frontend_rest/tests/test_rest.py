@@ -153,7 +153,7 @@ def test_tokens(site, admin):
     for words, code in ((("revoke", "tenant"), 5), (("create", "admin"), 3), (("create", "a b"), 64)):
         assert site.cluster.dog("token", *words, check=False).returncode == code
     stored = b"".join(
-        path.read_bytes() for path in site.cluster.base.rglob("*") if path.name in ("settings", "audit.log")
+        path.read_bytes() for path in site.cluster.base.rglob("*") if path.name in ("metadata", "settings", "audit.log")
     )
     assert b"tenant" in stored and secret[-64:].encode() not in stored + listed
 
