@@ -73,7 +73,12 @@ CHAPTERS = {
         "sheepdog.model.http_users",
         "sheepdog.toolkit.httpusers",
     ),
-    "Services of core": ("sheepdog.contracts.services", "sheepdog.toolkit.textfiles", "sheepdog.toolkit.directories"),
+    "Services of core": (
+        "sheepdog.contracts.services",
+        "sheepdog.toolkit.options",
+        "sheepdog.toolkit.textfiles",
+        "sheepdog.toolkit.directories",
+    ),
     "Nodes, objects and placement": (
         "sheepdog.model.node",
         "sheepdog.model.ids",

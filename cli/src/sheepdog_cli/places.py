@@ -6,6 +6,7 @@ import os
 from typing import Any
 
 from sheepdog.errors import ConfigError
+from sheepdog.toolkit.options import split_options
 
 CONFIG_VARIABLE = "SHEEPDOG_CONFIG"
 SYSTEM_CONFIG = "/etc/sheepdog/sheep.toml"
@@ -67,7 +68,7 @@ def local_certificate() -> tuple[str, str | None, str | None] | None:
     """
     directory, settings = local_settings()
     name, _, options = str(settings.get("transport", "")).partition(":")
-    words = dict(word.strip().partition("=")[::2] for word in options.split(","))
+    words = {part.key: part.value or "" for part in split_options(options)}
     if name.strip().lower() != "tls" or "cert" not in words:
         return None
     cert, key, ca = (os.path.join(directory, words[what]) if what in words else None for what in ("cert", "key", "ca"))

@@ -13,6 +13,7 @@ from contextlib import suppress
 from importlib.resources import files
 from shutil import which
 
+from sheepdog.toolkit.options import split_options
 from sheepdog_cli.sheep import config_file
 from sheepdog_cli.sheep.arguments import Arguments, Refused
 from sheepdog_cli.sheep.setup.account import NBD_GROUP, USER
@@ -50,7 +51,7 @@ def _confined(account: str, config: str) -> str:
     text = files("sheepdog_cli").joinpath("data/confined.conf").read_text(encoding="utf-8")
     # The sheep can give a socket only to a group of which it is a member.
     nbd = [front_end.options for front_end in _configured(config).front_ends_weaker if front_end.name == "nbd"]
-    groups = {word.removeprefix("group=") for words in nbd for word in words.split(",") if word.startswith("group=")}
+    groups = {part.value for text in nbd for part in split_options(text) if part.key == "group" and part.value}
     with suppress(KeyError):
         groups.add(grp.getgrnam(NBD_GROUP).gr_name)
     directories = _directories(config)

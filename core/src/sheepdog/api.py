@@ -168,6 +168,7 @@ if TYPE_CHECKING:
     from sheepdog.toolkit.net.tcp import TcpTransport
     from sheepdog.toolkit.net.tls import NoTls, connect_tls
     from sheepdog.toolkit.net.tls import TlsChannel as TlsChannel
+    from sheepdog.toolkit.options import OptionPart, PluginOptions, split_options
     from sheepdog.toolkit.pki.credentials import Credentials
     from sheepdog.toolkit.pki.server_certificate import ServerCertificate
     from sheepdog.toolkit.stripes import gather_strips, new_strips, scatter_strip
@@ -211,6 +212,9 @@ _LATE = {
     "sync_directory": "sheepdog.toolkit.directories",
     "write_text": "sheepdog.toolkit.textfiles",
     "read_secret": "sheepdog.toolkit.textfiles",
+    "OptionPart": "sheepdog.toolkit.options",
+    "PluginOptions": "sheepdog.toolkit.options",
+    "split_options": "sheepdog.toolkit.options",
 }
 
 
@@ -323,6 +327,7 @@ __all__ = [
     "ObjectStore",
     "Offer",
     "Oid",
+    "OptionPart",
     "Orders",
     "OutsideContext",
     "Overview",
@@ -332,6 +337,7 @@ __all__ = [
     "PluginError",
     "PluginIncompatible",
     "PluginMissing",
+    "PluginOptions",
     "Problem",
     "Proof",
     "ProtocolCounters",
@@ -423,6 +429,7 @@ __all__ = [
     "read_secret",
     "scatter_strip",
     "sd_hash",
+    "split_options",
     "subsystem_nqn",
     "sync_directory",
     "vid_of",

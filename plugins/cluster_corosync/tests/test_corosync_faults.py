@@ -80,7 +80,7 @@ def test_options(text, expected):
     ("text", "match"),
     [
         ("x" * 123, "longer than 122 bytes"),
-        ("a,b", "one group"),
+        ("a,b", "unknown corosync option"),
         ("a,timeout=5", "timeout"),
         ("a,timeout=5s", "timeout"),
         ("a,speed=5", "unknown corosync option 'speed'"),

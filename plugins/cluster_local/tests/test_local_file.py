@@ -73,7 +73,7 @@ def test_options(text, expected):
     assert (options.file, options.timeout_s) == expected
 
 
-@pytest.mark.parametrize("text", ["/x,timeout=", "/x,timeout=abc", "/x,timeout=1", "/x,speed=3", "/x,,"])
+@pytest.mark.parametrize("text", ["/x,timeout=", "/x,timeout=abc", "/x,timeout=1", "/x,speed=3", "/x,/y"])
 def test_options_refused(text):
     """What cannot be understood is a ConfigError that names it."""
     with pytest.raises(ConfigError):

@@ -36,7 +36,7 @@ def test_options(text, endpoint, every):
 )
 def test_nonsense(text):
     """It says what to write instead."""
-    with pytest.raises(ConfigError, match=r"^traces: "):
+    with pytest.raises(ConfigError, match=r"traces"):
         parse(text)
 
 

@@ -41,7 +41,7 @@ class _NbdKit(FrontEndKit):
         "127.0.0.1:0,read-only=yes", "127.0.0.1:0,tls=require", "127.0.0.1:0,tls=maybe",
         "127.0.0.1:0,tls-cert=/nowhere",
         "127.0.0.1:0,tls-cert=/nowhere,tls-key=/nowhere", "127.0.0.1:0,tls-ca=/nowhere",
-        "127.0.0.1:0,read-only,read-only",
+        "127.0.0.1:0,volume",
     )  # fmt: skip
 
     def make(self, options):

@@ -36,15 +36,15 @@ def test_settings():
     [
         ("", "not an address"),
         ("host", "not an address"),
-        ("1,colour=blue", "unknown setting 'colour=blue'"),
-        ("1,max-connections=", "is invalid"),
+        ("1,colour=blue", "unknown nbd option 'colour'"),
+        ("1,max-connections=", "needs a value"),
         ("1,tls=perhaps", "require or on"),
-        ("1,tls=on", "tls-cert=FILE and tls-key=FILE"),
+        ("1,tls=on", "tls needs tls-cert"),
         ("1,group=root", "group= is for a Unix socket"),
         ("unix:/x,group=no-such-group", "groupadd --system no-such-group"),
         ("1,tls-key=x", "needs tls-cert"),
         ("1,tls-cert=/no,tls-key=/no", "cannot be used"),
-        ("1,read-only,read-only", "twice"),
+        ("1,read-only=no", "takes no value"),
     ],
 )
 def test_complaints_say_what_to_change(text, complaint):

@@ -41,7 +41,7 @@ class BlockClient(FrontEndClient):
 class TestNvme(FrontEndKit):
     bad_options = (
         "nonsense", "127.0.0.1:70000", "unix:4420", "::1:4420", "0,color=blue", "0,queues=0", "0,queues=65",
-        "0,queues=2,queues=2", "0,require-secret=yes", "0,advertise=", "0,advertise=storage.example",
+        "0,queues", "0,require-secret=yes", "0,advertise=", "0,advertise=storage.example",
         "0,advertise=10.0.0.1:0", "0,max-connections=many",
     )  # fmt: skip
 

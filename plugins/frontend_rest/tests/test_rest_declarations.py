@@ -26,7 +26,7 @@ def test_addresses(text, address):
         ("0.0.0.0:80", "tokens would cross the network"),
         ("80,tls-ca=x", "needs tls-cert"),
         ("80,tls-cert=/no/such/file", "cannot be used"),
-        ("80,token=x", "is invalid"),
+        ("80,token=x", "unknown rest option"),
         ("::1:80", "not an address"),
         ("70000", "not an address"),
     ],

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from sheepdog.daemon.config import FrontEndConfig, SheepConfig
+from sheepdog.toolkit.options import names_socket, split_options
 
 PORT_MAX = 0xFFFF
 LOG_NAME = "sheep.{}.log"  # where the logs of all have one directory
@@ -60,12 +61,17 @@ def _sibling(config: SheepConfig, number: int) -> SheepConfig:
 def _front_ends(front_ends: tuple[FrontEndConfig, ...], number: int) -> Iterator[FrontEndConfig]:
     for front_end in front_ends:
         if front_end.name == "metrics":  # of each sheep its own
-            yield replace(front_end, options=_LAST_PORT.sub(lambda port: str(int(port[0]) + number), front_end.options))
+            options = ",".join(_words(front_end.options))
+            yield replace(front_end, options=_LAST_PORT.sub(lambda port: str(int(port[0]) + number), options))
         elif front_end.name == "nvme":  # all connections of a controller must reach the same sheep
-            words = front_end.options.split(",")
-            yield replace(front_end, options=",".join(_next_nvme_port(word.strip(), number) for word in words))
-        elif not number or not (front_end.name in ("web", "rest") or front_end.options.startswith("unix:")):
+            words = _words(front_end.options)
+            yield replace(front_end, options=",".join(_next_nvme_port(word, number) for word in words))
+        elif not number or not (front_end.name in ("web", "rest") or names_socket(front_end.options)):
             yield front_end
+
+
+def _words(options: str) -> list[str]:
+    return [part.text if part.value is None else f"{part.key}={part.value}" for part in split_options(options)]
 
 
 def _next_nvme_port(word: str, number: int) -> str:

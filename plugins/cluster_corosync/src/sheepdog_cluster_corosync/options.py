@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from sheepdog.api import ConfigError
+from sheepdog.api import ConfigError, PluginOptions
 
 DEFAULT_GROUP = "sheepdog"
 PREFIX = "sheep/"  # the original's group is called "sheepdog"; we never meet it
 GROUP_BYTES_MAX = 128 - len(PREFIX)  # what Corosync takes
 TIMEOUT_MS_MIN, TIMEOUT_MS_MAX = 500, 3_600_000
+USAGE = "use [GROUP], then any of timeout=MS, netns=PATH"
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,28 +38,8 @@ class CorosyncOptions:
 
         :raises ConfigError: a name that is too long, a bad timeout, an unknown key.
         """
-        group, *rest = (part.strip() for part in text.split(","))
-        if "=" in group:
-            group, rest = "", [group, *rest]
-        if len(group.encode()) > GROUP_BYTES_MAX:
-            raise ConfigError(f"the corosync group {group[:20]!r}... is longer than {GROUP_BYTES_MAX} bytes")
-        values = {}
-        for part in filter(None, rest):
-            key, equals, value = part.partition("=")
-            if not equals:
-                raise ConfigError(f"corosync takes one group, then options; {part!r} is neither")
-            values[key] = value
-        session_s = None
-        if "timeout" in values:
-            value = values.pop("timeout")
-            milliseconds = int(value) if value.isascii() and value.isdigit() else 0
-            if not TIMEOUT_MS_MIN <= milliseconds <= TIMEOUT_MS_MAX:
-                raise ConfigError(
-                    f"invalid corosync timeout {value!r}: "
-                    f"milliseconds from {TIMEOUT_MS_MIN} to {TIMEOUT_MS_MAX} are allowed"
-                )
-            session_s = milliseconds / 1000
-        namespace = values.pop("netns", None)
-        if values:
-            raise ConfigError(f"unknown corosync option {min(values)!r}; known: timeout, netns")
-        return cls(group or DEFAULT_GROUP, session_s, namespace)
+        given = PluginOptions("corosync", text, USAGE, keys=("timeout", "netns"), empty_values=True)
+        if len(given.word.encode()) > GROUP_BYTES_MAX:
+            raise ConfigError(f"the corosync group {given.word[:20]!r}... is longer than {GROUP_BYTES_MAX} bytes")
+        timeout_ms = given.number("timeout", 0, TIMEOUT_MS_MIN, TIMEOUT_MS_MAX, "milliseconds")
+        return cls(given.word or DEFAULT_GROUP, timeout_ms / 1000 or None, given.get("netns"))

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from sheepdog.api import ConfigError, read_secret
+from sheepdog.api import ConfigError, PluginOptions, read_secret
 
 DEFAULT_PREFIX = "/sheepdog"
 DEFAULT_PORT = 2379
 DEFAULT_TTL_S = 10
 TTL_S_MAX = 3600
-KEYS = "ttl, user, password-file, ca, cert, key"
+KEYS = ("ttl", "user", "password-file", "ca", "cert", "key")
+USAGE = f"use HOST:PORT[,HOST:PORT...][/PREFIX], then KEY=VALUE for any of {', '.join(KEYS)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,46 +48,25 @@ class EtcdOptions:
         """
         endpoints: list[tuple[str, int]] = []
         prefix = DEFAULT_PREFIX
-        values: dict[str, str] = {}
-        for part in filter(None, (part.strip() for part in text.split(","))):
-            key, equals, value = part.partition("=")
-            if equals and "/" not in key:
-                values[key] = value
-            elif values:
-                raise ConfigError(f"etcd endpoint {part!r} must come before the options")
-            else:
-                address, slash, path = part.partition("/")
-                endpoints.append(_endpoint(address))
-                if slash:
-                    prefix = "/" + path.strip("/")
+        given = PluginOptions("etcd", text, USAGE, keys=KEYS, words_max=None, empty_values=True)
+        for word in given.words:
+            address, slash, path = word.partition("/")
+            endpoints.append(_endpoint(address))
+            if slash:
+                prefix = "/" + path.strip("/")
         if not endpoints:
             raise ConfigError("no etcd endpoint given; use -c etcd:HOST:PORT[,HOST:PORT...][/PREFIX]")
         if prefix == "/":
             raise ConfigError("the prefix after the etcd endpoints is empty; give one such as /sheepdog")
-        ttl_text = values.pop("ttl", str(DEFAULT_TTL_S))
-        ttl_s = int(ttl_text) if ttl_text.isascii() and ttl_text.isdigit() else 0
-        if not 1 <= ttl_s <= TTL_S_MAX:
-            raise ConfigError(f"invalid etcd ttl {ttl_text!r}: whole seconds from 1 to {TTL_S_MAX} are allowed")
-        user = values.pop("user", None)
-        password = None
-        if "password-file" in values:
-            password = read_secret(values.pop("password-file"), "etcd password file")
+        ttl_s = given.number("ttl", DEFAULT_TTL_S, 1, TTL_S_MAX, "whole seconds")
+        user, secret = given.get("user"), given.get("password-file")
+        password = None if secret is None else read_secret(secret, "etcd password file")
         if (user is None) != (password is None):
             raise ConfigError("etcd requires both user= and password-file=, or neither")
-        if user is not None and "ca" not in values:
+        if user is not None and "ca" not in given:
             raise ConfigError("etcd options user= and password-file= require an encrypted connection: give ca= as well")
-        options = cls(
-            tuple(endpoints),
-            prefix,
-            ttl_s,
-            user,
-            password,
-            values.pop("ca", None),
-            values.pop("cert", None),
-            values.pop("key", None),
-        )
-        if values:
-            raise ConfigError(f"unknown etcd option {min(values)!r}; known: {KEYS}")
+        files = given.get("ca"), given.get("cert"), given.get("key")
+        options = cls(tuple(endpoints), prefix, ttl_s, user, password, *files)
         if (options.cert or options.key) and not (options.ca and options.cert and options.key):
             raise ConfigError("etcd options cert= and key= must be given together, and with ca=")
         return options

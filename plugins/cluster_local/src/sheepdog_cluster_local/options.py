@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 
-from sheepdog.api import ConfigError
+from sheepdog.api import PluginOptions
 
 DEFAULT_FILE = "/tmp/sheepdog_shm"
 DEFAULT_TIMEOUT_MS = 5000
@@ -32,22 +32,6 @@ class LocalOptions:
 
         :raises ConfigError: an unknown option, or a timeout outside ``TIMEOUT_MS_MIN``..``TIMEOUT_MS_MAX`` (inclusive).
         """
-        name, *rest = text.split(",")
-        if "=" in name and not name.startswith(("/", ".")):
-            rest.insert(0, name)
-            name = ""
-        timeout_ms = DEFAULT_TIMEOUT_MS
-        for part in rest:
-            key, _, value = part.partition("=")
-            if key.strip() != "timeout":
-                raise ConfigError(f"unknown option {part!r} of cluster driver local; known: FILE, timeout=MS")
-            try:
-                timeout_ms = int(value)
-            except ValueError:
-                timeout_ms = -1
-            if not TIMEOUT_MS_MIN <= timeout_ms <= TIMEOUT_MS_MAX:
-                raise ConfigError(
-                    f"invalid timeout {value!r} of cluster driver local: "
-                    f"milliseconds from {TIMEOUT_MS_MIN} to {TIMEOUT_MS_MAX} are allowed"
-                )
-        return cls(os.path.abspath(name or DEFAULT_FILE), timeout_ms / 1000)
+        given = PluginOptions("local", text, "use [FILE][,timeout=MS]", keys=["timeout"])
+        timeout_ms = given.number("timeout", DEFAULT_TIMEOUT_MS, TIMEOUT_MS_MIN, TIMEOUT_MS_MAX, "milliseconds")
+        return cls(os.path.abspath(given.word or DEFAULT_FILE), timeout_ms / 1000)

@@ -8,7 +8,7 @@ import socket
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
-from sheepdog.api import ConfigError, read_secret
+from sheepdog.api import ConfigError, PluginOptions, read_secret
 from sheepdog_cluster_raft.keyring import Keyring
 
 DEFAULT_TIMEOUT_MS = 5000
@@ -18,7 +18,8 @@ DEFAULT_VOTERS = 5
 VOTERS_MAX = 15
 AUTOMATIC = "auto"
 NONE = "none"
-KEYS = "voters, self, listen, dir, timeout, password-file"
+KEYS = ("voters", "self", "listen", "dir", "timeout", "password-file")
+USAGE = f"use HOST:PORT[,HOST:PORT...], then KEY=VALUE for any of {', '.join(KEYS)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,32 +114,22 @@ class RaftOptions:
         :param directory: for ``dir=``, if it is not given.
         :raises ConfigError: no voter, ``self`` is none of them, a bad number, an unknown key, or no password.
         """
-        peers: list[str] = []
-        values: dict[str, str] = {}
-        for part in filter(None, (part.strip() for part in text.split(","))):
-            key, equals, value = part.partition("=")
-            if equals:
-                values[key] = value
-            elif values:
-                raise ConfigError(f"raft voter {part!r} must come before the options")
-            else:
-                peers.append(checked_address(part))
+        given = PluginOptions("raft", text, USAGE, keys=KEYS, words_max=None, empty_values=True)
+        peers = [checked_address(word) for word in given.words]
         if not peers:
             raise ConfigError("no raft voter given; use -c raft:HOST:PORT,HOST:PORT,HOST:PORT,password-file=PATH")
         if len(set(peers)) != len(peers):
             raise ConfigError("a raft voter is given twice")
-        timeout_ms = _number(values, "timeout", DEFAULT_TIMEOUT_MS, TIMEOUT_MS_MIN, TIMEOUT_MS_MAX, " milliseconds")
-        voters_max = _number(values, "voters", DEFAULT_VOTERS, 1, VOTERS_MAX, "")
-        self_address = values.pop("self", AUTOMATIC)
+        timeout_ms = given.number("timeout", DEFAULT_TIMEOUT_MS, TIMEOUT_MS_MIN, TIMEOUT_MS_MAX, "milliseconds")
+        voters_max = given.number("voters", DEFAULT_VOTERS, 1, VOTERS_MAX)
+        self_address = (AUTOMATIC, *given.values("self"))[-1]
         if self_address not in (AUTOMATIC, NONE):
             self_address = checked_address(self_address)
         if self_address not in (*peers, AUTOMATIC, NONE):
             raise ConfigError(f"raft option self={self_address} is not one of the voters {','.join(peers)}")
-        listen = checked_address(values.pop("listen")) if "listen" in values else None
-        directory = values.pop("dir", directory)
-        secret = values.pop("password-file", None)
-        if values:
-            raise ConfigError(f"unknown raft option {min(values)!r}; known: {KEYS}")
+        listen, secret = given.get("listen"), given.get("password-file")
+        listen = None if listen is None else checked_address(listen)
+        directory = given.get("dir") if "dir" in given else directory
         if secret is None:
             # The library unpickles what it receives: without a secret, whoever reaches the port could run code here.
             raise ConfigError(
@@ -158,14 +149,6 @@ class RaftOptions:
             listen,
             keyring=Keyring(password, os.path.abspath(secret)),
         )
-
-
-def _number(values: dict[str, str], key: str, default: int, least: int, most: int, unit: str) -> int:
-    text = values.pop(key, str(default))
-    number = int(text) if text.isascii() and text.isdigit() else -1
-    if not least <= number <= most:
-        raise ConfigError(f"invalid raft {key} {text!r}:{unit} from {least} to {most} are allowed")
-    return number
 
 
 def checked_address(text: str) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from sheepdog.api import ConfigError, read_secret
+from sheepdog.api import ConfigError, PluginOptions, read_secret
 
 DEFAULT_ROOT = "/sheepdog"
 DEFAULT_PORT = 2181
@@ -12,7 +12,8 @@ DEFAULT_TIMEOUT_MS = 30_000
 TIMEOUT_MS_MIN = 100
 TIMEOUT_MS_MAX = 3_600_000
 NO_SERVERS = "You must specify zookeeper servers."
-KEYS = "timeout, auth, auth-file, tls, ca, cert, key, verify"
+KEYS = ("timeout", "auth", "auth-file", "tls", "ca", "cert", "key", "verify")
+USAGE = f"use HOST:PORT[,HOST:PORT...][/CLUSTERID], then KEY=VALUE for any of {', '.join(KEYS)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,34 +54,25 @@ class ZookeeperOptions:
         """
         servers: list[str] = []
         root = DEFAULT_ROOT
-        values: dict[str, str] = {}
-        for part in filter(None, (part.strip() for part in text.split(","))):
-            key, equals, value = part.partition("=")
-            if equals and "/" not in key:
-                values[key] = value
-            elif values:
-                raise ConfigError(f"zookeeper server {part!r} must come before the options")
-            else:
-                server, slash, path = part.partition("/")
-                if not server:
-                    raise ConfigError(NO_SERVERS)
-                servers.append(_server(server))
-                if slash:
-                    root = _root(path)
+        given = PluginOptions("zookeeper", text, USAGE, keys=KEYS, words_max=None, empty_values=True)
+        for word in given.words:
+            server, slash, path = word.partition("/")
+            if not server:
+                raise ConfigError(NO_SERVERS)
+            servers.append(_server(server))
+            if slash:
+                root = _root(path)
         if not servers:
             raise ConfigError(NO_SERVERS)
-        timeout_ms = DEFAULT_TIMEOUT_MS
-        if "timeout" in values:
-            text = values.pop("timeout")
-            timeout_ms = int(text) if text.isascii() and text.isdigit() else -1
-            if not TIMEOUT_MS_MIN <= timeout_ms <= TIMEOUT_MS_MAX:
-                raise ConfigError(
-                    f"Invalid parameter for timeout: {text!r}; "
-                    f"milliseconds from {TIMEOUT_MS_MIN} to {TIMEOUT_MS_MAX} are allowed"
-                )
-        auth = values.pop("auth", None)
-        if "auth-file" in values:
-            auth = read_secret(values.pop("auth-file"), "zookeeper auth file")
+        try:
+            timeout_ms = given.number("timeout", DEFAULT_TIMEOUT_MS, TIMEOUT_MS_MIN, TIMEOUT_MS_MAX)
+        except ConfigError:
+            raise ConfigError(  # as the original words it
+                f"Invalid parameter for timeout: {given.get('timeout')!r}; "
+                f"milliseconds from {TIMEOUT_MS_MIN} to {TIMEOUT_MS_MAX} are allowed"
+            ) from None
+        secret = given.get("auth-file")
+        auth = given.get("auth") if secret is None else read_secret(secret, "zookeeper auth file")
         if auth is not None and ":" not in auth:
             raise ConfigError("zookeeper auth must be user:password")
         options = cls(
@@ -88,18 +80,16 @@ class ZookeeperOptions:
             root,
             timeout_ms / 1000,
             auth,
-            _flag(values, "tls", False),
-            values.pop("ca", None),
-            values.pop("cert", None),
-            values.pop("key", None),
-            _flag(values, "verify", True),
+            given.choice("tls", "0", ("0", "1")) == "1",
+            given.get("ca"),
+            given.get("cert"),
+            given.get("key"),
+            given.choice("verify", "1", ("0", "1")) == "1",
         )
         if not options.tls and (options.ca or options.cert or options.key or not options.verify):
             raise ConfigError("zookeeper options ca=, cert=, key= and verify= are for encrypted connections; add tls=1")
         if (options.cert is None) != (options.key is None):
             raise ConfigError("zookeeper options cert= and key= must be given together")
-        if values:
-            raise ConfigError(f"unknown zookeeper option {min(values)!r}; known: {KEYS}")
         return options
 
 
@@ -121,10 +111,3 @@ def _root(path: str) -> str:
     if parts[0] == "zookeeper" or any(part in (".", "..") or not part.isprintable() for part in parts):
         raise ConfigError(f"the cluster id /{path} is not a valid zookeeper path; give one such as /sheepdog")
     return "/" + "/".join(parts)
-
-
-def _flag(values: dict[str, str], key: str, default: bool) -> bool:
-    text = values.pop(key, "1" if default else "0")
-    if text not in ("0", "1"):
-        raise ConfigError(f"zookeeper option {key} must be 0 or 1, not {text!r}")
-    return text == "1"

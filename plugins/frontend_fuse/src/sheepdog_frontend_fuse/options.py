@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from sheepdog.api import ConfigError
+from sheepdog.api import ConfigError, split_options
 
 PATIENCE_S = 60.0
 
@@ -50,9 +50,9 @@ def parse(text: str) -> Options:
     """
     chosen: dict[str, Any] = {}  # Any: each attribute has its own type
     handed_on: list[str] = []
-    for word in text.split(","):
-        name, equals, value = (part.strip() for part in word.partition("="))
-        if not name or name in _FSTAB or name.startswith(("x-", "comment")):
+    for part in split_options(text):
+        name, equals, value = part.key or part.text, part.value is not None, part.value or ""
+        if name in _FSTAB or name.startswith(("x-", "comment", "=")):
             continue
         if name in _HANDED_ON and not equals:
             handed_on.append(name)

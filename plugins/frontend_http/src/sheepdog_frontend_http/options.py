@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
-from sheepdog.api import ConfigError, ServerCertificate
+from sheepdog.api import ConfigError, ServerCertificate, split_options
 
 HOST_DEFAULT: Final = "localhost"
 PORT_DEFAULT: Final = 8000
@@ -40,9 +40,8 @@ def parse(text: str) -> Options:
     """:raises ConfigError: it makes no sense; the message says what to write."""
     host, port, anonymous, domain, certificate, key = HOST_DEFAULT, PORT_DEFAULT, "", "", "", ""
     drivers: list[str] = []
-    for word in filter(None, (part.strip() for part in text.split(","))):
-        name, equals, value = (part.strip() for part in word.partition("="))
-        name = name.lower()
+    for word, name, given in split_options(text):
+        equals, value = "=" in word, given or ""
         if name == "host" and value:
             host = value.removeprefix("[").removesuffix("]")
         elif name == "port":

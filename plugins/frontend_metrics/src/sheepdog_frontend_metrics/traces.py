@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import anyio
 
-from sheepdog.api import ConfigError, FrontEnd, FrontEndContext, hookimpl
+from sheepdog.api import ConfigError, FrontEnd, FrontEndContext, PluginOptions, hookimpl
 
 if TYPE_CHECKING:
     from anyio.abc import TaskStatus
@@ -40,15 +40,8 @@ def parse(text: str) -> Options:
 
     :raises ConfigError: it makes no sense.
     """
-    address, *settings = text.strip().split(",")
-    every = str(EVERY)
-    for setting in settings:
-        key, _, value = setting.partition("=")
-        if key.strip() != "every":
-            raise ConfigError(f"traces: unknown setting {setting!r}; {USAGE}")
-        every = value.strip()
-    if not (every.isascii() and every.isdecimal() and int(every) >= 1):
-        raise ConfigError(f"traces: every={every}: expected a positive integer")
+    given = PluginOptions("traces", text, USAGE, keys=["every"])
+    address, every = given.word, given.number("every", EVERY, 1, 1 << 63)
     try:
         url = urlsplit(address)
         valid = url.scheme in ("http", "https") and url.hostname and url.port != 0
@@ -56,7 +49,7 @@ def parse(text: str) -> Options:
         valid = False
     if not valid:
         raise ConfigError(f"traces: {address!r} is not a collector URL; {USAGE}")
-    return Options(address if url.path.strip("/") else f"{address.rstrip('/')}/v1/traces", int(every))
+    return Options(address if url.path.strip("/") else f"{address.rstrip('/')}/v1/traces", every)
 
 
 @hookimpl

@@ -5,9 +5,10 @@ from __future__ import annotations
 import grp
 from dataclasses import dataclass
 
-from sheepdog.api import ConfigError, ServerCertificate
+from sheepdog.api import ConfigError, PluginOptions, ServerCertificate
 
 CONNECTIONS_MAX = 256
+_KEYS = ("tls-cert", "tls-key", "tls-ca", "tls", "max-connections", "group", "volume")
 _USAGE = (
     "use [host:]port or unix:PATH, then any of tls-cert=FILE, tls-key=FILE, tls-ca=FILE, tls=require|on, "
     "max-connections=N, read-only, group=GROUP, volume=NAME"
@@ -45,35 +46,25 @@ def parse(text: str) -> Options:
 
     :raises ConfigError: not understood, or a file cannot be used.
     """
-    address, *settings = text.split(",")
-    given: dict[str, str] = {}
-    for setting in settings:
-        key, equals, value = setting.partition("=")
-        if key not in ("tls-cert", "tls-key", "tls-ca", "tls", "max-connections", "read-only", "group", "volume"):
-            raise ConfigError(f"nbd: unknown setting {setting!r}; {_USAGE}")
-        if key in given:
-            raise ConfigError(f"nbd: {key} is set twice")
-        if bool(equals) == (key == "read-only") or (equals and not value):
-            raise ConfigError(f"nbd: {setting!r} is invalid; {_USAGE}")
-        given[key] = value
-    mode = given.get("tls", "require" if "tls-cert" in given else "off")
-    if mode not in ("require", "on") and "tls" in given:
-        raise ConfigError(f"nbd: tls={mode}: expected require or on")
-    context = _tls_context(given) if mode != "off" else None
-    if context is None and (unused := given.keys() & {"tls-key", "tls-ca"}):
-        raise ConfigError(f"nbd: {min(unused)} needs tls-cert")
-    if "group" in given:
-        if not address.startswith("unix:"):
-            raise ConfigError("nbd: group= is for a Unix socket: use unix:PATH,group=GROUP")
-        group_id(given["group"])
+    given = PluginOptions("nbd", text, _USAGE, keys=_KEYS, flags=["read-only"])
+    if given.word == "unix:":
+        raise given.misuse("unix: without a path")
+    is_socket = given.word.startswith("unix:")
+    mode, group = given.choice("tls", "require", ("require", "on")), given.get("group")
+    if "tls" in given and "tls-cert" not in given:
+        raise given.error("tls needs tls-cert")
+    if group is not None:
+        if not is_socket:
+            raise given.error("group= is for a Unix socket: use unix:PATH,group=GROUP")
+        group_id(group)
     return Options(
-        address=_address(address),
-        tls=context,
-        tls_required=mode == "require",
-        connections_max=_connections(given.get("max-connections", str(CONNECTIONS_MAX))),
+        address=given.word if is_socket else given.address(),
+        tls=ServerCertificate.from_options(given),
+        tls_required=mode == "require" and "tls-cert" in given,
+        connections_max=given.number("max-connections", CONNECTIONS_MAX, 1, 100_000),
         read_only="read-only" in given,
-        group=given.get("group", ""),
-        volume=given.get("volume", ""),
+        group=group or "",
+        volume=given.get("volume") or "",
     )
 
 
@@ -86,31 +77,3 @@ def group_id(name: str) -> int:
         return int(name) if name.isascii() and name.isdecimal() else grp.getgrnam(name).gr_gid
     except KeyError:
         raise ConfigError(f"nbd: there is no group {name}; create it with: groupadd --system {name}") from None
-
-
-def _address(text: str) -> str:
-    if text.startswith("unix:"):
-        if text == "unix:":
-            raise ConfigError(f"nbd: unix: without a path; {_USAGE}")
-        return text
-    host, _, port = text.rpartition(":")
-    if not (port.isascii() and port.isdecimal() and int(port) <= 0xFFFF):
-        raise ConfigError(f"nbd: {text!r} is not an address; {_USAGE}")
-    if ":" in host and not (host.startswith("[") and host.endswith("]")):
-        raise ConfigError(f"nbd: {text!r}: an IPv6 address is written [address]:port")
-    return f"{host}:{port}"
-
-
-def _connections(text: str) -> int:
-    if not (text.isascii() and text.isdecimal() and 1 <= int(text) <= 100_000):
-        raise ConfigError(f"nbd: max-connections={text}: expected a number from 1 to 100000")
-    return int(text)
-
-
-def _tls_context(given: dict[str, str]) -> ServerCertificate:
-    if "tls-cert" not in given or "tls-key" not in given:
-        raise ConfigError("nbd: TLS needs tls-cert=FILE and tls-key=FILE")
-    try:
-        return ServerCertificate(given["tls-cert"], given["tls-key"], given.get("tls-ca"))
-    except ConfigError as error:
-        raise ConfigError(f"nbd: {error}") from error

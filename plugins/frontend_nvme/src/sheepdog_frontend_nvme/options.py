@@ -5,10 +5,10 @@ from __future__ import annotations
 import ipaddress
 from dataclasses import dataclass
 
-from sheepdog.api import ConfigError
+from sheepdog.api import ConfigError, PluginOptions
 
 _USAGE = "use [HOST:]PORT, then any of advertise=ADDRESS[:PORT], queues=N, max-connections=N, require-secret"
-_SETTINGS = ("advertise", "queues", "max-connections", "require-secret")
+_KEYS = ("advertise", "queues", "max-connections")
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,34 +37,15 @@ class Options:
 
 def parse(text: str) -> Options:
     """:raises ConfigError: the text is invalid."""
-    address, *settings = (word.strip() for word in text.split(","))
-    given: dict[str, str] = {}
-    for setting in settings:
-        key, equals, value = setting.partition("=")
-        if key not in _SETTINGS:
-            raise ConfigError(f"nvme: unknown setting {setting!r}; {_USAGE}")
-        if key in given:
-            raise ConfigError(f"nvme: {key} is set twice")
-        if bool(equals) == (key == "require-secret") or (equals and not value):
-            raise ConfigError(f"nvme: {setting!r} is invalid; {_USAGE}")
-        given[key] = value
-    usual = Options(_address(address))
+    given = PluginOptions("nvme", text, _USAGE, keys=_KEYS, flags=["require-secret"])
+    usual, advertised = Options(given.address()), given.get("advertise")
     return Options(
         usual.address,
-        *(_advertised(given["advertise"]) if "advertise" in given else ("", 0)),
-        queues=_number("queues", given.get("queues", str(usual.queues)), 64),
-        connections_max=_number("max-connections", given.get("max-connections", str(usual.connections_max)), 60_000),
+        *(("", 0) if advertised is None else _advertised(advertised)),
+        queues=given.number("queues", usual.queues, 1, 64),
+        connections_max=given.number("max-connections", usual.connections_max, 1, 60_000),
         require_secret="require-secret" in given,
     )
-
-
-def _address(text: str) -> str:
-    host, _, port = text.rpartition(":")
-    if host == "unix" or not (port.isascii() and port.isdecimal() and int(port) <= 0xFFFF):
-        raise ConfigError(f"nvme: {text!r} is not a TCP address; {_USAGE}")
-    if ":" in host and not (host.startswith("[") and host.endswith("]")):
-        raise ConfigError(f"nvme: {text!r}: an IPv6 address is written [address]:port")
-    return f"{host}:{port}"
 
 
 def _advertised(text: str) -> tuple[str, int]:
@@ -75,10 +56,6 @@ def _advertised(text: str) -> tuple[str, int]:
         address = ipaddress.ip_address(host.removeprefix("[").removesuffix("]"))
     except ValueError:
         raise ConfigError(f"nvme: advertise={text}: expected an IP address, because hosts resolve no names") from None
-    return f"[{address}]" if address.version == 6 else str(address), _number("the port", port, 0xFFFF) if port else 0
-
-
-def _number(what: str, text: str, highest: int) -> int:
-    if not (text.isascii() and text.isdecimal() and 1 <= int(text) <= highest):
-        raise ConfigError(f"nvme: {what} must be a number from 1 to {highest}, not {text!r}")
-    return int(text)
+    if port and not (port.isascii() and port.isdecimal() and 1 <= int(port) <= 0xFFFF):
+        raise ConfigError(f"nvme: the port must be a number from 1 to 65535, not {port!r}")
+    return f"[{address}]" if address.version == 6 else str(address), int(port or 0)

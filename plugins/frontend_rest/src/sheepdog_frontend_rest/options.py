@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 from dataclasses import dataclass
 
-from sheepdog.api import ConfigError, ServerCertificate
+from sheepdog.api import PluginOptions, ServerCertificate
 
 _KEYS = ("tls-cert", "tls-key", "tls-ca", "tls")
 _USAGE = (
@@ -27,38 +27,17 @@ def parse(text: str) -> Options:
 
     :raises ConfigError: the text is invalid, or a file cannot be used.
     """
-    address, *settings = (part.strip() for part in text.split(","))
-    given: dict[str, str] = {}
-    for setting in settings:
-        key, _, value = (part.strip() for part in setting.partition("="))
-        key = key.lower()
-        if key not in _KEYS or not value or key in given or (key == "tls" and value.lower() != "off"):
-            raise ConfigError(f"rest: {setting!r} is invalid or repeated; {_USAGE}")
-        given[key] = value
-    host, port = _host_and_port(address)
-    if "tls-cert" in given and "tls" not in given:
-        try:
-            tls = ServerCertificate(given["tls-cert"], given.get("tls-key"), given.get("tls-ca"), optional=True)
-        except ConfigError as error:
-            raise ConfigError(f"rest: {error}") from error
-        return Options(f"{host}:{port}", tls)
-    if unused := given.keys() - {"tls"}:
-        raise ConfigError(f"rest: {min(unused)} needs tls-cert, and cannot be combined with tls=off")
-    if "tls" not in given and not _is_loopback(host):
-        raise ConfigError(
-            f"rest: tokens would cross the network to {host} unencrypted; add tls-cert=FILE, or tls=off if a proxy or "
-            "the network protects them"
+    given = PluginOptions("rest", text, _USAGE, keys=_KEYS)
+    address, plain = given.address("127.0.0.1"), given.choice("tls", "", ["off"])
+    if plain and "tls-cert" in given:
+        raise given.error("tls-cert cannot be combined with tls=off")
+    tls, host = ServerCertificate.from_options(given, optional=True), address.rpartition(":")[0]
+    if tls is None and not plain and not _is_loopback(host):
+        raise given.error(
+            f"tokens would cross the network to {host} unencrypted; add tls-cert=FILE, or tls=off if a proxy or the "
+            "network protects them"
         )
-    return Options(f"{host}:{port}")
-
-
-def _host_and_port(text: str) -> tuple[str, str]:
-    host, colon, port = text.rpartition(":")
-    bracketed = host.startswith("[") and host.endswith("]")
-    valid_port = port.isascii() and port.isdecimal() and len(port) < 6 and int(port) <= 0xFFFF
-    if not valid_port or "/" in host or (colon and not host) or (":" in host and not bracketed):
-        raise ConfigError(f"rest: {text!r} is not an address; {_USAGE}")
-    return host or "127.0.0.1", port
+    return Options(address, tls)
 
 
 def _is_loopback(host: str) -> bool:

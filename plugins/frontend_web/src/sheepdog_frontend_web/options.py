@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from sheepdog.api import ConfigError, ServerCertificate, plural, read_secret
+from sheepdog.api import ConfigError, PluginOptions, ServerCertificate, plural, read_secret
 
 LOOPBACK = "127.0.0.1"
 TOKEN_CHARACTERS_MIN = 12
@@ -36,37 +36,13 @@ def parse(text: str) -> Options:
 
     :raises ConfigError: not understood, or a file cannot be used.
     """
-    address, *settings = (part.strip() for part in text.split(","))
-    given: dict[str, str] = {}
-    names: list[str] = []
-    for setting in settings:
-        key, _, value = (part.strip() for part in setting.partition("="))
-        if key not in _KEYS or not value:
-            raise ConfigError(f"web: {setting!r} is invalid; {_USAGE}")
-        if key == "name":
-            names.append(value.lower().rstrip("."))
-        elif key in given:
-            raise ConfigError(f"web: {key} is set twice")
-        given[key] = value
+    given = PluginOptions("web", text, _USAGE, keys=_KEYS)
     return Options(
-        address=_address(address),
-        token=_token(given["token-file"]) if "token-file" in given else "",
-        names=tuple(names),
-        tls=_tls(given),
+        address=given.address(LOOPBACK),
+        token=_token(path) if (path := given.get("token-file")) else "",
+        names=tuple(name.lower().rstrip(".") for name in given.values("name")),
+        tls=ServerCertificate.from_options(given),
     )
-
-
-def _address(text: str) -> str:
-    host, colon, port = text.rpartition(":")
-    if "/" in text or not (port.isascii() and port.isdecimal() and len(port) < 6 and int(port) <= 0xFFFF):
-        raise ConfigError(f"web: {text!r} is not an address; {_USAGE}")
-    if colon and not host:
-        raise ConfigError(
-            f"web: {text!r} names no host: use {port} for loopback only, 0.0.0.0:{port} for all interfaces"
-        )
-    if ":" in host and not (host.startswith("[") and host.endswith("]")):
-        raise ConfigError(f"web: {text!r}: an IPv6 address is written [address]:port")
-    return f"{host or LOOPBACK}:{port}"
 
 
 def _token(path: str) -> str:
@@ -77,14 +53,3 @@ def _token(path: str) -> str:
             "can be guessed; generate one with: openssl rand -hex 16"
         )
     return token
-
-
-def _tls(given: dict[str, str]) -> ServerCertificate | None:
-    if "tls-cert" not in given:
-        if "tls-key" in given:
-            raise ConfigError("web: tls-key needs tls-cert")
-        return None
-    try:
-        return ServerCertificate(given["tls-cert"], given.get("tls-key"))
-    except ConfigError as error:
-        raise ConfigError(f"web: {error}") from error

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 
-from sheepdog.api import ConfigError, Credentials
+from sheepdog.api import ConfigError, Credentials, PluginOptions
 
 FILES = ("cert", "key", "ca", "renew")
 ANYWHERE = "anywhere"
@@ -35,21 +35,11 @@ class TlsOptions:
 
         :raises ConfigError: no certificate, an unknown key, or a value that makes no sense.
         """
-        values: dict[str, str] = {}
-        for word in filter(None, (word.strip() for word in text.split(","))):
-            key, _, value = word.partition("=")
-            if key not in (*FILES, "plain"):
-                raise ConfigError(f"unknown option {word!r} of the transport tls; {_USAGE}")
-            if key in values or not value:
-                raise ConfigError(f"tls: {key}= {'is given twice' if key in values else 'has no value'}; {_USAGE}")
-            values[key] = value
-        if "cert" not in values:
+        given = PluginOptions("tls", text, _USAGE, keys=(*FILES, "plain"), words_max=0)
+        if "cert" not in given:
             raise ConfigError(f"the transport tls needs a certificate; {_USAGE}. 'dog cluster certificate' issues one")
-        plain = values.pop("plain", LOOPBACK)
-        if plain not in (ANYWHERE, LOOPBACK):
-            raise ConfigError(f"tls: plain={plain}: expected {LOOPBACK} or {ANYWHERE}")
-        paths = {key: os.path.abspath(path) for key, path in values.items()}
-        return cls(**paths, plain_anywhere=plain == ANYWHERE)
+        paths = {key: os.path.abspath(path) for key in FILES if (path := given.get(key))}
+        return cls(**paths, plain_anywhere=given.choice("plain", LOOPBACK, (LOOPBACK, ANYWHERE)) == ANYWHERE)
 
     def credentials(self) -> Credentials:
         """What is in the files.

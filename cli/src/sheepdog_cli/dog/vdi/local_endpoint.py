@@ -7,6 +7,7 @@ import os
 from sheepdog.client.connection import DEFAULT_HOST, format_address, parse_address
 from sheepdog.client.mapping.records import Endpoint
 from sheepdog.errors import ConfigError
+from sheepdog.toolkit.options import OptionPart, split_options
 from sheepdog_cli.places import config_path
 
 _WILDCARDS = ("", "0.0.0.0", "::")
@@ -32,16 +33,16 @@ def local_endpoint(host: str, port: int) -> Endpoint | None:
         raise ConfigError(f"cannot use {path}: {error}") from None
     if port != config.port or host not in (DEFAULT_HOST, config.bind_address, config.my_address):
         return None
-    servers = [front_end.options.split(",") for front_end in config.front_ends if front_end.name == "nbd"]
+    servers = [split_options(front_end.options) for front_end in config.front_ends if front_end.name == "nbd"]
     # A server for one volume or for reading is the last choice.
-    addresses = [_reachable(words[0]) for words in sorted(servers, key=_restricted)]
+    addresses = [_reachable(parts[0].text) for parts in sorted(servers, key=_restricted) if parts]
     if addresses:  # the server moves to this socket when local access changes to sockets
         addresses.append(f"unix:{config.nbd_socket}")
     return Endpoint(f"unix:{config.base}/sock", tuple(dict.fromkeys(addresses)), "", f"{Systemd.of(path).name}.service")
 
 
-def _restricted(words: list[str]) -> bool:
-    return any(word.startswith(("tls", "volume=", "read-only")) for word in words[1:])
+def _restricted(parts: list[OptionPart]) -> bool:
+    return any(part.key.startswith(("tls", "volume", "read-only")) for part in parts[1:])
 
 
 def _reachable(address: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from sheepdog.client.connection import format_address
 from sheepdog.errors import ConfigError
+from sheepdog.toolkit.options import split_options
 from sheepdog_cli.sizes import parse_decimal
 
 RAFT = "raft"
@@ -35,7 +36,7 @@ def beginning(address: str, port: int, secret_file: str) -> str:
 def lasting(spec: str) -> str:
     """Of the first host from then on: its log says that it votes. Without the log, after the loss of a disk, it must
     not begin a second cluster, but wait to be told of the first one."""
-    peer = spec.partition(":")[2].partition(",")[0]
+    peer = split_options(spec.partition(":")[2])[0].text
     return f"{spec},self=none,listen={peer}"
 
 
@@ -46,9 +47,9 @@ def shared(spec: str, voters: str = "") -> str:
     """
     if not uses_raft(spec):
         return spec
-    words = spec.partition(":")[2].split(",")
-    peers = voters or ",".join(word for word in words if "=" not in word)
-    options = [word for word in words if "=" in word and word.partition("=")[0] not in _OF_ONE_HOST]
+    parts = split_options(spec.partition(":")[2])
+    peers = voters or ",".join(part.text for part in parts if part.value is None)
+    options = [f"{part.key}={part.value}" for part in parts if part.value is not None and part.key not in _OF_ONE_HOST]
     return f"{RAFT}:{','.join([peers, *options])}"
 
 
@@ -60,7 +61,7 @@ def joining(spec: str, address: str, secret_file: str, *, may_vote: bool = True)
     """
     if not uses_raft(spec):
         return spec
-    words = spec.partition(":")[2].split(",")
+    words = [part.text for part in split_options(spec.partition(":")[2])]
     # with itself in the list a sheep that finds nobody would begin a cluster
     others = [word for word in words if word.rpartition(":")[0].strip("[]") != address]
     if not others or "=" in others[0]:
@@ -70,4 +71,4 @@ def joining(spec: str, address: str, secret_file: str, *, may_vote: bool = True)
 
 def port_of(spec: str) -> int:
     """Where the sheep of a host that ``joining`` made answers the others."""
-    return int(spec.partition(":")[2].partition(",")[0].rpartition(":")[2])
+    return int(split_options(spec.partition(":")[2])[0].text.rpartition(":")[2])

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from sheepdog.errors import ConfigError
 from sheepdog.toolkit import textfiles
 from sheepdog.toolkit.access_file import SOCKET
+from sheepdog.toolkit.options import names_socket, split_options
 
 SECRET_NAME = "secret"
 RESUME_AFTER_S = 30  # after an outage, hosts that boot together are back within this time of each other
@@ -58,13 +59,12 @@ class Settings:
     @property
     def nbd_socket(self) -> str:
         """The path of the NBD socket; empty if NBD is served by TCP or not at all."""
-        address = (self.nbd or "").partition(",")[0]
-        return address.removeprefix("unix:") if address.startswith("unix:") else ""
+        return split_options(self.nbd)[0].text.removeprefix("unix:") if self.nbd and names_socket(self.nbd) else ""
 
     @property
     def nbd_group(self) -> str:
         """The group of that socket; empty for none."""
-        return (self.nbd or "").partition(",group=")[2].partition(",")[0]
+        return {part.key: part.value for part in split_options(self.nbd or "")}.get("group") or ""
 
     def text(self, unfinished: str = "") -> str:
         """The file.

@@ -41,6 +41,7 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ConfigError, InvalidParameters, SheepdogError
 from sheepdog.model.settings import HOST_CERTIFICATES, LOCAL_ACCESS, REVOKED, Change
 from sheepdog.toolkit.access_file import LOOPBACK, SOCKET, AccessRecord, write_access
+from sheepdog.toolkit.options import names_socket
 from sheepdog.wire.header import Request, Response
 
 logger = logging.getLogger(__name__)
@@ -195,7 +196,7 @@ class Access:
 
     async def _status(self, fields: Fields) -> Fields:
         proof = self._transport.proof
-        nbd = any(front.name == "nbd" and not front.options.startswith("unix:") for front in self._config.front_ends)
+        nbd = any(front.name == "nbd" and not names_socket(front.options) for front in self._config.front_ends)
         return {
             "mode": self.mode,
             "fixed": self._config.sockets_only,  # by the options, which outweigh the cluster's setting

@@ -11,6 +11,7 @@ import os
 import ssl
 
 from sheepdog.errors import ConfigError
+from sheepdog.toolkit.options import PluginOptions
 from sheepdog.toolkit.pki.credentials import file_stamps
 
 logger = logging.getLogger(__name__)
@@ -37,6 +38,22 @@ class ServerCertificate:
         """The paths of certificate, key and authorities."""
         self._stamps = file_stamps(self.files)
         self._context = self._load()
+
+    @classmethod
+    def from_options(cls, options: PluginOptions, *, optional: bool = False) -> ServerCertificate | None:
+        """Loads what ``tls-cert``, ``tls-key`` and ``tls-ca`` name; ``None`` if none is given (since API 1.3).
+
+        :raises ConfigError: a file cannot be used, or ``tls-cert`` is missing.
+        """
+        certificate = options.get("tls-cert")
+        if certificate is None:
+            if unused := [key for key in ("tls-ca", "tls-key") if key in options]:
+                raise options.error(f"{unused[0]} needs tls-cert")
+            return None
+        try:
+            return cls(certificate, options.get("tls-key"), options.get("tls-ca"), optional=optional)
+        except ConfigError as error:
+            raise options.error(str(error)) from error
 
     @property
     def verifies_clients(self) -> bool:
