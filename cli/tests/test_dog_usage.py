@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import socket
+import sys
 
 import pytest
 from replay import Outcome, run_dog
 
 from sheepdog import __version__
 from sheepdog.client.connection import ConnectError
+from sheepdog_cli.dog import classic
 from sheepdog_cli.dog.commands import Subject, all_commands, subjects
 
 TRY = "Try 'dog --help' for more information.\n"
@@ -56,6 +58,16 @@ def test_unknown_command() -> None:
 
     assert (outcome.code, outcome.stdout) == (64, b"")
     assert outcome.stderr == "Invalid command 'bogus'\n" + TRY
+
+
+@pytest.mark.parametrize(("typed", "meant"), [("vdi creat", "vdi create"), ("VDI", "vdi"), ("clster info", "cluster")])
+def test_a_terminal_gets_a_suggestion(monkeypatch, capsys, typed: str, meant: str) -> None:
+    """It replaces the list of all subcommands."""
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+
+    assert classic.run(["dog", *typed.split()]) == 64
+    shown = capsys.readouterr().err
+    assert f"Did you mean 'dog {meant}'?" in shown and "Available" not in shown
 
 
 @pytest.mark.parametrize("subject", [one for one in subjects() if "" not in one.sources], ids=lambda one: one.name)

@@ -10,12 +10,12 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import closing
 from typing import Any
 
 from sheepdog.errors import PluginError, SheepdogError
-from sheepdog_cli.dog.commands import subject
+from sheepdog_cli.dog.commands import subject, subject_names
 from sheepdog_cli.dog.contact import open_session, proposed
 from sheepdog_cli.dog.declarations import Command
 from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_SUCCESS, EXIT_USAGE, Quit, Usage, complain, fail, misuse
@@ -61,6 +61,7 @@ def _choose(words: Sequence[str]) -> tuple[Command, Sequence[str]]:
         fail(f"'dog {words[0]}' is not available: {error}")
     if found is None:
         complain(f"Invalid command '{words[0]}'")
+        _suggest(words[0], subject_names())
         complain(TRY)
         raise Quit(EXIT_USAGE)
     if "" in found.sources:
@@ -73,9 +74,21 @@ def _choose(words: Sequence[str]) -> tuple[Command, Sequence[str]]:
         raise Quit(EXIT_SUCCESS)
     if name != "help":
         complain(f"Invalid command '{found.name} {name}'")
+        if _suggest(name, found.sources, f"{found.name} "):
+            raise Quit(EXIT_USAGE)
     for line in subject_commands(found).splitlines():
         complain(line)
     raise Quit(EXIT_USAGE)
+
+
+def _suggest(typed: str, known: Iterable[str], before: str = "") -> bool:
+    """Names the closest command, and returns whether it did. Scripts get only the original's output."""
+    from difflib import get_close_matches  # slow to import
+
+    near = get_close_matches(typed.lower(), list(known), n=1, cutoff=0.7) if sys.stderr.isatty() else []
+    if near:
+        complain(f"Did you mean 'dog {before}{near[0]}'?")
+    return bool(near)
 
 
 def _as_typed(program: str) -> str:
