@@ -163,6 +163,7 @@ def test_goes_on(hosts: Hosts) -> None:
     refused = hosts.run(0, "sheep", "init")
 
     assert failed.returncode == 1 and f"cannot create {place}: File exists" in failed.stderr.decode()
+    assert "Every local user can use all volumes" in done.splitlines()[-1]
     assert "Resuming with" in done and hosts.done(0, "sheep", "init", "--show-token").strip() in done
     assert (hosts.base / "0.etc" / "secret").read_bytes() == secret
     assert refused.returncode == 1 and b"already has a sheep" in refused.stderr

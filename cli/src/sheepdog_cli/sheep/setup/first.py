@@ -69,6 +69,9 @@ def init(given: Given, rest: Sequence[str]) -> None:
     host.write(settings, finished=True)
     host.say(settings)
     _say_next(token(host), copies)
+    if not settings.sockets_only:
+        remedy = "'dog cluster local-access socket' ends that" if settings.encrypts else "ending that needs TLS"
+        sys.stdout.write(f"\nEvery local user can use all volumes and administer the cluster; {remedy}.\n")
 
 
 def _choose(host: Host, given: Given, asker: Questions) -> Settings:
