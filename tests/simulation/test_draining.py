@@ -211,7 +211,7 @@ def test_refusals():
 
 @pytest.mark.slow
 def test_remove_a_lost_host(monkeypatch):
-    """The rebuild starts at once, and the vote is dropped. A host that comes back after all is a member again."""
+    """The rebuild starts at once, and the vote is dropped. A host that comes back empty is a member again."""
     voters = vote(monkeypatch, 0, 1, 2, 3, 4)
 
     async def scenario(simulation):
@@ -226,6 +226,7 @@ def test_remove_a_lost_host(monkeypatch):
         assert (await site.command("remove", 4, lost=True)).removed
         await trio.sleep(5)
         assert site.replicas() == ALL and len(voters) == 4 and await site.health() == {}
+        Scene(simulation).put_back(4, Scene(simulation).empty_directory())
         await site.up(4)
         assert not (await site.command("node-states", 4)).removed and site.stored(4)
         await site.check()

@@ -62,7 +62,8 @@ class OrderedSettings:
             if volume is not None:
                 self._show_volume(volume)
             elif subject not in OF_VOLUMES:
-                self._show((subject, name))
+                # Also if there was none: removing a host's maintenance ends its grace period too.
+                self._view.show((subject, name), self._rows.get(subject, name))
 
     def volume_gone(self, name: bytes, more: Iterable[Edit]) -> None:
         self.put(more)
