@@ -90,6 +90,7 @@ def test_outage_in_the_middle_of_writes(policy, seed):
         await simulation.format(copies=3, shift=20, policy=policy)
         workload = (StripedWorkload if policy else Workload)(simulation, guests=3, rate=200, objects=2)
         await workload.prepare(3)
+        await trio.sleep(5)  # until the epoch of the last join is clean, the cluster needs both earlier hosts
         scene = Scene(simulation)
         absent, *others = simulation.random.sample(range(3), 3)
         async with trio.open_nursery() as nursery:
