@@ -1,6 +1,7 @@
 """Guests of open volumes get no error and no stale data from a fault of the cluster."""
 
 import logging
+from contextlib import nullcontext
 
 import pytest
 import trio
@@ -122,6 +123,58 @@ def test_new_snapshot_is_not_in_use():
         await guest.write(0, b"n" * BLOCK)
 
     simulate(1, scenario)
+
+
+async def drop_snapshots(one, count, kept=0):
+    snapshots = [await one.take_snapshot("disk", f"s{number}") for number in range(count)]
+    for snapshot in snapshots[: count - kept]:
+        await one.wait(await one.delete_snapshot(snapshot))
+
+
+async def roll_back(one):
+    await drop_snapshots(one, 1)
+    await one.roll_back(*await one.list_snapshots("disk"))
+
+
+async def replace_by_clone(one):
+    snapshot = await one.take_snapshot("disk", "last")
+    await one.clone_snapshot(snapshot, "twin")
+    await one.delete_volume("disk")
+    await one.delete_snapshot(snapshot)
+
+
+MISSED = {
+    "a snapshot that is deleted": (lambda one: drop_snapshots(one, 1), True),
+    "three that are deleted": (lambda one: drop_snapshots(one, 3), True),
+    "three of which the last stays": (lambda one: drop_snapshots(one, 3, kept=1), True),
+    "a rollback": (roll_back, False),
+    "a deletion that leaves a clone": (replace_by_clone, False),
+}
+
+
+@pytest.mark.parametrize("setup", ["init", "classic"])
+@pytest.mark.parametrize("what", MISSED)
+def test_what_a_node_has_missed(what, setup):
+    """The guest goes on with its volume after any snapshots, as a backup takes and deletes. It never gets another."""
+    change, continues = MISSED[what]
+
+    async def scenario(simulation):
+        await make_disk(simulation, 3, 1)
+        one = api(simulation, 1)
+        await one.take_snapshot("disk", "first")
+        guest = await Guest.open(simulation.nodes[0])
+        await guest.write(0, b"o" * BLOCK)
+        simulation.isolate(0)
+        await trio.sleep(30)
+        await change(one)
+        simulation.heal()
+        await trio.sleep(30)
+
+        with nullcontext() if continues else pytest.raises(SheepdogError, match="was deleted"):
+            await guest.write(BLOCK, b"n" * BLOCK)
+            assert [await guest.read(0), await guest.read(BLOCK)] == [b"o" * BLOCK, b"n" * BLOCK]
+
+    simulate(1, scenario, setup=setup)
 
 
 def test_change_of_a_client_that_gave_up():

@@ -370,6 +370,10 @@ class VdiTable:
 
     # ---- families
 
+    def children(self, vid: int) -> set[int]:
+        """The vids that were made on top of this one, also deleted ones."""
+        return self._families.children(vid)
+
     def may_live_on(self, vid: int) -> bool:
         """Whether the volume or one that descends from it is not deleted; also if that cannot be ruled out."""
         return self._families.may_live_on(vid)

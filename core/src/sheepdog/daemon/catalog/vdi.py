@@ -26,6 +26,7 @@ from sheepdog.daemon.catalog.map_leases import MapLeases
 from sheepdog.daemon.catalog.pending_children import CREATED, PREPARE, UNDONE, PendingChildren, number_lists
 from sheepdog.daemon.catalog.pending_tags import SentTags
 from sheepdog.daemon.catalog.snapshot_names import SnapshotNames
+from sheepdog.daemon.catalog.succession import present_vid
 from sheepdog.daemon.catalog.unavailable_volumes import find_volume
 from sheepdog.daemon.catalog.vdi_child import ChildMaker, PendingChild, read_pending
 from sheepdog.daemon.catalog.vdi_reclaim import Reclaimer, forget_locally
@@ -257,26 +258,15 @@ class Vdis:
         return Response(variant=VdiResponse(vid, attr_id, copies, shift).pack())
 
     async def present(self, vid: int) -> int:
-        """The number that a working volume has now.
-
-        It is followed from child to parent, each one snapshot apart, so that another volume of that name is never taken
-        for it.
+        """The vid that a working volume has now.
 
         :raises VdiNotFound: it was deleted.
         """
-        header, _ = await read_pending(self.objects, vid)
-        if header.is_deleted or vid in self.state.vdis.deleted:
-            raise VdiNotFound(f"vid={vid:x} was deleted")
-        if not header.is_snapshot and not self.state.vdis.readonly(vid):
-            return vid
-        heir, child = await self.find(header.name, b"", 0)
-        while child.vdi_id != vid:
-            parent = child.parent_vdi_id
-            below = (await read_pending(self.objects, parent))[0] if parent else child
-            if below.snap_id + 1 != child.snap_id:
-                raise VdiNotFound(f"vid={vid:x} was deleted, vid={heir:x} is another volume of that name")
-            child = below
-        return heir
+
+        async def read(number: int) -> InodeHeader:
+            return (await read_pending(self.objects, number))[0]
+
+        return await present_vid(vid, self.state.vdis, read, lambda name: self.find(name, b"", 0))
 
     async def get_vdi_info(self, request: Request) -> Response:
         """GET_VDI_INFO."""
