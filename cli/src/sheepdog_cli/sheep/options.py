@@ -187,8 +187,8 @@ def help_text() -> str:
         "Usage: sheep [OPTION]... [PATH] (default: /tmp)",
         "Options:",
     ]
-    lines += [f"  -{option.letter}, --{option.name:<{COLUMN - 1}} {option.help}" for option in OPTIONS]
-    lines += [f"      --{option.name:<{COLUMN - 1}} {option.help}" for option in EXTENSIONS]
+    lines += [f"  -{option.letter}, --{option.name:<{COLUMN}}{option.help}" for option in OPTIONS]
+    lines += [f"      --{option.name:<{COLUMN}}{option.help}" for option in EXTENSIONS]
     lines += ["", *(f"'sheep {verb}' {what}" for verb, what in SETUP.items())]
     lines += ["", "Options that take lists print their keys when the list is missing, as in 'sheep -l'."]
     return "\n".join(lines) + "\n"
