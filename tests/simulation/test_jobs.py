@@ -53,6 +53,8 @@ async def findings(one):
 
 
 def test_outcome_outlasts_an_outage_for_a_day():
+    """A client that asks late still learns how its job has ended."""
+
     async def scenario(simulation):
         one = await cluster(simulation)
         job = await one.wait(await one.move_volume("disk", redundancy="2:1"))
@@ -99,6 +101,7 @@ def test_a_move_that_does_not_finish_is_no_success(monkeypatch, reason):
 
 
 def test_a_move_continues_after_a_rename_and_the_trash(monkeypatch):
+    """The job belongs to the volume, not to its name."""
     errors = hinder(monkeypatch, Reshaping, "step", StoreFull("no room"))
 
     async def scenario(simulation):
@@ -138,6 +141,7 @@ def test_an_exception_fails_the_job_and_not_the_node(monkeypatch, kind):
 
 
 def test_a_job_that_waits_says_why_and_is_stuck_at_last(monkeypatch):
+    """Health reports an obstacle that lasts."""
     hinder(monkeypatch, Reshaping, "step", StoreFull("no room"))
 
     async def scenario(simulation):
@@ -157,6 +161,8 @@ def test_a_job_that_waits_says_why_and_is_stuck_at_last(monkeypatch):
 
 
 def test_a_drain_is_a_job():
+    """The commands for jobs apply to it as to any other."""
+
     async def scenario(simulation):
         one, node = await cluster(simulation, 4), simulation.nodes[3]
         await one.drain_host(node.host)
@@ -172,6 +178,7 @@ def test_a_drain_is_a_job():
 
 
 def test_a_deletion_cannot_be_cancelled(monkeypatch):
+    """The volume is gone already, and the refusal says so."""
     hinder(monkeypatch, Reclaimer, "reclaim", StoreFull("no room"))
 
     async def scenario(simulation):
@@ -214,6 +221,7 @@ def test_jobs_of_programs():
 
 
 def test_programs_cannot_fill_the_memory_or_forge_an_outcome(monkeypatch):
+    """Their reports are limited, and cannot name a job of the cluster."""
     monkeypatch.setattr(records, "KEPT_MAX", 3)
     monkeypatch.setattr(programs, "JOBS_MAX", 2)
 

@@ -85,6 +85,8 @@ def test_last_part_of_a_large_write(monkeypatch):
 
 
 def test_write_behind_a_limit():
+    """A change that waited for an I/O limit is late by the time since its arrival."""
+
     async def scenario(simulation):
         first, second = await guests(simulation)
         await api(simulation, 0).set_limits("disk", bandwidth=16 * BLOCK)
@@ -98,6 +100,8 @@ def test_write_behind_a_limit():
 
 
 def test_write_behind_a_fence(monkeypatch):
+    """A change that waited for a fence is late by the time since its arrival."""
+
     async def scenario(simulation):
         first, second = await guests(simulation)
         delay(monkeypatch, simulation, Fences, "_made")

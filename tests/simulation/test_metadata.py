@@ -143,6 +143,7 @@ def forget_to_log_removals(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("plant", [acknowledge_at_once, trust_the_first_host, forget_to_log_removals])
 def test_finds_planted_bugs(monkeypatch, plant):
+    """The model notices each way of losing an acknowledged change."""
     vote(monkeypatch, 0, 1, 2)
     plant(monkeypatch)
     with pytest.raises(SimulationFailed, match="not one of"):
@@ -202,6 +203,8 @@ def test_a_damaged_file_costs_only_its_node(damage):
 
 @pytest.mark.parametrize("rows", [100, pytest.param(50_000, marks=pytest.mark.slow)])
 def test_a_change_writes_only_itself(rows):
+    """The file grows by the same few bytes, however many rows it has."""
+
     async def scenario(simulation):
         await simulation.start(1)
         await simulation.format(copies=1)

@@ -42,6 +42,8 @@ async def read(simulation, number):
 @pytest.mark.parametrize("first", [0, 1])
 @pytest.mark.parametrize("pause_s", [0, 30])
 def test_the_outdated_host_returns_while_the_other_is_down(monkeypatch, first, pause_s):
+    """It must not serve its old data."""
+
     async def scenario(simulation):
         await cluster(simulation, monkeypatch)
         last = 1 - first
@@ -82,6 +84,8 @@ def test_power_cut_right_after_the_first_lone_write(monkeypatch):
 
 
 def test_one_host_and_the_witness_continue_after_an_outage(monkeypatch):
+    """They do not wait for the other storage host if they have all data."""
+
     async def scenario(simulation):
         await cluster(simulation, monkeypatch)
         await Scene(simulation).crash()

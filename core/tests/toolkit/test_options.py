@@ -14,6 +14,7 @@ def parse(text, **rules):
     "text", ["80,queues=2,quiet", " 80 , Queues = 2 ,, QUIET ,\r\n", "80,queues=9,quiet,quiet,queues=+2"]
 )
 def test_ordinary_variants(text):
+    """Blanks, letter case, empty parts and repetitions do not matter."""
     given = parse(text)
 
     assert (given.address(), given.number("queues", 1, 1, 4), "quiet" in given) == (":80", 2, True)
@@ -22,6 +23,7 @@ def test_ordinary_variants(text):
 
 @pytest.mark.parametrize("word", ["/run/a=b", "./a=b", "unix:a=b", "http://host/?a=b", "host:1/a=b", "Name"])
 def test_a_word_stays_as_it_is(word):
+    """Neither a path with an equals sign nor a value is taken for a key."""
     assert parse(f"{word},mode=A=B").words == [word] and parse(f"{word},mode=A=B").get("mode") == "A=B"
 
 
@@ -46,6 +48,7 @@ def test_a_word_stays_as_it_is(word):
     ],
 )
 def test_refusals(text, message):
+    """The message names the cause, and never the value of an unknown key."""
     with pytest.raises(ConfigError, match=message):
         given = parse(text)
         given.address("127.0.0.1")
@@ -55,6 +58,7 @@ def test_refusals(text, message):
 
 
 def test_several_words_and_empty_values():
+    """A driver takes a list of servers, which must come before the keys."""
     given = parse("a:1,b:1,tls-ca=", words_max=None, empty_values=True)
 
     assert (given.words, given.get("tls-ca")) == (["a:1", "b:1"], "")
@@ -63,4 +67,5 @@ def test_several_words_and_empty_values():
 
 
 def test_core_sees_the_socket_that_the_plugin_sees():
+    """Otherwise core would treat a Unix socket as a TCP port."""
     assert names_socket(" , unix:/run/nbd.sock") and not names_socket("80,volume=unix:a") and not names_socket("")

@@ -27,7 +27,7 @@ def test_addresses(text, address):
         ("80,tls-ca=x", "needs tls-cert"),
         ("80,tls-cert=/no/such/file", "cannot be used"),
         ("80,token=x", "unknown rest option"),
-        ("::1:80", "not an address"),
+        ("::1:80", "an IPv6 address is written"),
         ("70000", "not an address"),
     ],
 )

@@ -156,6 +156,7 @@ async def test_many_volumes(site, volumes, monkeypatch):
 
 
 async def test_cancel_a_job(site, monkeypatch):
+    """The link leads to a form, and only sending that cancels the job."""
     cancelled = []
 
     async def cancel_job(_, job):

@@ -53,6 +53,7 @@ def test_against_a_dictionary(seed):
 
 
 def test_a_rename_writes_one_row():
+    """The settings of a volume are keyed by its id, so they need not move."""
     rows = made(web="1", db="2")
     rows.rename(b"web", b"www", 2)
     assert len(rows.take_written()) == 1 and rows.get(LABELS, b"www").text == "of web"
@@ -99,6 +100,7 @@ def test_any_damage_leaves_an_earlier_state():
 
 
 def test_the_file_and_its_copy(tmp_path):
+    """A thin node keeps the log twice, so that damage to one file loses nothing."""
     base = str(tmp_path)
     (tmp_path / "copies").mkdir()
     write_log(base, "metadata", b"snapshot", more=False)

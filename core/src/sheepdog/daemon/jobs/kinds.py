@@ -89,7 +89,7 @@ class Kind:
 
         :raises SheepdogError: an obstacle. The job waits and is tried again; any other exception makes it fail.
         """
-        raise NotImplementedError
+        raise AssertionError(f"jobs of the kind '{self.name}' have no steps")
 
     async def outcome(self, number: str, record: JobRecord) -> Outcome:
         """How a job has ended that is not wanted any more, if nothing has recorded that."""
