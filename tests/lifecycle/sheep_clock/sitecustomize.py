@@ -16,8 +16,9 @@ async def look(self):
     if self._leads() and text != SEEN.read_text():
         self._clock = SimpleNamespace(time=lambda: float(text))
         await _look(self)
-        SEEN.write_text(text)
+        if not self.wanted():  # the runner has finished what an earlier look found
+            SEEN.write_text(text)
 
 
-schedules.LOOK_S = 0.05
+schedules.Schedules.look_s = 0.05
 schedules.Schedules.look = look
