@@ -149,7 +149,6 @@ class Control:
         self.features = Features(state, self.membership, self.barrier, backend, self._ask_all, spawn)
         self.codings = Codings(state, schemes, self.membership, self.sections, backend, spawn)
         self.settings = Settings(state, self.membership, self.barrier, backend, spawn)
-        self.features.migrate = self.settings.migrate
         self.jobs = Runner(state, self.membership, self.settings, clock, spawn)
         CacheModes(state, self.settings, self.barrier, spawn)
         self.vdis = Vdis(

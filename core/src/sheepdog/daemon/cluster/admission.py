@@ -100,6 +100,9 @@ class MetadataKeeper:
         """Whether the members of the waiting cluster are known to have all that was acknowledged in its last epoch."""
         return True
 
+    async def migrate(self) -> None:
+        """The feature ``metadata`` has just been switched on, and this sheep's copy has the new form."""
+
     async def begin(self, epoch: int) -> None:
         """The cluster is about to run in this epoch, and the stored copy says so."""
 

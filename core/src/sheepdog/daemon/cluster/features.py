@@ -44,10 +44,6 @@ ENABLE = "cluster.features"
 AskAll = Callable[[Sequence[Node]], Awaitable[list[Member]]]
 
 
-async def _nothing() -> None:
-    return None
-
-
 class Features:
     """Serves ``versions`` and ``finish-upgrade``, and ``SheepState.require``."""
 
@@ -66,8 +62,6 @@ class Features:
         self._backend = backend
         self._ask_all = ask_all
         self._spawn = spawn
-        self.migrate: Callable[[], Awaitable[None]] = _nothing
-        """Is called on every member when the feature ``metadata`` has been switched on."""
         self._saving = anyio.Lock()
         self._saved = (0, FeatureSet())
         self.handlers: dict[str, Callable[[Fields], Awaitable[Fields]]] = {
@@ -141,7 +135,7 @@ class Features:
             raise RequestError("the members are still merging their settings; try again", result=Result.AGAIN)
         state.features = state.features.merged(FeatureSet(names))
         if migrates:
-            await self.migrate()
+            await self._membership.metadata.migrate()
         logger.info("features are switched on: %s", listed(names))
         await self._save()
 

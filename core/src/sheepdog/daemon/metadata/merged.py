@@ -21,19 +21,11 @@ from sheepdog.daemon.interfaces import Backend, Spawn
 from sheepdog.daemon.metadata.changes import as_list
 from sheepdog.daemon.metadata.view import Edit, Key, Setting, View
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import (
-    ProtocolError,
-    SheepdogError,
-)
+from sheepdog.errors import ProtocolError, SheepdogError
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.features import Feature
 from sheepdog.model.node import NodeId
-from sheepdog.model.settings import (
-    CHANGE_BYTES_MAX,
-    OF_VOLUMES,
-    SINCE_1_2,
-    TRASHED_SETTING,
-)
+from sheepdog.model.settings import OF_VOLUMES, SINCE_1_2, TRASHED_SETTING, batches_by
 from sheepdog.model.trash import setting_key
 
 logger = logging.getLogger(__name__)
@@ -262,17 +254,7 @@ def _settings(value: Any) -> list[tuple[Key, Setting]]:
 
 def _pieces(settings: Iterable[tuple[Key, Setting]]) -> Iterator[list[tuple[Key, Setting]]]:
     """Each fits into one change."""
-    piece: list[tuple[Key, Setting]] = []
-    size = 0
-    for one in settings:
-        length = len(cbor2.dumps(one))
-        if piece and size + length > CHANGE_BYTES_MAX:
-            yield piece
-            piece, size = [], 0
-        piece.append(one)
-        size += length
-    if piece:
-        yield piece
+    return batches_by(settings, lambda one: len(cbor2.dumps(one)))
 
 
 def _unpack(data: bytes, ctime: int) -> list[tuple[Key, Setting]]:

@@ -61,7 +61,7 @@ class OrderedSettings:
             volume = self._rows.put((subject, name), Setting(version, text))
             if volume is not None:
                 self._show_volume(volume)
-            elif subject not in OF_VOLUMES:
+            else:
                 # Also if there was none: removing a host's maintenance ends its grace period too.
                 self._view.show((subject, name), self._rows.get(subject, name))
 
@@ -87,12 +87,9 @@ class OrderedSettings:
 
     def _show_volume(self, name: bytes) -> None:
         for subject in OF_VOLUMES:
-            self._show((subject, name))
-
-    def _show(self, key: Key) -> None:
-        setting = self._rows.get(*key)
-        if setting != self._view.of(key[0]).get(key[1]):
-            self._view.show(key, setting)
+            setting = self._rows.get(subject, name)
+            if setting != self._view.of(subject).get(name):
+                self._view.show((subject, name), setting)
 
     # ---- the file
 
