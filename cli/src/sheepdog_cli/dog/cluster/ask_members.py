@@ -37,14 +37,20 @@ def _ask_all(session: Session, names: Sequence[str]) -> list[Member]:
         return list(threads.map(partial(_ask, session), names))
 
 
-def _ask(session: Session, name: str) -> Member:
+def member_connection(session: Session, name: str) -> Connection:
+    """A connection to one sheep, on which a request waits at most ``ANSWER_S``."""
+
     def connect(address: str) -> Any:  # Any: a socket
         stream = session.connect(address)
         stream.settimeout(ANSWER_S)
         return stream
 
+    return Connection(name, connect=connect)
+
+
+def _ask(session: Session, name: str) -> Member:
     try:
-        with Connection(name, connect=connect) as connection:
+        with member_connection(session, name) as connection:
             asked = time.time()
             response = connection.request(HEALTH, data_length=ANSWER_BYTES_MAX)
             middle = (asked + time.time()) / 2

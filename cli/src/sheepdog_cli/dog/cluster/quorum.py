@@ -6,7 +6,6 @@ grow again. Each step looks at the present state, so the same command continues 
 
 from __future__ import annotations
 
-import socket
 import sys
 import time
 from collections.abc import Iterable, Sequence
@@ -15,12 +14,11 @@ from typing import Annotated, Any, TypeAlias
 
 from typer import Option, Typer
 
-from sheepdog.client.connection import Connection
 from sheepdog.client.orders import order
 from sheepdog.errors import ConfigError, ProtocolError, TransportError
 from sheepdog.model.plural import plural
 from sheepdog_cli.dog.cluster.admin import force_start
-from sheepdog_cli.dog.cluster.ask_members import ANSWER_S, SIDE_BY_SIDE
+from sheepdog_cli.dog.cluster.ask_members import SIDE_BY_SIDE, member_connection
 from sheepdog_cli.dog.management import failing
 from sheepdog_cli.dog.output import QUESTION, confirm
 from sheepdog_cli.dog.session import Session, as_text, fail
@@ -69,14 +67,8 @@ def restore_quorum(
 
 def _ask(session: Session, node: str, command: str, **fields: object) -> Answer | None:
     """Returns ``None`` if the node does not answer."""
-
-    def connect(address: str) -> socket.socket:
-        stream = session.connect(address)
-        stream.settimeout(ANSWER_S)
-        return stream
-
     try:
-        with Connection(node, connect=connect) as connection:
+        with member_connection(session, node) as connection:
             answer = order(connection.request, command, room=ROOM_BYTES, **fields)
     except (TransportError, ProtocolError):
         return None
