@@ -7,7 +7,7 @@ so this is the time to do it: once it takes part, the others' requests wait for 
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from itertools import islice
 
 import anyio
@@ -44,14 +44,10 @@ class Absence:
     async def mark_stale(self, members: Sequence[Node], noticed_s: float) -> None:
         """Marks all shards stale if the cluster has gone on without this sheep. Nobody waits for that before the join.
 
-        The parameters are those of ``missed``.
+        The parameters are those of ``_missed``.
         """
         log = self._log
-        if (
-            self._backend.store is not None
-            and log.own_epoch
-            and await self.missed(members, noticed_s, self._holds_many)
-        ):
+        if self._backend.store is not None and log.own_epoch and await self._missed(members, noticed_s):
             if log.clean:
                 log.clean = False
                 await log.write_config()
@@ -61,14 +57,11 @@ class Absence:
         """Whether marking the shards would take long enough for others to notice."""
         return await self._backend.use(lambda store: next(islice(store.keys(), MANY_OBJECTS, None), None) is not None)
 
-    async def missed(
-        self, members: Sequence[Node], noticed_s: float, worth_waiting: Callable[[], Awaitable[bool]]
-    ) -> bool:
+    async def _missed(self, members: Sequence[Node], noticed_s: float) -> bool:
         """A cluster that this sheep belongs to runs in an epoch without it.
 
         :param members: those of the newest epoch that this sheep knows.
         :param noticed_s: so soon the others notice that a member is gone.
-        :param worth_waiting: whether to wait until they have noticed.
         """
         others = [node.id for node in members if node.id != self._state.me.id][:ASKED_MAX]
         end = self._clock.monotonic() + noticed_s + NOTICED_S
@@ -79,7 +72,7 @@ class Absence:
             if epoch > self._log.own_epoch:
                 ring = await self._log.ring(epoch, told_by)
                 return ring is not None and all(node.id != self._state.me.id for node in ring.nodes)
-            if self._clock.monotonic() > end or not await worth_waiting():
+            if self._clock.monotonic() > end or not await self._holds_many():
                 return False
             await anyio.sleep(LOOK_S)
 

@@ -126,15 +126,12 @@ class Listing:
         raise TagNotFound(f"there is no snapshot with the id {identity[:64]}")
 
     async def _find_id(self, identity: str, scope: Scope) -> int:
-        def name_now() -> bytes:
-            return self._settings.name_of(identity)
-
         while True:
-            name = name_now()
+            name = self._settings.name_of(identity)
             try:
                 return await self._find(name, b"", 0, scope)
             except VdiNotFound:
-                if name_now() == name:  # else it was renamed meanwhile
+                if self._settings.name_of(identity) == name:  # else it was renamed meanwhile
                     raise VdiNotFound(f"there is no volume with the id {identity[:64]}") from None
 
     async def _find(self, name: bytes, tag: bytes, number: int, scope: Scope) -> int:
