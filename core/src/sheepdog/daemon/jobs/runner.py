@@ -280,8 +280,8 @@ class Runner:
         found = [
             (one.work.id, one.work.what, STUCK, one.progress.obstacle, True) for one in islice(stuck, TROUBLES_MAX)
         ]
-        failed = sorted(self.records.all.items(), key=lambda one: -one[1].ended)
-        for number, record in (one for one in failed if one[1].state == FAILED):
+        failed = (one for one in self.records.all.items() if one[1].state == FAILED)
+        for number, record in sorted(failed, key=lambda one: -one[1].ended):
             kind = self.kinds.get(record.kind)
             needed = kind is not None and kind.find(number) is not None and self._reason(number) == record.reason
             if needed or not (kind and kind.recurs):  # a schedule has a finding of its own
