@@ -31,17 +31,20 @@ def mark_platform(build_data: dict[str, Any]) -> None:
 
 
 def add_stubs(core: Path, build_data: dict[str, Any]) -> TemporaryDirectory[str]:
-    """The wheel gets a type stub for each old path of ``sheepdog.testing``; type checkers run no ``sheepdog._moved``.
+    """The wheel gets a type stub for each old public path, because type checkers run no ``sheepdog._moved``.
 
     Returns the directory of the stubs, which the caller keeps until the wheel is built.
     """
-    source = ast.parse((core / "src" / "sheepdog" / "testing" / "__init__.py").read_text(encoding="utf-8"))
-    moves = ast.literal_eval(next(node for node in ast.walk(source) if isinstance(node, ast.Dict)))
     directory = TemporaryDirectory()
-    for old, new in moves.items():
-        stub = Path(directory.name) / f"{old}.pyi"
-        stub.write_text(f"from sheepdog.testing.{new} import *\n", encoding="utf-8")
-        build_data["force_include"][str(stub)] = f"sheepdog/testing/{stub.name}"
+    for package in ("client", "testing"):
+        source = ast.parse((core / "src" / "sheepdog" / package / "__init__.py").read_text(encoding="utf-8"))
+        moves = ast.literal_eval(next(node for node in ast.walk(source) if isinstance(node, ast.Dict)))
+        for old, new in moves.items():
+            stub = Path(directory.name) / f"{package}.{old}.pyi"
+            module = new[1:] if new[0] == ":" else f"sheepdog.{package}.{new}"
+            stub.write_text(f"from {module} import *\n", encoding="utf-8")
+            inner = "/__init__" if any(other.startswith(f"{old}.") for other in moves) else ""
+            build_data["force_include"][str(stub)] = f"sheepdog/{package}/{old.replace('.', '/')}{inner}.pyi"
     return directory
 
 

@@ -32,7 +32,7 @@ class Colour(Enum):
 def app(monkeypatch: pytest.MonkeyPatch) -> Typer:
     """An empty application that dog runs as the subject ``flock``."""
     made = Typer(name="flock")
-    monkeypatch.setattr(classic, "subject", lambda name: Subject(name, dict(members(made))))
+    monkeypatch.setattr(classic, "subject", lambda name, wanted: Subject(name, dict(members(made))))
     return made
 
 
@@ -134,7 +134,7 @@ def test_every_declared_command_is_listed(name: str) -> None:
         if app is not None:
             declared |= dict.fromkeys([app.info.name] if app.info.name else members(app), module.name)
 
-    assert declared == package.MODULES
+    assert declared == {word: file for word, file in package.MODULES.items() if file}
 
 
 def test_everything_has_help() -> None:
@@ -162,7 +162,7 @@ def test_released_command_without_its_package(name: str, package: str, monkeypat
     declared = tomllib.loads((CHECKOUT / "plugins" / package[9:].replace("-", "_") / "pyproject.toml").read_text())
     monkeypatch.setattr(plugins, "plugin_names", lambda kind: [])
 
-    outcome = run_dog([name, "list"])
+    outcome = run_dog([*name.split("."), "list"])
 
     assert outcome.code == 1
     assert outcome.stderr.endswith(f"is not available: its package is not installed here; try: pip install {package}\n")

@@ -37,8 +37,8 @@ def make_host(directory: Path, program: str, package: str) -> Host:
     if shutil.which(program) is None:
         missing_service(f"no {program} here (Debian: apt-get install {package})")
     # The guest is slow to compile, so this machine writes the byte code.
-    modules = [f"sheepdog.client.{name}" for name in ("mapping.process", "mapping.messages", "states")]
-    modules += ["sheepdog_cli.dog", "sheepdog_cli.dog.vdi.mapping"]
+    modules = [f"sheepdog_map.{name}" for name in ("process", "messages", "commands")]
+    modules += ["sheepdog_cli.dog", "sheepdog.client.states", "sheepdog.plugins", "sheepdog.api"]
     subprocess.run([sys.executable, "-E", "-c", f"import {', '.join(modules)}"], check=True)
     (directory / "image").mkdir()
     try:

@@ -7,11 +7,11 @@ import pytest
 from scenes import MiB, out, pattern, read_all, volume, write
 
 from sheepdog.client.changed_ranges import changed_ranges
-from sheepdog.client.mirrors import Mirror, copies
 from sheepdog.client.states import VolumeStates
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.wire.opcodes import Op
 from sheepdog_backup import Restoration, Saving, compare, find, open_place, open_vault, snapshot_of
+from sheepdog_mirror.mirrors import Mirror, copies
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

@@ -14,16 +14,16 @@ from dataclasses import replace
 
 import pytest
 
-from sheepdog.client.mapping import source
-from sheepdog.client.mapping.host import Mappings
-from sheepdog.client.mapping.kernel import FLAG_READ_ONLY
-from sheepdog.client.mapping.records import MappingError, Records, State, VolumeGone
-from sheepdog.testing.fakes.nbd_kernel import FakeKernel, InlineLauncher
 from sheepdog.testing.processes import network
 from sheepdog.testing.processes.cluster import SheepCluster
 from sheepdog.testing.processes.services import missing_service
 from sheepdog_cli.dog import classic
-from sheepdog_cli.dog.vdi import mapping as vdi_map
+from sheepdog_map import commands as vdi_map
+from sheepdog_map import source
+from sheepdog_map.host import Mappings
+from sheepdog_map.kernel import FLAG_READ_ONLY
+from sheepdog_map.records import MappingError, Records, State, VolumeGone
+from sheepdog_map.testing import FakeKernel, InlineLauncher
 
 pytestmark = [pytest.mark.processes]
 

@@ -6,11 +6,11 @@ import signal
 import pytest
 from scenes import MiB, out, pattern, read, read_all, refused, write
 
-from sheepdog.client.mirrors import copies
 from sheepdog.client.orders import change_settings
 from sheepdog.client.states import VolumeStates
 from sheepdog.model.settings import INCOMPLETE, Change
 from sheepdog.testing.processes.cluster import wait_until
+from sheepdog_mirror.mirrors import copies
 
 from .test_backups import make, running_dog, vdis
 

@@ -311,6 +311,21 @@ def test_broken_commands_do_no_harm(site: Site) -> None:
         assert refused.stderr.startswith(f"'dog {name}' is not available: ") and reason in refused.stderr
 
 
+def test_a_plugin_adds_a_command_to_a_group(site: Site) -> None:
+    """It is listed behind the built-in ones, and replaces none. A broken one fails alone."""
+    site.install("acme-greet", ("command", "node.greet", "acme_greet"), source=GREETING)
+    site.install("acme-list", ("command", "node.list", "acme_list"), source=BOMB)
+    site.install("acme-needy", ("command", "node.needy", "acme_needy"), source=NEEDY)
+
+    overview, refused = site.run("dog", "--help"), site.run("dog", "node", "needy")
+
+    assert (overview.returncode, overview.stderr) == (0, "")
+    assert "\n  node greet              say hello\n" in overview.stdout and "node.greet" not in overview.stdout
+    assert site.run("dog", "node", "greet", "you").stdout == "you False\n"
+    assert site.run("dog", "node", "list", "-h").returncode == 0
+    assert refused.returncode == 1 and refused.stderr.startswith("'dog node needy' is not available: ")
+
+
 @pytest.mark.slow
 def test_a_new_command_passes_its_test(site: Site, tmp_path: Path) -> None:
     """What ``dog plugin new command`` writes runs against real sheep as it is."""

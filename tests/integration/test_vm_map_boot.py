@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 from mapping_guest import DOG, Host, make_host
 
-from sheepdog.client.mapping.launchers import fstab_options
+from sheepdog_map.launchers import fstab_options
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.timeout(1800)]
 

@@ -10,8 +10,6 @@ from pathlib import Path
 
 from sheepdog.client import volume
 from sheepdog.client.claims import Claim
-from sheepdog.client.mirror_notes import unpack_note
-from sheepdog.client.mirrors import copies
 from sheepdog.client.plain import PlainDisk, read_header, unlock
 from sheepdog.client.remote_volumes import ClusterVolumes
 from sheepdog.client.states import VolumeStates
@@ -20,6 +18,8 @@ from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import map_offset
 from sheepdog.testing.processes.cluster import wait_until
 from sheepdog.wire.results import Result
+from sheepdog_mirror.mirrors import copies
+from sheepdog_mirror.notes import unpack_note
 
 PASSPHRASES = ("first", "second", "third")
 INCOMPLETE = "incomplete"

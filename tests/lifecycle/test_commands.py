@@ -9,10 +9,10 @@ import pytest
 
 from sheepdog.client import orders, volume
 from sheepdog.client.claims import Claim
-from sheepdog.client.mirror_notes import Note
 from sheepdog.errors import RequestError
 from sheepdog.model.settings import INCOMPLETE, Change
 from sheepdog.testing.processes.cluster import wait_until
+from sheepdog_mirror.notes import Note
 
 from .machine import CREATE, MiB, stored_objects
 

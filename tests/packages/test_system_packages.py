@@ -29,8 +29,8 @@ STORED = "find /etc/sheepdog /var/lib/sheepdog -type f -printf '%p %u %m ' -exec
 # The container has no nbd module, so only the unit of a mapping is written, by the code that 'dog vdi map' uses.
 MAP_UNIT = """/usr/lib/sheepdog/bin/python - <<'END'
 from types import SimpleNamespace as Record
-from sheepdog.client.mapping.launchers import Systemd
-from sheepdog.client.mapping.records import Records
+from sheepdog_map.launchers import Systemd
+from sheepdog_map.records import Records
 
 mapping = Record(name="data", persistent=True, backend="data", endpoint=Record(service="sheepdog.service"))
 Systemd(Records(), run=lambda command: "").start(mapping)
@@ -76,6 +76,7 @@ def check_contents(host: Host) -> None:
     plugins = [line.split() for line in host.run("dog plugin list").splitlines()[1:]]
     assert {words[-1] for words in plugins} == {"ok"}
     assert {words[1] for words in plugins} >= {"raft", "etcd", "ec", "tls", "nbd", "nvme", "rest", "web", "backup"}
+    assert {words[1] for words in plugins} >= {"vdi.map", "vdi.mirror"}
     host.run("/usr/lib/sheepdog/bin/python -c 'from sheepdog.daemon.storage.block_sums import IN_C; assert IN_C'")
     assert host.run("zcat /usr/share/man/man8/{dog,sheep}.8.gz | grep -c '^.TH'") == "2"
     complete = "COMP_WORDS=(dog clus); COMP_CWORD=1; _dog_completion dog; echo $COMPREPLY"

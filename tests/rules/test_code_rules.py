@@ -91,7 +91,7 @@ def test_commands_import_public_modules_only(plugin):
     own = [path.name for path in (plugin / "src").iterdir()]
     commands = command_sources(plugin)
     others = [path for path in (plugin / "src").rglob("*.py") if path not in commands]
-    allowed = ["sheepdog.api", "sheepdog.client", "sheepdog_cli.api", *own]
+    allowed = ["sheepdog.api", "sheepdog.client", "sheepdog.errors", "sheepdog_cli.api", *own]
 
     assert (
         offenders(commands, ["sheepdog", "sheepdog_cli", *PLUGIN_PACKAGES], allowed=allowed, type_checking=True) == []
@@ -101,13 +101,18 @@ def test_commands_import_public_modules_only(plugin):
 
 @pytest.mark.parametrize("plugin", PLUGIN_DIRECTORIES, ids=lambda path: path.name)
 def test_plugins_import_the_api_only(plugin):
-    """A plugin sees ``sheepdog.api``, the management API and itself: no other part of core, and no other plugin."""
+    """A plugin sees ``sheepdog.api``, the management API and itself: no other part of core, and no other plugin.
+
+    A plugin that has only commands never runs in the daemon, and sees the whole client library.
+    """
     own = [path.name for path in (plugin / "src").iterdir()]
     sources = [path for path in sorted((plugin / "src").rglob("*.py")) if path not in command_sources(plugin)]
 
     assert sources
     forbidden = ["sheepdog", "sheepdog_cli", *PLUGIN_PACKAGES]
     bare = ["sheepdog.api", "sheepdog.client.management", *own]
+    if set(tomllib.loads((plugin / "pyproject.toml").read_text())["project"]["entry-points"]) == {"sheepdog.command"}:
+        bare += ["sheepdog.client", "sheepdog.errors"]
     found = offenders(sources, forbidden, allowed=bare, type_checking=True)
     assert [line for line in found if not line.endswith(" sheepdog")] == []
 
@@ -141,7 +146,17 @@ def test_errors_stand_at_the_bottom():
 
 def test_core_knows_no_plugin():
     """Core imports no plugin, no command line, and no library that only these need."""
-    forbidden = [*PLUGIN_PACKAGES, "sheepdog_cli", "typer", "kazoo", "etcd3", "pysyncobj", "pyeclib", "zfec"]
+    forbidden = [
+        *PLUGIN_PACKAGES,
+        "sheepdog_cli",
+        "typer",
+        "pyroute2",
+        "kazoo",
+        "etcd3",
+        "pysyncobj",
+        "pyeclib",
+        "zfec",
+    ]
     sources = sorted(CORE.rglob("*.py"))
 
     assert offenders(sources, forbidden, type_checking=True) == []

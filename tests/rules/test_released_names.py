@@ -64,3 +64,36 @@ def test_old_path_runs_as_a_program():
 
     assert "kits/cluster_worker.py" in old.stderr
     assert (old.returncode, old.stderr.splitlines()[-1]) == (new.returncode, new.stderr.splitlines()[-1])
+
+
+MAPPING = "host kernel launchers mapper messages netlink process records source usage"
+IN_PLUGINS = {f"client.mapping.{name}": f"sheepdog_map.{name}" for name in MAPPING.split()} | {
+    "client.mapping": "sheepdog_map",
+    "client.mirror_copies": "sheepdog_mirror.promotion",
+    "client.mirror_notes": "sheepdog_mirror.notes",
+    "client.mirror_transfer": "sheepdog_mirror.transfer",
+    "client.mirrors": "sheepdog_mirror.mirrors",
+    "testing.fakes.nbd_kernel": "sheepdog_map.testing",
+}
+
+
+def test_old_paths_lead_into_plugins():
+    """The modules of 1.2 that have left core are the very modules of the plugins."""
+    for old, new in IN_PLUGINS.items():
+        assert importlib.import_module(f"sheepdog.{old}") is importlib.import_module(new), old
+
+
+def test_units_of_mappings_still_start():
+    """The systemd units of persistent mappings name the mapper by its path in 1.2."""
+    command = [sys.executable, "-P", "-m", "sheepdog.client.mapping.process", "--help"]
+
+    assert "Keeps a mapped volume connected" in subprocess.run(command, capture_output=True, text=True).stdout
+
+
+def test_old_path_names_the_missing_plugin():
+    """Without the plugin, the error says what to install."""
+    program = "import sys; sys.modules['sheepdog_map'] = None; import sheepdog.client.mapping.host"
+
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+
+    assert done.stderr.endswith("sheepdog.client.mapping is now sheepdog_map; try: pip install sheepdog-map\n")

@@ -1,9 +1,10 @@
 """Everything that a command plugin may import from ``sheepdog_cli``.
 
-A command plugin adds a first word to ``dog``; docs/reference/plugins.md describes how. The names here follow the
-version of the plugin API, as those of ``sheepdog.api`` do. They exist since 1.2, and those about space since 1.3.
+A command plugin adds commands to ``dog``; docs/reference/plugins.md describes how. The names here follow the
+version of the plugin API, as those of ``sheepdog.api`` do. That page says which exist only since 1.3.
 """
 
+from sheepdog_cli.dog.contact import resolve, split_address
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.options import Force, Json, Raw, Verbose
 from sheepdog_cli.dog.output import Progress, confirm, print_json
@@ -23,11 +24,17 @@ from sheepdog_cli.dog.session import (
     complain,
     fail,
     misuse,
+    name_bytes,
     pad,
 )
-from sheepdog_cli.dog.vdi.options import Labels, OptionalName, OptionalNames, VolumeName
+from sheepdog_cli.dog.suggestions import volume_names
+from sheepdog_cli.dog.values import NO_SELECTOR, Selector, format_redundancy
+from sheepdog_cli.dog.vdi.local_endpoint import local_endpoint
+from sheepdog_cli.dog.vdi.options import Copies, Labels, OptionalName, OptionalNames, Snapshot, VolumeName, VolumeNames
+from sheepdog_cli.dog.vdi.selection import chosen as chosen_volumes
 from sheepdog_cli.dog.vdi.selection import wanted as wanted_labels
 from sheepdog_cli.reach import certificate_path, opener
+from sheepdog_cli.sizes import format_size, parse_decimal
 
 __all__ = [
     "EXIT_EXISTS",
@@ -35,6 +42,8 @@ __all__ = [
     "EXIT_MISSING",
     "EXIT_SYSTEM",
     "EXIT_USAGE",
+    "NO_SELECTOR",
+    "Copies",
     "Daily",
     "Force",
     "Hourly",
@@ -50,27 +59,39 @@ __all__ = [
     "Progress",
     "Quit",
     "Raw",
+    "Selector",
     "Session",
+    "Snapshot",
     "SpaceDryRun",
     "Verbose",
     "VolumeName",
+    "VolumeNames",
     "Weekly",
     "Yearly",
     "advise",
     "as_text",
     "certificate_path",
     "check_room",
+    "chosen_volumes",
     "classic",
     "complain",
     "confirm",
     "fail",
+    "format_redundancy",
+    "format_size",
+    "local_endpoint",
     "misuse",
+    "name_bytes",
     "new_passphrase",
     "opener",
     "pad",
+    "parse_decimal",
     "passphrase",
     "print_json",
+    "resolve",
     "retention",
     "room_guard",
+    "split_address",
+    "volume_names",
     "wanted_labels",
 ]

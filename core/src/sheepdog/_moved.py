@@ -26,7 +26,14 @@ class _OldPaths:
 
     def exec_module(self, module: ModuleType) -> None:
         # The import statement returns what it finds in sys.modules afterwards, not the module that it created.
-        sys.modules[module.__name__] = importlib.import_module(self._new_paths[module.__name__])
+        new = self._new_paths[module.__name__]
+        try:
+            sys.modules[module.__name__] = importlib.import_module(new)
+        except ModuleNotFoundError as error:
+            if error.name != new.partition(".")[0]:
+                raise
+            advice = f"{module.__name__} is now {new}; try: pip install {error.name.replace('_', '-')}"
+            raise ModuleNotFoundError(advice, name=error.name) from None
 
     def get_code(self, name: str) -> CodeType:
         """What ``python -m`` runs for an old path."""
@@ -35,5 +42,11 @@ class _OldPaths:
 
 
 def keep_old_paths(package: str, moves: dict[str, str]) -> None:
-    """Make each key of ``moves`` another name of the module that its value names; both are relative to ``package``."""
-    sys.meta_path.append(_OldPaths({f"{package}.{old}": f"{package}.{new}" for old, new in moves.items()}))
+    """Makes each key of ``moves`` another name of the module that its value names.
+
+    Both are relative to ``package``, except for a value that begins with a colon: that is the full name of a module in
+    a plugin.
+    """
+    paths = {f"{package}.{old}": new[1:] if new[0] == ":" else f"{package}.{new}" for old, new in moves.items()}
+    # It comes first, or Python would load the modules of a moved package a second time, under their old names.
+    sys.meta_path.insert(0, _OldPaths(paths))

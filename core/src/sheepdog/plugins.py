@@ -76,6 +76,10 @@ OUR_COMMANDS: Mapping[str, str] = {
     "mount": "sheepdog-frontend-fuse",
     "nvme": "sheepdog-frontend-nvme",
     "umount": "sheepdog-frontend-fuse",
+    "vdi.map": "sheepdog-map",
+    "vdi.mapped": "sheepdog-map",
+    "vdi.mirror": "sheepdog-mirror",
+    "vdi.unmap": "sheepdog-map",
 }
 """The released commands of dog that are plugins, and their distributions."""
 

@@ -90,7 +90,7 @@ def kubelet(cluster, driver, tmp_path_factory):
     if not (shutil.which(PROXY) and shutil.which("mkfs.xfs")):
         missing_service("no systemd or no mkfs.xfs here (Debian: apt-get install systemd xfsprogs)")
     # The guest is slow to compile, so this machine writes the byte code.
-    modules = "sheepdog_csi.main, sheepdog.client.mapping.process, sheepdog.client.mapping.messages"
+    modules = "sheepdog_csi.main, sheepdog_map.process, sheepdog_map.messages"
     subprocess.run([sys.executable, "-E", "-c", f"import {modules}, sheepdog.client.states"], check=True)
     try:
         image = build_guest_image(tmp_path_factory.mktemp("image"), drivers=("xfs", "loop"))

@@ -26,7 +26,7 @@ def command(method, *arguments):
 @pytest.fixture
 def guest(tmp_path):
     # The guest is slow to compile, so this machine writes the byte code.
-    modules = "sheepdog_proxmox.__main__, sheepdog.client.mapping.process, sheepdog.daemon.process"
+    modules = "sheepdog_proxmox.__main__, sheepdog_map.process, sheepdog.daemon.process"
     subprocess.run([sys.executable, "-E", "-c", f"import {modules}"], check=True)
     (tmp_path / "image").mkdir()
     try:

@@ -55,8 +55,9 @@ def _choose(words: Sequence[str]) -> tuple[Command, Sequence[str]]:
     if words[0] in ("--version", "-V"):
         sys.stdout.write(version() + "\n")
         raise Quit(EXIT_SUCCESS)
+    name = words[1] if len(words) > 1 else "help"
     try:
-        found = subject(words[0])
+        found = subject(words[0], name)
     except PluginError as error:
         fail(f"'dog {words[0]}' is not available: {error}")
     if found is None:
@@ -66,9 +67,11 @@ def _choose(words: Sequence[str]) -> tuple[Command, Sequence[str]]:
         raise Quit(EXIT_USAGE)
     if "" in found.sources:
         return found.command(""), words[1:]
-    name = words[1] if len(words) > 1 else "help"
     if name in found.sources:
-        return found.command(name), words[2:]
+        try:
+            return found.command(name), words[2:]
+        except PluginError as error:
+            fail(f"'dog {found.name} {name}' is not available: {error}")
     if name in HELP:
         sys.stdout.write(subject_commands(found) + "\n")
         raise Quit(EXIT_SUCCESS)

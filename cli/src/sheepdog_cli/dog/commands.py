@@ -2,15 +2,17 @@
 
 A *subject* is the first word of a command line. Its module either has a Typer application called ``app``, or is a
 package whose ``MODULES`` names the module with the ``app`` of each of its commands. A subject that is not built in is a
-command plugin.
+command plugin. A plugin called ``SUBJECT.NAME`` adds one command to a built-in subject.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from typing import NamedTuple
 
+from typer import Typer
 from typer.models import CommandInfo, TyperInfo
 
 from sheepdog.errors import PluginError, PluginIncompatible, PluginMissing
@@ -18,6 +20,12 @@ from sheepdog_cli.dog.declarations import Command, declared, members, read
 
 BUILT_IN = ("vdi", "node", "cluster", "vm", "token", "trace", "nfs", "store", "upgrade", "benchmark", "plugin")
 RESERVED = (*BUILT_IN, "help")
+
+
+class Added(NamedTuple):
+    """The source of a command that a plugin adds to a built-in subject."""
+
+    plugin: str
 
 
 class Subject(NamedTuple):
@@ -28,51 +36,80 @@ class Subject(NamedTuple):
     """
 
     name: str
-    sources: dict[str, CommandInfo | TyperInfo | str]
+    sources: dict[str, CommandInfo | TyperInfo | str | Added]
 
     def command(self, name: str) -> Command:
-        """:raises KeyError: the subject has no such command."""
+        """The command of that name.
+
+        :raises KeyError: the subject has no such command.
+        :raises PluginError: its plugin cannot be loaded, or is one of ours that is not installed.
+        """
         source = self.sources[name]
+        if isinstance(source, Added):
+            return _load(source.plugin, lambda app: Subject(self.name, {name: declared(app, name)})).command(name)
         info = declared(import_module(source).app, name) if isinstance(source, str) else source
         return read(info, f"{self.name} {name}".rstrip())
 
     def commands(self) -> list[Command]:
-        return [self.command(name) for name in self.sources]
+        """All commands that can be loaded."""
+        return [found for found in map(self.usable_command, self.sources) if found is not None]
+
+    def usable_command(self, name: str) -> Command | None:
+        """As ``command``, but a plugin that cannot be loaded counts as absent."""
+        with suppress(PluginError):
+            return self.command(name)
+        return None
 
 
 def subject_names() -> list[str]:
     """The first words of all commands: the built-in ones, then those of plugins. No command is imported."""
     from sheepdog.plugins import plugin_names
 
-    return [*BUILT_IN, *(name for name in plugin_names("command") if name not in RESERVED)]
+    return [*BUILT_IN, *(name for name in plugin_names("command") if name not in RESERVED and "." not in name)]
 
 
-def subject(name: str) -> Subject | None:
+def subject(name: str, wanted: str = "") -> Subject | None:
     """The subject of that name; ``None`` if no such command is known.
 
+    :param wanted: the only command that the caller will ask for. If it is built in, the search for plugins is saved.
     :raises PluginError: it is a plugin that cannot be loaded, or one of ours that is not installed.
     """
     if name not in BUILT_IN:
-        return _plugin(name)
+        from sheepdog.plugins import OUR_COMMANDS
+
+        known = "." not in name and (name in OUR_COMMANDS or name in subject_names())
+        return _load(name, lambda app: _of(name, declared(app, name))) if known else None
     module = import_module(f"{__package__}.{name}")
     if hasattr(module, "MODULES"):
-        return Subject(name, {command: f"{module.__name__}.{file}" for command, file in module.MODULES.items()})
-    return _of(name, declared(module.app, name))
+        found = Subject(name, {word: file and f"{module.__name__}.{file}" for word, file in module.MODULES.items()})
+    else:
+        found = _of(name, declared(module.app, name))
+    return found if found.sources.get(wanted) or "" in found.sources else _with_plugins(found, wanted)
 
 
-def _plugin(name: str) -> Subject | None:
+def _with_plugins(built_in: Subject, wanted: str) -> Subject:
+    """Adds the commands of plugins. One of ours that is not installed stays only if it is wanted, to say so."""
+    from sheepdog.plugins import plugin_names
+
+    prefix = f"{built_in.name}."
+    added = [name.removeprefix(prefix) for name in plugin_names("command") if name.startswith(prefix)]
+    sources = built_in.sources | {word: "" for word in added if word and word not in built_in.sources}
+    kept = [word for word, source in sources.items() if source or word in (*added, wanted)]
+    return Subject(built_in.name, {word: sources[word] or Added(prefix + word) for word in kept})
+
+
+def _load(plugin: str, commands_of: Callable[[Typer], Subject]) -> Subject:
+    """Imports a plugin, and checks the declarations of its commands."""
     from sheepdog import plugins
 
-    if name not in subject_names():
-        if name not in plugins.OUR_COMMANDS:
-            return None
-        package = plugins.package_for("command", name)
+    if plugin not in plugins.plugin_names("command"):
+        package = plugins.package_for("command", plugin)
         raise PluginMissing(f"its package is not installed here; try: pip install {package}")
-    module = plugins.load_command(name)
+    module = plugins.load_command(plugin)
     try:
-        found = _of(name, declared(module.app, name))
-        for command in found.commands():
-            command.accepted()
+        found = commands_of(module.app)
+        for name in found.sources:
+            found.command(name).accepted()
     except Exception as error:  # also whatever evaluating the plugin's annotations raises
         raise PluginIncompatible(f"{module.__name__} does not declare its commands correctly: {error}") from error
     return found

@@ -66,7 +66,12 @@ def _add_subject(app: Typer, name: str) -> None:
     if "" in subject.sources:
         _add(app, subject.command(""))
         return
-    group = _lazy_group(list(subject.sources), lambda holder, word: _add(holder, subject.command(word)))
+
+    def add(holder: Typer, word: str) -> None:
+        if (command := subject.usable_command(word)) is not None:
+            _add(holder, command)
+
+    group = _lazy_group(list(subject.sources), add)
     app.add_typer(Typer(name=name, help=f"{name} commands", cls=group))
 
 

@@ -5,19 +5,20 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 from dataclasses import asdict
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 from typer import Option
 
 from sheepdog.client.admin import Call
-from sheepdog.client.management import SpacePlan, Unsafe
 from sheepdog.client.room import RoomGuard
 from sheepdog.errors import SheepdogError
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.sizes import format_size
-from sheepdog_cli.dog import management
 from sheepdog_cli.dog.output import Progress, print_json
 from sheepdog_cli.dog.session import Quit, Session, complain, fail
+
+if TYPE_CHECKING:
+    from sheepdog.client.management import SpacePlan
 
 SpaceDryRun = Annotated[bool, Option("--dry-run", help="only check, and show the space that this would need")]
 NoSpaceCheck = Annotated[bool, Option("--no-space-check", help="start even if the data may not fit")]
@@ -50,6 +51,10 @@ def check_room(
     """
     if skip and not dry_run:
         return
+    # Every command plugin imports this module, and the management API is slow to import.
+    from sheepdog.client.management import Unsafe
+    from sheepdog_cli.dog import management
+
     policies = {CopyPolicy.parse(text): size for text, size in sizes.items()}
     first = next(iter(policies), CopyPolicy(1))
     size = sum(its * one.copies * first.data // (one.data * first.copies) for one, its in policies.items())

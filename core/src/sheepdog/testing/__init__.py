@@ -10,6 +10,7 @@ keep_old_paths(
         "cluster_kit": "kits.cluster",
         "cluster_worker": "kits.cluster_worker",
         "corosync": "processes.corosync",
+        "fakes.nbd_kernel": ":sheepdog_map.testing",
         "frontend_kit": "kits.frontend",
         "history": "simulation.history",
         "memory_cluster": "fakes.cluster",

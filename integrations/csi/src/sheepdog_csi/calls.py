@@ -10,7 +10,6 @@ from grpc import StatusCode
 
 from sheepdog.client.gateways import ELSEWHERE
 from sheepdog.client.management import ById, Changed, FencingIncomplete, NotPermitted, QuotaExceeded
-from sheepdog.client.mapping.records import DeviceBusy, MappingConflict, NotMapped
 from sheepdog.errors import (
     InvalidParameters,
     KeyMissing,
@@ -24,6 +23,7 @@ from sheepdog.errors import (
 from sheepdog.model.stable_ids import is_id
 from sheepdog.wire.results import Result
 from sheepdog_csi.protocol import Message
+from sheepdog_map.records import DeviceBusy, MappingConflict, NotMapped
 
 NAME_BYTES_MAX = 128  # the specification's limit for strings
 

@@ -15,13 +15,13 @@ from pathlib import Path
 from grpc import StatusCode
 
 from sheepdog.client.management import Volume
-from sheepdog.client.mapping.host import Mapped, Mappings
-from sheepdog.client.mapping.launchers import launcher_of_host
-from sheepdog.client.mapping.records import MappingError, NotMapped, Records, State
 from sheepdog.errors import VdiNotFound
 from sheepdog.toolkit.textfiles import write_text
 from sheepdog_csi.calls import Refusal, by_id
 from sheepdog_csi.local_sheep import LocalSheep
+from sheepdog_map.host import Mapped, Mappings
+from sheepdog_map.launchers import launcher_of_host
+from sheepdog_map.records import MappingError, NotMapped, Records, State
 
 logger = logging.getLogger(__name__)
 

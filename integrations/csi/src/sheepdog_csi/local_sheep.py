@@ -9,13 +9,13 @@ from typing import Any
 from sheepdog.client import plain, volume
 from sheepdog.client.connection import Connection, Response
 from sheepdog.client.management import Client
-from sheepdog.client.mapping.records import Endpoint
-from sheepdog.client.mapping.source import connector
 from sheepdog.client.nbd import NbdClient
 from sheepdog.client.orders import order
 from sheepdog.errors import ConfigError, TransportError
 from sheepdog.toolkit.volume_info import encode_name
 from sheepdog_csi.controller import host_of_member
+from sheepdog_map.records import Endpoint
+from sheepdog_map.source import connector
 
 _HOLE_OF_ZEROS = 3  # a state of NBD's block status
 

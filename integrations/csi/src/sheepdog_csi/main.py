@@ -13,7 +13,6 @@ from importlib.metadata import version
 
 from sheepdog.client.connection import parse_address
 from sheepdog.client.management import Client
-from sheepdog.client.mapping.records import Endpoint, Records
 from sheepdog.errors import ConfigError, SheepdogError
 from sheepdog.model.attachments import canonical_host
 from sheepdog.model.inert import inert
@@ -23,6 +22,7 @@ from sheepdog_csi.local_sheep import LocalSheep
 from sheepdog_csi.node import Node
 from sheepdog_csi.server import start_server
 from sheepdog_csi.snapshots import Snapshots
+from sheepdog_map.records import Endpoint, Records
 
 logger = logging.getLogger(__name__)
 

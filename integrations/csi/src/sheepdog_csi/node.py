@@ -13,8 +13,6 @@ from pathlib import Path
 from grpc import StatusCode
 
 from sheepdog.client.management import Volume
-from sheepdog.client.mapping.host import Mapped
-from sheepdog.client.mapping.records import DeviceBusy, MappingConflict, NotMapped, State
 from sheepdog.errors import InvalidParameters, SheepdogError
 from sheepdog_csi import file_systems
 from sheepdog_csi.access import Access, access_of
@@ -25,6 +23,8 @@ from sheepdog_csi.local_sheep import LocalSheep
 from sheepdog_csi.mounts import Mount, bind, mount_at, mounts, run, view_of, views_of
 from sheepdog_csi.parameters import passphrase_of
 from sheepdog_csi.protocol import UNIT_BYTES, UNIT_INODES, Message, Mode, NodeCapability, Reply
+from sheepdog_map.host import Mapped
+from sheepdog_map.records import DeviceBusy, MappingConflict, NotMapped, State
 
 
 class Node:

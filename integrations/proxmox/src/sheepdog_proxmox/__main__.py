@@ -10,8 +10,8 @@ import signal
 import sys
 
 from sheepdog.client.management import Client
-from sheepdog.client.mapping.host import Mappings
 from sheepdog.errors import SheepdogError, TransportError
+from sheepdog_map.host import Mappings
 from sheepdog_proxmox.local_node import local_node
 from sheepdog_proxmox.storage import Storage
 

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 
 from sheepdog.client.management import Client, Volume
-from sheepdog.client.mapping.host import Mappings
-from sheepdog.client.mapping.records import Endpoint, MappingError, NotMapped, default_name
 from sheepdog.errors import InvalidParameters, VdiLocked, VdiNotFound
+from sheepdog_map.host import Mappings
+from sheepdog_map.records import Endpoint, MappingError, NotMapped, default_name
 from sheepdog_proxmox import streams
 from sheepdog_proxmox.local_node import LocalNode
 from sheepdog_proxmox.qemu import Guest

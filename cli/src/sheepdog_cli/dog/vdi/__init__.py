@@ -1,6 +1,7 @@
 """``dog vdi``: volumes and their snapshots."""
 
-# Each command, in the order of the help, and the module that declares it.
+# Each command, in the order of the help, and the module that declares it. An empty name keeps the place of a
+# command that a plugin adds.
 MODULES = {
     "check": "check",
     "create": "create",
@@ -38,9 +39,9 @@ MODULES = {
     "move": "move",
     "flatten": "move",
     "lock": "lock",
-    "mirror": "mirror",
+    "mirror": "",
     "key": "key",
-    "map": "mapping",
-    "unmap": "mapping",
-    "mapped": "mapping",
+    "map": "",
+    "unmap": "",
+    "mapped": "",
 }

@@ -1,11 +1,11 @@
-"""Reads from the configuration of this host how a mapped volume reaches the host's own sheep."""
+"""Reads from the configuration of this host how a program reaches the host's own sheep."""
 
 from __future__ import annotations
 
 import os
+from typing import NamedTuple
 
 from sheepdog.client.connection import DEFAULT_HOST, format_address, parse_address
-from sheepdog.client.mapping.records import Endpoint
 from sheepdog.errors import ConfigError
 from sheepdog.toolkit.options import OptionPart, split_options
 from sheepdog_cli.places import config_path
@@ -13,7 +13,15 @@ from sheepdog_cli.places import config_path
 _WILDCARDS = ("", "0.0.0.0", "::")
 
 
-def local_endpoint(host: str, port: int) -> Endpoint | None:
+class LocalEndpoint(NamedTuple):
+    """The socket of this host's sheep, its NBD addresses with the best one first, and its systemd unit."""
+
+    sheep: str
+    nbd: tuple[str, ...]
+    service: str
+
+
+def local_endpoint(host: str, port: int) -> LocalEndpoint | None:
     """The endpoint of the sheep at that address; ``None`` unless it is the one in this host's configuration.
 
     :raises ConfigError: the configuration is invalid.
@@ -38,7 +46,8 @@ def local_endpoint(host: str, port: int) -> Endpoint | None:
     addresses = [_reachable(parts[0].text) for parts in sorted(servers, key=_restricted) if parts]
     if addresses:  # the server moves to this socket when local access changes to sockets
         addresses.append(f"unix:{config.nbd_socket}")
-    return Endpoint(f"unix:{config.base}/sock", tuple(dict.fromkeys(addresses)), "", f"{Systemd.of(path).name}.service")
+    unit = f"{Systemd.of(path).name}.service"
+    return LocalEndpoint(f"unix:{config.base}/sock", tuple(dict.fromkeys(addresses)), unit)
 
 
 def _restricted(parts: list[OptionPart]) -> bool:

@@ -9,12 +9,13 @@ from dataclasses import replace
 
 import pytest
 
-from sheepdog.client.mapping import usage
-from sheepdog.client.mapping.kernel import FLAG_READ_ONLY
-from sheepdog.client.mapping.launchers import Systemd
-from sheepdog.client.mapping.mapper import DeviceRemoved, Mapper
-from sheepdog.client.mapping.netlink import CONNECT, LINK_DEAD, NetlinkKernel
-from sheepdog.client.mapping.records import (
+from sheepdog.errors import TransportError
+from sheepdog_map import usage
+from sheepdog_map.kernel import FLAG_READ_ONLY
+from sheepdog_map.launchers import Systemd
+from sheepdog_map.mapper import DeviceRemoved, Mapper
+from sheepdog_map.netlink import CONNECT, LINK_DEAD, NetlinkKernel
+from sheepdog_map.records import (
     Endpoint,
     Mapping,
     MappingError,
@@ -26,9 +27,8 @@ from sheepdog.client.mapping.records import (
     default_name,
     is_valid_name,
 )
-from sheepdog.client.mapping.source import Export
-from sheepdog.errors import TransportError
-from sheepdog.testing.fakes.nbd_kernel import FakeKernel
+from sheepdog_map.source import Export
+from sheepdog_map.testing import FakeKernel
 
 MiB = 1 << 20
 MAPPING = Mapping("data", VolumeId("c1", "v1"), Endpoint("unix:/sock", ("unix:/nbd",)), "token")
@@ -290,7 +290,7 @@ def test_devices_are_found_in_sysfs(tmp_path):
 
 def test_netlink_messages():
     """The installed pyroute2 gives the bytes that linux/nbd-netlink.h and linux/genetlink.h describe."""
-    from sheepdog.client.mapping import messages
+    from sheepdog_map import messages
 
     def attribute(kind: int, value: bytes) -> bytes:
         return struct.pack("HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)

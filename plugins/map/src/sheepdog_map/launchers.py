@@ -16,10 +16,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Protocol
 
-from sheepdog.client.mapping.records import Mapping, MappingError, Records
-from sheepdog.toolkit import textfiles
+from sheepdog.client.api import write_text
+from sheepdog_map.records import Mapping, MappingError, Records
 
 SYSTEMD_RUNS = "/run/systemd/system"  # sd_booted(3)
+# Units outlive the installed version, so they name the mapper by the path that every release has.
 PROGRAM = (sys.executable, "-P", "-m", "sheepdog.client.mapping.process")
 EXIT_FINAL = 3  # of a mapper that must not be restarted
 LOCK_S = 2.0  # a listing takes the lock for a moment
@@ -134,8 +135,8 @@ class Systemd:
         unit, rules = self._paths(mapping, mapping.persistent)
         command = " ".join(map(_quoted, [*PROGRAM, *_arguments(self.records, mapping)]))
         link, sheep = self.records.link(mapping.name), mapping.endpoint.service
-        textfiles.write_text(unit, _UNIT.format(link=link, sheep=sheep, command=command, final=EXIT_FINAL))
-        textfiles.write_text(rules, _RULES.format(backend=mapping.backend, name=mapping.name))
+        write_text(unit, _UNIT.format(link=link, sheep=sheep, command=command, final=EXIT_FINAL))
+        write_text(rules, _RULES.format(backend=mapping.backend, name=mapping.name))
         self.run(["udevadm", "control", "--reload"])  # without udev, the mapper's own link is enough
         if mapping.persistent:
             self._systemctl("enable", "--no-reload", unit_name(mapping.name))

@@ -6,12 +6,11 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from sheepdog.client import orders
+from sheepdog.client.api import INCOMPLETE, MIRRORED, Change, decode_name, encode_name
 from sheepdog.client.claims import Claim
-from sheepdog.client.mirror_notes import newest, time_of, unpack_note
 from sheepdog.client.states import VolumeState, VolumeStates
 from sheepdog.errors import RequestError, VdiNotFound
-from sheepdog.model.settings import INCOMPLETE, MIRRORED, Change
-from sheepdog.toolkit.volume_info import decode_name, encode_name
+from sheepdog_mirror.notes import newest, time_of, unpack_note
 
 
 class Copy(NamedTuple):

@@ -17,8 +17,8 @@ from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 
-from sheepdog.client.mapping import usage
-from sheepdog.client.mapping.kernel import SECTOR_BYTES, Device, KernelError
+from sheepdog_map import usage
+from sheepdog_map.kernel import SECTOR_BYTES, Device, KernelError
 
 NETLINK_GENERIC = 16
 SOL_NETLINK = 270
@@ -99,7 +99,7 @@ class NetlinkKernel:
         self._events.setsockopt(SOL_NETLINK, NETLINK_ADD_MEMBERSHIP, group)
 
     def wait_broken(self, device: Device | None, timeout_s: float) -> bool:
-        from sheepdog.client.mapping import messages
+        from sheepdog_map import messages
 
         assert self._events is not None, "listen() comes first"
         deadline = time.monotonic() + timeout_s
@@ -120,7 +120,7 @@ class NetlinkKernel:
     @cached_property
     def _family(self) -> tuple[int, int]:
         """The numbers of the driver's netlink family and of its multicast group."""
-        from sheepdog.client.mapping import messages
+        from sheepdog_map import messages
 
         modprobe = shutil.which("modprobe", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")
         if modprobe is not None and not (self._blocks.parent / "module/nbd").exists():
@@ -136,7 +136,7 @@ class NetlinkKernel:
 
     def _request(self, what: str, command: int, **attributes: int | str) -> int | None:
         """Sends a command, and returns the device index of its reply, if it has one."""
-        from sheepdog.client.mapping import messages
+        from sheepdog_map import messages
 
         try:
             replies = _exchange(messages.request(self._family[0], command, attributes))
@@ -151,7 +151,7 @@ def _exchange(request: bytes) -> list[bytes]:
 
     :raises OSError: the kernel refused the request.
     """
-    from sheepdog.client.mapping import messages
+    from sheepdog_map import messages
 
     replies: list[bytes] = []
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_GENERIC) as link:

@@ -1,4 +1,4 @@
-"""A fake of the kernel's NBD driver, and a launcher without processes, for tests of ``sheepdog.client.mapping``."""
+"""A fake of the kernel's NBD driver, and a launcher without processes, for tests of ``sheepdog_map``."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import socket
 from dataclasses import dataclass, field, replace
 from itertools import count
 
-from sheepdog.client.mapping.kernel import Device, KernelError
-from sheepdog.client.mapping.launchers import hold_lock
-from sheepdog.client.mapping.mapper import Mapper
-from sheepdog.client.mapping.records import Mapping, Records
-from sheepdog.client.mapping.source import ClusterSource
+from sheepdog_map.kernel import Device, KernelError
+from sheepdog_map.launchers import hold_lock
+from sheepdog_map.mapper import Mapper
+from sheepdog_map.records import Mapping, Records
+from sheepdog_map.source import ClusterSource
 
 
 @dataclass(slots=True)

@@ -1,4 +1,4 @@
-"""The mapper as a program: ``python -m sheepdog.client.mapping.process NAME``. ``launchers`` starts it.
+"""The mapper as a program: ``python -m sheepdog_map.process NAME``. ``launchers`` starts it.
 
 When the mapper is terminated, the device stays and keeps working, so a restart or an upgrade is safe. The exception is
 the shutdown of the host: then the mapper unmounts and disconnects the device while the sheep still runs.
@@ -18,14 +18,14 @@ from contextlib import suppress
 from importlib import import_module
 from typing import NoReturn
 
-from sheepdog.client.mapping import usage
-from sheepdog.client.mapping.kernel import Kernel
-from sheepdog.client.mapping.launchers import EXIT_FINAL, hold_lock, host_is_stopping
-from sheepdog.client.mapping.mapper import DeviceRemoved, Mapper
-from sheepdog.client.mapping.netlink import NetlinkKernel
-from sheepdog.client.mapping.records import MappingError, NotMapped, Records, State, Status
-from sheepdog.client.mapping.source import ClusterSource
 from sheepdog.errors import SheepdogError
+from sheepdog_map import usage
+from sheepdog_map.kernel import Kernel
+from sheepdog_map.launchers import EXIT_FINAL, hold_lock, host_is_stopping
+from sheepdog_map.mapper import DeviceRemoved, Mapper
+from sheepdog_map.netlink import NetlinkKernel
+from sheepdog_map.records import MappingError, NotMapped, Records, State, Status
+from sheepdog_map.source import ClusterSource
 
 logger = logging.getLogger(__name__)
 
@@ -133,7 +133,7 @@ def main(words: Sequence[str] | None = None, kernel: Callable[[], Kernel] = Netl
         logger.error("%s", error)
         return EXIT_FINAL
     if arguments.supervise:
-        import_module("sheepdog.client.mapping.messages")  # once, so that a restart is quick
+        import_module("sheepdog_map.messages")  # once, so that a restart is quick
         return supervise(lambda: serve(arguments.name, records, kernel()))
     return serve(arguments.name, records, kernel())
 

@@ -14,8 +14,8 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from enum import StrEnum
 
+from sheepdog.client.api import write_text
 from sheepdog.errors import SheepdogError
-from sheepdog.toolkit import textfiles
 
 NAME_LENGTH_MAX = 100  # a unit name has at most 255 characters, and systemd spells each dash of a link with four
 _DIGEST_LENGTH = 12
@@ -194,7 +194,7 @@ class Records:
         """
         fields = {key: value for key, value in asdict(mapping).items() if key not in ("name", "persistent")}
         directory = self.etc if mapping.persistent else self.run
-        textfiles.write_text(f"{directory}/{mapping.name}.json", json.dumps(fields, indent=2) + "\n")
+        write_text(f"{directory}/{mapping.name}.json", json.dumps(fields, indent=2) + "\n")
 
     def remove(self, name: str) -> None:
         """Removes all files of the mapping."""
@@ -217,7 +217,7 @@ class Records:
 
     def report(self, name: str, status: Status) -> None:
         """:raises ConfigError: the file cannot be written."""
-        textfiles.write_text(f"{self.run}/{name}.status", json.dumps(asdict(status)) + "\n")
+        write_text(f"{self.run}/{name}.status", json.dumps(asdict(status)) + "\n")
 
     def make_link(self, name: str, device: str) -> None:
         """Points the link at the device, atomically."""

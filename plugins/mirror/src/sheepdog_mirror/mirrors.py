@@ -19,16 +19,14 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from sheepdog.client import orders, volume
+from sheepdog.client.api import CACHE, INCOMPLETE, LABELS, LIMIT, MIRRORED, Change, LastGood, encode_name
 from sheepdog.client.claims import Claim
-from sheepdog.client.mirror_copies import Copy, copies, promote, promote_all
-from sheepdog.client.mirror_notes import TAG, Note, new_tag, newest, sequence_of, time_of, unpack_note
-from sheepdog.client.mirror_transfer import Progress, Transfers
 from sheepdog.client.orders import Expected, Superseded
 from sheepdog.client.states import TOGETHER_MAX, Filling, VolumeState, VolumeStates
 from sheepdog.errors import ConfigError, RequestError, VdiExists, VdiLocked
-from sheepdog.model.protection import LastGood
-from sheepdog.model.settings import CACHE, INCOMPLETE, LABELS, LIMIT, MIRRORED, Change
-from sheepdog.toolkit.volume_info import encode_name
+from sheepdog_mirror.notes import TAG, Note, new_tag, newest, sequence_of, time_of, unpack_note
+from sheepdog_mirror.promotion import Copy, copies, promote, promote_all
+from sheepdog_mirror.transfer import Progress, Transfers
 
 __all__ = ["TAG", "Copy", "Mirror", "Progress", "Sent", "copies", "promote", "promote_all", "time_of"]
 

@@ -14,8 +14,8 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+from sheepdog.client.api import DETAILS
 from sheepdog.client.claims import new_note
-from sheepdog.model.settings import DETAILS
 
 TAG = "mirror"
 _TIME = "%Y%m%dT%H%M%S-%f"

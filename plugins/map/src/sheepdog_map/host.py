@@ -18,10 +18,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 
-from sheepdog.client.mapping.kernel import FLAG_READ_ONLY, SECTOR_BYTES, Device, Kernel
-from sheepdog.client.mapping.launchers import POLL_S, Launcher, hold_lock, is_running, launcher_of_host
-from sheepdog.client.mapping.netlink import NetlinkKernel
-from sheepdog.client.mapping.records import (
+from sheepdog_map.kernel import FLAG_READ_ONLY, SECTOR_BYTES, Device, Kernel
+from sheepdog_map.launchers import POLL_S, Launcher, hold_lock, is_running, launcher_of_host
+from sheepdog_map.netlink import NetlinkKernel
+from sheepdog_map.records import (
     NAME_LENGTH_MAX,
     DeviceBusy,
     Endpoint,
@@ -122,7 +122,7 @@ class Mappings:
         :raises RequestError: the cluster has no such volume (NO_VDI, NO_TAG), or refuses to open it.
         :raises TransportError: the sheep does not answer.
         """
-        from sheepdog.client.mapping.source import ClusterSource, identify
+        from sheepdog_map.source import ClusterSource, identify
 
         if name is not None and not is_valid_name(name):
             raise MappingError(

@@ -10,5 +10,7 @@ Programs use ``host.Mappings``, which maps, lists and unmaps. The other modules 
 * ``kernel`` and ``netlink``: the kernel's NBD devices;
 * ``mapper`` and ``process``: the mapper's logic, and the program around it;
 * ``launchers``: start mappers as systemd services or in the background;
-* ``usage``: finds out what uses a device.
+* ``usage``: finds out what uses a device;
+* ``commands``: ``dog vdi map``, ``unmap`` and ``mapped``;
+* ``testing``: a fake kernel.
 """

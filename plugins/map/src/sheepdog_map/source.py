@@ -15,14 +15,11 @@ from typing import NamedTuple, Protocol
 
 from sheepdog.client import admin, orders, volume
 from sheepdog.client.admin import Call
+from sheepdog.client.api import IDENTITY, InodeHeader, decode_name, encode_name, within_reach
 from sheepdog.client.connection import Connection, open_socket
-from sheepdog.client.mapping.records import Endpoint, MappingError, VolumeGone, VolumeId
 from sheepdog.client.nbd import ExportInfo, NbdClient
 from sheepdog.errors import TransportError, VdiNotFound
-from sheepdog.model.inode import InodeHeader
-from sheepdog.model.settings import IDENTITY
-from sheepdog.toolkit.net.socket_paths import within_reach
-from sheepdog.toolkit.volume_info import decode_name, encode_name
+from sheepdog_map.records import Endpoint, MappingError, VolumeGone, VolumeId
 
 ANSWER_S = 30.0
 _VID_DIGITS = 6  # the id of a snapshot is its vid and its creation time, in hex

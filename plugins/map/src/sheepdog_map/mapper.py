@@ -10,11 +10,11 @@ from __future__ import annotations
 import logging
 import os
 
-from sheepdog.client.mapping.kernel import FLAG_READ_ONLY, SECTOR_BYTES, Device, Kernel
-from sheepdog.client.mapping.records import Mapping, Records, State, Status, VolumeGone
-from sheepdog.client.mapping.source import Export, Source
+from sheepdog.client.api import inert
 from sheepdog.errors import SheepdogError, TransportError
-from sheepdog.model.inert import inert
+from sheepdog_map.kernel import FLAG_READ_ONLY, SECTOR_BYTES, Device, Kernel
+from sheepdog_map.records import Mapping, Records, State, Status, VolumeGone
+from sheepdog_map.source import Export, Source
 
 logger = logging.getLogger(__name__)
 

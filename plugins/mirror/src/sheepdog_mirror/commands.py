@@ -10,36 +10,42 @@ from typing import Annotated, NoReturn
 
 from typer import Argument, Option, Typer
 
+from sheepdog.client.api import format_age
 from sheepdog.client.connection import DEFAULT_PORT, format_address
-from sheepdog.client.mirrors import Mirror, copies, promote_all
 from sheepdog.client.states import VolumeStates
 from sheepdog.errors import ConfigError, RequestError, SheepdogError, VdiExists, VdiNotFound
-from sheepdog.model.protection import format_age
-from sheepdog_cli.dog.contact import resolve, split_address
-from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.options import Json
-from sheepdog_cli.dog.output import Progress, print_json
-from sheepdog_cli.dog.session import (
+from sheepdog_cli.api import (
     EXIT_EXISTS,
     EXIT_FAILURE,
     EXIT_MISSING,
     EXIT_USAGE,
+    Copies,
+    Json,
+    Labels,
+    Progress,
     Quit,
     Session,
+    VolumeNames,
     as_text,
+    chosen_volumes,
+    classic,
     complain,
     fail,
+    format_redundancy,
+    format_size,
     misuse,
+    opener,
     pad,
+    print_json,
+    resolve,
+    split_address,
+    volume_names,
 )
-from sheepdog_cli.dog.suggestions import volume_names
-from sheepdog_cli.dog.values import format_redundancy
-from sheepdog_cli.dog.vdi.options import Copies, Labels, VolumeNames
-from sheepdog_cli.dog.vdi.selection import chosen
-from sheepdog_cli.reach import opener
-from sheepdog_cli.sizes import format_size
+from sheepdog_mirror.mirrors import Mirror, copies, promote_all
 
 CODES: dict[type, int] = {VdiExists: EXIT_EXISTS, VdiNotFound: EXIT_MISSING}
+
+SHEEPDOG_API = (1, 3)
 
 app = Typer(
     name="mirror",
@@ -98,7 +104,7 @@ def run(
     as_json: Json = False,
 ) -> None:
     """Update the mirrors of these volumes in another cluster."""
-    names = chosen(session, volumes, label)
+    names = chosen_volumes(session, volumes, label)
     redundancy = None if wanted is None else format_redundancy(wanted.copies, wanted.policy)
     here, there = _here(session), _there(to, to_certificate)
     progress = Progress(0)

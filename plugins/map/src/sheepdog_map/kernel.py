@@ -6,7 +6,7 @@ import socket
 from dataclasses import dataclass
 from typing import Protocol
 
-from sheepdog.client.mapping.records import MappingError
+from sheepdog_map.records import MappingError
 
 SECTOR_BYTES = 512
 FLAG_READ_ONLY = 2  # of the NBD protocol's transmission flags

@@ -6,11 +6,11 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, CancelledError, Future, ThreadPoolExecutor, wait
 
+from sheepdog.client.api import difference
 from sheepdog.client.changed_ranges import in_parts
 from sheepdog.client.connection import Buffer
 from sheepdog.client.states import Filling, VolumeState, VolumeStates
 from sheepdog.errors import TagNotFound
-from sheepdog.model.backup import difference
 
 TRANSFERS = 8  # at once
 AHEAD = 32  # objects that are waiting for their turn

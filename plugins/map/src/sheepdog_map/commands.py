@@ -10,34 +10,38 @@ from typing import Annotated
 
 from typer import Argument, Option, Typer
 
+from sheepdog.client.api import Result, inert
 from sheepdog.client.connection import parse_address
-from sheepdog.client.mapping.host import Mapped, Mappings
-from sheepdog.client.mapping.launchers import fstab_options
-from sheepdog.client.mapping.records import DeviceBusy, Endpoint, MappingConflict, NotMapped, State
 from sheepdog.errors import ConfigError, SheepdogError, TransportError
-from sheepdog.model.inert import inert
-from sheepdog.wire.results import Result
-from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.options import Json
-from sheepdog_cli.dog.output import print_json
-from sheepdog_cli.dog.session import (
+from sheepdog_cli.api import (
     EXIT_EXISTS,
     EXIT_FAILURE,
     EXIT_MISSING,
     EXIT_SYSTEM,
+    NO_SELECTOR,
+    Json,
+    Selector,
     Session,
+    Snapshot,
+    VolumeName,
     advise,
+    certificate_path,
+    classic,
     fail,
+    format_size,
+    local_endpoint,
     misuse,
     name_bytes,
+    parse_decimal,
+    print_json,
 )
-from sheepdog_cli.dog.values import NO_SELECTOR, Selector
-from sheepdog_cli.dog.vdi.local_endpoint import local_endpoint
-from sheepdog_cli.dog.vdi.options import Snapshot, VolumeName
-from sheepdog_cli.reach import certificate_path
-from sheepdog_cli.sizes import format_size, parse_decimal
+from sheepdog_map.host import Mapped, Mappings
+from sheepdog_map.launchers import fstab_options
+from sheepdog_map.records import DeviceBusy, Endpoint, MappingConflict, NotMapped, State
 
 TIMEOUT_S_MAX = 365 * 24 * 3600
+
+SHEEPDOG_API = (1, 3)
 
 app = Typer()
 
@@ -133,7 +137,7 @@ def _endpoint(session: Session, nbd: str | None) -> Endpoint:
                 f"the configuration of this host names no NBD address for the sheep at {session.address}. Specify "
                 "it with --nbd, or set this host up with 'sheep join --gateway'"
             )
-        return local
+        return Endpoint(local.sheep, local.nbd, service=local.service)
     try:
         place = parse_address(nbd)
     except ValueError:
