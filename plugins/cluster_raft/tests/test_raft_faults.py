@@ -53,6 +53,14 @@ def follower(voters, timeout_s: float = 1.5) -> RaftDriver:
     return RaftDriver(RaftOptions(voters.addresses, SECRET, "none", timeout_s=timeout_s))
 
 
+async def with_a_leader(member):
+    """The member's status outside an election, which a busy machine can start at any time."""
+    with anyio.fail_after(PATIENCE_S):
+        while (status := await member.status())["leader"] is None:
+            await anyio.sleep(0.05)
+    return status
+
+
 @pytest.mark.anyio
 async def test_address_in_use(tmp_path):
     """A voter whose port is taken says so."""
@@ -145,7 +153,7 @@ async def test_members_that_vote(tmp_path, ports):
             for index, member in enumerate(members):
                 starting.start_soon(member.start, tasks, command(index), b"")
         await settle(members, b"before")
-        leader = addresses.index((await members[0].status())["leader"])
+        leader = addresses.index((await with_a_leader(members[0]))["leader"])
         survivors = [member for index, member in enumerate(members) if index != leader]
         await members[leader].kill()
         for member in survivors:
@@ -464,7 +472,7 @@ async def test_copies_that_differ(voters):
 async def test_status(voters):
     """The status names the leader and our part."""
     async with follower(voters).join(kit_node(0), b"") as session:
-        status = await session.status()
+        status = await with_a_leader(session)
 
     assert status["leader"] in voters.addresses
     assert status["role"] == "follower" and status["state"] == "alive" and status["members"] == 1

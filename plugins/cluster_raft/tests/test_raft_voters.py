@@ -70,7 +70,11 @@ class Sheep:
         return await self.members[by].session.replace_server(replaced, self.addresses[new])
 
     async def leader(self) -> int:
-        return self.addresses.index((await next(iter(self.members.values())).status())["leader"])
+        """Waits out an election, which a busy machine can start at any time."""
+        with anyio.fail_after(PATIENCE_S):
+            while (leads := (await next(iter(self.members.values())).status())["leader"]) is None:
+                await anyio.sleep(0.05)
+        return self.addresses.index(leads)
 
     def said(self, index: int):
         return ask(self.addresses[index], Keyring(SECRET))
