@@ -113,6 +113,7 @@ def test_first_wins() -> None:
         (["-x"], "sheep: option requires an argument -- 'x'\n" + TRY),
         (["--store"], "sheep: option '--store' requires an argument\n" + TRY),
         (["-g", "-V", "3"], "Options '-g' and '-V' can not be both specified\n"),
+        (["-V", "3", "--witness"], "Options '-g' and '-V' can not be both specified\n"),
         (["-V", "3", "-g"], "Options '-g' and '-V' can not be both specified\n"),
         (["-V", "3", "--disk-vnodes"], BOTH_VNODES),
         (["--disk-vnodes", "-V", "3"], BOTH_VNODES),

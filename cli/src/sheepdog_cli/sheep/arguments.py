@@ -188,7 +188,8 @@ class Arguments:
         self.foreground = True
 
     def on_witness(self, _: str) -> None:
-        self.flags.update(("gateway", "witness"))
+        self.flags.add("witness")
+        self.on_gateway("")
 
     def on_gateway(self, _: str) -> None:
         self.flags.add("gateway")
