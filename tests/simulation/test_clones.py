@@ -5,6 +5,7 @@ from contextlib import suppress
 import pytest
 import trio
 
+from sheepdog.daemon.catalog.vid_rows import VidRows
 from sheepdog.daemon.volume_io import object_requests
 from sheepdog.daemon.volume_io.overlay_writes import OverlayWrites
 from sheepdog.errors import SheepdogError
@@ -109,7 +110,7 @@ def test_busy_objects_move(redundancy):
     on_thin(scenario)
 
 
-def test_generations_and_clones_of_clones():
+def test_generations_and_clones_of_clones(monkeypatch):
     """Each copy is placed like its source, also after all hosts have lost power and their lists of volumes."""
 
     async def scenario(simulation):
@@ -121,6 +122,7 @@ def test_generations_and_clones_of_clones():
         await disk.clone("disk", "grandchild")
         for node in simulation.nodes:
             node.storedir.read_known_volumes = lambda: b""
+        monkeypatch.setattr(VidRows, "resume", lambda _: None)
         await restart_all(simulation, disk.random)
         disk.guest = await Guest.open(simulation.nodes[1], "grandchild")
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import pytest
 import trio
 
+from sheepdog.daemon.catalog.vid_rows import VidRows
 from sheepdog.errors import InvalidParameters
 from sheepdog.management.api import Management
 from sheepdog.management.errors import Unsafe
@@ -70,7 +71,7 @@ class ClassSite(Site):
         await self.simulation.settled()
 
 
-def test_snapshots_and_clones_inherit_the_class():
+def test_snapshots_and_clones_inherit_the_class(monkeypatch):
     """Only the first volume of a class starts an epoch. The inodes alone remember the class through an outage."""
 
     async def scenario(simulation):
@@ -89,6 +90,7 @@ def test_snapshots_and_clones_inherit_the_class():
         await Scene(simulation).crash()
         for node in site.nodes:
             node.storedir.write_known_volumes(b"", more=False)
+        monkeypatch.setattr(VidRows, "resume", lambda _: None)
         await Scene(simulation).start(*range(7))
 
         await site.check_in(SSD)

@@ -7,13 +7,17 @@ from dataclasses import replace
 import pytest
 import trio
 
+from sheepdog.wire.header import Request
+from sheepdog.daemon.catalog.vid_rows import VidRows
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.metadata.ordered import OrderedSettings
 from sheepdog.daemon.metadata.rows import Rows
 from sheepdog.errors import ConfigError, SheepdogError
 from sheepdog.model.features import KNOWN, FeatureSet
-from sheepdog.model.settings import LABELS, Change
+from sheepdog.model.ids import inode_oid
+from sheepdog.model.settings import CODING, LABELS, VID, Change
 from sheepdog.testing.simulation.cluster import SimulationFailed
+from sheepdog.wire.opcodes import Op
 
 from .cases import seeds, slow_except
 from .guests import MiB
@@ -221,6 +225,31 @@ def test_a_change_writes_only_itself(rows):
     run(scenario, setup="init")
 
 
+@pytest.mark.parametrize("planted", [False, True])
+def test_a_volume_is_known_without_its_inode(monkeypatch, planted):
+    """The power fails right after a creation, and the only host with the inode stays away. Its name remains taken."""
+    vote(monkeypatch, 0, 1, 2)
+    if planted:
+        monkeypatch.setattr(VidRows, "resume", lambda _: None)
+
+    async def scenario(simulation):
+        await cluster(simulation)
+        vid = (await api(simulation, 0).create_volume("first", MiB, redundancy="1")).vid
+        await api(simulation, 0).rename_volume("first", "lone")
+        (holder,) = simulation.nodes[0].sheep.state.ring.holders(inode_oid(vid), 1)
+        others = [node.number for node in simulation.nodes if node.node.id != holder.id]
+        await outage(simulation, *others)
+        await trio.sleep(5)
+
+        await simulation.nodes[others[0]].sheep.control.admin.force_recover(Request(Op.FORCE_RECOVER, data_length=MiB))
+        await serving(simulation)
+
+        known = [simulation.nodes[number].sheep.state.vdis.get(vid) for number in others]
+        assert [one and one.name for one in known] == [None if planted else b"lone"] * 2
+
+    run(scenario, setup="init")
+
+
 async def before_the_upgrade(simulation):
     """A thin cluster as release 1.2 leaves it, with settings of several kinds."""
     await cluster(simulation)
@@ -235,6 +264,7 @@ async def before_the_upgrade(simulation):
     await one.set_trash_retention(3600)
     for name in ("web", "old", "gone"):
         await one.create_volume(name, MiB, labels={"of": name})
+    await one.create_volume("coded", MiB, redundancy="2:1")
     await one.set_limits("web", iops=100)
     await one.attach("web", "10.0.0.2")
     await one.rename_volume("web", "www")
@@ -252,7 +282,10 @@ async def check_upgraded(simulation, volumes):
     await serving(simulation)
     for node in simulation.nodes:
         assert node.sheep.control.settings.is_ordered and await listed(api(simulation, node.number)) == volumes
-        assert not node.storedir.read_settings()
+        files = node.storedir
+        assert not (files.read_settings() or files.read_codings() or files.read_known_volumes())
+        assert texts(node, VID).keys() == {b"%x" % vid for vid in node.sheep.state.vdis.in_use}
+        assert texts(node, CODING) == {b"11": "plugin0 1"}
     one = api(simulation, 1)
     assert (await one.restore_volume(*await one.list_trash())).labels == {"of": "old"}
 
@@ -298,6 +331,34 @@ def test_migration_that_only_one_host_has_stored(monkeypatch, second_outage):
         await (outage(simulation, 0, 1, 2) if second_outage else simulation.restart(0))
 
         await check_upgraded(simulation, volumes)
+
+    run(scenario, setup="init")
+
+
+def test_a_removed_host_returns_when_it_is_accepted(monkeypatch):
+    """The refusal names a way back, and that way works."""
+    refusals = survive_ends(monkeypatch)
+
+    async def scenario(simulation):
+        await cluster(simulation, 4)
+        node = simulation.nodes[3]
+        await node.kill()
+        await serving(simulation)
+        await trio.sleep(30)
+        await api(simulation, 0).remove_host(node.host, lost=True)
+        await node.start()
+        await simulation.until(lambda: refusals, "the refusal")
+        await node.kill()
+
+        node.identity.accepted = True
+        await node.start()
+        await serving(simulation)
+        await trio.sleep(5)
+        await node.kill()
+        await node.start()
+
+        await serving(simulation)
+        assert len(refusals) == 1 and "sheepdog-accept" in refusals[0]
 
     run(scenario, setup="init")
 

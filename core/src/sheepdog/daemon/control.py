@@ -37,12 +37,12 @@ from sheepdog.daemon.catalog.renames import Renames
 from sheepdog.daemon.catalog.unavailable_volumes import Absence
 from sheepdog.daemon.catalog.unmapped_objects import UnmappedObjects
 from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.catalog.vid_rows import VidRows
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
 from sheepdog.daemon.census.inventory import Inventory
 from sheepdog.daemon.census.service import Censuses
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.barrier import Barrier
-from sheepdog.daemon.cluster.codings import Codings
 from sheepdog.daemon.cluster.disk_list import DiskList
 from sheepdog.daemon.cluster.features import Features
 from sheepdog.daemon.cluster.membership import Membership
@@ -64,6 +64,7 @@ from sheepdog.daemon.management.status import Status
 from sheepdog.daemon.management.tenants import Tenants
 from sheepdog.daemon.management.terms import Terms
 from sheepdog.daemon.management.trash import Trash
+from sheepdog.daemon.metadata.codings import Codings
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.recovery.staging import Staging
 from sheepdog.daemon.requests.dispatch import Dispatcher
@@ -147,8 +148,9 @@ class Control:
             self.membership.distrusted = partial(distrusted, services.transport)
         self.barrier = Barrier(self.membership, peers, gateway, clock)
         self.features = Features(state, self.membership, self.barrier, backend, self._ask_all, spawn)
-        self.codings = Codings(state, schemes, self.membership, self.sections, backend, spawn)
         self.settings = Settings(state, self.membership, self.barrier, backend, spawn)
+        self.codings = Codings(state, schemes, self.membership, self.settings, backend, spawn)
+        VidRows(state, self.membership, self.settings)
         self.jobs = Runner(state, self.membership, self.settings, clock, spawn)
         CacheModes(state, self.settings, self.barrier, spawn)
         self.vdis = Vdis(
@@ -218,6 +220,7 @@ class Control:
         job_commands = JobCommands(self.vdis, self.jobs, self.overview)
         self.commands.add("jobs", job_commands.list)
         self.commands.add("cancel-job", job_commands.cancel)
+        self.commands.add("resume-job", job_commands.resume)
         self.trash: Trash = Trash(self.vdis, listing, self.overview.ask_all, clock)
         self.commands.into_trash = self.trash.take
         self.commands.add("trash-retention", self.trash.set_retention)

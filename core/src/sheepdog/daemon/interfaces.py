@@ -220,7 +220,7 @@ class StoreDirectory(Protocol):
         """``data`` takes the place of what was written before."""
 
     def remove_settings(self) -> None:
-        """Nothing that ``write_settings`` has written is left."""
+        """Nothing that ``write_settings``, ``write_codings`` and ``write_known_volumes`` have written is left."""
 
     def read_metadata(self) -> Sequence[bytes]:
         """What was written by ``write_metadata``, as each copy of the file has it."""

@@ -1,12 +1,13 @@
 """Which plugin makes the strips of a volume.
 
 An inode says how its objects are kept by one byte, the policy. Several plugins may know a byte and mean other strips by
-it. So the cluster has on record which one each byte belongs to; see ``cluster/codings.py``.
+it. So the cluster has on record which one each byte belongs to; see ``metadata/codings.py``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import cbor2
@@ -118,6 +119,16 @@ def unpack_coding(value: Any) -> Coding:  # Any: as above
     if not (isinstance(value, list) and len(value) == 2 and isinstance(value[0], str) and isinstance(value[1], int)):
         raise ProtocolError(f"{value!r} is not a redundancy plugin")
     return Coding(*value)
+
+
+def codings_of_rows(rows: Mapping[bytes, str]) -> dict[int, Coding]:
+    """What the table ``CODING`` says."""
+    found = {}
+    for key, text in rows.items():
+        plugin, _, form = text.rpartition(" ")
+        with suppress(ValueError):  # an older node has accepted the row from a client
+            found[int(key, 16)] = Coding(plugin, int(form))
+    return found
 
 
 def pack_record(ctime: int, codings: dict[int, Coding]) -> bytes:

@@ -38,7 +38,7 @@ def check_requested(change: settings.Change) -> None:
         raise InvalidParameters("attachments can be changed only with the commands attach, detach and unrestrict")
     if subject == settings.HOST_SECRETS:
         raise InvalidParameters("secrets can be changed only with the command host-secrets")
-    if subject in _KEPT_BY_NODES:
+    if subject in _KEPT_BY_NODES or subject in settings.RECORDED:
         raise InvalidParameters(f"the setting {subject} can be changed only with its own command")
     if max(len(subject), len(change.name)) > settings.NAME_BYTES_MAX or len(text or "") > settings.TEXT_BYTES_MAX:
         raise InvalidParameters(

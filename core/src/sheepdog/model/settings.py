@@ -55,6 +55,11 @@ FLATTENING = "flattening"  # likewise for a clone that is being flattened
 JOB = "job"  # the id of a job -> a ``model.jobs.JobRecord``
 HOST = "host"  # a sheep's address -> a ``model.hosts.HostRow``
 
+# Each node writes these from its own state. They do not count against ``TOTAL_BYTES_MAX``, and no client sets them.
+VID = ".vid"  # a vid, in hexadecimal -> its name, redundancy and placement
+CODING = ".coding"  # an erasure policy byte, in hexadecimal -> its plugin and the form of its shards
+RECORDED = (VID, CODING)
+
 # What tenants have made and set. These are named by stable ids, so they need not follow a volume's name.
 TENANT_BYTES = "tenant-bytes"  # a volume -> the two sizes between which its bytes count against a quota
 TENANT_SNAPSHOT = "tenant-snapshot"  # a snapshot that a tenant has taken -> its tag, in hexadecimal

@@ -217,7 +217,7 @@ class Disks:
         self.settings = data
 
     def remove_settings(self):
-        self.settings = b""
+        self.settings = self.codings = self.known_volumes = b""
 
     def read_metadata(self):
         return [self.metadata]

@@ -25,9 +25,9 @@ from sheepdog.daemon.catalog.unmapped_objects import UnmappedObjects
 from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
 from sheepdog.daemon.cluster import messages
-from sheepdog.daemon.cluster.codings import Codings
 from sheepdog.daemon.cluster.sections import Section
 from sheepdog.daemon.metadata.changes import requested_changes
+from sheepdog.daemon.metadata.codings import Codings
 from sheepdog.daemon.requests.decoding import command_of, decode
 from sheepdog.errors import InvalidParameters, ProtocolError, SheepdogError, TagNotFound
 from sheepdog.model.clusterinfo import ClusterStatus

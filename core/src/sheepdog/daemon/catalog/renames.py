@@ -45,6 +45,7 @@ class Renames:
         self._unchecked: set[bytes] = set()  # names whose vids may have a former name in the table
         vdis.state.observe(self._check_names)
         vdis.sections.register(RENAME, self._apply)
+        vdis.settings.record_after(RENAME)
         vdis.settings.follow(RENAMED, self._strayed)
         vdis.settlers[RENAMING] = self._settle
 

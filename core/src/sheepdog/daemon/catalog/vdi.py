@@ -145,6 +145,7 @@ class Vdis:
             (CHANGED, self._apply_changed),
         ):
             sections.register(name, applier)
+        settings.record_after(CREATED, UNDONE, DELETING, DELETED, ADDED, ALTERED)
 
     # ---- lookup
 
@@ -462,7 +463,7 @@ class Vdis:
             vid = to_delete(result)
             await self.users.refuse(vid, locks=False)
             await self.deletions.begin(section, result)
-        await self.deletions.finished(vid)
+        await self.deletions.finished(vid, or_postponed=True)
         return Response(variant=VdiResponse(vid).pack())
 
     async def discard_obj(self, request: Request) -> Response:

@@ -1,4 +1,4 @@
-"""The volumes that this sheep has heard of, written down beside its epochs.
+"""The file ``volumes.known``, which a cluster keeps until it has the feature ``metadata`` (``catalog.vid_rows``).
 
 What volumes there are is read from inodes when sheep start. If all sheep are started while those with the only inodes
 of some volumes are away, nobody would know of these, and their names and numbers would be given to others. So each
@@ -23,6 +23,7 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.interfaces import Backend
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ProtocolError, SheepdogError
+from sheepdog.model.features import Feature
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.toolkit.records import pack_record, read_records
 
@@ -34,12 +35,12 @@ SPARE_RECORDS = 1000  # superseded ones that are not worth writing the file anew
 
 def pack(ctime: int, states: Iterable[VdiState], forgotten: Iterable[int] = ()) -> bytes:
     """One piece: volumes of the cluster ``ctime`` as they are now, and numbers that are free again."""
-    records: list[list[Any]] = [messages.pack_state(_kept(state)) for state in states if state.name or state.deleted]
+    records: list[list[Any]] = [messages.pack_state(kept(state)) for state in states if state.name or state.deleted]
     records += [[vid] for vid in forgotten]
     return pack_record(cbor2.dumps([ctime, records]))
 
 
-def _kept(state: VdiState) -> VdiState:
+def kept(state: VdiState) -> VdiState:
     """That a volume is deleted is for its inode to say: by then its number may belong to one that was loaded since."""
     if state.deleted:
         return replace(state.unlocked(), deleted=False, name=b"", snap_id=1)
@@ -66,7 +67,7 @@ def unpack(data: bytes, ctime: int) -> dict[int, VdiState]:
 
 
 class KnownVolumes:
-    """Of one sheep."""
+    """Keeps the file of one node."""
 
     def __init__(self, state: SheepState, backend: Backend, admitted: Callable[[], bool]) -> None:
         """:param admitted: whether this sheep is a member, and has the state of the others."""
@@ -101,17 +102,21 @@ class KnownVolumes:
         """Keeps the file up to date until cancelled."""
         while True:
             await anyio.sleep(SAVE_S)
-            if self._admitted() and self._state.ctime and self._news():
+            if self._admitted() and self._state.ctime and (self._remembered or (self._in_use and self._news())):
                 try:
                     await self._tell_unknown()
                 except SheepdogError as error:
                     logger.info("the cluster has not yet learned all volumes that this sheep knows: %s", error)
                 await self.save()
 
+    @property
+    def _in_use(self) -> bool:
+        return Feature.METADATA not in self._state.features.on
+
     def _news(self) -> bool:
         """There may be something to tell or to write down. To find out exactly costs more."""
         table = self._state.vdis
-        return bool(self._remembered or table.touched) or table is not self._table or self._ctime != self._state.ctime
+        return bool(table.touched) or table is not self._table or self._ctime != self._state.ctime
 
     async def _tell_unknown(self) -> None:
         if self._remembered and self._remembered_of == self._state.ctime:
@@ -127,7 +132,7 @@ class KnownVolumes:
         async with self._saving:
             state = self._state
             table, ctime = state.vdis, state.ctime
-            if self._remembered or not ctime:
+            if self._remembered or not ctime or not self._in_use:
                 return  # not before what it says was brought in
             pending, retiring = self.unfinished()
             touched = table.touched - pending

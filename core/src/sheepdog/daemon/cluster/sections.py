@@ -100,6 +100,8 @@ class Sections:
     def __init__(self, me: NodeId) -> None:
         self._me = me
         self._appliers: dict[str, Applier] = {}
+        self.after: dict[str, Callable[[], None]] = {}
+        """Is called after each change of that name, also a refused one, before its sender learns the result."""
         self._waiters: dict[int, _Waiter] = {}
         self._turns: dict[int, _Waiter] = {}
         self._next_token = 1
@@ -253,6 +255,8 @@ class Sections:
                 except Exception as failure:
                     error = failure
                     logger.error("change %s of node=%s failed here", name, sender.text, exc_info=failure)
+            if (hook := self.after.get(name)) is not None:
+                hook()
             if claim.token and messages.integer(fields, "r"):
                 self._drop(claim)
         if waiter is not None:

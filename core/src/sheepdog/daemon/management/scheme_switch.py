@@ -144,7 +144,10 @@ class SchemeSwitch:
                 self._staging.switched(messages.text(fields, "token"))
 
         await self._vdis.membership.lift(switch)
-        await self._vdis.membership.known.save()  # before this member can learn that the old shards may go
+        # The switch is durable before this member can learn that the old shards may go.
+        self._vdis.settings.record()
+        await self._vdis.settings.settle()
+        await self._vdis.membership.known.save()
 
     async def record_all(self) -> None:
         """Completes the records of moves that ended right after a switch, for example by a deletion.

@@ -204,8 +204,8 @@ class MergedSettings:
         ctime = self._state.ctime
         return _unpack(await self._backend.executor.run(self._backend.storedir.read_settings), ctime)
 
-    async def remove_file(self) -> None:
-        """The file ``metadata`` has replaced it."""
+    async def remove_files(self) -> None:
+        """The file ``metadata`` has replaced ``settings``, ``redundancy`` and ``volumes.known``."""
         if self._may_have_file:
             async with self._saving:
                 await self._backend.executor.run(self._backend.storedir.remove_settings)

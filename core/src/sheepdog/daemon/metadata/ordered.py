@@ -43,7 +43,7 @@ class OrderedSettings:
         self._spawn = spawn
         self._log = Log(backend)
         self._rows = Rows()  # replicated
-        self._own, self._own_ctime, self._intact = self._rows, 0, False  # the last copy that was in force here
+        self.own, self._own_ctime, self._intact = self._rows, 0, False  # the last copy that was in force here
         self._arriving: dict[NodeId, list[Row]] = {}  # replicated
         self._sending = self._inherited = False
         self.in_force = False  # replicated
@@ -97,7 +97,7 @@ class OrderedSettings:
         """Reads this node's copy, and returns whether it has one."""
         stored = await self._log.read(self._state.ctime)
         if stored is not None:
-            (self._own, self._intact), self._own_ctime = stored, self._state.ctime
+            (self.own, self._intact), self._own_ctime = stored, self._state.ctime
         return stored is not None
 
     @property
@@ -106,12 +106,12 @@ class OrderedSettings:
 
     def inherit(self, settings: Iterable[tuple[Key, Setting]], position: Position) -> None:
         """Makes a copy of the file ``settings``, in case another member has migrated just before an outage."""
-        self._own, self._own_ctime = Rows.migrated(settings, position), self._state.ctime
+        self.own, self._own_ctime = Rows.migrated(settings, position), self._state.ctime
         self._inherited, self._intact = True, False
 
     @property
     def saved(self) -> bool:
-        return not self.in_force or self._log.has(self._own)
+        return not self.in_force or self._log.has(self.own)
 
     async def save(self) -> None:
         """The copy that is in force is durable.
@@ -119,13 +119,13 @@ class OrderedSettings:
         :raises SheepdogError: it cannot be written.
         """
         if not self.saved:
-            await self._log.write(self._own_ctime, self._own)
+            await self._log.write(self._own_ctime, self.own)
 
     # ---- which copy is in force
 
     def greeting(self) -> tuple[int, ...]:
         """The position of this node's copy, and whether that has all that was acknowledged up to then."""
-        return (*self._own.position, self._intact) if self._own_ctime == self._state.ctime else ()
+        return (*self.own.position, self._intact) if self._own_ctime == self._state.ctime else ()
 
     def start_with(self, rows: Rows) -> None:
         """The cluster was formatted, or has switched the feature on."""
@@ -134,7 +134,7 @@ class OrderedSettings:
 
     def enforce(self) -> None:
         """The cluster's copy is in force, and replaces this node's own."""
-        self._own, self._own_ctime, self._intact = self._rows, self._state.ctime, True
+        self.own, self._own_ctime, self._intact = self._rows, self._state.ctime, True
         self._state.settings_complete = self.in_force = True
         self._inherited = False
         self._view.replace(self._rows.settings())
@@ -176,10 +176,10 @@ class OrderedSettings:
     async def _send(self) -> None:
         while self.newer() == self._state.me.id:
             logger.info("this sheep has the newest metadata, and sends it to the other members")
-            parts = [*batches_by(self._own.all(), _row_bytes)] or [[]]
+            parts = [*batches_by(self.own.all(), _row_bytes)] or [[]]
             try:
                 for number, rows in enumerate(parts, 1):
-                    position = self._own.position if number == len(parts) else None
+                    position = self.own.position if number == len(parts) else None
                     await self._membership.sections.submit(COPY, first=number == 1, rows=rows, position=position)
             except SheepdogError as error:
                 logger.info("the metadata has not reached the other members yet: %s", error)
@@ -222,7 +222,7 @@ class OrderedSettings:
     def _admitted(self, node: NodeId, _: object) -> None:
         """The first member has nobody to send its copy to."""
         if node == self._state.me.id and self.has_copy:
-            self._rows = self._own
+            self._rows = self.own
 
 
 def _row_bytes(row: tuple[Any, ...]) -> int:  # Any: as in Row

@@ -96,6 +96,10 @@ class Rows:
             return Setting(self._rows[NAME, key].version, key[1:].decode())
         return self._rows.get((subject, key))
 
+    def texts(self, subject: str) -> dict[bytes, str]:
+        """All rows of a subject that is not among ``OF_VOLUMES``."""
+        return {key: one.text or "" for (table, key), one in self._rows.items() if table == subject}
+
     def of_id(self, subject: str, identity: str) -> Setting | None:
         """A setting of the volume with that id, which need not have a name."""
         return self._rows.get((subject, BY_ID + identity.encode()))

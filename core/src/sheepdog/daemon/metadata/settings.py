@@ -10,8 +10,8 @@ The subjects in ``OF_VOLUMES`` belong to the volume that has the name: they foll
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Protocol
 
 import anyio
 
@@ -49,6 +49,16 @@ SET = "setting.set"
 COMPLETE_S = 20.0  # how long a command waits for complete settings
 
 
+class Recorded(Protocol):
+    """State that all members change in the cluster's order, and that has rows only to outlast an outage."""
+
+    def edits(self) -> Iterable[Edit]:
+        """The rows that differ from the state."""
+
+    def resume(self) -> None:
+        """The rows have come into force after an outage. The state takes from them what it lacks."""
+
+
 class Settings(MetadataKeeper):
     """The settings as one node has them."""
 
@@ -60,6 +70,7 @@ class Settings(MetadataKeeper):
         self._barrier = barrier
         self._spawn = spawn
         self._view = View()
+        self.recorded: list[Recorded] = []
         self._ordered = OrderedSettings(state, membership, self._view, backend, spawn)
         self._merged = MergedSettings(state, membership, self._view, backend, spawn)
         self.of: Callable[[str], Mapping[bytes, Setting]] = self._view.of
@@ -98,6 +109,10 @@ class Settings(MetadataKeeper):
     def trashed_text(self, identity: str, subject: str) -> str | None:
         """A setting of the volume in the trash that has this id."""
         return self._keeper.trashed_text(identity, subject)
+
+    def stored(self, subject: str) -> dict[bytes, str]:
+        """The texts in this node's own copy, which need not be in force. They may be outdated."""
+        return self._ordered.own.texts(subject)
 
     async def complete(self) -> None:
         """Waits until the settings are complete.
@@ -156,7 +171,7 @@ class Settings(MetadataKeeper):
         try:
             await self._keeper.save()
             if self._ordered.in_force:
-                await self._merged.remove_file()
+                await self._merged.remove_files()
         except SheepdogError as error:
             logger.warning("cannot store the settings of the cluster: %s", error)
 
@@ -173,11 +188,22 @@ class Settings(MetadataKeeper):
                 raise RequestError(
                     "another command changed it in the meantime: check its state and try again", result=Result.AGAIN
                 )
-            total += size_of(change.name, change.text) - (size_of(change.name, now.text) if now else 0)
+            total += size_of(change.subject, change.name, change.text)
+            total -= size_of(change.subject, change.name, now.text if now else None)
         if total > max(TOTAL_BYTES_MAX, self._view.size_bytes):
             raise InvalidParameters(f"the settings of the cluster are limited to {TOTAL_BYTES_MAX >> 20} MiB")
         self._keeper.put([(change.subject, change.name, change.text) for change in changes])
         self._spawn(self.store)
+
+    def record(self) -> None:
+        """The rows have the recorded state. The position advances in any case, so it stays equal on all members."""
+        if self._ordered.in_force:
+            self._ordered.put([edit for part in self.recorded for edit in part.edits()])
+            self._spawn(self.store)
+
+    def record_after(self, *changes: str) -> None:
+        """``record`` follows each broadcast that has one of these names."""
+        self._sections.after |= dict.fromkeys(changes, self.record)
 
     def volume_gone(self, name: bytes) -> None:
         """Every member knows by now that there is no such volume."""
@@ -220,6 +246,7 @@ class Settings(MetadataKeeper):
         """The feature has just been switched on. All members turn the same settings into the same rows."""
         position = Position(self._state.epoch, 1, self._merged.newest)
         self._ordered.start_with(Rows.migrated(self._view.items(), position))
+        self.record()
         await self.store()
 
     # ---- for the membership
@@ -244,7 +271,11 @@ class Settings(MetadataKeeper):
         if self.is_ordered:
             if self._state.status is OK and not self._ordered.in_force:
                 await self.migrate()  # a joiner has brought the feature, which only it had stored before an outage
+            resumes = not self._ordered.in_force
             self._ordered.begin(epoch)
+            for part in self.recorded if resumes else ():
+                part.resume()
+            self.record()
             await self.store()
 
     async def settle(self) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import NamedTuple, TypeAlias
 
-from sheepdog.model.settings import IDENTITY
+from sheepdog.model.settings import IDENTITY, RECORDED
 
 Key: TypeAlias = tuple[str, bytes]  # subject and name
 Edit: TypeAlias = tuple[str, bytes, str | None]  # subject, name and text
@@ -19,9 +19,9 @@ class Setting(NamedTuple):
     text: str | None
 
 
-def size_of(name: bytes, text: str | None) -> int:
+def size_of(subject: str, name: bytes, text: str | None) -> int:
     """How much of ``TOTAL_BYTES_MAX`` a setting takes."""
-    return 0 if text is None else len(name) + len(text)
+    return 0 if text is None or subject in RECORDED else len(name) + len(text)
 
 
 class View:
@@ -64,13 +64,13 @@ class View:
     def _keep(self, key: Key, setting: Setting | None) -> None:
         subject, name = key
         live, before = self._by_subject.setdefault(subject, {}), self.text(subject, name)
-        self.size_bytes -= size_of(name, before)
+        self.size_bytes -= size_of(subject, name, before)
         if subject == IDENTITY and before is not None and self.names.get(before) == name:
             del self.names[before]
         if setting is None or setting.text is None:
             live.pop(name, None)
             return
         live[name] = setting
-        self.size_bytes += size_of(name, setting.text)
+        self.size_bytes += size_of(subject, name, setting.text)
         if subject == IDENTITY:
             self.names[setting.text] = name

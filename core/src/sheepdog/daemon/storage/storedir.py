@@ -318,10 +318,11 @@ class StoreDirectory:
         self._write("settings", data)
 
     def remove_settings(self) -> None:
-        """Nothing that ``write_settings`` has written is left."""
-        with suppress(OSError):  # the file is not read again
-            remove_copy(self.base, "settings")
-            remove_path(os.path.join(self.base, "settings"))
+        """Nothing that ``write_settings``, ``write_codings`` and ``write_known_volumes`` have written is left."""
+        for name in ("settings", "redundancy", _KNOWN_VOLUMES):
+            with suppress(OSError):  # the next start tries again
+                remove_copy(self.base, name)
+                remove_path(os.path.join(self.base, name))
 
     # ---- the metadata
 

@@ -233,7 +233,7 @@ class SimulatedStoreDirectory:
         self._settings = data
 
     def remove_settings(self) -> None:
-        self._settings = b""
+        self._settings = self._codings = self._known_volumes = b""
 
     def read_metadata(self) -> list[bytes]:
         return [self._metadata]

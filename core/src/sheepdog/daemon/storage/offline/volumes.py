@@ -12,7 +12,8 @@ from typing import NamedTuple
 
 from sheepdog.contracts.redundancy import RedundancyFactory, RedundancyScheme
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.schemes import Schemes, unpack_record
+from sheepdog.daemon.metadata import log
+from sheepdog.daemon.schemes import Coding, Schemes, codings_of_rows, unpack_record
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE, block_count
 from sheepdog.daemon.storage.offline.content import Content, Trust, Version
 from sheepdog.daemon.storage.offline.node import StoppedNode
@@ -23,6 +24,7 @@ from sheepdog.model.anchors import RECORD_END, recorded_scheme
 from sheepdog.model.block_maps import read_block_map
 from sheepdog.model.ids import inode_oid, is_inode, vid_of
 from sheepdog.model.inode import ENCRYPTED, ENCRYPTION_OFFSET, MAP_ENTRY_BYTES, MAP_OFFSET, InodeHeader
+from sheepdog.model.settings import CODING
 
 PART_BYTES = 16 << 20
 
@@ -52,10 +54,12 @@ class Gathered:
         if len(ctimes) > 1:
             raise ConfigError(f"{' and '.join(ctimes.values())} belong to different clusters")
         self._nodes, self._ctime = nodes, next(iter(ctimes), 0)
-        codings = {}
-        for base in ctimes.values():
+        codings: dict[int, Coding] = {}
+        for directory in (StoreDirectory(node.base) for node in nodes if node.ctime):
             with suppress(ConfigError):
-                codings = unpack_record(StoreDirectory(base).read_codings(), self._ctime)
+                codings |= unpack_record(directory.read_codings(), self._ctime)
+                for stored in filter(None, (log.unpack(data, self._ctime) for data in directory.read_metadata())):
+                    codings |= codings_of_rows(stored.rows.texts(CODING))
         self._schemes = Schemes(factories, codings)
         self.oids = {key.oid for node in nodes for key in node.versions}
 

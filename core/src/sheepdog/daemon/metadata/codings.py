@@ -4,7 +4,7 @@ A byte is recorded before the first volume with it is made, in the order of all 
 plugin. Volumes that were there before the record was are taken up by the oldest member. Who comes with another meaning,
 or without the plugin, is no member (``admission.py``).
 
-Each sheep keeps the record in its base directory, so that it stands when all of them are started anew.
+The record is a table of the metadata. Without that feature, each node keeps it in the file ``redundancy``.
 """
 
 from __future__ import annotations
@@ -15,13 +15,15 @@ from typing import Any
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
-from sheepdog.daemon.cluster.sections import Sections
 from sheepdog.daemon.interfaces import Backend, Spawn
-from sheepdog.daemon.schemes import Coding, Schemes, pack_codings, pack_record, unpack_codings
+from sheepdog.daemon.metadata.settings import Settings
+from sheepdog.daemon.metadata.view import Edit
+from sheepdog.daemon.schemes import Coding, Schemes, codings_of_rows, pack_codings, pack_record, unpack_codings
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ConfigError, InvalidParameters, SheepdogError
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.node import NodeId
+from sheepdog.model.settings import CODING
 
 logger = logging.getLogger(__name__)
 
@@ -29,27 +31,30 @@ CODED = "coding"
 
 
 class Codings:
-    """Of one sheep."""
+    """Binds policy bytes to plugins, and stores the record."""
 
     def __init__(
         self,
         state: SheepState,
         schemes: Schemes,
         membership: Membership,
-        sections: Sections,
+        settings: Settings,
         backend: Backend,
         spawn: Spawn,
     ) -> None:
         self._state = state
         self._schemes = schemes
         self._membership = membership
-        self._sections = sections
+        self._sections = sections = membership.sections
+        self._settings = settings
         self._backend = backend
         self._spawn = spawn
         self._saved: tuple[int, dict[int, Coding]] = (0, {})
         membership.coders = schemes.installed
         membership.extra("codings", lambda: pack_codings(state.codings), self._restore)
         sections.register(CODED, self._apply)
+        settings.recorded.append(self)
+        membership.loaders.append(self._load)
         state.observe(self._changed)
 
     async def bind(self, policy: int, plugin: str = "") -> Coding:
@@ -86,18 +91,32 @@ class Codings:
             raise InvalidParameters(
                 f"the policy 0x{policy:02x} was assigned to {state.codings[policy].plugin} in the meantime"
             )
+        # The plugin is durable before a shard is written with it.
+        self._settings.record()
+        await self._settings.settle()
         await self._save()
 
     def _restore(self, value: Any) -> None:  # Any: what CBOR carries
         self._state.codings.clear()
         self._state.codings.update(unpack_codings(value or []))
 
+    async def _load(self) -> None:
+        """The greeting states the plugins, so that a waiting cluster can refuse a node that lacks one."""
+        self._state.codings.update(codings_of_rows(self._settings.stored(CODING)))
+
+    def edits(self) -> list[Edit]:
+        rows = ((b"%x" % policy, f"{one.plugin} {one.form}") for policy, one in sorted(self._state.codings.items()))
+        return [(CODING, key, text) for key, text in rows if text != self._settings.text(CODING, key)]
+
+    def resume(self) -> None:
+        self._state.codings.update(codings_of_rows({k: row.text or "" for k, row in self._settings.of(CODING).items()}))
+
     # ---- what is there already
 
     def _changed(self) -> None:
         state = self._state
         if state.status is ClusterStatus.OK and not state.joining:
-            if self._saved != (state.ctime, state.codings):
+            if not self._settings.is_ordered and self._saved != (state.ctime, state.codings):
                 self._spawn(self._save)
             if self._membership.oldest and state.vdis.policies - state.codings.keys() - {0}:
                 self._spawn(self._take_up)
@@ -113,7 +132,7 @@ class Codings:
 
     async def _save(self) -> None:
         state = self._state
-        if self._saved == (state.ctime, state.codings):
+        if self._settings.is_ordered or self._saved == (state.ctime, state.codings):
             return
         record = state.ctime, dict(state.codings)
         await self._backend.executor.run(lambda: self._backend.storedir.write_codings(pack_record(*record)))

@@ -1,0 +1,77 @@
+"""The table of vids, so that the cluster knows its volumes while their inodes are unavailable.
+
+After an outage, the members read the volumes from their inodes. If the only inodes of a volume are on absent hosts, its
+name and vid would be given to another one. And the inode learns of a new redundancy later than the shards do. So every
+member writes the rows of the vids that a command has changed, and the cluster adds the rows to the inodes at its start.
+"""
+
+from __future__ import annotations
+
+import base64
+import logging
+from collections.abc import Iterator
+from dataclasses import replace
+
+import cbor2
+
+from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.known_volumes import kept
+from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.metadata.settings import Settings
+from sheepdog.daemon.metadata.view import Edit
+from sheepdog.daemon.state import SheepState
+from sheepdog.errors import ProtocolError
+from sheepdog.model.settings import VID
+from sheepdog.model.vdi_state import VdiState
+
+logger = logging.getLogger(__name__)
+
+
+class VidRows:
+    """Keeps the rows in step with the volume table."""
+
+    def __init__(self, state: SheepState, membership: Membership, settings: Settings) -> None:
+        self._state = state
+        self._settings = settings
+        self._known = membership.known
+        settings.recorded.append(self)
+        membership.extra("vid_rows", lambda: sorted(state.vdis.touched) if self._in_force else None, self._restore)
+
+    @property
+    def _in_force(self) -> bool:
+        return self._settings.is_ordered and self._state.settings_complete
+
+    def edits(self) -> Iterator[Edit]:
+        table, rows = self._state.vdis, self._settings.of(VID)
+        touched = table.touched if rows else table.touched | table.schemes.keys()
+        pending, retiring = self._known.unfinished()
+        table.touched = pending | retiring  # either may still be rolled back
+        for vid in sorted(touched - pending):
+            known, key, text = table.get(vid), b"%x" % vid, None
+            if known is not None and (known.name or known.deleted):
+                text = _pack(replace(known, snapshot=False) if vid in retiring else known)
+            elif known is not None:
+                continue  # its name has not been read yet
+            if text != self._settings.text(VID, key):
+                yield VID, key, text
+
+    def resume(self) -> None:
+        found = (_unpack(row.text or "") for row in self._settings.of(VID).values())
+        self._state.vdis.merge(filter(None, found))
+
+    def _restore(self, touched: object) -> None:
+        """A joiner gets the table and the rows together, so it need not compare them all."""
+        if isinstance(touched, list):
+            self._state.vdis.touched = set(touched)
+
+
+def _pack(state: VdiState) -> str:
+    return base64.b64encode(cbor2.dumps(messages.pack_state(kept(state)))).decode()
+
+
+def _unpack(text: str) -> VdiState | None:
+    try:
+        return messages.unpack_state(cbor2.loads(base64.b64decode(text)))
+    except (cbor2.CBORDecodeError, ProtocolError, ValueError, TypeError) as error:
+        logger.warning("skipping a row of the table of vids: %s", error)
+        return None
