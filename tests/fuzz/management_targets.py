@@ -63,6 +63,7 @@ _OF_OPERATORS = {
     "job": {"id": "1", "what": "x", "who": "y", "unit": "bytes", "done": 1, "total": 2, "seconds": 5, "outcome": ""},
     "jobs": {"outcomes": True, "job": "move-1", "finished": True, "wait": 1},
     "cancel-job": {"job": "free-1-2"},
+    "resume-job": {"job": "free-1-2"},
     "quorum": {"present": ["10.0.0.1:7000"]},
     "restore-quorum": {"server": "10.0.0.1:7100"},
     "coding": {"policy": 0x11, "plugin": "ec"},

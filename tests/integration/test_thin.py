@@ -12,6 +12,7 @@ from scenes import KiB, MiB, pattern, read_all, refused, vid_of_name, volume
 from sheepdog.client import admin
 from sheepdog.model.ids import data_oid, index_of, is_data, vid_of
 from sheepdog.testing.processes.cluster import wait_until
+from sheepdog.wire.extensions import THIN, ThinOrder
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 
@@ -270,6 +271,32 @@ def test_conversion(fresh_cluster, redundancy):
     check(cluster, "old", contents, node=3)
     for guest in load.guests:
         guest.close()
+
+
+@pytest.mark.slow
+def test_a_cancelled_conversion_stops(fresh_cluster):
+    """The nodes move nothing while the job is cancelled, also after a restart, and finish when it is resumed."""
+    cluster = fresh_cluster(1, setup="classic", thin=False)
+    cluster.format()
+    contents = {"": fill(cluster, "disk", 1, size=16 * MiB)}
+    cluster.dog("node", "recovery", "set-throttle", "1", "600000")
+    with cluster.connect(0) as connection:
+        connection.request(THIN, variant=bytes([ThinOrder.CONVERT]), data_length=256)
+
+    def left():
+        return sum(json.loads(cluster.dog("cluster", "thin", "--json").stdout)["objects_left"].values())
+
+    assert b"cancelled" in cluster.dog("cluster", "jobs", "--cancel", "thin-conversion").stdout
+    cluster.kill(0)
+    cluster.restart(0)
+    cluster.wait_recovered()
+    assert left()
+
+    cluster.dog("node", "recovery", "set-throttle", "0", "0")
+    cluster.dog("cluster", "jobs", "--resume", "thin-conversion")
+    cluster.dog("cluster", "jobs", "--wait", "thin-conversion")
+    assert not left()
+    check(cluster, "disk", contents)
 
 
 def test_conversion_needs_recovery(fresh_cluster):

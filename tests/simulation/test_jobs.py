@@ -9,7 +9,7 @@ from sheepdog.client.management import JobFailed, NotFound
 from sheepdog.daemon.catalog.vdi_reclaim import Reclaimer
 from sheepdog.daemon.jobs import programs, records
 from sheepdog.daemon.management.reshaping import Reshaping
-from sheepdog.errors import InvalidParameters, StoreFull
+from sheepdog.errors import StoreFull
 from sheepdog.model.jobs import STUCK_S
 
 from .guests import BLOCK, MiB
@@ -177,16 +177,54 @@ def test_a_drain_is_a_job():
     run(scenario, setup="init")
 
 
-def test_a_deletion_cannot_be_cancelled(monkeypatch):
-    """The volume is gone already, and the refusal says so."""
-    hinder(monkeypatch, Reclaimer, "reclaim", StoreFull("no room"))
+@pytest.mark.parametrize("how", ["resumed", "after a day"])
+def test_a_cancelled_deletion_is_postponed(monkeypatch, how):
+    """It frees nothing, also after an outage, until the operator resumes it or a day has passed."""
+    errors = hinder(monkeypatch, Reclaimer, "reclaim", StoreFull("no room"))
+    monkeypatch.setattr(records, "KEPT_S", 600)
 
     async def scenario(simulation):
         one = await cluster(simulation)
-        with pytest.raises(InvalidParameters, match="the volume is gone already"):
-            await one.cancel_job(await one.delete_volume("disk"))
-        with pytest.raises(NotFound):
-            await one.cancel_job("move-nothing")
+        job = await one.delete_volume("disk")
+        assert (await one.cancel_job(job)).state == "cancelled"
+        errors.clear()
+        await Scene(simulation).crash()
+        await Scene(simulation).start(0, 1, 2)
+        await trio.sleep(200)
+        one = api(simulation, 1)
+        with pytest.raises(JobFailed, match=r"was cancelled: .*--resume"):
+            await one.wait(job.id)
+        assert [row.state for row in await one.list_jobs(finished=True)] == ["cancelled"]
+
+        await (one.resume_job(job.id) if how == "resumed" else trio.sleep(600))
+
+        assert (await one.wait(job.id)).state == "done" and await one.list_jobs(finished=True) == []
+        for steer in (one.cancel_job, one.resume_job):
+            with pytest.raises(NotFound):
+                await steer("move-nothing")
+
+    run(scenario, setup="init")
+
+
+def test_a_cancelled_expiry_keeps_the_trash():
+    """The operator can restore one expired volume, and the other goes when the expiry is resumed."""
+
+    async def scenario(simulation):
+        one = await cluster(simulation)
+        await one.set_trash_retention(60)
+        await one.create_volume("other", MiB)
+        for name in ("disk", "other"):
+            await one.delete_volume(name)
+        assert (await one.cancel_job("trash-expiry")).state == "cancelled"
+        await trio.sleep(200)
+        kept = {entry.name: entry for entry in await one.list_trash()}
+        await one.restore_volume(kept["disk"])
+        assert kept.keys() == {"disk", "other"} and await read(simulation, "disk", 0, BLOCK) == DATA
+
+        await api(simulation, 2).resume_job("trash-expiry")
+        await trio.sleep(30)
+
+        assert await one.list_trash() == []
 
     run(scenario, setup="init")
 

@@ -243,6 +243,7 @@ class Client:
     list_jobs = _blocking(Management.list_jobs)
     get_job = _blocking(Management.get_job)
     cancel_job = _blocking(Management.cancel_job)
+    resume_job = _blocking(Management.resume_job)
     wait = _blocking(Management.wait)
 
     create_token = _blocking(Management.create_token)

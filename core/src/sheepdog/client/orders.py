@@ -95,11 +95,12 @@ def delete(
 def wait_freed(call: Call, vid: int) -> None:
     """The deleted volume holds nothing any more.
 
-    :raises RequestError: the sheep cannot tell at present. The deletion goes on all the same.
+    :raises RequestError: the sheep cannot tell at present, or an operator has postponed the work.
     :raises TransportError: as before.
     """
-    while (order(call, "wait", vid=vid) or {}).get("left"):
-        pass
+    while (answer := order(call, "wait", vid=vid) or {}).get("left"):
+        if "cancelled" in answer:
+            raise RequestError(answer["cancelled"], result=Result.AGAIN)
 
 
 def users(call: Call, name: bytes, *, snap_id: int = 0, tag: bytes = b"") -> list[str]:

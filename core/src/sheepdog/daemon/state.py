@@ -74,6 +74,8 @@ class SheepState:
         """The name under which the settings of a volume are, if a rename has made it differ from the volume table."""
         self.settings_complete = True
         """False after a total outage, until the members have merged their stored settings. Clients' changes wait."""
+        self.conversion_postponed = False
+        """An operator has cancelled the conversion to a thin cluster, so recovery leaves misplaced shards alone."""
         self.features = FeatureSet()
         self.require: Callable[[Feature], Awaitable[None]] = _no_features
         """Returns when the feature is on, or refuses with the way out; see ``cluster.features``."""

@@ -69,14 +69,26 @@ class JobOperations(Operations):
         """Cancels a job, or dismisses one that has failed, and returns it. A move goes back in a new job.
 
         A job that another node or a program runs may take a few seconds to end. A finished job stays as it is.
+        A deletion, a conversion and the expiry of the trash remain necessary, so they continue after a day.
 
-        :raises InvalidParameters: such a job cannot be cancelled, such as a deletion.
+        :raises InvalidParameters: the job is a recovery, which cannot be cancelled.
         :raises NotFound: no job has that id.
         """
+        return await self._steer("cancel-job", job)
+
+    async def resume_job(self, job: Job | str) -> Job:
+        """Continues a cancelled deletion, conversion or expiry of the trash at once, and returns the job.
+
+        :raises InvalidParameters: it is another kind of job that was cancelled.
+        :raises NotFound: no job has that id.
+        """
+        return await self._steer("resume-job", job)
+
+    async def _steer(self, command: str, job: Job | str) -> Job:
         self._check_unrestricted()
         number = job if isinstance(job, str) else job.id
         try:
-            await self._scoped_order("cancel-job", room=ROW_BYTES, job=number)
+            await self._scoped_order(command, room=ROW_BYTES, job=number)
         except ObjectNotFound as error:
             raise NotFound(str(error)) from None
         return await self._follow(number, 0.0)
@@ -92,6 +104,8 @@ class JobOperations(Operations):
                 answer = await self._scoped_order("wait", vid=int(vid, 16), wait=round(1000 * wait_s))
                 if failure := answer.get("failure"):
                     return Job(number, FREEING, False, state=FAILED, reason=failure)
+                if reason := answer.get("cancelled"):
+                    return Job(number, FREEING, True, state=CANCELLED, reason=reason)
                 if answer["left"]:
                     return Job(number, FREEING, False, *answer.get("progress", ()))
             return _ended(before, DONE)

@@ -12,6 +12,7 @@ STUCK_S = 600.0
 PROGRAM = "program"  # the kind of the jobs that programs outside report
 OF_A_NODE = ("recovery-", "freeing-")  # begin the ids of the work that a node only reports
 BY_OPERATOR = "an operator has cancelled it"
+POSTPONED = f"{BY_OPERATOR}; it continues in a day, or with 'dog cluster jobs --resume'"
 DELETED = "the volume was deleted"
 REPLACED = "another move has replaced it"
 TROUBLES_MAX = 3  # that health names

@@ -37,11 +37,14 @@ def list_jobs(
         str | None, Option("--wait", metavar="ID", help="follow that job; exit with 0 if it is done")
     ] = None,
     cancel: Annotated[str | None, Option("--cancel", metavar="ID", help="cancel that job")] = None,
+    resume: Annotated[
+        str | None, Option("--resume", metavar="ID", help="continue a cancelled deletion, conversion or expiry")
+    ] = None,
     as_json: Json = False,
 ) -> None:
     """Show, follow or cancel long-running jobs."""
-    if sum((watch, everything, wait is not None, cancel is not None)) > 1:
-        misuse("Choose one of -w, --all, --wait and --cancel")
+    if sum((watch, everything, wait is not None, cancel is not None, resume is not None)) > 1:
+        misuse("Choose one of -w, --all, --wait, --cancel and --resume")
     if everything:
         with failing("list the jobs"):
             _print_states(cluster(session).list_jobs(finished=True), raw=raw, as_json=as_json)
@@ -52,6 +55,9 @@ def list_jobs(
     elif cancel is not None:
         with failing(f"cancel the job {cancel}"):
             _print_states([cluster(session).cancel_job(cancel.strip())], raw=raw, as_json=as_json)
+    elif resume is not None:
+        with failing(f"resume the job {resume}"):
+            _print_states([cluster(session).resume_job(resume.strip())], raw=raw, as_json=as_json)
     else:
         _list(session, watch=watch, raw=raw, as_json=as_json)
 

@@ -12,7 +12,7 @@ from typing import Annotated, NamedTuple
 from typer import Option, Typer
 
 from sheepdog.client import orders, volume
-from sheepdog.client.management import Job, SheepTooOld
+from sheepdog.client.management import Job, JobFailed, SheepTooOld
 from sheepdog.errors import (
     InvalidParameters,
     ProtocolError,
@@ -225,6 +225,9 @@ def wait_freed(session: Session, shown: str, job: Job) -> bool:
 
     try:
         show(cluster(session).wait(job, show))
+    except JobFailed as error:
+        complain(f"{shown} is deleted, but {error}")
+        return False
     except SheepdogError:
         complain(f"{shown} is deleted, but the sheep stopped responding before it confirmed that the space is free.")
         return False

@@ -21,10 +21,11 @@ from sheepdog.daemon.jobs.kinds import Kind, Progress, Work
 from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import InvalidParameters, RequestError
+from sheepdog.errors import RequestError
 from sheepdog.model.features import KNOWN, Feature
 from sheepdog.model.jobs import DONE, Outcome
 from sheepdog.model.node import NodeId
+from sheepdog.model.settings import JOB
 from sheepdog.wire.extensions import THIN, ThinOrder
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER
@@ -40,6 +41,7 @@ class Conversion(Kind):
     """Serves THIN, and applies the change on every member. The job only watches what recovery does."""
 
     name = "conversion"
+    postponable = True
 
     def __init__(
         self,
@@ -63,6 +65,7 @@ class Conversion(Kind):
         self._jobs = jobs
         self._peers = peers
         jobs.add(self)
+        settings.follow(JOB, self._follow)
         sections.register(CONVERT, self._apply)
 
     async def serve(self, request: Request) -> Response:
@@ -92,7 +95,7 @@ class Conversion(Kind):
         async with self._sections.exclusive() as section:  # no snapshot is half done
             converts = not self._state.thin
             await section.finish(CONVERT)
-        if converts:
+        if converts or self._jobs.is_postponed(WORK.id):
             await self._settings.change_even_if_full([self._jobs.records.started(self.name, WORK)])
         await self._barrier.wait()
         return {}
@@ -121,5 +124,8 @@ class Conversion(Kind):
         await anyio.sleep(max(LOOK_S, REST * (anyio.current_time() - began)))
         return None
 
-    async def cancel(self, number: str) -> None:
-        raise InvalidParameters("a conversion cannot be undone; 'dog cluster recover disable' pauses it")
+    def _follow(self, _: bytes | None) -> None:
+        if (postponed := self._jobs.is_postponed(WORK.id)) != self._state.conversion_postponed:
+            self._state.conversion_postponed = postponed
+            if self._state.serving:
+                self._backend.recovery.disks_changed()

@@ -30,7 +30,7 @@ from sheepdog.daemon.jobs.kinds import Kind, Progress, Work
 from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.vdi_table import Going
-from sheepdog.errors import InvalidParameters, ObjectNotFound, ProtocolError, SheepdogError
+from sheepdog.errors import ObjectNotFound, ProtocolError, SheepdogError
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import FIELDS_BYTES, InodeHeader
@@ -59,7 +59,7 @@ def to_delete(found: LookupResult) -> int:
     return found.vid if found.unreadable is not None else found.found()[0]
 
 
-def _work(vid: int, node: NodeId) -> Work:
+def _work(vid: int, node: NodeId | None) -> Work:
     return Work(f"free-{vid:x}", f"freeing of the deleted vid {vid:x}", node=node)
 
 
@@ -68,7 +68,7 @@ class Deletions(Kind):
 
     name = "deletion"
     pause_s_max = 60.0
-    quiet = True
+    quiet = postponable = True
 
     def __init__(
         self,
@@ -88,6 +88,7 @@ class Deletions(Kind):
         self._reclaimer = reclaimer
         self._runner = runner
         self._unsearched = False  # replicated: there may be more than ``state.vdis.going`` says
+        self._freed_since: set[int] = set()  # the outage, while the search lasts
         self._ended = anyio.Event()
         sections.register(SEARCHED, self._apply_searched)
         membership.extra("going", self._export, self._restore)
@@ -123,9 +124,14 @@ class Deletions(Kind):
     async def wait(self, vid: int, seconds: float) -> bool:
         """Whether the deleted volume holds nothing any more, at once or after so long at the most."""
         with anyio.move_on_after(seconds):
-            while vid in self._state.vdis.going:
+            while self._may_hold_objects(vid):
                 await self._ended.wait()
-        return vid not in self._state.vdis.going
+        return not self._may_hold_objects(vid)
+
+    def _may_hold_objects(self, vid: int) -> bool:
+        """After an outage, that is true of every deleted vid until the search has read its inode."""
+        table = self._state.vdis
+        return vid in table.going or (self._unsearched and vid in table.deleted and vid not in self._freed_since)
 
     def freed(self) -> tuple[int, int]:
         """Objects that this sheep has freed of the deleted volumes that it frees now, and how many they had."""
@@ -141,10 +147,14 @@ class Deletions(Kind):
         record = self._runner.records.all.get(f"free-{vid:x}")
         return record.reason if record is not None and record.state == FAILED else ""
 
-    async def finished(self, vid: int) -> None:
+    def is_postponed(self, vid: int) -> bool:
+        return self._runner.is_postponed(f"free-{vid:x}")
+
+    async def finished(self, vid: int, *, or_postponed: bool = False) -> None:
         """The deleted volume holds nothing any more, or this sheep stops serving."""
         while self._state.status is ClusterStatus.OK and not await self.wait(vid, LOOK_S):
-            pass
+            if or_postponed and self.is_postponed(vid):
+                return
 
     # ---- steps on every member
 
@@ -157,11 +167,17 @@ class Deletions(Kind):
     def ended(self, vid: int) -> None:
         """DELETED was delivered."""
         self._state.vdis.going.pop(vid, None)
+        if self._unsearched:
+            self._freed_since.add(vid)
+        self._wake_waiters()
+
+    def _wake_waiters(self) -> None:
         ended, self._ended = self._ended, anyio.Event()
         ended.set()
 
     async def _apply_searched(self, fields: Fields, sender: NodeId) -> None:
-        self._unsearched = False
+        self._unsearched, self._freed_since = False, set()
+        self._wake_waiters()
 
     def _member_left(self, node: NodeId) -> None:
         heir = self._membership.members()[0].node.id
@@ -182,8 +198,12 @@ class Deletions(Kind):
             return _work(vid, how.runner)
         return SEARCH if number == SEARCH.id and self._unsearched else None
 
-    async def cancel(self, number: str) -> None:
-        raise InvalidParameters("a deletion cannot be cancelled, because the volume is gone already")
+    def parts(self, number: str) -> list[Work]:
+        """The API names all vids of a deletion in one id, and ``dog cluster jobs`` has one id for each node."""
+        if number.startswith("freeing-"):
+            return [one for one in self.wanted() if one.node and one.node.text == number.removeprefix("freeing-")]
+        found = (_ID.fullmatch(f"free-{text}") for text in number.split("-")[1:] if number.startswith("free-"))
+        return [_work(vid, None) for vid in (int(one[1], 16) for one in found if one) if self._may_hold_objects(vid)]
 
     def _mine(self, vid: int) -> Going | None:
         how = self._state.vdis.going.get(vid)
@@ -205,11 +225,16 @@ class Deletions(Kind):
         how = self._mine(vid)
         if how is None:
             return
-        header = await self._header(vid)
-        await self._reclaimer.reclaim(
-            header, batch=how.batch, pause_s=how.pause_ms / 1000, wanted=lambda: self._mine(vid) is not None
-        )
-        await self._end(vid, header)
+        header, stopped = await self._header(vid), False
+
+        def wanted() -> bool:
+            nonlocal stopped  # a pass that has skipped objects must not count, even if the job is resumed at once
+            stopped = stopped or self._mine(vid) is None or self.is_postponed(vid)
+            return not stopped
+
+        await self._reclaimer.reclaim(header, batch=how.batch, pause_s=how.pause_ms / 1000, wanted=wanted)
+        if not stopped:
+            await self._end(vid, header)
 
     async def _end(self, vid: int, header: InodeHeader) -> None:
         async with self._sections.exclusive() as section:

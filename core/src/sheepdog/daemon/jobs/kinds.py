@@ -72,6 +72,8 @@ class Kind:
     """There can be very many, so a job is listed and recorded only while it has trouble."""
     recurs = False
     """Only the node that runs a job knows of it, and each run has the same id."""
+    postponable = False
+    """The work remains necessary, so cancelling a job only postpones it. A step stops when ``Runner.is_postponed``."""
 
     async def look(self) -> None:
         """Finds the work that time brings. Every member calls this."""
@@ -83,6 +85,10 @@ class Kind:
     def find(self, number: str) -> Work | None:
         """The one of ``wanted`` that has this id."""
         return next((work for work in self.wanted() if work.id == number), None)
+
+    def parts(self, number: str) -> list[Work]:
+        """The wanted jobs for which an operator's id stands."""
+        return [work] if (work := self.find(number)) else []
 
     async def step(self, work: Work, progress: Progress) -> Outcome | None:
         """Does some of the work, and can be repeated. The runner calls it while the job is wanted and has no outcome.

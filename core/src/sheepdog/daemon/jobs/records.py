@@ -47,12 +47,16 @@ class JobRecords:
             record = self.new(kind, work)
         return self.change(work.id, self.finished(record, outcome))
 
+    def is_old(self, record: JobRecord) -> bool:
+        """The job ended a day ago, or a wrong clock has put its end as far into the future."""
+        return abs(self._clock.time() - record.ended) > KEPT_S
+
     def expired(self) -> Iterator[str]:
         """The ids of the finished jobs that need not be kept."""
-        kept, now = Counter[str](), self._clock.time()
+        kept = Counter[str]()
         for number, record in sorted(self.all.items(), key=lambda one: -one[1].ended):
             kept[record.kind] += record.finished
-            if record.finished and (now - record.ended > KEPT_S or kept[record.kind] > KEPT_MAX):
+            if record.finished and (self.is_old(record) or kept[record.kind] > KEPT_MAX):
                 yield number
 
 

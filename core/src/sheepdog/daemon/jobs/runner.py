@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -99,7 +100,20 @@ class Runner:
 
     def _is_done(self, kind: Kind, work: Work) -> bool:
         record = self.records.all.get(work.id)
-        return record is not None and record.state == DONE and not (kind.recurs or kind.quiet)
+        done = record is not None and record.state == DONE and not (kind.recurs or kind.quiet)
+        return done or self.is_postponed(work.id)
+
+    def is_postponed(self, number: str) -> bool:
+        """An operator has cancelled a job that the cluster starts again when its record expires."""
+        record = self.records.all.get(number)
+        kind = None if record is None or record.state != CANCELLED else self.kinds.get(record.kind)
+        return kind is not None and kind.postponable
+
+    def resumed(self, number: str) -> JobRecord | None:
+        """The record with which a postponed job continues."""
+        record = self.records.all[number]
+        kind = self.kinds[record.kind]
+        return None if kind.quiet or kind.recurs else replace(record, state=RUNNING, reason="", ended=0.0)
 
     def _is_ours(self, work: Work) -> bool:
         if work.node is None:
@@ -161,11 +175,14 @@ class Runner:
         records, edits = self.records, dict[str, JobRecord | None]()
         known = dict(records.all)
         for number, (kind, work) in wanted.items():
-            if not (kind.quiet or kind.recurs) and (number not in known or known[number].state == CANCELLED):
+            again = number in known and known[number].state == CANCELLED and not kind.postponable
+            if not (kind.quiet or kind.recurs) and (number not in known or again):
                 edits[number] = records.new(kind.name, work)
         edits |= {number: None for number in records.expired() if number not in wanted}
         for number, record in known.items():
-            if not record.finished and number not in wanted:
+            if self.is_postponed(number) and (records.is_old(record) or not self.kinds[record.kind].parts(number)):
+                edits[number] = self.resumed(number)
+            elif not record.finished and number not in wanted:
                 with suppress(SheepdogError):  # its volume cannot be read at present
                     edits[number] = records.finished(record, await self.outcome(number, record))
         changes = [

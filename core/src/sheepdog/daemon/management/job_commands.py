@@ -1,7 +1,8 @@
-"""The commands ``jobs`` and ``cancel-job`` (docs/reference/wire-protocol.md#management-commands)."""
+"""The commands ``jobs``, ``cancel-job`` and ``resume-job`` (docs/reference/wire-protocol.md#management-commands)."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 
 import anyio
@@ -15,7 +16,8 @@ from sheepdog.daemon.management.status import fitting, wait_s
 from sheepdog.errors import InvalidParameters, RequestError
 from sheepdog.model.features import Feature
 from sheepdog.model.health import RELEASED_JOB_FIELDS, job_of
-from sheepdog.model.jobs import CANCELLED, DONE, FAILED, OF_A_NODE, JobRecord, Outcome
+from sheepdog.model.jobs import CANCELLED, DONE, FAILED, OF_A_NODE, POSTPONED, JobRecord, Outcome
+from sheepdog.model.settings import Change, batches
 from sheepdog.wire.results import Result
 
 
@@ -64,6 +66,8 @@ class JobCommands:
             state, reason = await runner.outcome(number, record)
             return _row(number, replace(record, state=state, reason=reason))
         what, _, node = number.partition("-")
+        if any(runner.is_postponed(work.id) for kind in runner.kinds.values() for work in kind.parts(number)):
+            return _row(number, JobRecord(what=what, who=node, state=CANCELLED, reason=POSTPONED))
         if number.startswith(OF_A_NODE) and await self._overview.answers(node):
             return _row(number, JobRecord(what=what, who=node, state=DONE))
         return None
@@ -75,7 +79,11 @@ class JobCommands:
         wanted, job = runner.find(number), (await self._unfinished()).get(number)
         kind = wanted[0] if wanted is not None else runner.kinds.get(job["kind"]) if job else None
         record = runner.records.all.get(number)
-        if kind is not None:
+        parts = [(one, work) for one in runner.kinds.values() if one.postponable for work in one.parts(number)]
+        if parts:
+            outcome = Outcome(CANCELLED, POSTPONED)
+            await self._change(runner.records.ended(one.name, work, outcome) for one, work in parts)
+        elif kind is not None:
             await kind.cancel(number)
         elif job is not None:
             raise InvalidParameters(f"the job '{job['what']}' cannot be cancelled here")
@@ -86,6 +94,25 @@ class JobCommands:
             await self._vdis.settings.change_even_if_full([runner.records.change(number, dismissed)])
         await self._vdis.barrier.wait()
         return {}
+
+    async def resume(self, fields: Fields) -> Fields:
+        """The command ``resume-job``."""
+        await self._vdis.settings.complete()
+        number, runner = messages.text(fields, "job"), self._runner
+        parts = {work.id for kind in runner.kinds.values() if kind.postponable for work in kind.parts(number)}
+        record = runner.records.all.get(number)
+        if not parts and record is None:
+            raise RequestError(f"there is no job {number!r:.60}", result=Result.NO_OBJ)
+        if not parts and record is not None and record.state == CANCELLED and not runner.is_postponed(number):
+            raise InvalidParameters(f"the job '{record.what}' cannot be resumed; repeat the command that started it")
+        postponed = filter(runner.is_postponed, sorted(parts | {number}))
+        await self._change(runner.records.change(one, runner.resumed(one)) for one in postponed)
+        await self._vdis.barrier.wait()
+        return {}
+
+    async def _change(self, changes: Iterable[Change]) -> None:
+        for batch in [*batches(changes)]:
+            await self._vdis.settings.change_even_if_full(batch)
 
 
 def _row(number: str, record: JobRecord) -> Fields:

@@ -16,6 +16,7 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import PeerCaller
 from sheepdog.errors import TransportError
+from sheepdog.model.jobs import POSTPONED
 from sheepdog.wire.extensions import VOLUME_ORDER
 from sheepdog.wire.header import FLAG_WRITE, Request
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER
@@ -59,7 +60,9 @@ class Status:
         vid, state = messages.integer(fields, "vid"), self._vdis.state
         if await self._vdis.deletions.wait(vid, wait_s(fields, WAIT_MS_MAX)):
             return {"left": False}
-        runner = state.vdis.going[vid].runner
+        runner = state.vdis.going[vid].runner if vid in state.vdis.going else state.me.id
+        if self._vdis.deletions.is_postponed(vid):
+            return {"left": True, "cancelled": POSTPONED}
         if "wait" not in fields:  # as dog of release 1.1 asks
             return {"left": True}
         if reason := self._vdis.deletions.failure(vid):

@@ -69,7 +69,7 @@ class Trash(Kind):
 
     name = "trash expiry"
     look_s = 10.0
-    recurs = True
+    recurs = postponable = True
 
     def __init__(
         self, vdis: Vdis, listing: Listing, ask: Callable[[Sequence[Node]], Awaitable[list[Member]]], clock: Clock
@@ -84,6 +84,7 @@ class Trash(Kind):
         self._expired: list[Trashed] = []
         vdis.jobs.add(self)
         vdis.sections.register(MOVED, self._apply_moved)
+        vdis.settings.record_after(MOVED)
         vdis.settlers[TRASHING] = self._settle
 
     def entries(self) -> list[Trashed]:
@@ -272,16 +273,18 @@ class Trash(Kind):
     def wanted(self) -> list[Work]:
         return [EXPIRY] if self._expired else []
 
-    async def step(self, work: Work, progress: Progress) -> jobs.Outcome:
+    def parts(self, number: str) -> list[Work]:
+        return [EXPIRY] if number == EXPIRY.id and self._settings.of(TRASHED) else []
+
+    async def step(self, work: Work, progress: Progress) -> jobs.Outcome | None:
         expired = self._expired
         for number, entry in enumerate(expired):
             progress.report(number, len(expired))
             async with self._vdis.sections.exclusive() as section:
+                if self._vdis.jobs.is_postponed(work.id):
+                    return None
                 if self._settings.text(TRASHED, entry.id.encode()) == entry.pack():
                     logger.info("purging %s (id %s) from the trash", entry.name, entry.id)
                     await self._purge(section, entry)
         self._expired = []
-        return jobs.Outcome(jobs.DONE)
-
-    async def cancel(self, number: str) -> None:
-        raise InvalidParameters("the expiry cannot be cancelled; restore the volumes that you want to keep")
+        return None if self._vdis.jobs.is_postponed(work.id) else jobs.Outcome(jobs.DONE)

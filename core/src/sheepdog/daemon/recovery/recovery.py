@@ -534,7 +534,7 @@ class Recovery:
             return True
         if clean is not None:
             self._deferral.missed(clean)
-        self.missing.todo = todo
+        self.missing.todo, misplaced = todo, set() if self._state.conversion_postponed else misplaced
         self.missing.todo.update(dict.fromkeys(sorted(misplaced)))
         self.missing.misplaced, self._relocated = misplaced, set(misplaced)
         self.missing.no_room = {}
@@ -683,7 +683,7 @@ class Recovery:
             return False
         store = self._store()
         self._stranded = await self._executor.run(lambda: set(store.misplaced()))
-        new = self._stranded - self._relocated
+        new = set() if self._state.conversion_postponed else self._stranded - self._relocated
         self._relocated |= new
         self.missing.misplaced |= new
         self.missing.todo.update(dict.fromkeys(sorted(new)))
