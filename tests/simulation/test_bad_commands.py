@@ -1,6 +1,7 @@
 """A malformed management command fails alone: the node goes on, and stores nothing that it cannot read again."""
 
 import json
+from pathlib import Path
 
 import cbor2
 import pytest
@@ -9,6 +10,7 @@ import trio
 from sheepdog.errors import InvalidParameters
 from sheepdog.model.schedule import Schedule
 from sheepdog.wire import extensions
+from sheepdog.wire.commands import DECLARED
 from sheepdog.wire.header import FLAG_WRITE, Request
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op
 
@@ -109,3 +111,14 @@ def test_a_bucket_does_not_replace_a_disk():
         assert await two.list_volumes() == [disk]
 
     on_cluster(scenario, nodes=2)
+
+
+def test_declared_commands_are_served_and_documented():
+    """No declaration lacks a handler, or its row in the reference."""
+    reference = (Path(__file__).parents[2] / "docs/reference/wire-protocol.md").read_text()
+
+    async def scenario(simulation, one, two):
+        assert [name for name in DECLARED if not simulation.nodes[0].sheep.control.commands.knows(name)] == []
+
+    on_cluster(scenario, nodes=2)
+    assert [name for name in DECLARED if f"`{name}`" not in reference] == []

@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 import trio
 
-from sheepdog.wire.header import Request
 from sheepdog.daemon.catalog.vid_rows import VidRows
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.metadata.ordered import OrderedSettings
@@ -17,6 +16,7 @@ from sheepdog.model.features import KNOWN, FeatureSet
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.settings import CODING, LABELS, VID, Change
 from sheepdog.testing.simulation.cluster import SimulationFailed
+from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
 
 from .cases import seeds, slow_except

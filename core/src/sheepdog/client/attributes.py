@@ -7,9 +7,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from sheepdog.client import admin, orders, volume
 from sheepdog.model.attribute import ATTRIBUTE_BYTES, Attribute
 from sheepdog.model.hashing import vdi_hash
+from sheepdog.wire import commands
 from sheepdog.wire.opcodes import Flag, Op
 
-ANSWER_BYTES_MAX = 16 * 1024
 NUMBERS_MAX = 50_000  # in one command
 
 
@@ -23,7 +23,7 @@ def attribute_objects(call: admin.Call, names: Iterable[bytes]) -> Iterator[int]
     for start in range(0, len(numbers), NUMBERS_MAX):
         some, after, more = numbers[start : start + NUMBERS_MAX], 0, True
         while more:
-            answer = orders.order(call, "find-attributes", room=ANSWER_BYTES_MAX, numbers=some, after=after)
+            answer = orders.send(call, commands.FindAttributes(numbers=some, after=after))
             if answer is None:
                 raise orders.SheepTooOld
             yield from answer["oids"]

@@ -21,6 +21,7 @@ from sheepdog.client.connection import Connection, Response
 from sheepdog.errors import PluginMissing, ProtocolError, SheepdogError, TransportError
 from sheepdog.model.ids import data_oid, format_oid, object_bytes, vmstate_oid
 from sheepdog.model.inode import InodeHeader
+from sheepdog.wire import commands
 from sheepdog.wire.extensions import COMPARE, REPAIR_NEEDLESS, SETTLE
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result, describe
@@ -355,7 +356,7 @@ def _unchanged(before: dict[int, bytearray], now: dict[int, bytearray]) -> dict[
 def _scheme(call: Call, copies: int, policy: int) -> RedundancyScheme:
     from sheepdog import plugins
 
-    coding = orders.order(call, "coding", policy=policy)
+    coding = orders.send(call, commands.Coding(policy=policy))
     if coding is not None:
         return plugins.make_redundancy(coding["plugin"]).scheme(policy, copies)
     for factory in plugins.make_redundancies():

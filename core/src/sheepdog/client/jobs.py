@@ -10,10 +10,11 @@ import threading
 import time
 
 from sheepdog.client.admin import Call
-from sheepdog.client.orders import order
+from sheepdog.client.orders import send
 from sheepdog.errors import ProtocolError, RequestError, SheepdogError, TransportError
 from sheepdog.management.errors import JobFailed
 from sheepdog.model.jobs import BY_OPERATOR, CANCELLED, DONE, FAILED
+from sheepdog.wire import commands
 
 REPORT_S = 3.0  # between two reports
 
@@ -70,10 +71,12 @@ class Job:
             ended = self._ended.is_set()
             seconds = time.monotonic() - self._began
             try:
-                answer = order(
-                    self._call, "job", room=0, **self._fields, **self._outcome, done=self.done, total=self.total,
-                    seconds=seconds, ended=ended,
-                )  # fmt: skip
+                answer = send(
+                    self._call,
+                    commands.Job(
+                        **self._fields, **self._outcome, done=self.done, total=self.total, seconds=seconds, ended=ended
+                    ),
+                )
                 self._cancelled = bool(answer and answer.get("cancelled"))
             except (RequestError, ProtocolError, TransportError):
                 pass  # the work itself meets whatever is wrong

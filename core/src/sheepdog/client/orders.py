@@ -11,11 +11,12 @@ from typing import Any, NamedTuple
 
 from sheepdog.client.admin import Call, refused
 from sheepdog.client.volume import unwritten
+from sheepdog.contracts.command_fields import Command
 from sheepdog.errors import ProtocolError, RequestError, VdiNotFound
 from sheepdog.management.errors import OLDER as OLDER
 from sheepdog.management.errors import SheepTooOld as SheepTooOld
 from sheepdog.model.settings import ANY_VOLUME, Change, batches, batches_by, change_bytes
-from sheepdog.wire import extensions
+from sheepdog.wire import commands, extensions
 from sheepdog.wire.results import Result
 
 # Released names of what ``sheepdog.wire`` declares.
@@ -39,7 +40,7 @@ def order(
 ) -> dict[str, Any] | None:  # Any: what CBOR carries
     """The answer of the sheep, ``None`` if it knows no such order: then nothing was done.
 
-    :param do: what, with its fields, as ``sheepdog.daemon.catalog.commands`` lists them.
+    :param do: what, with its fields, as ``sheepdog.wire.commands`` declares them.
     :param room: bytes that the answer may have.
     :raises OrderRefused: with the result code that the protocol has for the reason.
     :raises RequestError: the sheep takes no requests at present.
@@ -66,6 +67,11 @@ def order(
     return answer
 
 
+def send(call: Call, command: Command) -> dict[str, Any] | None:  # Any: as of ``order``
+    """As ``order``, for a command of ``sheepdog.wire.commands`` or of a module."""
+    return order(call, command.do, **command.pack())
+
+
 def delete(
     call: Call,
     name: bytes,
@@ -87,8 +93,8 @@ def delete(
     :param vid: only if it has this number; else the order is refused with AGAIN.
     :raises RequestError: as ``order``; nothing has changed.
     """
-    fields = {"force": force, "batch": batch, "pause": round(1000 * pause_s)} | ({"vid": vid} if vid else {})
-    answer = order(call, "delete", name=name, id=snap_id, tag=tag, room=ANSWER_BYTES_MAX, **fields)
+    pause = round(1000 * pause_s)
+    answer = send(call, commands.Delete(name=name, id=snap_id, tag=tag, force=force, batch=batch, pause=pause, vid=vid))
     return None if answer is None else int(answer["vid"])
 
 
@@ -98,7 +104,7 @@ def wait_freed(call: Call, vid: int) -> None:
     :raises RequestError: the sheep cannot tell at present, or an operator has postponed the work.
     :raises TransportError: as before.
     """
-    while (answer := order(call, "wait", vid=vid) or {}).get("left"):
+    while (answer := send(call, commands.Wait(vid=vid)) or {}).get("left"):
         if "cancelled" in answer:
             raise RequestError(answer["cancelled"], result=Result.AGAIN)
 
@@ -113,7 +119,7 @@ def users(call: Call, name: bytes, *, snap_id: int = 0, tag: bytes = b"") -> lis
 
 def vid_and_users(call: Call, name: bytes, *, snap_id: int = 0, tag: bytes = b"") -> tuple[int, list[str]]:
     """As ``users``, with the number of the volume, which may be one that is being filled; 0 if nobody can tell."""
-    answer = order(call, "users", name=name, id=snap_id, tag=tag)
+    answer = send(call, commands.Users(name=name, id=snap_id, tag=tag))
     return (0, []) if answer is None else (int(answer["vid"]), [str(user) for user in answer["users"]])
 
 
@@ -127,15 +133,15 @@ def settings(call: Call, subject: str) -> dict[bytes, tuple[int, str]]:
     :raises RequestError: as ``order``.
     """
     found: dict[bytes, tuple[int, str]] = {}
-    after: dict[str, bytes] = {}
+    after = None
     while True:
-        answer = order(call, "settings", room=SETTINGS_BYTES_MAX, subject=subject, **after)
+        answer = send(call, commands.Settings(subject=subject, after=after))
         if answer is None:
             return found
         found.update({name: (version, text) for name, version, text in answer["settings"]})
         if not answer["more"]:
             return found
-        after = {"after": answer["settings"][-1][0]}
+        after = answer["settings"][-1][0]
 
 
 def change_settings(call: Call, changes: Iterable[Change]) -> None:
@@ -150,7 +156,7 @@ def change_settings(call: Call, changes: Iterable[Change]) -> None:
 
 
 def _change(call: Call, changes: Sequence[Change]) -> None:
-    if order(call, "set", changes=[list(change) for change in changes]) is None:
+    if send(call, commands.Set(changes=[list(change) for change in changes])) is None:
         raise SettingsUnknown("the sheep is older than this program and keeps no settings", result=Result.INVALID_PARMS)
 
 

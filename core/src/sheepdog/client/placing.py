@@ -14,10 +14,9 @@ from sheepdog.model.inode import InodeHeader
 from sheepdog.model.node import Node
 from sheepdog.model.placement import Placing
 from sheepdog.model.ring import Ring
+from sheepdog.wire import commands
 from sheepdog.wire.extensions import THIN, ThinOrder
 from sheepdog.wire.results import Result
-
-ANSWER_BYTES_MAX = 240 * 1024
 
 
 def is_thin(call: Call) -> bool:
@@ -59,8 +58,10 @@ class Locator:
         """The ring of an epoch that had these members."""
         return Ring(nodes, ClassMap.unpack(self._ask(epoch=epoch).get("map", b"")))
 
-    def _ask(self, **fields: int) -> dict[str, Any]:  # Any: what CBOR carries
-        return (self.thin and orders.order(self._call, "classes", room=ANSWER_BYTES_MAX, **fields)) or {}
+    def _ask(
+        self, *, epoch: int | None = None, origins_from: int | None = None
+    ) -> dict[str, Any]:  # Any: what CBOR carries
+        return (self.thin and orders.send(self._call, commands.Classes(epoch=epoch, origins_from=origins_from))) or {}
 
 
 def disk_classes(call: Call) -> Callable[[int], str]:

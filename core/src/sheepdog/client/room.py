@@ -10,6 +10,7 @@ from typing import Any
 from sheepdog.client import orders
 from sheepdog.client.admin import Call
 from sheepdog.errors import RequestError
+from sheepdog.wire import commands
 
 LOOK_S = 1.0  # between two questions while a disk is crowded
 GRANT_S = 5.0  # for so long an answer holds
@@ -49,8 +50,7 @@ class RoomGuard:
 
     def _ask(self) -> None:
         told = ""
-        fields: dict[str, Any] = {"class": self._disk_class}  # Any: what CBOR carries
-        while (answer := self._order(fields)) and answer["crowded"]:
+        while (answer := self._order()) and answer["crowded"]:
             if not told:
                 told = answer["crowded"]
                 self._say(f"Paused: {told}. Free some space, or press Ctrl-C to cancel")
@@ -62,8 +62,8 @@ class RoomGuard:
         self._left = float("inf") if answer is None else answer["bytes"] // 2
         self._until = float("inf") if answer is None else time.monotonic() + GRANT_S
 
-    def _order(self, fields: dict[str, Any]) -> dict[str, Any] | None:  # Any: what CBOR carries
+    def _order(self) -> dict[str, Any] | None:  # Any: what CBOR carries
         try:
-            return orders.order(self._call, "headroom", **fields)
+            return orders.send(self._call, commands.Headroom(disk_class=self._disk_class))
         except RequestError:
             return None  # such as a client certificate, which may write but not ask

@@ -35,6 +35,7 @@ from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.protection import LastGood
 from sheepdog.model.settings import ANY_VOLUME, DETAILS, IDENTITY, INCOMPLETE, Change
 from sheepdog.toolkit.volume_info import decode_name, encode_name
+from sheepdog.wire import commands
 from sheepdog.wire.results import Result
 
 __all__ = ["BY_OPERATORS", "OLDER", "Filling", "VolumeState", "VolumeStates"]
@@ -268,9 +269,7 @@ class VolumeStates:
         turn = self._gateways.turn
         try:
             if isinstance(tag, str):
-                answer = orders.order(
-                    self.call, "snapshot", names=encoded, tag=tags[0], incomplete=incomplete, room=16 * 1024
-                )
+                answer = orders.send(self.call, commands.Snapshot(names=encoded, tag=tags[0], incomplete=incomplete))
             else:
                 expected = [Expected(name, note=None if incomplete else "") for name in encoded]
                 answer = orders.conditional(self.call, expected, then="snapshot", tags=tags)
@@ -302,7 +301,7 @@ class VolumeStates:
 
         :raises RequestError: NO_VDI if there is none.
         """
-        answer = orders.order(self.call, "users", name=encode_name(name), id=0, tag=b"")
+        answer = orders.send(self.call, commands.Users(name=encode_name(name), id=0, tag=b""))
         if answer is None:
             raise orders.SheepTooOld
         return int(answer["vid"])
@@ -349,7 +348,9 @@ class VolumeStates:
 
         :raises OrderRefused: there is no such snapshot.
         """
-        answer = orders.order(self.call, "rollback", name=encode_name(name), tag=encode_name(tag), id=0, force=True)
+        answer = orders.send(
+            self.call, commands.Rollback(name=encode_name(name), tag=encode_name(tag), id=0, force=True)
+        )
         if answer is None:
             raise orders.SheepTooOld
         return int(answer["vid"])

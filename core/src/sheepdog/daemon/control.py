@@ -85,6 +85,7 @@ from sheepdog.model.ring import Ring
 from sheepdog.model.schedule import Schedule
 from sheepdog.model.vdi_state import LockState, LockType
 from sheepdog.toolkit.volume_info import decode_name
+from sheepdog.wire import commands
 from sheepdog.wire.extensions import (
     ATTACHMENTS,
     CENSUS,
@@ -157,9 +158,11 @@ class Control:
             state, self.membership, self.sections, self.barrier, objects, backend, peers, clock, spawn,
             self.codings.bind, self.settings, self.jobs,
         )  # fmt: skip
-        attributes = ObjectSearch("attributes", is_attribute, self.membership, backend, peers)
+        attributes = ObjectSearch(commands.Attributes, is_attribute, self.membership, backend, peers)
         self.renames = Renames(self.vdis, attributes, spawn)
-        unmapped = UnmappedObjects(self.vdis, ObjectSearch("objects", is_data, self.membership, backend, peers), spawn)
+        unmapped = UnmappedObjects(
+            self.vdis, ObjectSearch(commands.Objects, is_data, self.membership, backend, peers), spawn
+        )
         programs = ProgramJobs(self.jobs, self.settings, clock)
         self.attachments = VolumeAttachments(self.vdis, peers, gateway)
         self.commands = Commands(
@@ -181,7 +184,7 @@ class Control:
         self.headers = VolumeHeaders(state, backend, peers)
         self.space = Space(state, backend, objects, peers, clock, spawn)
         self.censuses = Censuses(state, self.membership, self.settings, backend, inventory, peers, services, spawn)
-        self.commands.add("census", self.censuses.command)
+        self.commands.add(commands.Census, self.censuses.command)
         surveyor = Surveyor(state, self.membership, self._ask_all, self.censuses, backend.executor)
         self.hosts = HostCommands(
             state, self.membership, self.settings, self.barrier, backend, lifecycle, surveyor, self.list_vdis,
@@ -190,12 +193,18 @@ class Control:
         maps = ClassMaps(state, self.membership, self.settings, backend, spawn)
         room = Room(state, surveyor, self.space.figures, self.headers, self.vdis.header, backend.executor, clock)
         self.classes = DiskClasses(self.vdis, maps, surveyor, backend, room)
-        for part in (self.hosts, self.classes, self.features, room):
-            for name, handler in part.handlers.items():
-                self.commands.add(name, handler, any_status=name == "versions")
+        add = self.commands.add
+        self.hosts.serve(add)
+        add(commands.Move, self.classes.move)
+        add(commands.PlanMove, self.classes.plan)
+        add(commands.Classes, self.classes.list_classes)
+        add(commands.Versions, self.features.show)
+        add(commands.FinishUpgrade, self.features.finish)
+        add(commands.PlanCopy, room.plan_copy)
+        add(commands.Headroom, room.tell_headroom)
         quorum = Quorum(state, self.membership, driver, backend)
-        self.commands.add("quorum", quorum.describe, any_status=True)
-        self.commands.add("restore-quorum", quorum.restore, any_status=True)
+        self.commands.add(commands.Quorum, quorum.describe)
+        self.commands.add(commands.RestoreQuorum, quorum.restore)
         sources = replace(
             health or HealthSources(),
             freed=self.vdis.deletions.freed,
@@ -218,21 +227,24 @@ class Control:
         )
         self._add_commands(listing, creation, Status(self.vdis, self.overview, peers))
         job_commands = JobCommands(self.vdis, self.jobs, self.overview)
-        self.commands.add("jobs", job_commands.list)
-        self.commands.add("cancel-job", job_commands.cancel)
-        self.commands.add("resume-job", job_commands.resume)
+        self.commands.add(commands.Jobs, job_commands.list)
+        self.commands.add(commands.CancelJob, job_commands.cancel)
+        self.commands.add(commands.ResumeJob, job_commands.resume)
         self.trash: Trash = Trash(self.vdis, listing, self.overview.ask_all, clock)
         self.commands.into_trash = self.trash.take
-        self.commands.add("trash-retention", self.trash.set_retention)
-        self.commands.add("restore", self.trash.restore)
-        self.commands.add("purge", self.trash.purge)
+        self.commands.add(commands.TrashRetention, self.trash.set_retention)
+        self.commands.add(commands.Restore, self.trash.restore)
+        self.commands.add(commands.Purge, self.trash.purge)
         switch = SchemeSwitch(self.vdis, staging, backend, peers)
         self.reshaping: Reshaping = Reshaping(
             self.vdis, switch, room, self.classes.take_back, self.codings.bind, contents, services.random, spawn
         )
-        for name, handler in {**self.reshaping.handlers, **({} if staging is None else staging.handlers)}.items():
-            self.commands.add(name, handler)
-        self.commands.add("details", Details(self.vdis, self.censuses, self.space.figures).details)
+        self.reshaping.serve(add)
+        if staging is not None:
+            add(commands.Stage, staging.stage)
+            add(commands.Staged, staging.lacking)
+            add(commands.StageShard, staging.receive)
+        self.commands.add(commands.Details, Details(self.vdis, self.censuses, self.space.figures).details)
         self.channel = LocalChannel(self.commands, services)
         self.front_end_orders = ManagedOrders(Management(self.channel))
         self.disks = DiskOperations(backend)
@@ -247,20 +259,17 @@ class Control:
         return ManagedOrders(Management(self.channel, self.terms.scope_of(schedule)))
 
     def _add_commands(self, listing: Listing, creation: Creation, status: Status) -> None:
-        for command, handler in (
-            ("describe", listing.describe),
-            ("list", listing.page),
-            ("changes", listing.changes),
-            ("defaults", creation.defaults),
-            ("create", creation.create),
-            ("clone", creation.clone),
-            ("take", creation.take),
-            ("resize", creation.resize),
-            ("wait", status.wait),
-        ):
-            self.commands.add(command, handler)
-        self.commands.add("health", status.health, any_status=True)
-        self.commands.add("nodes", status.nodes, any_status=True)
+        self.commands.add(commands.Describe, listing.describe)
+        self.commands.add(commands.List, listing.page)
+        self.commands.add(commands.Changes, listing.changes)
+        self.commands.add(commands.Defaults, creation.defaults)
+        self.commands.add(commands.Create, creation.create)
+        self.commands.add(commands.Clone, creation.clone)
+        self.commands.add(commands.Take, creation.take)
+        self.commands.add(commands.Resize, creation.resize)
+        self.commands.add(commands.Wait, status.wait)
+        self.commands.add(commands.Health, status.health)
+        self.commands.add(commands.Nodes, status.nodes)
 
     def _register(self, dispatcher: Dispatcher) -> None:
         vdis, locks, admin, info, disks = self.vdis, self.locks, self.admin, self.info, self.disks

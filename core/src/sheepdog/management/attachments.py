@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from sheepdog.errors import VdiLocked
-from sheepdog.management.base import PAGE_BYTES, Operations, Target
+from sheepdog.management.base import Operations, Target
 from sheepdog.management.errors import AttachmentConflict, Changed, FencingIncomplete
 from sheepdog.management.records import Fields, Usage, VolumeRef
 from sheepdog.model.attachments import Attachments, canonical_host
 from sheepdog.model.settings import ATTACHED
 from sheepdog.toolkit.volume_info import decode_name
+from sheepdog.wire import commands
 
 
 class AttachmentOperations(Operations):
@@ -27,8 +26,8 @@ class AttachmentOperations(Operations):
         :raises MemberTooOld: upgrade that member first.
         :raises FencingIncomplete: repeat the call before the host writes.
         """
-        where = {} if host is None else {"host": canonical_host(host)}
-        return Attachments.unpack((await self._fenced("attach", volume, shared=shared, **where))["attached"])
+        command = commands.Attach(shared=shared, host="" if host is None else canonical_host(host))
+        return Attachments.unpack((await self._fenced(command, volume))["attached"])
 
     async def detach(self, volume: VolumeRef, host: str | None) -> Attachments:
         """Revokes the access of a host, and returns the remaining attachments. The host need not be attached.
@@ -40,8 +39,8 @@ class AttachmentOperations(Operations):
         :raises Unrestricted: the volume has never been attached, or was made unrestricted again.
         :raises FencingIncomplete: repeat the call before another host writes.
         """
-        which = {"all": True} if host is None else {"host": canonical_host(host)}
-        return Attachments.unpack((await self._fenced("detach", volume, **which))["attached"])
+        command = commands.Detach(all=True) if host is None else commands.Detach(host=canonical_host(host))
+        return Attachments.unpack((await self._fenced(command, volume))["attached"])
 
     async def unrestrict(self, volume: VolumeRef) -> None:
         """Lets every host write to a volume again, including those that were detached.
@@ -49,11 +48,12 @@ class AttachmentOperations(Operations):
         :raises AttachmentConflict: a host is still attached.
         :raises FencingIncomplete: some members may still refuse writes; repeat the call.
         """
-        await self._fenced("unrestrict", volume)
+        await self._fenced(commands.Unrestrict(), volume)
 
-    async def _fenced(self, command: str, volume: VolumeRef, **fields: Any) -> Fields:  # Any: what CBOR carries
+    async def _fenced(self, command: commands.OfVolume, volume: VolumeRef) -> Fields:
         async def change(target: Target) -> Fields:
-            return await self._scoped_order(command, name=target.name, vid=target.vid, **fields)
+            command.name, command.vid = target.name, target.vid
+            return await self._scoped_order(command)
 
         try:
             return await self._with_volume(volume, change)
@@ -76,7 +76,7 @@ class AttachmentOperations(Operations):
         hosts: dict[int, list[str]] = {}
         silent: set[str] = set()
         while True:
-            answer = await self._order("hosts", room=PAGE_BYTES // 3, after=max(hosts, default=0))
+            answer = await self._order(commands.Hosts(after=max(hosts, default=0)))
             hosts.update(answer["hosts"])
             silent.update(answer["silent"])
             if not answer["more"]:

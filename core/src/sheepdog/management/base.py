@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, TypeVar
 
+from sheepdog.contracts.command_fields import Command
 from sheepdog.contracts.commands import CommandChannel
 from sheepdog.errors import InvalidParameters, ProtocolError, SheepdogError, TagNotFound, TransportError, VdiNotFound
 from sheepdog.management.errors import Changed, NotPermitted, SheepTooOld, typed
@@ -19,13 +20,12 @@ from sheepdog.model.scopes import Scope
 from sheepdog.model.settings import IDENTITY
 from sheepdog.model.tokens import digest_of
 from sheepdog.toolkit.volume_info import encode_name
+from sheepdog.wire import commands
 
 T = TypeVar("T")
 
 PAGE_ITEMS = 100
 PAGE_ITEMS_MAX = 1000
-PAGE_BYTES = 256 * 1024
-ROW_BYTES = 16 * 1024  # of the answer about one volume, with the longest settings
 ATTEMPTS_MAX = 100  # of an operation whose volume other operators keep changing
 
 
@@ -51,10 +51,10 @@ class Operations:
         self._channel = channel
         self._scope = scope or Scope()
 
-    async def _order(self, command: str, **fields: Any) -> Fields:  # Any: what CBOR carries
+    async def _order(self, command: Command) -> Fields:
         """Returns the answer to a command that concerns the whole cluster."""
         self._check_unrestricted()
-        return await self._scoped_order(command, **fields)
+        return await self._scoped_order(command)
 
     def _check_unrestricted(self) -> None:
         if self._scope.restricted:
@@ -63,16 +63,13 @@ class Operations:
     async def _check_tenants(self) -> None:
         """Refuses if the sheep is too old to apply a restricted scope to the next command."""
         if self._scope.restricted:
-            await self._scoped_order("tenants")
+            await self._scoped_order(commands.Tenants())
 
-    async def _scoped_order(self, command: str, **fields: Any) -> Fields:  # Any: as above
+    async def _scoped_order(self, command: Command) -> Fields:
         """Returns the answer to a command that the sheep limits to the scope, or that is about a ``Target``."""
-        if self._scope.restricted:
-            fields["scope"] = self._scope.pack()
-        if self._token is not None:
-            fields["bearer"] = self._token
+        command.scope, command.bearer = self._scope.pack() if self._scope.restricted else None, self._token
         try:
-            answer = await self._channel.send(command, fields)
+            answer = await self._channel.send(command.do, command.pack())
         except (TransportError, ProtocolError):
             raise
         except SheepdogError as refusal:
@@ -84,8 +81,9 @@ class Operations:
     # ---- finding
 
     async def _volume_row(self, volume: VolumeRef) -> Fields:
-        which = {"name": volume_name(volume)} if isinstance(volume, str) else {"identity": checked_id(volume.id)}
-        return await self._scoped_order("describe", room=ROW_BYTES, **which)
+        if isinstance(volume, str):
+            return await self._scoped_order(commands.Describe(name=volume_name(volume)))
+        return await self._scoped_order(commands.Describe(identity=checked_id(volume.id)))
 
     async def _snapshot_row(self, snapshot: SnapshotRef) -> Fields:
         if not (len(snapshot) == 2 if isinstance(snapshot, tuple) else hasattr(snapshot, "id")):
@@ -93,7 +91,7 @@ class Operations:
                 f'{snapshot!r:.60} names no snapshot; give ("volume", "tag"), a record, or ById(id)'
             )
         which = _by_selector(*snapshot) if isinstance(snapshot, tuple) else {"snapshot": checked_id(snapshot.id)}
-        return await self._scoped_order("describe", room=ROW_BYTES, **which)
+        return await self._scoped_order(commands.Describe(**which))
 
     async def _find_volume(self, volume: VolumeRef) -> Target:
         try:
@@ -102,7 +100,7 @@ class Operations:
             if not isinstance(volume, str):
                 raise
             name = volume_name(volume)
-            return Target(name, (await self._order("users", name=name, id=0, tag=b""))["vid"])
+            return Target(name, (await self._order(commands.Users(name=name, id=0, tag=b"")))["vid"])
         return Target(row["name"], row["vid"], row["settings"][IDENTITY])
 
     async def _find_snapshot(self, snapshot: SnapshotRef) -> Target:
@@ -112,7 +110,9 @@ class Operations:
             if not isinstance(snapshot, tuple):
                 raise
             which = _by_selector(*snapshot)
-            return Target(which["name"], (await self._order("users", **which))["vid"], "", which["id"], which["tag"])
+            return Target(
+                which["name"], (await self._order(commands.Users(**which)))["vid"], "", which["id"], which["tag"]
+            )
         return Target(row["name"], row["vid"], row["identity"], row["number"])
 
     async def _with_volume(self, volume: VolumeRef, act: Callable[[Target], Awaitable[T]]) -> T:
@@ -132,7 +132,7 @@ class Operations:
             cursor = bytes.fromhex(after or "")
         except ValueError:
             raise InvalidParameters(f"{after!r:.40} is not the 'next' of a page") from None
-        answer = await self._scoped_order("list", room=PAGE_BYTES, after=cursor, limit=limit, **which)
+        answer = await self._scoped_order(commands.List(after=cursor, limit=limit, **which))
         return Page([record(row) for row in answer["rows"]], answer["next"].hex() or None)
 
     async def _settings(self, subject: str, name: bytes | None = None) -> dict[bytes, tuple[int, str]]:
@@ -143,13 +143,13 @@ class Operations:
         if name is None:
             await self._check_tenants()
         found: dict[bytes, tuple[int, str]] = {}
-        which: Fields = {} if name is None else {"name": name}
+        command = commands.Settings(subject=subject, name=name)
         while True:
-            answer = await self._scoped_order("settings", room=PAGE_BYTES // 3, subject=subject, **which)
+            answer = await self._scoped_order(command)
             found.update({key: (version, text) for key, version, text in answer["settings"] if name in (None, key)})
             if not answer["more"]:
                 return found
-            which["after"] = answer["settings"][-1][0]
+            command.after = answer["settings"][-1][0]
 
 
 async def _following(

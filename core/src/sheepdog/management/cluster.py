@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 from typing import Literal
 
 from sheepdog.errors import InvalidParameters
-from sheepdog.management.base import PAGE_BYTES, Operations
+from sheepdog.management.base import Operations
 from sheepdog.management.records import Disk, Fields, Finding, Health, Node
 from sheepdog.model.census import CENSUS_PAGE_VOLUMES, Census, ObjectCounts
 from sheepdog.toolkit.volume_info import decode_name
+from sheepdog.wire import commands
 
 
 class ClusterOperations(Operations):
@@ -21,7 +21,7 @@ class ClusterOperations(Operations):
 
         The node asks all members, and waits at most 5 s for a silent one. The answer can be a second old.
         """
-        answer = await self._order("health", room=PAGE_BYTES, census=True)  # a client of release 1.2 rejects that field
+        answer = await self._order(commands.Health(census=True))  # a client of release 1.2 rejects that field
         if "objects" in answer:
             answer["objects"] = ObjectCounts(*answer["objects"])
         problems = [Finding(level, about, *map(decode_name, texts)) for level, about, *texts in answer.pop("problems")]
@@ -37,12 +37,13 @@ class ClusterOperations(Operations):
         if volumes not in ("none", "troubled", "all"):
             raise InvalidParameters(f"volumes is 'none', 'troubled' or 'all', not {volumes!r:.40}")
         if volumes == "none":
-            return Census.unpack(await self._order("census", room=PAGE_BYTES))
-        ask = partial(self._order, "census", room=PAGE_BYTES, troubled=volumes == "troubled")
-        census = page = Census.unpack(await ask(after=0))
+            return Census.unpack(await self._order(commands.Census()))
+        command = commands.Census(troubled=volumes == "troubled", after=0)
+        census = page = Census.unpack(await self._order(command))
         rows = list(page.volumes)
         while len(page.volumes) == CENSUS_PAGE_VOLUMES:
-            page = Census.unpack(await ask(after=rows[-1].vid, fresh=False))
+            command.after, command.fresh = rows[-1].vid, False
+            page = Census.unpack(await self._order(command))
             rows += page.volumes
         return replace(census, volumes=tuple(rows)) if page.counted else page
 
@@ -50,7 +51,7 @@ class ClusterOperations(Operations):
         """Returns the members, ordered by address, and then the former members that have not come back."""
         nodes: list[Node] = []
         while True:
-            answer = await self._order("nodes", room=PAGE_BYTES, skip=len(nodes))
+            answer = await self._order(commands.Nodes(skip=len(nodes)))
             nodes += map(_node, answer["rows"])
             if not answer["more"]:
                 return nodes

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 
-from sheepdog.management.base import PAGE_BYTES, Target
+from sheepdog.management.base import Target
 from sheepdog.management.jobs import JobOperations
 from sheepdog.management.records import ById, SavedState, VolumeDetails, VolumeRef
 from sheepdog.management.snapshots import SnapshotOperations
 from sheepdog.model.census import Census
 from sheepdog.model.protection import unpack_last_good
 from sheepdog.toolkit.volume_info import decode_name
+from sheepdog.wire import commands
 
 
 class DetailOperations(SnapshotOperations, JobOperations):
@@ -23,7 +24,7 @@ class DetailOperations(SnapshotOperations, JobOperations):
         """
 
         async def describe(target: Target) -> VolumeDetails:
-            answer = await self._order("details", room=PAGE_BYTES, name=target.name, vid=target.vid)
+            answer = await self._order(commands.Details(name=target.name, vid=target.vid))
             found = await self.get_volume(ById(target.id))
             counted = next(iter(Census.unpack(answer["census"]).volumes), None)
             parent, number = answer["parent"] or (None, None)

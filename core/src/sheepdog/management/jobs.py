@@ -7,11 +7,12 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from sheepdog.errors import ObjectNotFound
-from sheepdog.management.base import PAGE_BYTES, ROW_BYTES, Operations
+from sheepdog.management.base import Operations
 from sheepdog.management.errors import JobFailed, NotFound
 from sheepdog.management.records import Job, Rollback
 from sheepdog.model.hosts import from_fields
 from sheepdog.model.jobs import CANCELLED, DONE, FAILED, RUNNING, WAITING
+from sheepdog.wire import commands
 
 FREEING = "freeing what was deleted"
 VANISHED = "the cluster has no record of its end"
@@ -34,10 +35,12 @@ class JobOperations(Operations):
         self._check_unrestricted()
         return (await self._jobs(0.0, finished=finished))[0]
 
-    async def _jobs(self, wait_s: float, **which: str | bool) -> tuple[list[Job], bool]:
+    async def _jobs(self, wait_s: float, *, job: str = "", finished: bool = False) -> tuple[list[Job], bool]:
         """The jobs, and whether all members record outcomes."""
         await self._check_tenants()
-        answer = await self._scoped_order("jobs", room=PAGE_BYTES, wait=round(1000 * wait_s), outcomes=True, **which)
+        answer = await self._scoped_order(
+            commands.Jobs(wait=round(1000 * wait_s), outcomes=True, job=job, finished=finished)
+        )
         return [from_fields(Job, {"finished": False, **fields}) for fields in answer["jobs"]], bool(answer.get("exact"))
 
     async def get_job(self, job: Job | Rollback | str) -> Job:
@@ -74,7 +77,7 @@ class JobOperations(Operations):
         :raises InvalidParameters: the job is a recovery, which cannot be cancelled.
         :raises NotFound: no job has that id.
         """
-        return await self._steer("cancel-job", job)
+        return await self._steer(commands.CancelJob, job)
 
     async def resume_job(self, job: Job | str) -> Job:
         """Continues a cancelled deletion, conversion or expiry of the trash at once, and returns the job.
@@ -82,13 +85,13 @@ class JobOperations(Operations):
         :raises InvalidParameters: it is another kind of job that was cancelled.
         :raises NotFound: no job has that id.
         """
-        return await self._steer("resume-job", job)
+        return await self._steer(commands.ResumeJob, job)
 
-    async def _steer(self, command: str, job: Job | str) -> Job:
+    async def _steer(self, kind: type[commands.CancelJob | commands.ResumeJob], job: Job | str) -> Job:
         self._check_unrestricted()
         number = job if isinstance(job, str) else job.id
         try:
-            await self._scoped_order(command, room=ROW_BYTES, job=number)
+            await self._scoped_order(kind(job=number))
         except ObjectNotFound as error:
             raise NotFound(str(error)) from None
         return await self._follow(number, 0.0)
@@ -101,7 +104,7 @@ class JobOperations(Operations):
         before = Job(number, FREEING, False) if isinstance(job, str) else job
         if freeing := _FREEING_ID.fullmatch(number):
             for vid in freeing[1].split("-")[1:]:
-                answer = await self._scoped_order("wait", vid=int(vid, 16), wait=round(1000 * wait_s))
+                answer = await self._scoped_order(commands.Wait(vid=int(vid, 16), wait=round(1000 * wait_s)))
                 if failure := answer.get("failure"):
                     return Job(number, FREEING, False, state=FAILED, reason=failure)
                 if reason := answer.get("cancelled"):

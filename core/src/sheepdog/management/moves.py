@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from sheepdog.errors import Halted, InvalidParameters
-from sheepdog.management.base import ROW_BYTES, Operations, Target
+from sheepdog.management.base import Operations, Target
 from sheepdog.management.errors import SheepTooOld, Unsafe
 from sheepdog.management.records import Fields, Job, VolumeRef
 from sheepdog.management.volumes import checked_redundancy
@@ -14,6 +14,7 @@ from sheepdog.model.capacity import SpacePlan
 from sheepdog.model.class_health import move_id, move_text
 from sheepdog.model.disk_classes import class_name
 from sheepdog.model.hosts import from_fields
+from sheepdog.wire import commands
 
 NOWHERE = "say where the volume is to be moved: name a disk class or a redundancy"
 
@@ -41,7 +42,7 @@ class MoveOperations(Operations):
                 with suppress(SheepTooOld):  # so that neither half begins if the other one is refused
                     await self.plan_move(volume, disk_class=name, redundancy=redundancy)
                 await self._move_to_class(volume, name)  # the other job ends only when recovery has done this too
-            return await self._reshape(volume, "recode", redundancy=str(wanted))
+            return await self._reshape(volume, commands.Recode(redundancy=str(wanted)))
         if name is None:
             raise InvalidParameters(NOWHERE)
         return await self._move_to_class(volume, name)
@@ -54,18 +55,18 @@ class MoveOperations(Operations):
         :raises Unsafe: the disks have too little room.
         """
         await self._check_tenants()
-        return await self._reshape(volume, "flatten")
+        return await self._reshape(volume, commands.Flatten())
 
     async def plan_move(
         self, volume: VolumeRef, *, disk_class: str | None = None, redundancy: str | None = None
     ) -> SpacePlan:
         """Makes the checks of ``move_volume``, with the same errors, and returns the space that the move would need."""
         wanted, plans = checked_redundancy(redundancy or ""), list[SpacePlan]()
-        where = {} if disk_class is None else {"class": class_name(disk_class)}
-        if where:
-            plans.append(from_fields(SpacePlan, await self._about_volume(volume, "plan-move", **where)))
+        where = None if disk_class is None else class_name(disk_class)
+        if where is not None:
+            plans.append(from_fields(SpacePlan, await self._about_volume(volume, commands.PlanMove(disk_class=where))))
         if wanted.copies:
-            answer = await self._about_volume(volume, "plan-recode", redundancy=str(wanted), **where)
+            answer = await self._about_volume(volume, commands.PlanRecode(redundancy=str(wanted), disk_class=where))
             plans.append(from_fields(SpacePlan, answer))
         if not plans:
             raise InvalidParameters(NOWHERE)
@@ -74,14 +75,14 @@ class MoveOperations(Operations):
 
     async def plan_flatten(self, volume: VolumeRef) -> SpacePlan:
         """Makes the checks of ``flatten_volume``, with the same errors, and returns the space that it would need."""
-        return from_fields(SpacePlan, await self._about_volume(volume, "plan-flatten"))
+        return from_fields(SpacePlan, await self._about_volume(volume, commands.PlanFlatten()))
 
     async def cancel_move(self, volume: VolumeRef) -> list[Job]:
         """Undoes the unfinished move of a volume, also on a full or recovering cluster.
 
         It returns the jobs that take the volume back to its former class and redundancy; none if it is not moving.
         """
-        answer, jobs = await self._about_volume(volume, "cancel-move"), []
+        answer, jobs = await self._about_volume(volume, commands.CancelMove()), []
         if back := answer["class"]:
             jobs.append(Job(move_id(back["epoch"]), move_text(answer["name"], back["class"]), back["finished"]))
         if back := answer["redundancy"]:
@@ -90,21 +91,22 @@ class MoveOperations(Operations):
 
     async def cancel_flatten(self, volume: VolumeRef) -> bool:
         """Stops the flattening of a volume, and returns whether there was one. What it has copied stays."""
-        return bool((await self._about_volume(volume, "cancel-flatten"))["cancelled"])
+        return bool((await self._about_volume(volume, commands.CancelFlatten()))["cancelled"])
 
     async def _move_to_class(self, volume: VolumeRef, name: str) -> Job:
-        answer = await self._about_volume(volume, "move", **{"class": name})
+        answer = await self._about_volume(volume, commands.Move(disk_class=name))
         return Job(move_id(answer["epoch"]), move_text(answer["name"], name), answer["finished"])
 
-    async def _reshape(self, volume: VolumeRef, command: str, **fields: str) -> Job:
-        answer = await self._about_volume(volume, command, **fields)
+    async def _reshape(self, volume: VolumeRef, command: commands.OfVolume) -> Job:
+        answer = await self._about_volume(volume, command)
         return Job(answer["id"], answer["what"], finished=False)
 
-    async def _about_volume(self, volume: VolumeRef, command: str, **fields: str) -> Fields:
+    async def _about_volume(self, volume: VolumeRef, command: commands.OfVolume) -> Fields:
         """Returns the answer with the ``name`` that the volume had then."""
 
         async def send(target: Target) -> Fields:
-            answer = await self._scoped_order(command, room=ROW_BYTES, name=target.name, vid=target.vid, **fields)
+            command.name, command.vid = target.name, target.vid
+            answer = await self._scoped_order(command)
             return answer | {"name": target.name}
 
         try:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from sheepdog.management.base import PAGE_BYTES, Operations
+from sheepdog.management.base import Operations
 from sheepdog.management.records import VolumeRef
 from sheepdog.model.nvme import HostSecrets, checked_nqn
 from sheepdog.model.settings import HOST_SECRETS
+from sheepdog.wire import commands
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +46,7 @@ class NvmeOperations(Operations):
         :param address: the IP address of the host that will connect. A node on that host is preferred.
         """
         identity = (await self._find_volume(volume)).id
-        answer = await self._scoped_order("nvme-target", room=PAGE_BYTES // 3, identity=identity, address=address)
+        answer = await self._scoped_order(commands.NvmeTarget(identity=identity, address=address))
         places = (address.rpartition(":") for address in answer["portals"])
         portals = [Portal(host.strip("[]"), int(port)) for host, _, port in places]
         return NvmeTarget(answer["nqn"], answer["uuid"], answer["uuid"].replace("-", ""), portals, answer["silent"])
@@ -59,7 +60,7 @@ class NvmeOperations(Operations):
         :raises MemberTooOld: upgrade that member first.
         """
         text = "" if secrets is None else HostSecrets.parse(secrets).pack()
-        await self._order("host-secrets", host=checked_nqn(host), secrets=text)
+        await self._order(commands.HostSecrets(host=checked_nqn(host), secrets=text))
 
     async def list_hosts_with_secrets(self) -> list[str]:
         """Returns the NQNs of the hosts that must authenticate."""

@@ -16,6 +16,7 @@ from sheepdog.model.arguments import listed
 from sheepdog.model.retention import COUNT_MAX, Retention
 from sheepdog.model.settings import RUN, SCHEDULE, TASK, Change, batches
 from sheepdog.toolkit.volume_info import decode_name
+from sheepdog.wire import commands
 
 _SUBJECTS: dict[Literal["snapshots", "command"], str] = {"snapshots": SCHEDULE, "command": TASK}
 
@@ -94,7 +95,7 @@ class ScheduleOperations(Operations):
     async def _set(self, changes: Sequence[Change]) -> None:
         await self._check_tenants()
         for batch in batches(changes):
-            await self._scoped_order("set", changes=[list(change) for change in batch])
+            await self._scoped_order(commands.Set(changes=[list(change) for change in batch]))
 
     async def list_schedules(self) -> list[Schedule]:
         """Returns the schedules of snapshots and then those of commands, each ordered by name."""

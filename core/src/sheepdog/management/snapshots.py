@@ -8,10 +8,8 @@ from contextlib import suppress
 from sheepdog.errors import InvalidParameters, TagNotFound, VdiNotFound
 from sheepdog.management.base import (
     ATTEMPTS_MAX,
-    PAGE_BYTES,
     PAGE_ITEMS,
     PAGE_ITEMS_MAX,
-    ROW_BYTES,
     Target,
     all_pages,
     volume_name,
@@ -37,6 +35,7 @@ from sheepdog.model.arguments import listed
 from sheepdog.model.settings import DETAILS, INCOMPLETE, STREAM_RESTORE
 from sheepdog.model.snapshot_diff import ChangedRange, extend_merged
 from sheepdog.toolkit.volume_info import decode_name, encode_name
+from sheepdog.wire import commands
 
 GROUP_MAX = 256
 
@@ -68,12 +67,12 @@ class SnapshotOperations(VolumeOperations):
         volumes = listed(volumes)
         if not 0 < len(volumes) <= GROUP_MAX:
             raise InvalidParameters(f"a group snapshot takes 1 to {GROUP_MAX} volumes, not {len(volumes)}")
-        fields = {"tag": encode_name(tag), "exclusive": exclusive, "room": 1024 * len(volumes) + ROW_BYTES}
+        command = commands.Take(tag=encode_name(tag), exclusive=exclusive)
         for _ in range(ATTEMPTS_MAX):
             # The sheep compares ids here, not vids, so that snapshots by other operators cause no retries.
-            which = [await self._name_and_id(volume) for volume in volumes]
+            command.volumes = [await self._name_and_id(volume) for volume in volumes]
             with suppress(Changed):
-                return list(map(snapshot_of, (await self._scoped_order("take", volumes=which, **fields))["rows"]))
+                return list(map(snapshot_of, (await self._scoped_order(command))["rows"]))
         raise Changed("other operations keep renaming the volumes; try again")
 
     async def _name_and_id(self, volume: VolumeRef) -> list[bytes | str]:
@@ -124,14 +123,12 @@ class SnapshotOperations(VolumeOperations):
         :raises VdiExists: another volume has the name.
         :raises QuotaExceeded: the scope has no room for it.
         """
-        fields = {
-            "size": checked_size(size_bytes),
-            "exclusive": exclusive,
-            **self._new_volume(name, labels, disk_class),
-        }
+        command = commands.Clone(size=checked_size(size_bytes), exclusive=exclusive)
+        self._name_new(command, name, labels, disk_class)
 
         async def clone(target: Target) -> Fields:
-            return await self._scoped_order("clone", room=ROW_BYTES, snapshot=target.id, **fields)
+            command.snapshot = target.id
+            return await self._scoped_order(command)
 
         return volume_of(await self._with_snapshot(snapshot, clone))
 
@@ -147,12 +144,13 @@ class SnapshotOperations(VolumeOperations):
         :raises Incomplete: the volume is being filled.
         :raises Changed: the volume has another vid than the given one.
         """
-        how = {"force": force, "batch": batch, "pause": round(1000 * pause_s)}
+        command = commands.Rollback(force=force, batch=batch, pause=round(1000 * pause_s))
 
         async def roll_back(target: Target) -> Rollback:
             async def replace(working: Target) -> Fields:
-                which = {"name": target.name, "id": target.number, "tag": target.tag, "base": target.vid}
-                return await self._scoped_order("rollback", vid=vid or working.vid, **which, **how)
+                command.name, command.id, command.tag = target.name, target.number, target.tag
+                command.base, command.vid = target.vid, vid or working.vid
+                return await self._scoped_order(command)
 
             note = await self._interrupted_restore(target.name)
             try:
@@ -163,7 +161,7 @@ class SnapshotOperations(VolumeOperations):
                 answer = await replace(Target(target.name, 0))
             if note:
                 expected, changes = [[target.name, None, note]], [[INCOMPLETE, target.name, None, None]]
-                await self._scoped_order("if", expect=expected, changes=changes)
+                await self._scoped_order(commands.If(expect=expected, changes=changes))
             return Rollback(answer["vid"], answer.get("keys") == "snapshot", freeing_job(answer["gone"]))
 
         return await self._with_snapshot(snapshot, roll_back)
@@ -216,5 +214,5 @@ class SnapshotOperations(VolumeOperations):
         if after is not None and not (after.isascii() and after.isdecimal() and len(after) < 19):
             raise InvalidParameters(f"{after!r:.40} is not the 'next' of a page")
         new, old = [(await self._snapshot_row(one))["identity"] for one in (snapshot, base)]
-        answer = await self._scoped_order("changes", room=PAGE_BYTES, snapshot=new, base=old, offset=int(after or 0))
+        answer = await self._scoped_order(commands.Changes(snapshot=new, base=old, offset=int(after or 0)))
         return Page([Extent(*one) for one in answer["ranges"]], str(answer["next"]) if answer["next"] else None)

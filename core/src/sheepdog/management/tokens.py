@@ -19,6 +19,7 @@ from sheepdog.model.settings import TOKEN, Change
 from sheepdog.model.tokens import REVOKED_TEXT, digest_of, has_terms, pack_token, unpack_token, valid_token
 from sheepdog.model.tokens import Token as Token
 from sheepdog.toolkit.volume_info import decode_name, encode_name
+from sheepdog.wire import commands
 
 NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9.-]{0,63}"
 LIFETIME_S_MAX = 100 * 365 * 86400
@@ -80,11 +81,11 @@ class TokenOperations(Operations):
         )  # fmt: skip
         version, text = await self._token_setting(name)
         if has_terms(token):
-            await self._order("tenants")
+            await self._order(commands.Tenants())
         if (before := unpack_token(name, text)) is None or before.is_expired(now):
             try:
                 change = Change(TOKEN, name.encode(), pack_token(token, digest_of(secret)), version)
-                await self._order("set", changes=[list(change)])
+                await self._order(commands.Set(changes=[list(change)]))
                 return secret
             except Changed:
                 if await self.check_token(secret) is not None:
@@ -106,7 +107,7 @@ class TokenOperations(Operations):
         if text == REVOKED_TEXT and not missing_ok:
             raise NotFound(f"there is no token named {name}")
         if version:  # also if it is revoked: this may repeat a call that did not wait for all members
-            await self._order("set", changes=[list(Change(TOKEN, name.encode(), REVOKED_TEXT))])
+            await self._order(commands.Set(changes=[list(Change(TOKEN, name.encode(), REVOKED_TEXT))]))
 
     async def check_token(self, token: str) -> Token | None:
         """Returns what a token allows, or ``None`` if it is not valid."""

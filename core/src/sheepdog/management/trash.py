@@ -5,11 +5,12 @@ from __future__ import annotations
 from math import ceil
 
 from sheepdog.errors import InvalidParameters
-from sheepdog.management.base import ROW_BYTES, Operations, checked_id, volume_name
+from sheepdog.management.base import Operations, checked_id, volume_name
 from sheepdog.management.jobs import freeing_job
 from sheepdog.management.records import ById, Job, Volume, volume_of
 from sheepdog.model.settings import TRASH_RETENTION, TRASHED
 from sheepdog.model.trash import RETENTION_MAX_S, Trashed, retention_of
+from sheepdog.wire import commands
 
 
 class TrashOperations(Operations):
@@ -23,7 +24,7 @@ class TrashOperations(Operations):
         """Sets how long volumes that are deleted from now on stay in the trash, at most 365 days. 0 turns it off."""
         if not 0 <= seconds <= RETENTION_MAX_S:
             raise InvalidParameters(f"the trash keeps volumes for at most {RETENTION_MAX_S // 86400} days")
-        await self._order("trash-retention", seconds=ceil(seconds))
+        await self._order(commands.TrashRetention(seconds=ceil(seconds)))
 
     async def list_trash(self) -> list[Trashed]:
         """Returns the volumes in the trash, in the order of their deletion."""
@@ -39,9 +40,9 @@ class TrashOperations(Operations):
         :raises VdiNotFound: the trash has no such volume.
         :raises VdiExists: another volume has the name.
         """
-        which = {"identity": checked_id(volume.id), "name": volume_name(name) if name else b""}
+        command = commands.Restore(identity=checked_id(volume.id), name=volume_name(name) if name else b"")
         await self._check_tenants()
-        return volume_of(await self._scoped_order("restore", room=ROW_BYTES, **which))
+        return volume_of(await self._scoped_order(command))
 
     async def purge_volume(self, volume: ById | Volume | Trashed) -> Job:
         """Permanently deletes a volume that is in the trash, and returns the job that frees its space.
@@ -52,4 +53,4 @@ class TrashOperations(Operations):
         """
         vid = volume.vid if isinstance(volume, Trashed) else 0
         await self._check_tenants()
-        return freeing_job((await self._scoped_order("purge", identity=checked_id(volume.id), vid=vid))["vid"])
+        return freeing_job((await self._scoped_order(commands.Purge(identity=checked_id(volume.id), vid=vid)))["vid"])

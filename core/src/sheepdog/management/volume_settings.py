@@ -15,6 +15,7 @@ from sheepdog.model import labels as label_rules
 from sheepdog.model.arguments import listed
 from sheepdog.model.rates import BURST_S_MAX, BURST_S_MIN, PER_SECOND_MAX, Rate, unpack_rate
 from sheepdog.model.settings import CACHE, LABELS, LIMIT, REPLICATED_ONLY, WRITE_BACK, Change
+from sheepdog.wire import commands
 
 
 class SettingOperations(VolumeOperations):
@@ -94,7 +95,9 @@ class SettingOperations(VolumeOperations):
     async def _store(self, target: Target, change: Change) -> bool:
         """Stores a setting if the volume is still the target. Returns whether it was."""
         try:
-            answer = await self._scoped_order("if", expect=[[target.name, target.vid, None]], changes=[list(change)])
+            answer = await self._scoped_order(
+                commands.If(expect=[[target.name, target.vid, None]], changes=[list(change)])
+            )
         except SheepTooOld:
-            answer = await self._order("set", changes=[list(change)])
+            answer = await self._order(commands.Set(changes=[list(change)]))
         return "differ" not in answer

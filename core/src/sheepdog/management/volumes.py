@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 
 from sheepdog.errors import ConfigError, InvalidParameters, TagNotFound, VdiExists, VdiLocked, VdiNotFound
-from sheepdog.management.base import PAGE_ITEMS, PAGE_ITEMS_MAX, ROW_BYTES, Operations, Target, all_pages, volume_name
+from sheepdog.management.base import PAGE_ITEMS, PAGE_ITEMS_MAX, Operations, Target, all_pages, volume_name
 from sheepdog.management.errors import Changed, NotPermitted, SheepTooOld
 from sheepdog.management.jobs import freeing_job
 from sheepdog.management.records import Fields, Job, Page, Snapshot, Volume, VolumeRef, snapshot_of, volume_of
@@ -19,6 +19,7 @@ from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.sizes import format_size
 from sheepdog.model.temporary_snapshots import is_temporary
 from sheepdog.toolkit.volume_info import encode_name
+from sheepdog.wire import commands
 
 
 class VolumeOperations(Operations):
@@ -51,30 +52,32 @@ class VolumeOperations(Operations):
         :raises QuotaExceeded: the scope has no room for it.
         """
         policy = checked_redundancy(redundancy)
-        fields = {
-            "size": checked_size(size_bytes), "copies": policy.copies, "policy": policy.policy,
-            "shift": _shift(object_bytes), "hyper": hyper, "write_back": write_back, "exclusive": exclusive,
-            **self._new_volume(name, labels, disk_class or None),
-        }  # fmt: skip
+        command = commands.Create(
+            size=checked_size(size_bytes), copies=policy.copies, policy=policy.policy, shift=_shift(object_bytes),
+            hyper=hyper, write_back=write_back, exclusive=exclusive,
+        )  # fmt: skip
+        self._name_new(command, name, labels, disk_class or None)
         if passphrase is None:
-            return volume_of(await self._scoped_order("create", room=ROW_BYTES, **fields))
+            return volume_of(await self._scoped_order(command))
         from sheepdog.management import encryption
 
         passphrase = passphrase.encode() if isinstance(passphrase, str) else passphrase
-        object_bytes = object_bytes or (await self._scoped_order("defaults"))["object"]
-        luks = await self._channel.compute(partial(encryption.new_header, passphrase, object_bytes, os.urandom))
-        row = await self._scoped_order("create", room=ROW_BYTES, luks=luks, **fields)
+        object_bytes = object_bytes or (await self._scoped_order(commands.Defaults()))["object"]
+        command.luks = await self._channel.compute(partial(encryption.new_header, passphrase, object_bytes, os.urandom))
+        row = await self._scoped_order(command)
         if "luks" in row and not await self._channel.compute(partial(encryption.opens, row["luks"], passphrase)):
             raise VdiExists(f"the volume {name} exists, and has another passphrase")
         return volume_of(row)
 
-    def _new_volume(self, name: str, labels: Mapping[str, str] | None, disk_class: str | None) -> Fields:
+    def _name_new(
+        self, command: commands.Making, name: str, labels: Mapping[str, str] | None, disk_class: str | None
+    ) -> None:
         """The name, labels and class of a new volume, as the fields of a command."""
         wanted = {**self._scope.labels, **checked_labels(labels or {})}
         self._check_name(name)
         self._check_labels(wanted)
-        fields = {"name": volume_name(name), "labels": packed_labels(wanted) or ""}
-        return fields if disk_class is None else fields | {"class": class_name(disk_class)}
+        command.name, command.labels = volume_name(name), packed_labels(wanted) or ""
+        command.disk_class = None if disk_class is None else class_name(disk_class)
 
     def _check_name(self, name: str) -> None:
         if not self._scope.allows_name(name):
@@ -121,7 +124,7 @@ class VolumeOperations(Operations):
         size = checked_size(size_bytes)
 
         async def resize(target: Target) -> Fields:
-            return await self._scoped_order("resize", room=ROW_BYTES, name=target.name, vid=target.vid, size=size)
+            return await self._scoped_order(commands.Resize(name=target.name, vid=target.vid, size=size))
 
         return volume_of(await self._with_volume(volume, resize))
 
@@ -134,14 +137,16 @@ class VolumeOperations(Operations):
         self._check_name(name)
 
         async def rename(target: Target) -> None:
-            await self._scoped_order("rename", name=target.name, vid=target.vid, new=new)
+            await self._scoped_order(commands.Rename(name=target.name, vid=target.vid, new=new))
 
         try:
             await self._with_volume(volume, rename)
         except VdiNotFound:
             if not isinstance(volume, str) or self._scope.restricted:
                 raise
-            await self._order("rename", name=volume_name(volume), new=new)  # the name may have only snapshots left
+            await self._order(
+                commands.Rename(name=volume_name(volume), new=new)
+            )  # the name may have only snapshots left
 
     async def delete_volume(
         self,
@@ -203,9 +208,17 @@ class VolumeOperations(Operations):
     async def _delete(self, target: Target, force: bool, batch: int, pause_s: float, **more: bool) -> int:
         """Returns the vid whose objects are being freed; 0 if the volume went into the trash."""
         answer = await self._scoped_order(
-            "delete", name=target.name, id=target.number, tag=target.tag, vid=target.vid, force=force, batch=batch,
-            pause=round(1000 * pause_s), **more,
-        )  # fmt: skip
+            commands.Delete(
+                name=target.name,
+                id=target.number,
+                tag=target.tag,
+                vid=target.vid,
+                force=force,
+                batch=batch,
+                pause=round(1000 * pause_s),
+                **more,
+            )
+        )
         return int(answer["vid"])
 
     async def held_bytes(self) -> int:
@@ -213,14 +226,16 @@ class VolumeOperations(Operations):
 
         What an operator has made in the scope does not count.
         """
-        return int((await self._scoped_order("quota"))["held"])
+        return int((await self._scoped_order(commands.Quota()))["held"])
 
     async def volume_users(self, volume: VolumeRef) -> list[str]:
         """Describes up to ten clients that have the volume open on any node."""
         return await self._with_volume(volume, self._users)
 
     async def _users(self, target: Target) -> list[str]:
-        answer = await self._scoped_order("users", name=target.name, id=target.number, tag=target.tag, vid=target.vid)
+        answer = await self._scoped_order(
+            commands.Users(name=target.name, id=target.number, tag=target.tag, vid=target.vid)
+        )
         return list(answer["users"])
 
 

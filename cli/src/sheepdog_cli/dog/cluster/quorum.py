@@ -14,9 +14,10 @@ from typing import Annotated, Any, TypeAlias
 
 from typer import Option, Typer
 
-from sheepdog.client.orders import order
+from sheepdog.client.orders import send
 from sheepdog.errors import ConfigError, ProtocolError, TransportError
 from sheepdog.model.plural import plural
+from sheepdog.wire import commands
 from sheepdog_cli.dog.cluster.admin import force_start
 from sheepdog_cli.dog.cluster.ask_members import SIDE_BY_SIDE, member_connection
 from sheepdog_cli.dog.management import failing
@@ -26,7 +27,6 @@ from sheepdog_cli.sheep.setup.voters import balance
 
 JOIN_S = 90.0
 LOOK_S = 0.5
-ROOM_BYTES = 64 << 10
 
 Answer: TypeAlias = dict[str, Any]  # Any: what the command ``quorum`` returns
 
@@ -46,7 +46,7 @@ def restore_quorum(
             sys.stdout.write("The cluster has a quorum and is running. Nothing was changed.\n")
             return
         newest = max(survivors, key=lambda node: survivors[node]["epoch"])
-        facts = _ask(session, newest, "quorum", present=list(survivors)) or survivors[newest]
+        facts = _ask(session, newest, commands.Quorum(present=list(survivors))) or survivors[newest]
         server = _choose_server(list(survivors.values()), facts["voters"])
         lost = [node for node in facts["members"] if node not in survivors]
         _warn(facts, list(survivors), lost)
@@ -56,7 +56,7 @@ def restore_quorum(
             confirm(QUESTION)
         for node in sorted(survivors, key=lambda node: survivors[node]["answers_at"] != server):
             if not _is_member(session, node):
-                _ask(session, node, "restore-quorum", server=server)
+                _ask(session, node, commands.RestoreQuorum(server=server))
         if not all(answer["serving"] for answer in _await_members(session, survivors)):
             force_start(session, force=True)
         voters = balance(session).voters
@@ -65,11 +65,11 @@ def restore_quorum(
     sys.stdout.write("'dog cluster census' lists the volumes that lack data.\n")
 
 
-def _ask(session: Session, node: str, command: str, **fields: object) -> Answer | None:
+def _ask(session: Session, node: str, command: commands.Quorum | commands.RestoreQuorum) -> Answer | None:
     """Returns ``None`` if the node does not answer."""
     try:
         with member_connection(session, node) as connection:
-            answer = order(connection.request, command, room=ROOM_BYTES, **fields)
+            answer = send(connection.request, command)
     except (TransportError, ProtocolError):
         return None
     if answer is None:
@@ -78,7 +78,7 @@ def _ask(session: Session, node: str, command: str, **fields: object) -> Answer 
 
 
 def _is_member(session: Session, node: str) -> bool:
-    return bool((_ask(session, node, "quorum") or {}).get("admitted"))
+    return bool((_ask(session, node, commands.Quorum()) or {}).get("admitted"))
 
 
 def _settled_survivors(session: Session) -> dict[str, Answer]:
@@ -95,14 +95,14 @@ def _settled_survivors(session: Session) -> dict[str, Answer]:
 
 def _survivors(session: Session) -> dict[str, Answer]:
     """The contacted node first, and then all others that the last epochs of those name, if they answer."""
-    first = _ask(session, session.address, "quorum")
+    first = _ask(session, session.address, commands.Quorum())
     if first is None:
         fail(f"The sheep at {session.address} does not answer. Start it, also if it cannot join.")
     found, asked = {first["node"]: first}, {first["node"]}
     while others := sorted({node for answer in found.values() for node in answer["members"]} - asked):
         asked.update(others)
         with ThreadPoolExecutor(SIDE_BY_SIDE) as threads:
-            answers = list(threads.map(lambda node: _ask(session, node, "quorum"), others))
+            answers = list(threads.map(lambda node: _ask(session, node, commands.Quorum()), others))
         found |= {node: answer for node, answer in zip(others, answers, strict=True) if answer}
     return found
 
@@ -142,7 +142,7 @@ def _await_members(session: Session, survivors: Iterable[str]) -> list[Answer]:
     sys.stdout.flush()
     end = time.monotonic() + JOIN_S
     while True:
-        answers = {node: _ask(session, node, "quorum") or {} for node in survivors}
+        answers = {node: _ask(session, node, commands.Quorum()) or {} for node in survivors}
         absent = [node for node, answer in answers.items() if not answer.get("admitted")]
         if not absent and not any(answer["exchanging"] for answer in answers.values()):
             return list(answers.values())

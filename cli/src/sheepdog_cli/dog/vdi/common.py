@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from sheepdog.client import volume
 from sheepdog.errors import RequestError, SheepdogError, TransportError
+from sheepdog.wire import commands
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.session import (
     EXIT_FAILURE,
@@ -188,10 +189,10 @@ def choose_redundancy(session: Session, policy: int, name: str | None, failure: 
     :param failure: what did not come about if it cannot know, the begin of the line that says why.
     :raises Quit: it cannot.
     """
-    from sheepdog.client.orders import order
+    from sheepdog.client.orders import send
 
     try:
-        answer = order(session.call, "coding", policy=policy, plugin=name or "")
+        answer = send(session.call, commands.Coding(policy=policy, plugin=name or ""))
     except RequestError as error:
         fail(f"{failure}: {error}")
     except TransportError:

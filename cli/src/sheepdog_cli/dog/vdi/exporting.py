@@ -18,6 +18,7 @@ from sheepdog.client import orders
 from sheepdog.client.remote_volumes import ClusterVolumes
 from sheepdog.errors import RequestError, SheepdogError
 from sheepdog.model.timestamps import unix_time
+from sheepdog.wire import commands
 from sheepdog.wire.remote_volumes import DATA_BYTES_MAX
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
@@ -110,7 +111,7 @@ def _frozen(
     _clear_abandoned(session, volumes, name)
     tag = TAG + secrets.token_hex(8).encode()
     try:
-        orders.order(session.call, "snapshot", names=[name], tag=tag, room=16 * 1024)
+        orders.send(session.call, commands.Snapshot(names=[name], tag=tag))
         with _closed(open_remote(session, volumes, shown, Selector(tag=tag), secret=secret, read_only=True)) as opened:
             yield opened
     finally:

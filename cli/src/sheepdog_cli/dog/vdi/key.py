@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 from typer import Argument, Typer
 
 from sheepdog.client import volume
-from sheepdog.client.orders import order
+from sheepdog.client.orders import send
 from sheepdog.errors import ConfigError, InvalidParameters, RequestError, TransportError
+from sheepdog.wire import commands
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import print_json
@@ -164,7 +165,7 @@ def unload(session: Session, shown: VolumeName) -> None:
 def _ask_sheep(session: Session, header: Header, **fields: Any) -> bool:  # Any: as of ``order``
     """Whether the sheep had the key."""
     try:
-        answer = order(session.call, "key", mark=header.mark, **fields)
+        answer = send(session.call, commands.Key(mark=header.mark, **fields))
     except RequestError as error:
         fail(str(error), EXIT_FAILURE)
     except TransportError:

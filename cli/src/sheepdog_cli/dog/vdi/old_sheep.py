@@ -11,13 +11,14 @@ from contextlib import suppress
 from dataclasses import replace
 
 from sheepdog.client import volume
-from sheepdog.client.orders import change_settings, order
+from sheepdog.client.orders import change_settings, send
 from sheepdog.encryption.mark import header_bytes
 from sheepdog.errors import RequestError, SheepdogError, TransportError
 from sheepdog.model import labels
 from sheepdog.model.inode import ENCRYPTED
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.settings import LABELS, Change
+from sheepdog.wire import commands
 from sheepdog_cli.dog.session import Session, fail, name_bytes
 from sheepdog_cli.dog.vdi.common import complain_object, failing_with
 
@@ -81,7 +82,7 @@ def snapshot_together(session: Session, names: Sequence[str], tag: bytes) -> lis
 
     :raises Quit: the sheep cannot do that; said on stderr.
     """
-    answer = order(session.call, "snapshot", names=[name_bytes(name) for name in names], tag=tag, room=16 * 1024)
+    answer = send(session.call, commands.Snapshot(names=[name_bytes(name) for name in names], tag=tag))
     if answer is None:
         fail("This sheep runs a release that can snapshot only one volume at a time")
     return [(vid, frozen) for vid, frozen in answer["vids"]]

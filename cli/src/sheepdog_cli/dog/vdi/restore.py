@@ -31,6 +31,7 @@ from sheepdog.model.inode import PLAIN, InodeHeader
 from sheepdog.model.overlays import volume_of
 from sheepdog.model.policy import redundancy_text
 from sheepdog.model.settings import ATTACHED, INCOMPLETE, OF_VOLUMES, STREAM_RESTORE, Change
+from sheepdog.wire import commands
 from sheepdog.wire.opcodes import Flag
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
@@ -149,7 +150,7 @@ def _restore(
 def _takes_orders(session: Session, shown: str) -> bool:
     """A sheep that does not is asked for nothing that the original dog does not ask for."""
     try:
-        return orders.order(session.call, "users", name=name_bytes(shown), id=0, tag=b"") is not None
+        return orders.send(session.call, commands.Users(name=name_bytes(shown), id=0, tag=b"")) is not None
     except orders.OrderRefused:
         return True
 

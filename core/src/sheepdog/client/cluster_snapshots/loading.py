@@ -21,6 +21,7 @@ from sheepdog.model.inode import InodeHeader
 from sheepdog.model.policy import redundancy_text
 from sheepdog.model.trash import NAME_PREFIX
 from sheepdog.model.vid_lists import pack_numbers
+from sheepdog.wire import commands
 from sheepdog.wire.opcodes import Flag, Op
 
 VDIS_MAX = (1 << 24) - 1  # numbers are 1 to this
@@ -135,7 +136,7 @@ def _bury(call: Call, headers: list[InodeHeader]) -> None:
         length = max((header.vdi_id - first) % VDIS_MAX for header in its) if name else 0
         if length > len(its) + GAP_MAX:
             numbers = pack_numbers(sorted(header.vdi_id for header in its))
-            if orders.order(call, "locate", name=name, vids=numbers) is not None:
+            if orders.send(call, commands.Locate(name=name, vids=numbers)) is not None:
                 continue
             if length > GAP_OLD_SHEEP_MAX:
                 raise FarmError(f"{os.fsdecode(name)} was renamed, and this sheep is too old to load it; upgrade it")

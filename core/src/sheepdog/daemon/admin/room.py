@@ -10,7 +10,6 @@ from sheepdog.contracts.overview import VolumeSpace
 from sheepdog.contracts.services import Clock, Executor
 from sheepdog.daemon.admin.headers import VolumeHeaders
 from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, unsafe
-from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ConfigError, InvalidParameters, StoreFull
@@ -19,6 +18,7 @@ from sheepdog.model.disk_classes import class_name
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.sizes import format_size
+from sheepdog.wire import commands
 
 MEASURE_S = 5.0
 GRANT_S = 5.0  # for so long a look at the disks holds
@@ -60,7 +60,6 @@ class Room:
         self._executor = executor
         self._clock = clock
         self._grants: dict[str, tuple[int, float]] = {}  # by class: the bytes that are left, and until when
-        self.handlers = {"plan-copy": self._plan_copy, "headroom": self._tell_headroom}
 
     async def sizes(self, vids: Sequence[int]) -> dict[int, Sizes]:
         """Of these volumes and snapshots. One whose objects cannot be counted now counts with its whole size.
@@ -133,23 +132,21 @@ class Room:
         room, node = min(disks, default=(0, ""))
         return max(room, 0), f"a disk of {node} is more than {CROWDED * 100:.0f} % full" if room < 0 else ""
 
-    async def _tell_headroom(self, fields: Fields) -> Fields:
-        """The command ``headroom``."""
-        room, crowded = await self._headroom(class_name(messages.text(fields, "class")))
+    async def tell_headroom(self, command: commands.Headroom) -> Fields:
+        room, crowded = await self._headroom(class_name(command.disk_class))
         return {"bytes": room, "crowded": crowded}
 
-    async def _plan_copy(self, fields: Fields) -> Fields:
-        """The command ``plan-copy``."""
-        state, text = self._state, messages.text(fields, "redundancy")
+    async def plan_copy(self, command: commands.PlanCopy) -> Fields:
+        state, text = self._state, command.redundancy
         try:
             wanted = CopyPolicy.parse(text) if text else CopyPolicy(state.copies, state.copy_policy)
         except ConfigError as error:
             raise InvalidParameters(str(error)) from None
-        size, exact = messages.integer(fields, "bytes"), not (state.thin and fields.get("sparse"))
-        for sizes in (await self.sizes([vid])).values() if (vid := messages.integer(fields, "vid")) else ():
+        size, exact = command.size_bytes, not (state.thin and command.sparse)
+        for sizes in (await self.sizes([vid])).values() if (vid := command.vid) else ():
             size, exact = size + sizes.real, exact and sizes.exact
         needed = size * stretch(wanted, state.ring.zones)
-        return asdict(await self.plan(needed, class_name(messages.text(fields, "class")), exact=exact))
+        return asdict(await self.plan(needed, class_name(command.disk_class), exact=exact))
 
 
 def stretch(redundancy: CopyPolicy, zones: int) -> float:

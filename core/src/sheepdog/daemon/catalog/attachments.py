@@ -27,7 +27,6 @@ import cbor2
 from sheepdog.daemon.catalog.deletions import to_delete
 from sheepdog.daemon.catalog.portals import Portals
 from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
-from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.transfer import RETRY_S, WAIT_S
 from sheepdog.daemon.interfaces import Gateway, PeerCaller
@@ -41,6 +40,7 @@ from sheepdog.model.settings import ATTACHED, HOST_SECRETS, IDENTITY, RENAMING, 
 from sheepdog.model.stable_ids import stable_id
 from sheepdog.model.vdi_lookup import LookupResult
 from sheepdog.toolkit.volume_info import decode_name
+from sheepdog.wire import commands
 from sheepdog.wire.extensions import ATTACHMENTS, AttachmentStep
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER
@@ -114,17 +114,15 @@ class VolumeAttachments:
 
     # ---- management commands
 
-    async def attach(self, fields: Fields, review: Review | None = None) -> Fields:
-        """The command ``attach``."""
-        host, shared = self._host(messages.text(fields, "host")), bool(fields.get("shared"))
+    async def attach(self, command: commands.Attach, review: Review | None = None) -> Fields:
+        host, shared = self._host(command.host), command.shared
         if is_loopback(host) and all(node.id.host != host for node in self._state.members):
             raise InvalidParameters(f"{host} is a loopback address; give the address that 'dog node list' shows")
         await self._state.require(Feature.ATTACHMENTS)
-        return await self._change(fields, lambda now: (now or Attachments()).with_host(host, shared=shared), review)
+        return await self._change(command, lambda now: (now or Attachments()).with_host(host, shared=shared), review)
 
-    async def detach(self, fields: Fields, review: Review | None = None) -> Fields:
-        """The command ``detach``."""
-        host = None if fields.get("all") else self._host(messages.text(fields, "host"))
+    async def detach(self, command: commands.Detach, review: Review | None = None) -> Fields:
+        host = None if command.all else self._host(command.host)
 
         def change(now: Attachments | None) -> Attachments:
             if now is None:
@@ -134,30 +132,32 @@ class VolumeAttachments:
                 )
             return Attachments() if host is None else now.without_host(host)
 
-        return await self._change(fields, change, review)
+        return await self._change(command, change, review)
 
-    async def unrestrict(self, fields: Fields, review: Review | None = None) -> Fields:
-        """The command ``unrestrict``."""
+    async def unrestrict(self, command: commands.Unrestrict, review: Review | None = None) -> Fields:
 
         def change(now: Attachments | None) -> None:
             if now is not None and now.hosts:
                 raise VdiLocked(f"it is attached to {', '.join(now.hosts)}; detach all hosts first")
 
-        return await self._change(fields, change, review)
+        return await self._change(command, change, review)
 
     def _host(self, given: str) -> str:
         """The host that a command names; by default the one that sent it."""
         return canonical_host(given or ASKED_FROM.get() or self._state.me.id.host)
 
     async def _change(
-        self, fields: Fields, change: Callable[[Attachments | None], Attachments | None], review: Review | None
+        self,
+        command: commands.OfVolume,
+        change: Callable[[Attachments | None], Attachments | None],
+        review: Review | None,
     ) -> Fields:
-        name = messages.octets(fields, "name")
+        name = command.name
         await self._settings.complete()
         async with self._vdis.sections.exclusive() as section:
             found = await self._vdis.lookup(section, name)
             vid = to_delete(found)  # also of a volume whose inode is unavailable
-            expect_vid(messages.integer(fields, "vid"), vid)
+            expect_vid(command.vid, vid)
             before = self.of(name)
             after = change(before)
             more = [] if review is None else review(name, before, after)
@@ -182,9 +182,8 @@ class VolumeAttachments:
     async def _ask_portals(self) -> dict[NodeId, list[str]]:
         return (await self._gather(AttachmentStep.PORTALS, str))[0]
 
-    async def set_secrets(self, fields: Fields) -> Fields:
-        """The command ``host-secrets``."""
-        host, given = checked_nqn(messages.text(fields, "host")), messages.text(fields, "secrets")
+    async def set_secrets(self, command: commands.HostSecrets) -> Fields:
+        host, given = checked_nqn(command.host), command.secrets
         text = HostSecrets.parse(given).pack() if given else None
         await self._state.require(Feature.ATTACHMENTS)
         await self._settings.complete()
@@ -255,13 +254,12 @@ class VolumeAttachments:
     def _hosts_here(self) -> list[tuple[int, str]]:
         return [(vid, host or self._state.me.id.host) for vid, host in self._vdis.opened.hosts()]
 
-    async def hosts(self, fields: Fields) -> Fields:
-        """The command ``hosts``."""
+    async def hosts(self, command: commands.Hosts) -> Fields:
         told, silent = await self._gather(AttachmentStep.HOSTS, lambda pair: (int(pair[0]), str(pair[1])))
         pairs = [pair for its in told.values() for pair in its] + self._hosts_here()
         for known in self._state.vdis.with_locks():
             pairs += [(known.vid, node.host) for node in known.lock_owners]
-        return {"silent": silent, **_page(pairs, messages.integer(fields, "after"))}
+        return {"silent": silent, **_page(pairs, command.after)}
 
     async def _gather(self, step: AttachmentStep, parse: Callable[[Any], T]) -> tuple[dict[NodeId, list[T]], list[str]]:
         """The entries that the other members list for a step, and the members that did not answer in time."""

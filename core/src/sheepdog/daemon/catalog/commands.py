@@ -1,7 +1,7 @@
 """VOLUME_ORDER: management commands that the sheep applies to the present state, under the cluster-wide lock.
 
-Requests and answers are CBOR maps, and docs/reference/wire-protocol.md#management-commands lists their fields. ``do``
-names the command. An answer with ``result`` is a refusal. Packages above this one register theirs with ``add``.
+Requests and answers are CBOR maps. ``do`` names the command, and ``wire.commands`` declares its fields. An
+answer with ``result`` is a refusal. Packages above this one register theirs with ``add``.
 """
 
 from __future__ import annotations
@@ -10,11 +10,12 @@ import logging
 import reprlib
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import cbor2
 from anyio.lowlevel import checkpoint
 
+from sheepdog.contracts.command_fields import Command
 from sheepdog.daemon.catalog.attachments import VolumeAttachments
 from sheepdog.daemon.catalog.conditional_commands import ConditionalCommands
 from sheepdog.daemon.catalog.deletions import to_delete
@@ -24,17 +25,17 @@ from sheepdog.daemon.catalog.rollback_keys import Keys, keep_keys
 from sheepdog.daemon.catalog.unmapped_objects import UnmappedObjects
 from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
-from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.sections import Section
 from sheepdog.daemon.metadata.changes import requested_changes
 from sheepdog.daemon.metadata.codings import Codings
 from sheepdog.daemon.requests.decoding import command_of, decode
-from sheepdog.errors import InvalidParameters, ProtocolError, SheepdogError, TagNotFound
+from sheepdog.errors import InvalidParameters, SheepdogError, TagNotFound
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.inode import InodeHeader, check_name
 from sheepdog.model.settings import ATTACHED, HOST_SECRETS, INCOMPLETE, TOKEN
 from sheepdog.model.trash import check_not_reserved
 from sheepdog.model.vdi_lookup import LookupResult, Outcome
+from sheepdog.wire import commands
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result
 
@@ -43,12 +44,12 @@ logger = logging.getLogger(__name__)
 WHY_BYTES_MAX = 2000
 SETTINGS_BYTES_MAX = 64 * 1024  # in one answer
 AT_ONCE = 256  # settings that are looked at without a break
-U32_MAX = 0xFFFFFFFF
 _NAME = reprlib.Repr()  # shortens whatever a client has sent in place of a name
 _NAME.maxother = 300
 
 Fields: TypeAlias = dict[str, Any]  # Any: what CBOR carries
-Handler: TypeAlias = Callable[[Fields], Awaitable[Fields]]
+Handler: TypeAlias = Callable[[Any], Awaitable[Fields]]  # Any: the command for which it was added
+C = TypeVar("C", bound=Command)
 
 
 class Which(NamedTuple):
@@ -92,7 +93,7 @@ class Commands:
         unmapped: UnmappedObjects,
         keys: VolumeKeys,
         attachments: VolumeAttachments,
-        report: Callable[[Fields], Awaitable[Fields]],
+        report: Handler,
     ) -> None:
         """:param report: does ``job``."""
         self._vdis = vdis
@@ -101,55 +102,51 @@ class Commands:
         self.renames = renames
         self._unmapped = unmapped
         self._keys = keys
-        self._any_status: set[str] = set()
         self.into_trash: Callable[[Section, LookupResult], Awaitable[bool]] | None = None
-        self.gate: Callable[[str, Fields, Handler], Awaitable[Fields]] = lambda _, fields, handler: handler(fields)
+        self.gate: Callable[[Command, Handler], Awaitable[Fields]] = lambda command, handler: handler(command)
         """Every command passes here on its way to its handler."""
-        self._known: dict[str, Handler] = {
-            "users": self._users,
-            "delete": self._delete,
-            "rollback": self._rollback,
-            "coding": self._coding,
-            "key": self._key,
-            "rename": self._rename,
-            "locate": renames.locate,
-            "attributes": renames.attributes.serve_member,
-            "objects": unmapped.search.serve_member,
-            "find-attributes": renames.attributes.serve_cluster,
-            "if": ConditionalCommands(vdis, self.together, unmapped).serve,
-            "snapshot": self._snapshot,
-            "job": report,
-            "settings": self.settings,
-            "set": self._set,
-            "attach": attachments.attach,
-            "detach": attachments.detach,
-            "unrestrict": attachments.unrestrict,
-            "hosts": attachments.hosts,
-            "nvme-target": attachments.portals.target,
-            "host-secrets": attachments.set_secrets,
-        }
+        self._known: dict[str, tuple[type[Command], Handler]] = {}
+        self.add(commands.Users, self._users)
+        self.add(commands.Delete, self._delete)
+        self.add(commands.Rollback, self._rollback)
+        self.add(commands.Coding, self._coding)
+        self.add(commands.Key, self._key)
+        self.add(commands.Rename, self._rename)
+        self.add(commands.Locate, renames.locate)
+        self.add(commands.Attributes, renames.attributes.serve_member)
+        self.add(commands.Objects, unmapped.search.serve_member)
+        self.add(commands.FindAttributes, renames.attributes.serve_cluster)
+        self.add(commands.If, ConditionalCommands(vdis, self.together, unmapped).serve)
+        self.add(commands.Snapshot, self._snapshot)
+        self.add(commands.Job, report)
+        self.add(commands.Settings, self.settings)
+        self.add(commands.Set, self._set)
+        self.add(commands.Attach, attachments.attach)
+        self.add(commands.Detach, attachments.detach)
+        self.add(commands.Unrestrict, attachments.unrestrict)
+        self.add(commands.Hosts, attachments.hosts)
+        self.add(commands.NvmeTarget, attachments.portals.target)
+        self.add(commands.HostSecrets, attachments.set_secrets)
 
-    def add(self, command: str, handler: Handler, *, any_status: bool = False) -> None:
-        """Makes ``await handler(fields)`` answer a command.
+    def add(self, kind: type[C], handler: Callable[[C], Awaitable[Fields]]) -> None:
+        """Makes ``await handler(command)`` answer that kind of command."""
+        assert kind.do not in self._known, f"the command {kind.do} has two handlers"
+        self._known[kind.do] = kind, handler
 
-        :param any_status: also while the cluster is unformatted, or waits for members.
-        """
-        assert command not in self._known, f"the command {command} has two handlers"
-        self._known[command] = handler
-        if any_status:
-            self._any_status.add(command)
+    def knows(self, name: str) -> bool:
+        return name in self._known
 
-    def handler(self, command: str) -> Handler | None:
-        """What answers a command; ``None`` if it is unknown."""
-        handler = self._known.get(command)
-        return None if handler is None else lambda fields: self.gate(command, fields, handler)
+    async def answer(self, name: str, fields: Fields) -> Fields:
+        """Checks the fields of a known command, and carries it out."""
+        kind, handler = self._known[name]
+        return await self.gate(kind.unpack(fields), handler)
 
-    def refusal(self, command: str) -> int:
+    def refusal(self, name: str) -> int:
         """The result code with which the status of the sheep refuses a command; 0 if it does not."""
         state = self._vdis.state
         if state.status in (ClusterStatus.SHUTDOWN, ClusterStatus.KILLED):
             return Result.SHUTDOWN
-        if state.status is ClusterStatus.OK or command in self._any_status:
+        if state.status is ClusterStatus.OK or (name in self._known and self._known[name][0].any_status):
             return 0
         return Result.WAIT_FOR_JOIN if state.formatted else Result.WAIT_FOR_FORMAT
 
@@ -162,11 +159,10 @@ class Commands:
         command = command_of(fields)
         if refusal := self.refusal(command):
             return Response(refusal)
-        order = self.handler(command)
-        if order is None:
+        if not self.knows(command):
             raise InvalidParameters("unknown management command")
         try:
-            return Response(body=cbor2.dumps(await order(fields)))
+            return Response(body=cbor2.dumps(await self.answer(command, fields)))
         except SheepdogError as error:
             level = logging.DEBUG if command == "describe" else logging.INFO
             logger.log(level, "command=%s name=%s was refused: %.2000s", command, _NAME.repr(fields.get("name")), error)
@@ -227,57 +223,55 @@ class Commands:
 
     # ---- as fields
 
-    async def _users(self, fields: Fields) -> Fields:
-        vid, users = await self.users(which_of(fields), _how(fields).vid)
+    async def _users(self, command: commands.Users) -> Fields:
+        vid, users = await self.users(which_of(command), command.vid)
         return {"vid": vid, "users": users[:10]}
 
-    async def _delete(self, fields: Fields) -> Fields:
-        return {"vid": await self.delete(which_of(fields), _how(fields))}
+    async def _delete(self, command: commands.Delete) -> Fields:
+        return {"vid": await self.delete(which_of(command), _how(command, trash=command.trash))}
 
-    async def _rollback(self, fields: Fields) -> Fields:
-        header, gone, keys = await self.roll_back(which_of(fields), _how(fields), _number(fields, "base"))
+    async def _rollback(self, command: commands.Rollback) -> Fields:
+        header, gone, keys = await self.roll_back(which_of(command), _how(command), command.base)
         return {"vid": header.vdi_id, "gone": gone} | ({"keys": str(keys)} if keys else {})
 
-    async def _coding(self, fields: Fields) -> Fields:
-        coding = await self._codings.bind(_number(fields, "policy"), messages.text(fields, "plugin"))
+    async def _coding(self, command: commands.Coding) -> Fields:
+        coding = await self._codings.bind(command.policy, command.plugin)
         return {"plugin": coding.plugin, "form": coding.form}
 
-    async def _key(self, fields: Fields) -> Fields:
-        mark = messages.octets(fields, "mark")
+    async def _key(self, command: commands.Key) -> Fields:
+        mark = command.mark
         had = self._keys.has(mark)
-        if "key" in fields:
-            key = messages.octets(fields, "key")
-            if key:
-                self._keys.give(mark, key)
+        if command.key is not None:
+            if command.key:
+                self._keys.give(mark, command.key)
             else:
                 self._keys.forget(mark)
         return {"had": had}
 
-    async def _rename(self, fields: Fields) -> Fields:
-        check_not_reserved(messages.octets(fields, "new"))
-        await self.renames.rename(messages.octets(fields, "name"), messages.octets(fields, "new"), _how(fields).vid)
+    async def _rename(self, command: commands.Rename) -> Fields:
+        check_not_reserved(command.new)
+        await self.renames.rename(command.name, command.new, command.vid)
         return {}
 
-    async def _snapshot(self, fields: Fields) -> Fields:
-        names = fields.get("names")
-        if not isinstance(names, list) or not all(isinstance(name, bytes) for name in names):
-            raise ProtocolError("the names of the volumes are missing")
-        if not fields.get("incomplete"):
+    async def _snapshot(self, command: commands.Snapshot) -> Fields:
+        names = command.names
+        if not command.incomplete:
             for name in names:
                 self._vdis.refuse_incomplete(name, b"", 0)
-        twins = await self.together.make(names, [check_name(messages.octets(fields, "tag"), "tag")] * len(names))
+        twins = await self.together.make(names, [check_name(command.tag, "tag")] * len(names))
         return {"vids": [[twin.child.vdi_id, twin.frozen.vdi_id] for twin in twins]}
 
-    async def settings(self, fields: Fields, visible: Callable[[bytes, str], bool] = lambda name, text: True) -> Fields:
+    async def settings(
+        self, command: commands.Settings, visible: Callable[[bytes, str], bool] = lambda name, text: True
+    ) -> Fields:
         """The command ``settings``, for those of which ``visible(name, text)`` is true."""
-        subject = messages.text(fields, "subject")
+        subject = command.subject
         if subject in (ATTACHED, TOKEN):
             await (self._vdis.settings.current() if subject == TOKEN else self._vdis.settings.complete())
         known = self._vdis.settings.of(subject)
-        if "name" in fields:
-            only = messages.octets(fields, "name")
-            known = {only: known[only]} if only in known else {}
-        known, after = dict(known), messages.octets(fields, "after") if "after" in fields else None
+        if command.name is not None:
+            known = {command.name: known[command.name]} if command.name in known else {}
+        known, after = dict(known), command.after
         found: list[Any] = []
         room = SETTINGS_BYTES_MAX
         for count, name in enumerate(sorted(known if after is None else (name for name in known if name > after)), 1):
@@ -291,10 +285,10 @@ class Commands:
                 await checkpoint()
         return {"settings": found, "more": False}
 
-    async def _set(self, fields: Fields) -> Fields:
-        changes = requested_changes(fields.get("changes"))
+    async def _set(self, command: commands.Set) -> Fields:
+        changes = requested_changes(command.changes)
         # A revocation waits for the commands that have passed their check, and so are in the middle of a change.
-        locked = "bearer" in fields or any(change.subject == TOKEN for change in changes)
+        locked = command.bearer is not None or any(change.subject == TOKEN for change in changes)
         await self._vdis.settings.complete()
         async with self._vdis.sections.exclusive() if locked else nullcontext():
             await self._vdis.settings.change(changes)
@@ -308,18 +302,10 @@ def _refusal(error: SheepdogError) -> Response:
     return Response(body=cbor2.dumps({"result": error.result, "why": why, **unwritten}))
 
 
-def which_of(fields: Fields) -> Which:
+def which_of(command: commands.Selecting) -> Which:
     """The volume or snapshot that a command names."""
-    return Which(messages.octets(fields, "name"), messages.octets(fields, "tag"), _number(fields, "id"))
+    return Which(command.name, command.tag, command.id)
 
 
-def _how(fields: Fields) -> How:
-    batch, pause_ms, vid = (_number(fields, key) for key in ("batch", "pause", "vid"))
-    return How(bool(fields.get("force")), batch, pause_ms, vid, bool(fields.get("trash")))
-
-
-def _number(fields: Fields, key: str) -> int:
-    number = messages.integer(fields, key)
-    if number > U32_MAX:
-        raise ProtocolError(f"field {key!r} is out of range: {number}")
-    return number
+def _how(command: commands.Discarding, *, trash: bool = False) -> How:
+    return How(command.force, command.batch, command.pause, command.vid, trash)

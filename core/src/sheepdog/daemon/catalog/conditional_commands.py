@@ -31,7 +31,6 @@ from anyio.lowlevel import checkpoint
 from sheepdog.daemon.catalog.group_snapshots import GroupSnapshots
 from sheepdog.daemon.catalog.unmapped_objects import UnmappedObjects
 from sheepdog.daemon.catalog.vdi import CHANGED, Vdis
-from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section
 from sheepdog.daemon.metadata.changes import requested_changes
@@ -42,6 +41,7 @@ from sheepdog.model.inode import VDI_SIZE_OFFSET, check_name
 from sheepdog.model.limits import flat_bytes_max
 from sheepdog.model.settings import ANY_VOLUME, INCOMPLETE
 from sheepdog.model.vdi_lookup import Outcome
+from sheepdog.wire import commands
 from sheepdog.wire.payloads import VdiRequest
 
 EXPECTED_MAX = 4096
@@ -70,7 +70,7 @@ class ConditionalCommands:
         self._vdis = vdis
         self._together = together
         self._unmapped = unmapped
-        self._steps: dict[object, Callable[[Sequence[bytes], Fields, Prepare], Awaitable[Fields]]] = {
+        self._steps: dict[object, Callable[[Sequence[bytes], commands.If, Prepare], Awaitable[Fields]]] = {
             None: self._nothing,
             "create": self._create,
             "renew": self._renew,
@@ -79,23 +79,23 @@ class ConditionalCommands:
             "snapshot": self._snapshot,
         }
 
-    async def serve(self, fields: Fields) -> Fields:
+    async def serve(self, command: commands.If) -> Fields:
         """The answer to the order."""
-        expected = expectations(fields.get("expect"))
-        changes = requested_changes(fields.get("changes", []))
-        step = self._steps.get(messages.text(fields, "then") if "then" in fields else None)
+        expected = expectations(command.expect)
+        changes = requested_changes(command.changes)
+        step = self._steps.get(command.then)
         if step is None:
-            raise InvalidParameters(f"this sheep does not support the step {fields['then']!r:.40}; update it")
+            raise InvalidParameters(f"this sheep does not support the step {command.then!r:.40}; update it")
 
         async def prepare(section: Section) -> None:
-            differ = [one.name for one in expected if not await self._holds(section, one, bool(fields.get("unused")))]
+            differ = [one.name for one in expected if not await self._holds(section, one, command.unused)]
             if differ:
                 raise _Differ(differ)
             if changes:
                 await self._vdis.settings.change(changes)
 
         try:
-            answer = await step([one.name for one in expected], fields, prepare)
+            answer = await step([one.name for one in expected], command, prepare)
         except _Differ as error:
             return {"differ": error.names}
         await self._vdis.barrier.wait()
@@ -113,23 +113,23 @@ class ConditionalCommands:
             await self._vdis.users.refuse(vid)
         return True
 
-    async def _nothing(self, names: Sequence[bytes], fields: Fields, prepare: Prepare) -> Fields:
+    async def _nothing(self, names: Sequence[bytes], command: commands.If, prepare: Prepare) -> Fields:
         async with self._vdis.sections.exclusive() as section:
             await prepare(section)
         return {}
 
-    async def _create(self, names: Sequence[bytes], fields: Fields, prepare: Prepare) -> Fields:
+    async def _create(self, names: Sequence[bytes], command: commands.If, prepare: Prepare) -> Fields:
         wanted = VdiRequest(
-            vdi_size=messages.integer(fields, "size"),
-            copies=messages.integer(fields, "copies"),
-            copy_policy=messages.integer(fields, "policy"),
-            block_size_shift=messages.integer(fields, "shift"),
+            vdi_size=command.size,
+            copies=command.copies,
+            copy_policy=command.policy,
+            block_size_shift=command.shift,
         )
-        disk_class = class_name(messages.text(fields, "class"))
+        disk_class = class_name(command.disk_class)
         header, _ = await self._vdis.make(check_name(names[0]), wanted, prepare=prepare, disk_class=disk_class)
         return {"vid": header.vdi_id}
 
-    async def _renew(self, names: Sequence[bytes], fields: Fields, prepare: Prepare) -> Fields:
+    async def _renew(self, names: Sequence[bytes], command: commands.If, prepare: Prepare) -> Fields:
         vdis = self._vdis
         async with vdis.sections.exclusive() as section:
             await prepare(section)
@@ -139,10 +139,10 @@ class ConditionalCommands:
             await self._unmapped.free(now.vid, header)
         return {"vid": header.vdi_id}
 
-    async def _roll_back(self, names: Sequence[bytes], fields: Fields, prepare: Prepare) -> Fields:
+    async def _roll_back(self, names: Sequence[bytes], command: commands.If, prepare: Prepare) -> Fields:
         vdis = self._vdis
         async with vdis.sections.exclusive() as section:
-            _, snapshot = (await vdis.lookup(section, names[0], messages.octets(fields, "tag"))).found()
+            _, snapshot = (await vdis.lookup(section, names[0], command.tag)).found()
             if not snapshot.is_snapshot:
                 raise TagNotFound("no snapshot was specified for the rollback")
             await prepare(section)
@@ -153,8 +153,8 @@ class ConditionalCommands:
                 await self._unmapped.free(gone)
         return {"vid": header.vdi_id}
 
-    async def _size(self, names: Sequence[bytes], fields: Fields, prepare: Prepare) -> Fields:
-        vdis, size = self._vdis, messages.integer(fields, "size")
+    async def _size(self, names: Sequence[bytes], command: commands.If, prepare: Prepare) -> Fields:
+        vdis, size = self._vdis, command.size
         async with vdis.sections.exclusive() as section:
             await prepare(section)
             vid, header = (await vdis.lookup(section, names[0])).found()
@@ -166,20 +166,20 @@ class ConditionalCommands:
             await section.finish(CHANGED, vid=vid)
         return {"vid": vid}
 
-    async def _snapshot(self, names: Sequence[bytes], fields: Fields, prepare: Prepare) -> Fields:
-        tags = fields.get("tags")
-        if not isinstance(tags, list) or len(tags) != len(names) or not all(isinstance(tag, bytes) for tag in tags):
+    async def _snapshot(self, names: Sequence[bytes], command: commands.If, prepare: Prepare) -> Fields:
+        tags = command.tags
+        if len(tags) != len(names):
             raise ProtocolError("each volume needs a tag")
         twins = await self._together.make(names, [check_name(tag, "tag") for tag in tags], prepare=prepare)
         return {"vids": [[twin.child.vdi_id, twin.frozen.vdi_id] for twin in twins]}
 
 
-def expectations(value: object) -> list[_Expected]:
+def expectations(value: Sequence[object]) -> list[_Expected]:
     """The field ``expect``.
 
     :raises ProtocolError: this is no list of expectations, or an empty one.
     """
-    if not isinstance(value, list) or not value:
+    if not value:
         raise ProtocolError("the management command has no preconditions")
     if len(value) > EXPECTED_MAX:
         raise InvalidParameters(f"a management command has at most {EXPECTED_MAX} preconditions")

@@ -7,15 +7,14 @@ from collections.abc import Callable, Collection
 import anyio
 import cbor2
 
-from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend, PeerCaller
+from sheepdog.daemon.requests.member_commands import request_of
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.ids import vid_of
 from sheepdog.model.node import NodeId
-from sheepdog.wire.extensions import VOLUME_ORDER
-from sheepdog.wire.header import FLAG_WRITE, Request
+from sheepdog.wire import commands
 from sheepdog.wire.results import Result
 
 AT_ONCE = 1000  # object ids in one answer
@@ -30,10 +29,15 @@ class ObjectSearch:
     """
 
     def __init__(
-        self, order: str, is_kind: Callable[[int], bool], membership: Membership, backend: Backend, peers: PeerCaller
+        self,
+        kind: type[commands.Objects],
+        is_kind: Callable[[int], bool],
+        membership: Membership,
+        backend: Backend,
+        peers: PeerCaller,
     ) -> None:
-        """:param order: by which sheep ask each other."""
-        self._order = order
+        """:param kind: the command by which sheep ask each other."""
+        self._kind = kind
         self._is_kind = is_kind
         self._membership = membership
         self._backend = backend
@@ -49,14 +53,14 @@ class ObjectSearch:
             found.update(await self._insist(node, sorted(numbers)))
         return sorted(found)
 
-    async def serve_cluster(self, fields: Fields) -> Fields:
+    async def serve_cluster(self, command: commands.FindAttributes) -> Fields:
         """Answers a client."""
-        return _page(await self.find(_numbers(fields)), fields)
+        return _page(await self.find(command.numbers), command.after)
 
-    async def serve_member(self, fields: Fields) -> Fields:
-        """Answers another sheep. Release 1.1 asks and answers for one ``number`` only."""
-        numbers = _numbers(fields) if "numbers" in fields else [messages.integer(fields, "number")]
-        return {**_page(await self._stored(numbers), fields), "all": True}
+    async def serve_member(self, command: commands.Objects) -> Fields:
+        """Answers another sheep."""
+        numbers = [command.number] if command.numbers is None else command.numbers
+        return {**_page(await self._stored(numbers), command.after), "all": True}
 
     async def _stored(self, numbers: Collection[int]) -> list[int]:
         wanted = frozenset(numbers)
@@ -91,36 +95,23 @@ class ObjectSearch:
         """The member's objects, and whether they are those of all numbers or only of the first."""
         found: list[int] = []
         while True:
-            order = {
-                "do": self._order, "number": numbers[0], "numbers": numbers, "after": found[-1] if found else 0,
-                "room": bytes(16 * AT_ONCE),
-            }  # fmt: skip
-            response = await self._peers.call(
-                node, Request(VOLUME_ORDER, proto=0x0A, flags=FLAG_WRITE, body=cbor2.dumps(order))
-            )
+            command = self._kind(number=numbers[0], numbers=numbers, after=found[-1] if found else 0)
+            response = await self._peers.call(node, request_of(command, 16 * AT_ONCE))
             if response.result == Result.INVALID_PARMS:
                 raise RequestError(
-                    f"{node.text} runs an older release, which cannot list {self._order}", result=Result.AGAIN
+                    f"{node.text} runs an older release, which cannot list {self._kind.do}", result=Result.AGAIN
                 )
             if response.result:
-                raise RequestError(f"{node.text} did not report its {self._order}", result=response.result)
+                raise RequestError(f"{node.text} did not report its {self._kind.do}", result=response.result)
             answer = cbor2.loads(response.body)
             told = answer.get("oids")
             if not isinstance(told, list) or not all(isinstance(oid, int) for oid in told):
-                raise ProtocolError(f"{node.text} sent an invalid list of {self._order}")
+                raise ProtocolError(f"{node.text} sent an invalid list of {self._kind.do}")
             found += told
             if len(told) < AT_ONCE:
                 return found, bool(answer.get("all"))
 
 
-def _numbers(fields: Fields) -> list[int]:
-    numbers = fields.get("numbers")
-    if not isinstance(numbers, list) or not all(isinstance(number, int) for number in numbers):
-        raise ProtocolError("the numbers of the volumes are missing")
-    return numbers
-
-
-def _page(oids: list[int], fields: Fields) -> Fields:
-    after = messages.integer(fields, "after")
+def _page(oids: list[int], after: int) -> Fields:
     rest = [oid for oid in oids if oid > after]
     return {"oids": rest[:AT_ONCE], "more": len(rest) > AT_ONCE}

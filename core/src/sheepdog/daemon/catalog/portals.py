@@ -13,13 +13,13 @@ from uuid import UUID
 
 import anyio
 
-from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.attachments import canonical_host
 from sheepdog.model.node import NodeId
 from sheepdog.model.nvme import subsystem_nqn, volume_uuid
+from sheepdog.wire import commands
 
 NODES_MAX = 3  # that offer one volume
 FRESH_S = 10.0  # the members are asked again after so long, or when they change
@@ -104,10 +104,9 @@ class Portals:
             self._servers = servers
             self.revision += 1
 
-    async def target(self, fields: Fields) -> Fields:
-        """The command ``nvme-target``."""
-        uuid = volume_uuid(self._state.ctime, messages.text(fields, "identity"))
-        address = canonical_host(given) if (given := messages.text(fields, "address")) else ""
+    async def target(self, command: commands.NvmeTarget) -> Fields:
+        uuid = volume_uuid(self._state.ctime, command.identity)
+        address = canonical_host(given) if (given := command.address) else ""
         servers = await self.servers(0)
         chosen = choose(servers, uuid, [one for one in servers if one.is_on(address)])
         portals = [portal for one in chosen for portal in one.portals]

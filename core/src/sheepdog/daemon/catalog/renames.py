@@ -28,6 +28,7 @@ from sheepdog.model.node import NodeId
 from sheepdog.model.settings import RENAMED, RENAMING, Change
 from sheepdog.model.vid_lists import pack_numbers, unpack_numbers
 from sheepdog.toolkit.volume_info import decode_name, encode_name
+from sheepdog.wire import commands
 
 logger = logging.getLogger(__name__)
 
@@ -73,9 +74,9 @@ class Renames:
             await self._carry_out(section, name, target)
         await vdis.barrier.wait()
 
-    async def locate(self, fields: Fields) -> Fields:
+    async def locate(self, command: commands.Locate) -> Fields:
         """The command ``locate``: a client has loaded these vids under a name whose hash does not lead to them."""
-        name, vids = messages.octets(fields, "name"), unpack_numbers(messages.text(fields, "vids"))
+        name, vids = command.name, unpack_numbers(command.vids)
         async with self._vdis.sections.exclusive():
             for vid in vids:
                 if not name or vid not in self._state.vdis.in_use or (await self._vdis.header(vid)).name != name:

@@ -30,6 +30,7 @@ from sheepdog.model.census import CENSUS_PAGE_VOLUMES, Census
 from sheepdog.model.node import NodeId
 from sheepdog.model.settings import TRASHED
 from sheepdog.model.trash import Trashed, stored_name
+from sheepdog.wire import commands
 from sheepdog.wire.extensions import CENSUS
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result, error_for
@@ -96,17 +97,16 @@ class Censuses:
         :param without: as if these members had left. Only the unreadable objects are exact then.
         :param vids: the volumes and snapshots that it is to list.
         """
-        question = {"fresh": fresh, "without": [node.pack() for node in without], "vids": list(vids)}
-        return Census.unpack(await self.command(question))
+        command = commands.Census(fresh=fresh, without=[node.pack() for node in without], vids=list(vids))
+        return Census.unpack(await self.command(command))
 
-    async def command(self, fields: Fields) -> Fields:
+    async def command(self, command: commands.Census) -> Fields:
         """The management command ``census``."""
         members = self._membership.members()
         oldest = members[0].node.id if members else self._state.me.id
-        question = {key: value for key, value in fields.items() if key not in ("do", "room")}
         with anyio.move_on_after(WAIT_S + TRANSIT_S):
             try:
-                return await self._ask(oldest, {"do": "report", **question})
+                return await self._ask(oldest, {"do": "report", **command.pack()})
             except SheepdogError as error:
                 if oldest == self._state.me.id:
                     raise
@@ -134,7 +134,7 @@ class Censuses:
         inventory = self._inventory
         match question.get("do"):
             case "report":
-                return (await self._report(question)).pack()
+                return (await self._report(commands.Census.unpack(question))).pack()
             case "changes" if self._backend.store is None:
                 return {"whole": True, "groups": {}, "more": False, "lossy": 0, "clean": 0, "recovering": False}
             case "changes" if inventory is not None:
@@ -157,20 +157,20 @@ class Censuses:
 
     # ---- on the oldest member
 
-    async def _report(self, question: Fields) -> Census:
-        vids = _numbers(question, "vids", CENSUS_PAGE_VOLUMES)
-        gone = [NodeId.unpack(node) for node in messages.sequence(question, "without") if isinstance(node, bytes)]
+    async def _report(self, command: commands.Census) -> Census:
+        vids, gone, after = list(command.vids), [NodeId.unpack(node) for node in command.without], command.after
+        if len(vids) > CENSUS_PAGE_VOLUMES:
+            raise ProtocolError(f"a census lists at most {CENSUS_PAGE_VOLUMES} volumes at once")
         with anyio.move_on_after(WAIT_S):
-            taken = await self._current(fresh=bool(question.get("fresh", True)))
+            taken = await self._current(fresh=command.fresh)
             census, report, run = taken.census, taken.report, self._backend.executor.run
             if report is None:
                 return census
             if gone:
                 report = await self._without(gone)
                 census = await run(lambda: report.summary(census.epoch, census.silent))
-            if "after" in question:
-                after, troubled = messages.integer(question, "after"), bool(question.get("troubled"))
-                vids = (await run(lambda: report.vids(after, troubled=troubled)))[:CENSUS_PAGE_VOLUMES]
+            if after is not None:
+                vids = (await run(lambda: report.vids(after, troubled=command.troubled)))[:CENSUS_PAGE_VOLUMES]
             return replace(census, volumes=report.volumes(vids))
         return COUNTING
 

@@ -35,6 +35,7 @@ from sheepdog.model.features import (
 )
 from sheepdog.model.health import Member
 from sheepdog.model.node import Node, NodeId
+from sheepdog.wire import commands
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -64,10 +65,6 @@ class Features:
         self._spawn = spawn
         self._saving = anyio.Lock()
         self._saved = (0, FeatureSet())
-        self.handlers: dict[str, Callable[[Fields], Awaitable[Fields]]] = {
-            "versions": self._show,
-            "finish-upgrade": self._finish,
-        }
         state.require = self.require
         state.observe(self._changed)
         membership.loaders.append(self._load)
@@ -117,12 +114,12 @@ class Features:
             await self._membership.sections.submit(ENABLE, epoch=epoch, names=wanted)
         await self._barrier.wait()
 
-    async def _show(self, fields: Fields) -> Fields:
+    async def show(self, command: commands.Versions | commands.FinishUpgrade) -> Fields:
         return asdict(await self.versions())
 
-    async def _finish(self, fields: Fields) -> Fields:
+    async def finish(self, command: commands.FinishUpgrade) -> Fields:
         await self.enable(KNOWN.union((await self.versions()).ready))
-        return await self._show(fields)
+        return await self.show(command)
 
     async def _apply(self, fields: Fields, sender: NodeId) -> None:
         state = self._state

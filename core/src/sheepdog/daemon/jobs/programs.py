@@ -15,6 +15,7 @@ from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.errors import InvalidParameters
 from sheepdog.model.jobs import BY_OPERATOR, CANCELLED, DONE, FAILED, PROGRAM, Outcome
+from sheepdog.wire import commands
 
 SILENT_S = 20.0
 JOBS_MAX = 100  # they are part of every answer about the health of this sheep
@@ -60,17 +61,17 @@ class ProgramJobs(Kind):
             for number, job in sorted(self._jobs.items(), key=lambda item: item[1].began)
         ]  # fmt: skip
 
-    async def order(self, fields: dict[str, Any]) -> dict[str, Any]:  # Any: as above
-        """The command ``job``."""
-        number, seconds, outcome = _text(fields, "id"), fields.get("seconds", 0), _text(fields, "outcome")
-        if not isinstance(seconds, int | float) or not abs(seconds) < 1 << 32:
+    async def order(self, command: commands.Job) -> dict[str, Any]:  # Any: as above
+        number, outcome = command.id, command.outcome
+        if max(map(len, (number, outcome, command.what, command.who, command.unit, command.reason))) > TEXT_MAX:
+            raise InvalidParameters(f"the texts of a job have at most {TEXT_MAX} characters")
+        if abs(command.seconds) >= 1 << 32:
             raise InvalidParameters("the field seconds of a job is not a duration")
-        began, done, total = self._clock.time() - seconds, _number(fields, "done"), _number(fields, "total")
-        what, who, unit = (_text(fields, key) for key in ("what", "who", "unit"))
-        job = Job(what, who, began, unit, done, total, self._clock.monotonic())
-        if fields.get("ended"):
+        began = self._clock.time() - command.seconds
+        job = Job(command.what, command.who, began, command.unit, command.done, command.total, self._clock.monotonic())
+        if command.ended:
             if outcome in (DONE, FAILED, CANCELLED):  # a program of release 1.2 does not say
-                await self._record(number, job, Outcome(outcome, _text(fields, "reason")))
+                await self._record(number, job, Outcome(outcome, command.reason))
             self._jobs.pop(number, None)
             return {}
         if number not in self._jobs and len(self._jobs) >= JOBS_MAX:
@@ -101,17 +102,3 @@ class ProgramJobs(Kind):
             )
             change = self._records.change(number, self._records.finished(record, outcome))
             await self._settings.change_even_if_full([change])
-
-
-def _text(fields: dict[str, Any], key: str) -> str:
-    value = fields.get(key, "")
-    if not isinstance(value, str) or len(value) > TEXT_MAX:
-        raise InvalidParameters(f"a job has no such {key}")
-    return value
-
-
-def _number(fields: dict[str, Any], key: str) -> int:
-    value = fields.get(key, 0)
-    if not isinstance(value, int) or not 0 <= value < 1 << 64:
-        raise InvalidParameters(f"a job has no such {key}")
-    return value

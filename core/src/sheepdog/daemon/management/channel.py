@@ -25,14 +25,13 @@ class LocalChannel(CommandChannel):
         self._services = services
 
     async def send(self, command: str, fields: Mapping[str, Any]) -> Fields | None:
-        handler = self._commands.handler(command)
-        if handler is None:
+        if not self._commands.knows(command):
             return None
         if refusal := self._commands.refusal(command):
             raise error_for(refusal)
         await anyio.lowlevel.checkpoint()
         try:
-            return await handler(dict(fields))
+            return await self._commands.answer(command, dict(fields))
         except ProtocolError as error:  # the caller's input, as it would be over the network
             raise error_for(error.result, str(error)) from None
 

@@ -16,7 +16,6 @@ from sheepdog.daemon.catalog.group_snapshots import VOLUMES_MAX
 from sheepdog.daemon.catalog.header_writes import HeaderWrites
 from sheepdog.daemon.catalog.interface import ListedVdi, VolumeContents
 from sheepdog.daemon.catalog.vdi import Vdis, child_of
-from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section
 from sheepdog.daemon.management.holdings import Holdings, Sized, is_reserved
@@ -58,6 +57,7 @@ from sheepdog.model.temporary_snapshots import is_temporary
 from sheepdog.model.trash import check_not_reserved
 from sheepdog.model.vdi_lookup import Outcome
 from sheepdog.toolkit.volume_info import decode_name
+from sheepdog.wire import commands
 from sheepdog.wire.payloads import VdiRequest
 from sheepdog.wire.results import Result
 
@@ -78,7 +78,7 @@ class Creation:
     def __init__(
         self,
         vdis: Vdis,
-        commands: Commands,
+        handlers: Commands,
         header_writes: HeaderWrites,
         listing: Listing,
         holdings: Holdings,
@@ -88,7 +88,7 @@ class Creation:
     ) -> None:
         self._vdis = vdis
         self._settings = vdis.settings
-        self._commands = commands
+        self._commands = handlers
         self._header_writes = header_writes
         self._listing = listing
         self._holdings = holdings
@@ -96,85 +96,82 @@ class Creation:
         self._contents = contents
         self._dice = dice
 
-    async def defaults(self, fields: Fields) -> Fields:
-        """The command ``defaults``."""
+    async def defaults(self, command: commands.Defaults) -> Fields:
         return {"object": 1 << self._vdis.state.block_size_shift}
 
     # ---- new volumes
 
-    async def create(self, fields: Fields) -> Fields:
-        """The command ``create``."""
-        state, hyper, start = self._vdis.state, bool(fields.get("hyper")), messages.octets(fields, "luks")
-        size, luks = messages.integer(fields, "size"), Header.read(start)
+    async def create(self, command: commands.Create) -> Fields:
+        state, hyper, start = self._vdis.state, command.hyper, command.luks
+        size, luks = command.size, Header.read(start)
         if start and luks is None:
             raise InvalidParameters("the encryption header is invalid")
         wanted = VdiRequest(
             vdi_size=size if luks is None else stored_bytes(size, luks.payload_offset),
-            copies=messages.integer(fields, "copies"),
-            copy_policy=messages.integer(fields, "policy"),
+            copies=command.copies,
+            copy_policy=command.policy,
             store_policy=int(hyper),
-            block_size_shift=messages.integer(fields, "shift") or (HYPERVOLUME_SHIFT if hyper else 0),
+            block_size_shift=command.shift or (HYPERVOLUME_SHIFT if hyper else 0),
         )
-        scope = Scope.unpack(fields.get("scope"))
+        scope = Scope.unpack(command.scope)
         if scope.restricted:
             policy = self._terms.redundancy(scope, CopyPolicy(wanted.copies, wanted.copy_policy))
             wanted = replace(wanted, copies=policy.copies, copy_policy=policy.policy)
             self._terms.check_object_size(wanted.block_size_shift)
-            self._choose_class(scope, fields, "")
+            self._choose_class(scope, command, "")
         _check_size(wanted.vdi_size, hyper, min(wanted.block_size_shift, 63) or state.block_size_shift)
-        if fields.get("write_back") and (wanted.copy_policy if wanted.copies else state.copy_policy):
+        if command.write_back and (wanted.copy_policy if wanted.copies else state.copy_policy):
             raise InvalidParameters(REPLICATED_ONLY)
         size = size if luks is None else payload_bytes(wanted.vdi_size, luks.payload_offset)
-        name = _name(fields)
+        name = _name(command)
         await self._remove_interrupted(name, scope)
         try:
-            header, identity = await self._make(name, wanted, size, fields, BEING_ENCRYPTED if start else None)
+            header, identity = await self._make(name, wanted, size, command, BEING_ENCRYPTED if start else None)
         except _Exists as exists:
             (header,) = exists.headers
-            row = await self._existing(header, fields, _is_like(header, wanted))
+            row = await self._existing(header, command, _is_like(header, wanted))
             if (row["size"], row["encrypted"], CACHE in row["settings"]) != (
                 size,
                 bool(start),
-                fields.get("write_back"),
+                command.write_back,
             ):
                 raise _taken(name) from None
             return row | ({"luks": await self._contents().read_start(header, len(start))} if start else {})
         if start:
             await self._encrypt(header, identity, start)
-        return await self._listing.describe({"identity": identity})
+        return await self._listing.describe(commands.Describe(identity=identity))
 
-    async def clone(self, fields: Fields) -> Fields:
-        """The command ``clone``."""
-        snapshot, scope = messages.text(fields, "snapshot"), Scope.unpack(fields.get("scope"))
+    async def clone(self, command: commands.Clone) -> Fields:
+        snapshot, scope = command.snapshot, Scope.unpack(command.scope)
         base = await self._listing.snapshot(snapshot, scope)
         luks = await self._contents().luks(ListedVdi(base.vdi_id, base))
-        stored = self._stored_size(base, luks, messages.integer(fields, "size") or visible_bytes(base, luks))
+        stored = self._stored_size(base, luks, command.size or visible_bytes(base, luks))
         wanted = replace(child_of(base), vdi_size=stored)
         if scope.restricted:
             self._terms.check_redundancy(scope, CopyPolicy(base.nr_copies, base.copy_policy))
-            self._choose_class(scope, fields, self._vdis.state.class_of(base.vdi_id))
+            self._choose_class(scope, command, self._vdis.state.class_of(base.vdi_id))
         size = visible_bytes(replace(base, vdi_size=stored), luks)
         try:
             _, identity = await self._make(
-                _name(fields), wanted, size, fields, None, lambda: self._listing.snapshot(snapshot, scope)
+                _name(command), wanted, size, command, None, lambda: self._listing.snapshot(snapshot, scope)
             )
         except _Exists as exists:
             (header,) = exists.headers
             return await self._existing(
-                header, fields, (header.parent_vdi_id, header.vdi_size) == (base.vdi_id, stored)
+                header, command, (header.parent_vdi_id, header.vdi_size) == (base.vdi_id, stored)
             )
-        return await self._listing.describe({"identity": identity})
+        return await self._listing.describe(commands.Describe(identity=identity))
 
-    def _choose_class(self, scope: Scope, fields: Fields, default: str) -> None:
-        if (name := self._terms.disk_class(scope, _class(fields), default)) is not None:
-            fields["class"] = name
+    def _choose_class(self, scope: Scope, command: commands.Making, default: str) -> None:
+        if (name := self._terms.disk_class(scope, _class(command), default)) is not None:
+            command.disk_class = name
 
     async def _make(
         self,
         name: bytes,
         wanted: VdiRequest,
         size: int,
-        fields: Fields,
+        command: commands.Making,
         note: str | None,
         parent: Callable[[], Awaitable[InodeHeader]] | None = None,
     ) -> tuple[InodeHeader, str]:
@@ -187,17 +184,17 @@ class Creation:
         :param parent: returns the snapshot of a clone. It runs under the cluster-wide lock, and may refuse by raising.
         :raises _Exists: a volume has the name.
         """
-        scope, identity = Scope.unpack(fields.get("scope")), random_id(self._dice)
+        scope, identity = Scope.unpack(command.scope), random_id(self._dice)
         texts = {
             IDENTITY: identity,
-            LABELS: labels.pack(requested_labels(fields)),
-            CACHE: WRITE_BACK if fields.get("write_back") else None,
+            LABELS: labels.pack(requested_labels(command.labels)),
+            CACHE: WRITE_BACK if command.write_back else None,
         }
 
         async def prepare(section: Section) -> None:
             found = await self._vdis.lookup(section, name)
             if scope.restricted:
-                self._terms.check_place(scope, name, requested_labels(fields))
+                self._terms.check_place(scope, name, requested_labels(command.labels))
             if found.outcome is Outcome.FOUND and found.header is not None:
                 raise _Exists(found.header) if found.unreadable is None else _taken(name)
             if found.outcome is Outcome.FOUND:
@@ -219,7 +216,7 @@ class Creation:
 
         await self._settings.complete()
         try:
-            return (await self._vdis.make(name, wanted, prepare=prepare, disk_class=_class(fields)))[0], identity
+            return (await self._vdis.make(name, wanted, prepare=prepare, disk_class=_class(command)))[0], identity
         except SheepdogError:
             if self._settings.text(IDENTITY, name) == identity:
                 with suppress(SheepdogError):
@@ -239,13 +236,13 @@ class Creation:
             if missing and self._settings.text(IDENTITY, name) == identity:
                 await self._store(name, nothing)
 
-    async def _existing(self, header: InodeHeader, fields: Fields, alike: bool) -> Fields:
+    async def _existing(self, header: InodeHeader, command: commands.Making, alike: bool) -> Fields:
         """The row of a volume that has the wanted name, if it can be the result of the same command."""
-        alike = alike and _class(fields) in (None, self._vdis.state.class_of(header.vdi_id))
-        if alike and not fields.get("exclusive"):
+        alike = alike and _class(command) in (None, self._vdis.state.class_of(header.vdi_id))
+        if alike and not command.exclusive:
             with suppress(VdiNotFound):
-                row = await self._listing.describe({"name": header.name, "scope": fields.get("scope")})
-                its, wanted = row["settings"], requested_labels(fields)
+                row = await self._listing.describe(commands.Describe(name=header.name, scope=command.scope))
+                its, wanted = row["settings"], requested_labels(command.labels)
                 if INCOMPLETE not in its and labels.matches(labels.unpack(its.get(LABELS)), wanted):
                     return row
         raise _taken(header.name)
@@ -280,10 +277,9 @@ class Creation:
 
     # ---- snapshots and sizes
 
-    async def take(self, fields: Fields) -> Fields:
-        """The command ``take``."""
-        volumes, tag = _volumes(fields), check_name(messages.octets(fields, "tag"), "tag")
-        scope = Scope.unpack(fields.get("scope"))
+    async def take(self, command: commands.Take) -> Fields:
+        volumes, tag = _volumes(command), check_name(command.tag, "tag")
+        scope = Scope.unpack(command.scope)
         if is_temporary(decode_name(tag)):  # such snapshots are deleted without a question
             raise InvalidParameters("tags of that form belong to backups, mirrors and exports; choose another")
         if scope.restricted and is_reserved(tag):
@@ -293,7 +289,7 @@ class Creation:
             working = [await self._working(section, name, identity, scope) for name, identity in volumes]
             found = [await self._vdis.lookup(section, name, tag) for name, _ in volumes] if tag else []
             taken = [one.found()[1] for one in found if one.outcome is Outcome.FOUND]
-            if len(taken) == len(volumes) and not fields.get("exclusive"):
+            if len(taken) == len(volumes) and not command.exclusive:
                 raise _Exists(*taken)
             if scope.restricted and not taken:
                 luks = await self._listing.encryption([ListedVdi(one.vdi_id, one) for one in working])
@@ -325,24 +321,23 @@ class Creation:
             raise InvalidParameters("creating a snapshot of hypervolume is not supported")
         return header
 
-    async def resize(self, fields: Fields) -> Fields:
-        """The command ``resize``."""
-        name, scope = messages.octets(fields, "name"), Scope.unpack(fields.get("scope"))
+    async def resize(self, command: commands.Resize) -> Fields:
+        name, scope = command.name, Scope.unpack(command.scope)
         async with self._vdis.sections.exclusive() as section:
             found = await self._vdis.lookup(section, name)
             self._terms.check_visible(scope, name)
             vid, header = found.found()
-            How(vid=messages.integer(fields, "vid")).check(vid)
+            How(vid=command.vid).check(vid)
             self._vdis.refuse_incomplete(name, b"", 0)
             luks = await self._contents().luks(ListedVdi(vid, header))
-            stored = self._stored_size(header, luks, messages.integer(fields, "size"))
+            stored = self._stored_size(header, luks, command.size)
             if scope.restricted:
                 sizes = (visible_bytes(one, luks) for one in (header, replace(header, vdi_size=stored)))
                 await self._holdings.grow(scope, self._terms.identity_of(name).decode(), *sizes)
             identity = self._settings.text(IDENTITY, name)
             await self._header_writes.grow(section, vid, header, stored)
         await self._vdis.barrier.wait()
-        return await self._listing.describe({"identity": identity} if identity else {"name": name})
+        return await self._listing.describe(commands.Describe(identity=identity or None, name=name))
 
     def _stored_size(self, header: InodeHeader, luks: Header | None, size: int) -> int:
         """The size in the inode of a volume that grows to ``size``."""
@@ -354,21 +349,21 @@ class Creation:
         return stored
 
 
-def _name(fields: Fields) -> bytes:
-    name = check_name(messages.octets(fields, "name"))
+def _name(command: commands.Making) -> bytes:
+    name = check_name(command.name)
     if not name:
         raise InvalidParameters("a volume needs a name")
     check_not_reserved(name)
     return name
 
 
-def _class(fields: Fields) -> str | None:
-    return class_name(messages.text(fields, "class")) if "class" in fields else None
+def _class(command: commands.Making) -> str | None:
+    return class_name(command.disk_class) if command.disk_class is not None else None
 
 
-def _volumes(fields: Fields) -> Sequence[tuple[bytes, str]]:
+def _volumes(command: commands.Take) -> Sequence[tuple[bytes, str]]:
     found = []
-    for one in messages.sequence(fields, "volumes")[: VOLUMES_MAX + 1]:  # one more is enough to be refused
+    for one in command.volumes[: VOLUMES_MAX + 1]:  # one more is enough to be refused
         match one:
             case [bytes(name), str(identity)] if name:
                 found.append((check_name(name), identity))

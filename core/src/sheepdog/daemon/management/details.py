@@ -5,7 +5,6 @@ from __future__ import annotations
 from sheepdog.daemon.admin.room import Measure
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.census.service import Censuses
-from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.errors import VdiNotFound
 from sheepdog.model.class_health import move_id
@@ -13,6 +12,7 @@ from sheepdog.model.protection import KINDS
 from sheepdog.model.reshaping import Intent
 from sheepdog.model.settings import FLATTENING, MOVING
 from sheepdog.model.vdi_state import VdiState
+from sheepdog.wire import commands
 
 MEASURE_S = 5.0
 
@@ -26,9 +26,8 @@ class Details:
         self._censuses = censuses
         self._measure = measure
 
-    async def details(self, fields: Fields) -> Fields:
-        """The command ``details``."""
-        name, vid, state = messages.octets(fields, "name"), messages.integer(fields, "vid"), self._state
+    async def details(self, command: commands.Details) -> Fields:
+        name, vid, state = command.name, command.vid, self._state
         space = (await self._measure(MEASURE_S)).get(vid)
         census = await self._censuses.take(vids=[vid])
         known = state.vdis.get(vid)

@@ -9,7 +9,6 @@ import anyio
 
 from sheepdog.daemon.admin.overview import ClusterOverview
 from sheepdog.daemon.catalog.vdi import Vdis
-from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.daemon.management.status import fitting, wait_s
@@ -18,6 +17,7 @@ from sheepdog.model.features import Feature
 from sheepdog.model.health import RELEASED_JOB_FIELDS, job_of
 from sheepdog.model.jobs import CANCELLED, DONE, FAILED, OF_A_NODE, POSTPONED, JobRecord, Outcome
 from sheepdog.model.settings import Change, batches
+from sheepdog.wire import commands
 from sheepdog.wire.results import Result
 
 
@@ -29,19 +29,18 @@ class JobCommands:
         self._runner = runner
         self._overview = overview
 
-    async def list(self, fields: Fields) -> Fields:
-        """The command ``jobs``."""
-        await anyio.sleep(wait_s(fields, 0))
+    async def list(self, command: commands.Jobs) -> Fields:
+        await anyio.sleep(wait_s(command.wait))
         await self._vdis.settings.complete()
-        found, only = await self._unfinished(), messages.text(fields, "job")
-        if not fields.get("outcomes"):  # a client of release 1.2 refuses other fields
+        found, only = await self._unfinished(), command.job
+        if not command.outcomes:  # a client of release 1.2 refuses other command
             return {
                 "jobs": fitting([{key: job[key] for key in ("id", *RELEASED_JOB_FIELDS)} for job in found.values()])
             }
         records = dict(self._runner.records.all)
         if only:
             found = {only: job} if (job := found.get(only) or await self._other(only)) else {}
-        elif fields.get("finished"):
+        elif command.finished:
             for number in sorted(records.keys() - found.keys(), key=lambda number: -records[number].began):
                 found[number] = await self._other(number) or _row(number, records[number])
         for number in found.keys() & records.keys():
@@ -72,10 +71,9 @@ class JobCommands:
             return _row(number, JobRecord(what=what, who=node, state=DONE))
         return None
 
-    async def cancel(self, fields: Fields) -> Fields:
-        """The command ``cancel-job``."""
+    async def cancel(self, command: commands.CancelJob) -> Fields:
         await self._vdis.settings.complete()
-        number, runner = messages.text(fields, "job"), self._runner
+        number, runner = command.job, self._runner
         wanted, job = runner.find(number), (await self._unfinished()).get(number)
         kind = wanted[0] if wanted is not None else runner.kinds.get(job["kind"]) if job else None
         record = runner.records.all.get(number)
@@ -95,10 +93,9 @@ class JobCommands:
         await self._vdis.barrier.wait()
         return {}
 
-    async def resume(self, fields: Fields) -> Fields:
-        """The command ``resume-job``."""
+    async def resume(self, command: commands.ResumeJob) -> Fields:
         await self._vdis.settings.complete()
-        number, runner = messages.text(fields, "job"), self._runner
+        number, runner = command.job, self._runner
         parts = {work.id for kind in runner.kinds.values() if kind.postponable for work in kind.parts(number)}
         record = runner.records.all.get(number)
         if not parts and record is None:

@@ -19,7 +19,6 @@ from sheepdog.daemon.catalog.interface import ListedVdi, VolumeContents
 from sheepdog.daemon.catalog.unavailable_volumes import presumed
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
-from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.encryption.luks import Header
 from sheepdog.errors import InvalidParameters, RequestError, SheepdogError, TagNotFound, VdiNotFound
@@ -31,6 +30,7 @@ from sheepdog.model.settings import ATTACHED, CACHE, IDENTITY, INCOMPLETE, LABEL
 from sheepdog.model.stable_ids import stable_id, vid_in
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.toolkit.volume_info import decode_name, info_of
+from sheepdog.wire import commands
 from sheepdog.wire.results import Result
 
 ROWS_MAX = 1000
@@ -57,44 +57,40 @@ class Listing:
 
     # ---- commands
 
-    async def describe(self, fields: Fields) -> Fields:
-        """The command ``describe``."""
-        scope = Scope.unpack(fields.get("scope"))
-        snapshot = "snapshot" in fields or bool(fields.get("tag") or fields.get("id"))
+    async def describe(self, command: commands.Describe) -> Fields:
+        scope = Scope.unpack(command.scope)
+        snapshot = command.snapshot is not None or bool(command.tag or command.id)
         await self._settings.complete()
         for _ in range(ATTEMPTS_MAX):
-            if "snapshot" in fields:
-                vid = (await self.snapshot(messages.text(fields, "snapshot"), scope)).vdi_id
-            elif "identity" in fields:
-                vid = await self._find_id(messages.text(fields, "identity"), scope)
+            if command.snapshot is not None:
+                vid = (await self.snapshot(command.snapshot, scope)).vdi_id
+            elif command.identity is not None:
+                vid = await self._find_id(command.identity, scope)
             else:
-                name, tag = messages.octets(fields, "name"), messages.octets(fields, "tag")
-                vid = await self._find(name, tag, messages.integer(fields, "id"), scope)
+                vid = await self._find(command.name, command.tag, command.id, scope)
             for row in await self.rows([vid]):
-                same = "identity" not in fields or row["settings"].get(IDENTITY) == fields["identity"]
+                same = command.identity is None or row["settings"].get(IDENTITY) == command.identity
                 if same and row["snapshot"] == snapshot and self.contains(scope, row["name"]):
                     return row
             await anyio.sleep(0.05)  # a snapshot or a rename is in progress
         raise RequestError("other operations keep changing the volume; try again", result=Result.AGAIN)
 
-    async def page(self, fields: Fields) -> Fields:
-        """The command ``list``."""
+    async def page(self, command: commands.List) -> Fields:
         await self._settings.complete()
         await self._learn_names([known.vid for known in self._state.vdis.states() if not known.name])
-        limit = min(messages.integer(fields, "limit", 1) or 1, ROWS_MAX)
+        limit = min(command.limit or 1, ROWS_MAX)
         if self._vdis.half_done.known:  # a volume is between two vids, and the table shows neither as working
             async with self._vdis.sections.exclusive() as section:
                 await self._vdis.half_done.settle(section)
-                chosen = await self._matching(fields, limit + 1)
+                chosen = await self._matching(command, limit + 1)
         else:
-            chosen = await self._matching(fields, limit + 1)
-        return _page(await self._rows_of_page(chosen[:limit], fields), chosen, limit)
+            chosen = await self._matching(command, limit + 1)
+        return _page(await self._rows_of_page(chosen[:limit], command), chosen, limit)
 
-    async def changes(self, fields: Fields) -> Fields:
-        """The command ``changes``."""
-        scope = Scope.unpack(fields.get("scope"))
-        new, old = [await self.snapshot(messages.text(fields, key), scope) for key in ("snapshot", "base")]
-        ranges, end = await self._contents().changes(info_of(new), info_of(old), messages.integer(fields, "offset"))
+    async def changes(self, command: commands.Changes) -> Fields:
+        scope = Scope.unpack(command.scope)
+        new, old = await self.snapshot(command.snapshot, scope), await self.snapshot(command.base, scope)
+        ranges, end = await self._contents().changes(info_of(new), info_of(old), command.offset)
         return {"ranges": [tuple(one) for one in ranges], "next": end}
 
     # ---- finding
@@ -173,13 +169,13 @@ class Listing:
         entry = trash.Trashed.unpack(self._settings.text(TRASHED, identity)) if identity else None
         return entry is not None and entry.vid == known.vid
 
-    async def _matching(self, fields: Fields, count: int) -> list[tuple[bytes, int]]:
+    async def _matching(self, command: commands.List, count: int) -> list[tuple[bytes, int]]:
         """The sort key and the vid of the first ``count`` that a command ``list`` selects."""
-        after, prefix, name = (messages.octets(fields, key) for key in ("after", "prefix", "name"))
-        labelled = Scope(labels=requested_labels(fields))
-        snapshots = bool(fields.get("snapshots"))
+        after, prefix, name = command.after, command.prefix, command.name
+        labelled = Scope(labels=requested_labels(command.labels))
+        snapshots = command.snapshots
         first: list[tuple[bytes, int]] = []
-        for number, known in enumerate(await self.members(Scope.unpack(fields.get("scope"))), 1):
+        for number, known in enumerate(await self.members(Scope.unpack(command.scope)), 1):
             if known.snapshot == snapshots and known.name.startswith(prefix) and name in (b"", known.name):
                 key = known.name + b"\0" + (known.snap_id.to_bytes(4) + known.vid.to_bytes(3) if snapshots else b"")
                 if key > after and self.contains(labelled, known.name):
@@ -198,9 +194,9 @@ class Listing:
 
     # ---- rows
 
-    async def _rows_of_page(self, chosen: Sequence[tuple[bytes, int]], fields: Fields) -> dict[bytes, Fields]:
+    async def _rows_of_page(self, chosen: Sequence[tuple[bytes, int]], command: commands.List) -> dict[bytes, Fields]:
         """The rows by their sort keys, without those that were deleted or renamed meanwhile."""
-        scope, snapshots = Scope.unpack(fields.get("scope")), bool(fields.get("snapshots"))
+        scope, snapshots = Scope.unpack(command.scope), command.snapshots
         by_vid: dict[int, Fields] = {}
         for start in range(0, len(chosen), ROWS_AT_ONCE):
             by_vid |= {
@@ -213,7 +209,7 @@ class Listing:
             if not snapshots and (row is None or row["snapshot"]):
                 row = None
                 with suppress(VdiNotFound):  # else a snapshot or rollback has given the volume a new vid
-                    row = await self.describe({"name": name})
+                    row = await self.describe(commands.Describe(name=name))
             if row is not None and row["name"] == name and self.contains(scope, name):
                 found[key] = row
         return found
@@ -306,14 +302,13 @@ class Listing:
         }  # fmt: skip
 
 
-def requested_labels(fields: Fields) -> dict[str, str]:
+def requested_labels(text: str) -> dict[str, str]:
     """The field ``labels`` of a command.
 
     :raises InvalidParameters: it is invalid.
     """
-    text = messages.text(fields, "labels") or None
-    check_requested(Change(LABELS, b"", text))
-    found = labels.unpack(text)
+    check_requested(Change(LABELS, b"", text or None))
+    found = labels.unpack(text or None)
     if len(found) > labels.LABELS_MAX:
         raise InvalidParameters(f"a vdi has at most {labels.LABELS_MAX} labels")
     return found

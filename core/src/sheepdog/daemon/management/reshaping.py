@@ -14,11 +14,11 @@ import random
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict, replace
 from functools import partial
+from typing import Any
 
 from sheepdog.daemon.admin.room import Room
 from sheepdog.daemon.catalog.interface import VolumeContents
 from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
-from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section
 from sheepdog.daemon.interfaces import Spawn
@@ -34,6 +34,7 @@ from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.reshaping import Intent
 from sheepdog.model.settings import FLATTENING, IDENTITY, MOVING, Change
 from sheepdog.model.vdi_lookup import LookupResult
+from sheepdog.wire import commands
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -73,14 +74,14 @@ class Reshaping(Kind):
         self._settings.follow(MOVING, self._moves_changed)
         self._settings.follow(FLATTENING, lambda _: self._jobs.wake())
         self._jobs.add(self)
-        self.handlers: dict[str, Callable[[Fields], Awaitable[Fields]]] = {
-            "recode": partial(self._start, MOVING),
-            "flatten": partial(self._start, FLATTENING),
-            "plan-recode": partial(self._plan, MOVING),
-            "plan-flatten": partial(self._plan, FLATTENING),
-            "cancel-move": self._cancel_move,
-            "cancel-flatten": self._cancel_flatten,
-        }
+
+    def serve(self, add: Callable[[type[Any], Callable[[Any], Awaitable[Fields]]], None]) -> None:
+        add(commands.Recode, partial(self._start, MOVING))
+        add(commands.Flatten, partial(self._start, FLATTENING))
+        add(commands.PlanRecode, partial(self._plan, MOVING))
+        add(commands.PlanFlatten, partial(self._plan, FLATTENING))
+        add(commands.CancelMove, self._cancel_move)
+        add(commands.CancelFlatten, self._cancel_flatten)
 
     def _intents(self) -> dict[str, tuple[str, bytes, Intent]]:
         """By token, the subject and name of each setting, and what it says."""
@@ -109,33 +110,31 @@ class Reshaping(Kind):
     def _intent(self, subject: str, name: bytes) -> Intent | None:
         return Intent.unpack(self._settings.text(subject, name))
 
-    async def _plan(self, subject: str, fields: Fields) -> Fields:
-        """The commands ``plan-recode`` and ``plan-flatten``."""
-        name, wanted = messages.octets(fields, "name"), _wanted(subject, fields)
+    async def _plan(self, subject: str, command: commands.Reshape) -> Fields:
+        name, wanted = command.name, _wanted(subject, command)
         await self._settings.complete()
         vid, header = await self._vdis.find(name, b"", 0)
-        expect_vid(messages.integer(fields, "vid"), vid)
+        expect_vid(command.vid, vid)
         running = self._intent(subject, name)
         returns = running is not None and wanted is not None and wanted == running.former
         if wanted is not None:
             self._checks.check(header, wanted, returns=returns)
         if returns or (running is not None and running.redundancy == wanted):
             return asdict(await self._room.plan(0, self._state.class_of(vid)))  # a repetition is never refused
-        disk_class = class_name(messages.text(fields, "class")) if "class" in fields else None
+        disk_class = class_name(command.disk_class) if command.disk_class is not None else None
         return asdict(await self._checks.plan(header, wanted, disk_class))
 
-    async def _start(self, subject: str, fields: Fields) -> Fields:
-        """The commands ``recode`` and ``flatten``."""
-        await self._plan(subject, fields)
+    async def _start(self, subject: str, command: commands.Reshape) -> Fields:
+        await self._plan(subject, command)
         async with self._vdis.sections.exclusive() as section:
-            found = await self._look_up(section, fields)
-            answer = await self._record(section, found, subject, _wanted(subject, fields))
+            found = await self._look_up(section, command)
+            answer = await self._record(section, found, subject, _wanted(subject, command))
         await self._vdis.barrier.wait()
         return answer
 
-    async def _look_up(self, section: Section, fields: Fields) -> LookupResult:
-        found = await self._vdis.lookup(section, messages.octets(fields, "name"))
-        expect_vid(messages.integer(fields, "vid"), found.found()[0])
+    async def _look_up(self, section: Section, command: commands.OfVolume) -> LookupResult:
+        found = await self._vdis.lookup(section, command.name)
+        expect_vid(command.vid, found.found()[0])
         return found
 
     async def _record(
@@ -161,11 +160,10 @@ class Reshaping(Kind):
         await self._renew(section, found, wanted)
         return {"id": intent.job_id, "what": intent.job_text(header.name)}
 
-    async def _cancel_move(self, fields: Fields) -> Fields:
-        """The command ``cancel-move``."""
+    async def _cancel_move(self, command: commands.OfVolume) -> Fields:
         await self._settings.complete()
         async with self._vdis.sections.exclusive() as section:
-            found = await self._look_up(section, fields)
+            found = await self._look_up(section, command)
             vid, header = found.found()
             intent = self._intent(MOVING, header.name)
             answer = {"class": await self._cancel_class_move(header.name, vid), "redundancy": None}
@@ -176,11 +174,10 @@ class Reshaping(Kind):
         await self._vdis.barrier.wait()
         return answer
 
-    async def _cancel_flatten(self, fields: Fields) -> Fields:
-        """The command ``cancel-flatten``."""
+    async def _cancel_flatten(self, command: commands.OfVolume) -> Fields:
         await self._settings.complete()
         async with self._vdis.sections.exclusive() as section:
-            name = (await self._look_up(section, fields)).found()[1].name
+            name = (await self._look_up(section, command)).found()[1].name
             running = self._intent(FLATTENING, name)
             if running is not None:
                 ended = self._ended(name, running, Outcome(CANCELLED, BY_OPERATOR))
@@ -213,7 +210,7 @@ class Reshaping(Kind):
     async def cancel(self, number: str) -> None:
         for subject, name, intent in self._intents().values():
             if intent.job_id == number:
-                await (self._cancel_move if subject == MOVING else self._cancel_flatten)({"name": name})
+                await (self._cancel_move if subject == MOVING else self._cancel_flatten)(commands.OfVolume(name=name))
 
     async def outcome(self, number: str, record: JobRecord) -> Outcome:
         """The volume was deleted, or a node of release 1.2 has finished or replaced the job."""
@@ -280,8 +277,8 @@ class Reshaping(Kind):
         return frozenset(found)
 
 
-def _wanted(subject: str, fields: Fields) -> CopyPolicy | None:
+def _wanted(subject: str, command: commands.Reshape) -> CopyPolicy | None:
     try:
-        return CopyPolicy.parse(messages.text(fields, "redundancy")) if subject == MOVING else None
+        return CopyPolicy.parse(command.redundancy) if subject == MOVING else None
     except ConfigError as error:
         raise InvalidParameters(str(error)) from None

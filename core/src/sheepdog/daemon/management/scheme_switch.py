@@ -10,7 +10,7 @@ The number of that epoch is the *revision* of the vid. After a total outage the 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from itertools import count
 
@@ -21,7 +21,8 @@ from sheepdog.daemon.catalog.vdi import CHANGED, Vdis
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend, PeerCaller
-from sheepdog.daemon.recovery.staging import ROOM_BYTES, Staging, order_to
+from sheepdog.daemon.recovery.staging import Staging
+from sheepdog.daemon.requests.member_commands import ask_member
 from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.errors import RequestError
 from sheepdog.model.anchors import RECORD_END, with_record
@@ -31,6 +32,7 @@ from sheepdog.model.inode import COPY_POLICY_OFFSET, InodeHeader
 from sheepdog.model.node import NodeId
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.reshaping import Pass, replicas_between
+from sheepdog.wire import commands
 from sheepdog.wire.results import Result
 
 SWITCH = "vdi.switched"
@@ -113,9 +115,9 @@ class SchemeSwitch:
 
     async def _pass(self, nodes: Sequence[NodeId], order: Fields, kind: Pass, report: Report) -> list[Fields]:
         """Returns the last answer of each node, when all have finished."""
-        fields = {**order, "pass": int(kind), "number": f"{self._state.me.id.text} {next(self._passes)}"}
+        command = commands.Stage(**order, pass_kind=int(kind), number=f"{self._state.me.id.text} {next(self._passes)}")
         while True:
-            answers = [await self._ask(node)(fields) for node in nodes]
+            answers = [await self._ask(node, command) for node in nodes]
             shares = max(min(len(nodes), self._width(order["vids"])), 1)
             report(sum(one["done"] for one in answers) // shares, sum(one["total"] for one in answers) // shares)
             if all(answer["finished"] for answer in answers):
@@ -126,10 +128,10 @@ class SchemeSwitch:
         """How many members count each object."""
         return _redundancy(self._state.vdis, vids[0]).copies if vids else 1
 
-    def _ask(self, node: NodeId) -> Callable[[Fields], Awaitable[Fields]]:
+    async def _ask(self, node: NodeId, command: commands.Stage) -> Fields:
         if node == self._state.me.id and self._staging is not None:
-            return self._staging.handlers["stage"]
-        return lambda fields: order_to(self._peers, node, "stage", fields, ROOM_BYTES + 5 * len(fields["vids"]))
+            return await self._staging.stage(command)
+        return await ask_member(self._peers, node, command)
 
     async def _apply(self, fields: Fields, sender: NodeId) -> None:
         state, copies, policy = self._state, messages.integer(fields, "copies"), messages.integer(fields, "policy")

@@ -12,14 +12,12 @@ import cbor2
 from sheepdog.contracts.overview import MemberState
 from sheepdog.daemon.admin.overview import ClusterOverview
 from sheepdog.daemon.catalog.vdi import Vdis
-from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import PeerCaller
-from sheepdog.errors import TransportError
+from sheepdog.daemon.requests.member_commands import ask_member
+from sheepdog.errors import SheepdogError
 from sheepdog.model.jobs import POSTPONED
-from sheepdog.wire.extensions import VOLUME_ORDER
-from sheepdog.wire.header import FLAG_WRITE, Request
-from sheepdog.wire.opcodes import SHEEP_PROTO_VER
+from sheepdog.wire import commands
 
 WAIT_MS_MAX = 1000
 PAGE_BYTES_MAX = 240 * 1024
@@ -33,8 +31,7 @@ class Status:
         self._overview = overview
         self._peers = peers
 
-    async def health(self, fields: Fields) -> Fields:
-        """The command ``health``."""
+    async def health(self, command: commands.Health) -> Fields:
         state = await self._overview.look()
         disks = [disk for member in state.members for disk in member.disks if not disk.failure]
         problems = [[one.severity, one.about, _bytes(one.text), _bytes(one.advice)] for one in state.problems]
@@ -42,44 +39,40 @@ class Status:
             "state": state.health, "problems": fitting(problems), "serving": state.serving, "epoch": state.epoch,
             "redundancy": state.copies, "size_bytes": sum(disk.size_bytes for disk in disks),
             "free_bytes": sum(disk.free_bytes for disk in disks),
-            **({"objects": astuple(state.census.objects)} if fields.get("census") and state.census.counted else {}),
+            **({"objects": astuple(state.census.objects)} if command.census and state.census.counted else {}),
         }  # fmt: skip
 
-    async def nodes(self, fields: Fields) -> Fields:
-        """The command ``nodes``."""
+    async def nodes(self, command: commands.Nodes) -> Fields:
         state = await self._overview.look()
         absent = {"state": "absent", "zone": None}
         rows = [_node(member) for member in state.members]
         rows += [_node(MemberState(one.name, 0)) | absent | {"absent_since": one.since} for one in state.absent]
-        rest = rows[messages.integer(fields, "skip") :]
+        rest = rows[command.skip :]
         page = fitting(rest)
         return {"rows": page, "more": len(page) < len(rest)}
 
-    async def wait(self, fields: Fields) -> Fields:
-        """The command ``wait``."""
-        vid, state = messages.integer(fields, "vid"), self._vdis.state
-        if await self._vdis.deletions.wait(vid, wait_s(fields, WAIT_MS_MAX)):
+    async def wait(self, command: commands.Wait) -> Fields:
+        vid, state = command.vid, self._vdis.state
+        if await self._vdis.deletions.wait(vid, wait_s(WAIT_MS_MAX if command.wait is None else command.wait)):
             return {"left": False}
         runner = state.vdis.going[vid].runner if vid in state.vdis.going else state.me.id
         if self._vdis.deletions.is_postponed(vid):
             return {"left": True, "cancelled": POSTPONED}
-        if "wait" not in fields:  # as dog of release 1.1 asks
+        if command.wait is None:  # as dog of release 1.1 asks
             return {"left": True}
         if reason := self._vdis.deletions.failure(vid):
             return {"left": True, "failure": reason}
-        if runner != state.me.id and not fields.get("here"):
-            body = cbor2.dumps({"do": "wait", "vid": vid, "wait": 0, "here": True, "room": bytes(64)})
-            request = Request(VOLUME_ORDER, proto=SHEEP_PROTO_VER, flags=FLAG_WRITE, body=body)
+        if runner != state.me.id and not command.here:
             # After a failure another node takes the job over, and reports next time.
-            with anyio.move_on_after(WAIT_MS_MAX / 1000), suppress(TransportError, cbor2.CBORDecodeError, KeyError):
-                answer = cbor2.loads((await self._peers.call(runner, request)).body)
+            with anyio.move_on_after(WAIT_MS_MAX / 1000), suppress(SheepdogError, cbor2.CBORDecodeError, KeyError):
+                answer = await ask_member(self._peers, runner, commands.Wait(vid=vid, wait=0, here=True))
                 return {"left": True, "progress": answer["progress"]}
         return {"left": True, "progress": self._vdis.deletions.progress(vid)}
 
 
-def wait_s(fields: Fields, default_ms: int) -> float:
+def wait_s(wanted_ms: int) -> float:
     """How long the client wants the command to wait."""
-    return min(messages.integer(fields, "wait", default_ms), WAIT_MS_MAX) / 1000
+    return min(wanted_ms, WAIT_MS_MAX) / 1000
 
 
 def _node(member: MemberState) -> Fields:

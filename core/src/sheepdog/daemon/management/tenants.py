@@ -10,10 +10,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from anyio.lowlevel import checkpoint
 
+from sheepdog.contracts.command_fields import Command
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.catalog.attachments import Review, VolumeAttachments
 from sheepdog.daemon.catalog.commands import Commands, Handler, How, Which, which_of
@@ -21,7 +22,6 @@ from sheepdog.daemon.catalog.conditional_commands import expectations
 from sheepdog.daemon.catalog.deletions import to_delete
 from sheepdog.daemon.catalog.interface import ListedVdi
 from sheepdog.daemon.catalog.vdi import Vdis
-from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section, guarded
 from sheepdog.daemon.management.holdings import Holdings
@@ -64,8 +64,9 @@ from sheepdog.model.tokens import Token, has_terms, unpack_token, valid_token
 from sheepdog.model.vdi_lookup import Outcome
 from sheepdog.toolkit import permits
 from sheepdog.toolkit.volume_info import decode_name, encode_name
+from sheepdog.wire import commands
 
-Rule: TypeAlias = Callable[[Scope, Fields, Handler], Awaitable[Fields]]
+Rule: TypeAlias = Callable[[Scope, Any, Handler], Awaitable[Fields]]  # Any: the command that it is for
 
 AT_ONCE = 256
 WHOLE_CLUSTER = "this concerns the whole cluster, and the caller is restricted to some volumes"
@@ -83,7 +84,7 @@ class Tenants:
     def __init__(
         self,
         vdis: Vdis,
-        commands: Commands,
+        handlers: Commands,
         attachments: VolumeAttachments,
         listing: Listing,
         holdings: Holdings,
@@ -92,7 +93,7 @@ class Tenants:
     ) -> None:
         self._vdis = vdis
         self._settings = vdis.settings
-        self._commands = commands
+        self._commands = handlers
         self._listing = listing
         self._holdings = holdings
         self._terms = terms
@@ -119,26 +120,26 @@ class Tenants:
             "restore": self._restore,
             "purge": self._purge,
         }
-        commands.gate = self._serve
-        commands.add("quota", self._quota)
-        commands.add("tenants", self._supported)
+        handlers.gate = self._serve
+        handlers.add(commands.Quota, self._quota)
+        handlers.add(commands.Tenants, self._supported)
 
-    async def _serve(self, command: str, fields: Fields, handler: Handler) -> Fields:
+    async def _serve(self, command: Command, handler: Handler) -> Fields:
         permits.confirm()
         token = None
-        if "bearer" in fields:
+        if command.bearer is not None:
             await self._settings.current()
-            token = self._token(fields)
-        with nullcontext() if token is None else permits.requiring(partial(self._token, fields)):
-            answer = await self._apply_scope(command, fields, handler, token)
-        if command == "rollback":
+            token = self._token(command)
+        with nullcontext() if token is None else permits.requiring(partial(self._token, command)):
+            answer = await self._apply_scope(command, handler, token)
+        if isinstance(command, commands.Rollback):
             with suppress(SheepdogError):  # the rollback stands, and must not be repeated
-                await self._holdings.shrunk(messages.octets(fields, "name"))
+                await self._holdings.shrunk(command.name)
         return answer
 
-    def _token(self, fields: Fields) -> Token:
+    def _token(self, command: Command) -> Token:
         """The caller's token, by what this node knows now."""
-        match fields["bearer"]:
+        match command.bearer:
             case [str(name), str(digest)] if len(name) + len(digest) < 256:
                 token = valid_token(name, self._settings.text(TOKEN, name.encode()), digest, self._clock.time())
                 if token is None:
@@ -146,24 +147,24 @@ class Tenants:
                 return token
         raise ProtocolError("the token of the command is not valid")
 
-    async def _apply_scope(self, command: str, fields: Fields, handler: Handler, token: Token | None) -> Fields:
+    async def _apply_scope(self, command: Command, handler: Handler, token: Token | None) -> Fields:
         if token is not None:
-            fields["scope"] = token.scope.pack()
-        scope = Scope.unpack(fields.get("scope"))
+            command.scope = token.scope.pack()
+        scope = Scope.unpack(command.scope)
         if not scope.restricted:
-            if command == "set":
-                await self._check_new_tokens(fields, token)
-            return await handler(fields)
-        if command in self._queries:
-            return await self._queries[command](scope, fields, handler)
-        if command not in self._changes:
+            if isinstance(command, commands.Set):
+                await self._check_new_tokens(command, token)
+            return await handler(command)
+        if command.do in self._queries:
+            return await self._queries[command.do](scope, command, handler)
+        if command.do not in self._changes:
             raise NotPermitted(WHOLE_CLUSTER)
         await self._settings.complete()
         await self._holdings.adopt(scope)
-        return await self._changes[command](scope, fields, handler)
+        return await self._changes[command.do](scope, command, handler)
 
-    async def _check_new_tokens(self, fields: Fields, caller: Token | None) -> None:
-        tokens = [one for one in messages.sequence(fields, "changes") if isinstance(one, list) and one[:1] == [TOKEN]]
+    async def _check_new_tokens(self, command: commands.Set, caller: Token | None) -> None:
+        tokens = [one for one in command.changes if isinstance(one, list) and one[:1] == [TOKEN]]
         for change in requested_changes(tokens):
             new = unpack_token("", change.text)
             if new is not None and caller is not None and caller.expires and not new.is_expired(caller.expires):
@@ -173,18 +174,18 @@ class Tenants:
 
     # ---- commands of their own
 
-    async def _quota(self, fields: Fields) -> Fields:
+    async def _quota(self, command: commands.Quota) -> Fields:
         await self._settings.complete()
-        return {"held": await self._holdings.held_bytes(Scope.unpack(fields.get("scope")))}
+        return {"held": await self._holdings.held_bytes(Scope.unpack(command.scope))}
 
-    async def _supported(self, fields: Fields) -> Fields:
+    async def _supported(self, command: commands.Tenants) -> Fields:
         """Does nothing. An older node, which would ignore the restrictions of the next command, does not know it."""
         return {}
 
     # ---- queries
 
-    async def _read_settings(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
-        subject = messages.text(fields, "subject")
+    async def _read_settings(self, scope: Scope, command: commands.Settings, handler: Handler) -> Fields:
+        subject = command.subject
 
         def visible(name: bytes, text: str) -> bool:
             if subject == TRASHED:
@@ -195,14 +196,14 @@ class Tenants:
 
         if subject not in (LABELS, LIMIT, CACHE, INCOMPLETE, SCHEDULE, SCHEDULE + RUN, TRASHED, TRASH_RETENTION):
             raise NotPermitted(WHOLE_CLUSTER)
-        return await self._commands.settings(fields, visible)
+        return await self._commands.settings(command, visible)
 
-    async def _nvme_target(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
-        await self._listing.describe({"identity": messages.text(fields, "identity"), "scope": fields["scope"]})
-        return await handler(fields)
+    async def _nvme_target(self, scope: Scope, command: commands.NvmeTarget, handler: Handler) -> Fields:
+        await self._listing.describe(commands.Describe(identity=command.identity, scope=command.scope))
+        return await handler(command)
 
-    async def _jobs(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
-        answer = await handler(fields)
+    async def _jobs(self, scope: Scope, command: commands.Jobs, handler: Handler) -> Fields:
+        answer = await handler(command)
         own = {
             intent.job_id
             for subject in (FLATTENING, MOVING)
@@ -233,21 +234,25 @@ class Tenants:
 
         return guard
 
-    async def _on_a_volume(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
-        with guarded(self._visible(scope, messages.octets(fields, "name"))):
-            return await handler(fields)
+    async def _on_a_volume(self, scope: Scope, command: commands.OfVolume, handler: Handler) -> Fields:
+        with guarded(self._visible(scope, command.name)):
+            return await handler(command)
 
     async def _attachment(
-        self, change: Callable[[Fields, Review], Awaitable[Fields]], scope: Scope, fields: Fields, handler: Handler
+        self,
+        change: Callable[[Any, Review], Awaitable[Fields]],
+        scope: Scope,
+        command: commands.OfVolume,
+        handler: Handler,
     ) -> Fields:
-        return await self._on_a_volume(scope, fields, lambda same: change(same, self._terms.attachments))
+        return await self._on_a_volume(scope, command, lambda same: change(same, self._terms.attachments))
 
     async def _snapshots_of(self, name: bytes) -> list[InodeHeader]:
         members = await self._listing.members(Scope(names=frozenset([decode_name(name)])))
         return [vdi.header for vdi in await self._listing.read([known.vid for known in members if known.snapshot])]
 
-    async def _delete(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
-        which = which_of(fields)
+    async def _delete(self, scope: Scope, command: commands.Delete, handler: Handler) -> Fields:
+        which = which_of(command)
         left: list[InodeHeader] = []
 
         async def guard(section: Section) -> None:
@@ -263,16 +268,16 @@ class Tenants:
                 raise VdiLocked("the volume has snapshots; delete them first")
 
         with guarded(guard):
-            answer = await handler(fields)
+            answer = await handler(command)
         for one in left:
             temporary = is_temporary(decode_name(one.tag)) and not self._holdings.is_tenants(one)
-            if temporary and not fields.get("keep_temporary"):
+            if temporary and not command.keep_temporary:
                 with suppress(RequestError):  # a backup still reads it, and removes it later
                     await self._commands.delete(Which(which.name, b"", one.snap_id), How(vid=one.vdi_id))
         return answer
 
-    async def _roll_back(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
-        which = which_of(fields)
+    async def _roll_back(self, scope: Scope, command: commands.Rollback, handler: Handler) -> Fields:
+        which = which_of(command)
 
         async def guard(section: Section) -> None:
             await self._working(section, scope, which.name)
@@ -285,10 +290,10 @@ class Tenants:
             await self._holdings.grow(scope, self._terms.identity_of(which.name).decode(), size, new_size)
 
         with guarded(guard):
-            return await handler(fields)
+            return await handler(command)
 
-    async def _rename(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
-        name, new = messages.octets(fields, "name"), messages.octets(fields, "new")
+    async def _rename(self, scope: Scope, command: commands.Rename, handler: Handler) -> Fields:
+        name, new = command.name, command.new
 
         async def guard(section: Section) -> None:
             await self._working(section, scope, name)
@@ -296,13 +301,13 @@ class Tenants:
             self._terms.check_place(scope, new, its, (decode_name(name), its))
 
         with guarded(guard):
-            return await handler(fields)
+            return await handler(command)
 
-    async def _change_settings(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
+    async def _change_settings(self, scope: Scope, command: commands.If, handler: Handler) -> Fields:
         """The command ``if``, for the settings of one volume."""
-        expected, changes = expectations(fields.get("expect")), requested_changes(fields.get("changes", []))
+        expected, changes = expectations(command.expect), requested_changes(command.changes)
         name, vid, note = expected[0]
-        if "then" in fields or len(expected) != 1 or len(changes) != 1 or changes[0].name != name:
+        if command.then is not None or len(expected) != 1 or len(changes) != 1 or changes[0].name != name:
             raise NotPermitted("the caller may change only one setting of one volume at a time")
         async with self._vdis.sections.exclusive() as section:
             now = await self._working(section, scope, name)
@@ -312,9 +317,9 @@ class Tenants:
         await self._vdis.barrier.wait()
         return {}
 
-    async def _set_schedules(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
+    async def _set_schedules(self, scope: Scope, command: commands.Set, handler: Handler) -> Fields:
         """The command ``set``, for schedules of snapshots."""
-        changes = requested_changes(fields.get("changes"))
+        changes = requested_changes(command.changes)
         if any(one.subject != SCHEDULE and (one.subject != SCHEDULE + RUN or one.text is not None) for one in changes):
             raise NotPermitted(WHOLE_CLUSTER)
         await self._vdis.state.require(Feature.TENANTS)
@@ -323,7 +328,7 @@ class Tenants:
             for change in changes:
                 if change.text is not None and not _is_wide(change.name):
                     await self._working(section, scope, change.name)
-                stored.append(self._terms.schedule(scope, change, by_token="bearer" in fields))
+                stored.append(self._terms.schedule(scope, change, by_token=command.bearer is not None))
                 await checkpoint()
             if wide := {one.name for one in stored if one.text is not None and _is_wide(one.name)}:
                 for count, name in enumerate(list(self._settings.of(SCHEDULE)), 1):
@@ -339,18 +344,18 @@ class Tenants:
 
     # ---- the trash
 
-    def _entry(self, scope: Scope, fields: Fields) -> trash.Trashed | None:
+    def _entry(self, scope: Scope, command: commands.Restore | commands.Purge) -> trash.Trashed | None:
         """:raises _NotTheirs: it is another tenant's."""
-        entry = trash.Trashed.unpack(self._settings.text(TRASHED, messages.text(fields, "identity").encode()))
+        entry = trash.Trashed.unpack(self._settings.text(TRASHED, command.identity.encode()))
         if entry is not None and not self._holdings.holds_trashed(scope, entry):
             raise _NotTheirs
         return entry
 
-    async def _restore(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
+    async def _restore(self, scope: Scope, command: commands.Restore, handler: Handler) -> Fields:
         async def guard(section: Section) -> None:
-            if (entry := self._entry(scope, fields)) is None:
+            if (entry := self._entry(scope, command)) is None:
                 return
-            name, its = messages.octets(fields, "name") or encode_name(entry.name), self._holdings.labels_of(entry)
+            name, its = command.name or encode_name(entry.name), self._holdings.labels_of(entry)
             self._terms.check_place(scope, name, its, (entry.name, its))
             if scope.labels and (snapshots := await self._snapshots_of(name)):
                 # The labels bring them into the scope, so they must be the volume's own.
@@ -363,23 +368,23 @@ class Tenants:
 
         try:
             with guarded(guard):
-                return await handler(fields)
+                return await handler(command)
         except _NotTheirs:
-            raise VdiNotFound(f"the trash has no volume with the id {fields['identity'][:64]}") from None
+            raise VdiNotFound(f"the trash has no volume with the id {command.identity[:64]}") from None
 
-    async def _purge(self, scope: Scope, fields: Fields, handler: Handler) -> Fields:
+    async def _purge(self, scope: Scope, command: commands.Purge, handler: Handler) -> Fields:
         async def guard(section: Section) -> None:
-            self._entry(scope, fields)
+            self._entry(scope, command)
 
         try:
             with guarded(guard):
-                return await handler(fields)
+                return await handler(command)
         except _NotTheirs:
             return {"vid": 0}  # as for an id that is not in the trash
 
 
-async def _unchanged(scope: Scope, fields: Fields, handler: Handler) -> Fields:
-    return await handler(fields)
+async def _unchanged(scope: Scope, command: Command, handler: Handler) -> Fields:
+    return await handler(command)
 
 
 def _is_wide(name: bytes) -> bool:

@@ -56,6 +56,7 @@ from sheepdog.model.trash import RETENTION_MAX_S, Trashed, check_not_reserved, r
 from sheepdog.model.vdi_lookup import LookupResult, Outcome
 from sheepdog.model.vid_lists import pack_numbers
 from sheepdog.toolkit.volume_info import decode_name, encode_name
+from sheepdog.wire import commands
 
 logger = logging.getLogger(__name__)
 
@@ -100,9 +101,8 @@ class Trash(Kind):
         members = await self._ask(self._state.ring.nodes)
         return [self._clock.time() + member.skew_s for member in members if member.health] or [self._clock.time()]
 
-    async def set_retention(self, fields: Fields) -> Fields:
-        """The command ``trash-retention``."""
-        seconds = messages.integer(fields, "seconds")
+    async def set_retention(self, command: commands.TrashRetention) -> Fields:
+        seconds = command.seconds
         if seconds > RETENTION_MAX_S:
             raise InvalidParameters(f"the trash keeps volumes for at most {RETENTION_MAX_S // 86400} days")
         if seconds and self._state.flags & ClusterFlag.RECYCLE_VID:
@@ -192,9 +192,8 @@ class Trash(Kind):
 
     # ---- out of the trash
 
-    async def restore(self, fields: Fields) -> Fields:
-        """The command ``restore``."""
-        identity, wanted = messages.text(fields, "identity"), check_name(messages.octets(fields, "name"))
+    async def restore(self, command: commands.Restore) -> Fields:
+        identity, wanted = command.identity, check_name(command.name)
         check_not_reserved(wanted)
         await self._settings.complete()
         async with self._vdis.sections.exclusive() as section:
@@ -207,7 +206,7 @@ class Trash(Kind):
             if entry is not None:
                 await self._purge(section, entry)
         await self._vdis.barrier.wait()
-        return await self._listing.describe({"identity": identity, "scope": fields.get("scope")})
+        return await self._listing.describe(commands.Describe(identity=identity, scope=command.scope))
 
     async def _is_restored(self, section: Section, identity: str) -> bool:
         """Whether a volume has that id. Removes the settings that an interrupted restore has left without a volume."""
@@ -226,14 +225,13 @@ class Trash(Kind):
         await self._settings.change_even_if_full([Change(IDENTITY, name, entry.id), *kept])
         await self._vdis.continue_from(section, replace(header, name=name), found)
 
-    async def purge(self, fields: Fields) -> Fields:
-        """The command ``purge``."""
+    async def purge(self, command: commands.Purge) -> Fields:
         await self._settings.complete()
         async with self._vdis.sections.exclusive() as section:
-            entry = Trashed.unpack(self._settings.text(TRASHED, messages.text(fields, "identity").encode()))
+            entry = Trashed.unpack(self._settings.text(TRASHED, command.identity.encode()))
             if entry is None:
                 return {"vid": 0}
-            expect_vid(messages.integer(fields, "vid"), entry.vid)
+            expect_vid(command.vid, entry.vid)
             vid = await self._purge(section, entry)
         await self._vdis.barrier.wait()
         return {"vid": vid}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from sheepdog.errors import InvalidParameters, ProtocolError
@@ -31,12 +32,12 @@ def unpack_changes(value: Any) -> list[Change]:
     return found
 
 
-def requested_changes(value: Any) -> list[Change]:
+def requested_changes(value: Sequence[Any]) -> list[Change]:
     """As ``unpack_changes``, for the changes in a management command.
 
     :raises InvalidParameters: there are too many, or one is not for a client to make.
     """
-    changes = unpack_changes(as_list(value)[: 2 * CHANGE_BYTES_MAX // 32 + 1])  # each takes at least 32 bytes
+    changes = unpack_changes(list(value[: 2 * CHANGE_BYTES_MAX // 32 + 1]))  # each takes at least 32 bytes
     if sum(map(change_bytes, changes)) > 2 * CHANGE_BYTES_MAX:  # what one broadcast can carry
         raise InvalidParameters(f"one change of settings is limited to {CHANGE_BYTES_MAX} bytes")
     for change in changes:

@@ -17,17 +17,15 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-import cbor2
-
 from sheepdog.contracts.redundancy import RedundancyScheme
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
-from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Objects, PeerCaller, Spawn
 from sheepdog.daemon.objects.placement import Placer, SchemeOf
 from sheepdog.daemon.recovery.keep import Keeper
 from sheepdog.daemon.recovery.pace import Pace
+from sheepdog.daemon.requests.member_commands import ask_member
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ObjectNotFound, ProtocolError, RequestError, SheepdogError, StoreFull
 from sheepdog.model.capacity import CROWDED, headroom
@@ -35,43 +33,25 @@ from sheepdog.model.ids import always_replicated, is_attribute, vid_of
 from sheepdog.model.node import NodeId
 from sheepdog.model.reshaping import Pass
 from sheepdog.toolkit.filestore.io import nonzero_runs
-from sheepdog.wire.extensions import VOLUME_ORDER
-from sheepdog.wire.header import FLAG_WRITE, Request
-from sheepdog.wire.opcodes import SHEEP_PROTO_VER
+from sheepdog.wire import commands
 from sheepdog.wire.results import Result, error_for
 
 logger = logging.getLogger(__name__)
 
 BATCH = 128  # objects that one question to a holder is about
-ROOM_BYTES = 4096
 
 
 @dataclass(slots=True)
 class _Run:
     """One pass on this member. ``found`` has the vids of which it stores objects."""
 
-    order: Fields
+    order: commands.Stage
     generation: int
     done: int = 0
     total: int = 0
     found: list[int] = field(default_factory=list)
     finished: bool = False
     error: SheepdogError | None = None
-
-
-async def order_to(peers: PeerCaller, node: NodeId, command: str, fields: Fields, room: int = ROOM_BYTES) -> Fields:
-    """The answer of another member to a management command, which may take ``room`` bytes.
-
-    :raises SheepdogError: it refuses, or does not answer.
-    """
-    body = cbor2.dumps({"do": command, **fields, "room": bytes(room)})
-    response = await peers.call(node, Request(VOLUME_ORDER, proto=SHEEP_PROTO_VER, flags=FLAG_WRITE, body=body))
-    if response.result:
-        raise error_for(response.result)
-    answer: Fields = cbor2.loads(response.body)
-    if "result" in answer:
-        raise error_for(answer["result"], answer["why"])
-    return answer
 
 
 class Staging:
@@ -104,7 +84,6 @@ class Staging:
         self._moves: Collection[str] = ()  # the tokens of those in progress
         self._runs: dict[str, _Run] = {}
         self._staged: dict[str, dict[ShardKey, bool]] = {}  # token -> shard -> whether it is stored completely
-        self.handlers = {"stage": self._stage, "staged": self._lacking, "stage-shard": self._receive}
 
     def keeps(self, key: ShardKey) -> bool:
         """Whether the shard is staged."""
@@ -123,24 +102,22 @@ class Staging:
         self._staged.pop(token, None)
         self._runs.pop(token, None)
 
-    def _token(self, fields: Fields) -> str:
+    def _token(self, command: commands.OfMove) -> str:
         """:raises RequestError: AGAIN, the command is of another epoch, or its move has ended."""
-        token = messages.text(fields, "token")
-        if token not in self._moves or messages.integer(fields, "epoch") != self._state.epoch:
+        token = command.token
+        if token not in self._moves or command.epoch != self._state.epoch:
             raise RequestError("the members are changing", result=Result.AGAIN)
         return token
 
     # ---- passes
 
-    async def _stage(self, fields: Fields) -> Fields:
-        """The command ``stage``."""
-        token, generation = self._token(fields), self._calm()
-        order = {key: value for key, value in fields.items() if key not in ("do", "room")}
+    async def stage(self, command: commands.Stage) -> Fields:
+        token, generation = self._token(command), self._calm()
         if generation is None:
             raise RequestError("the cluster is recovering", result=Result.NODE_IN_RECOVERY)
         run = self._runs.get(token)
-        if run is None or run.order != order:
-            run = self._runs[token] = _Run(order, generation)
+        if run is None or run.order != command:
+            run = self._runs[token] = _Run(command, generation)
             self._spawn(self._run, token, run)
         if run.error is not None:
             raise run.error
@@ -154,9 +131,9 @@ class Staging:
             return self._runs.get(token) is not run or self._calm() != run.generation
 
         try:
-            kind = Pass(messages.integer(run.order, "pass"))
-            scheme = self._scheme_of(messages.integer(run.order, "policy"), messages.integer(run.order, "copies"))
-            oids = await self._executor.run(partial(self._stored, frozenset(messages.sequence(run.order, "vids"))))
+            kind = Pass(run.order.pass_kind)
+            scheme = self._scheme_of(run.order.policy, run.order.copies)
+            oids = await self._executor.run(partial(self._stored, frozenset(run.order.vids)))
             run.found, run.total = sorted({vid_of(oid) for oid in oids}), len(oids)
             for start in range(0, len(oids), BATCH):
                 chosen = [oid for oid in oids[start : start + BATCH] if self._is_due(oid, kind, scheme)]
@@ -190,7 +167,7 @@ class Staging:
         return [(node, ShardKey(oid, REPLICA if scheme.identical else at)) for at, node in enumerate(holders)]
 
     async def _find_lacking(
-        self, order: Fields, oids: Sequence[int], scheme: RedundancyScheme
+        self, order: commands.Stage, oids: Sequence[int], scheme: RedundancyScheme
     ) -> dict[int, list[tuple[NodeId, ShardKey]]]:
         """By object, the shards that are not staged yet. Attributes can change, so theirs are always sent."""
         by_node: dict[NodeId, list[ShardKey]] = {}
@@ -199,14 +176,15 @@ class Staging:
                 by_node.setdefault(node, []).append(key)
         found: dict[int, list[tuple[NodeId, ShardKey]]] = {}
         for node, keys in by_node.items():
-            answer = await self._order(node, "staged", order, keys=[[key.oid, key.index] for key in keys])
+            ask = commands.Staged(token=order.token, epoch=order.epoch, keys=[[key.oid, key.index] for key in keys])
+            answer = await (self.lacking(ask) if node == self._state.me.id else ask_member(self._peers, node, ask))
             for key, staged in zip(keys, answer["staged"], strict=True):
                 if not staged or is_attribute(key.oid):
                     found.setdefault(key.oid, []).append((node, key))
         return found
 
     async def _send(
-        self, order: Fields, oid: int, scheme: RedundancyScheme, lacking: Sequence[tuple[NodeId, ShardKey]]
+        self, order: commands.Stage, oid: int, scheme: RedundancyScheme, lacking: Sequence[tuple[NodeId, ShardKey]]
     ) -> None:
         placement, store = self._placer.placement(oid), self._keep.shards.store
         own = ShardKey(oid, REPLICA if placement.identical else placement.index)
@@ -219,36 +197,31 @@ class Staging:
         size = placement.object_bytes if scheme.identical or known is None else scheme.shard_bytes(1 << known[2])
         shards = await self._executor.run(partial(_encoded, content, scheme))
         for node, key in lacking:
-            fields = {"oid": oid, "shard": key.index, "size": size, "runs": shards[max(key.index, 0)]}
-            await self._order(node, "stage-shard", order, reserved=reserved, **fields)
-
-    async def _order(self, node: NodeId, command: str, order: Fields, **more: Any) -> Fields:  # Any: what CBOR carries
-        fields = {"token": order["token"], "epoch": order["epoch"], **more}
-        if node == self._state.me.id:
-            return await self.handlers[command](fields)
-        return await order_to(self._peers, node, command, fields)
+            shard = commands.StageShard(
+                token=order.token, epoch=order.epoch, oid=oid, shard=key.index, size=size,
+                runs=shards[max(key.index, 0)], reserved=reserved,
+            )  # fmt: skip
+            await (self.receive(shard) if node == self._state.me.id else ask_member(self._peers, node, shard))
 
     # ---- as a new holder
 
-    async def _lacking(self, fields: Fields) -> Fields:
-        """The command ``staged``."""
-        staged, store = self._staged.get(self._token(fields), {}), self._keep.shards.store
-        keys = [_key(*pair) for pair in messages.sequence(fields, "keys")]
+    async def lacking(self, command: commands.Staged) -> Fields:
+        staged, store = self._staged.get(self._token(command), {}), self._keep.shards.store
+        keys = [_key(*pair) if isinstance(pair, list) and len(pair) == 2 else _key(0, 0) for pair in command.keys]
         noted = [key for key in keys if staged.get(key)]
         present = await self._executor.run(lambda: set(filter(store.exists, noted)))
         return {"staged": [key in present for key in keys]}
 
-    async def _receive(self, fields: Fields) -> Fields:
-        """The command ``stage-shard``."""
-        key, size = _key(fields.get("oid"), fields.get("shard")), messages.integer(fields, "size")
-        content = _decoded(messages.sequence(fields, "runs"), min(size, self._state.object_bytes_max()))
+    async def receive(self, command: commands.StageShard) -> Fields:
+        key, size = _key(command.oid, command.shard), command.size
+        content = _decoded(command.runs, min(size, self._state.object_bytes_max()))
         await self._executor.run(partial(self._check_room, key.oid))
-        token, store = self._token(fields), self._keep.shards.store
+        token, store = self._token(command), self._keep.shards.store
         if self._placer.has_form(key):
             raise ProtocolError(f"oid={key.oid:016x} has that form already")
         staged = self._staged.setdefault(token, {})
         staged[key] = False
-        sparse = self._state.sparse(key.oid, reserve=bool(fields.get("reserved")))
+        sparse = self._state.sparse(key.oid, reserve=command.reserved)
         # It is received like a recovered shard, so that it shares its blocks with those of the other generations.
         incoming = store.receive(key, len(content), sparse=sparse)
         result = await self._keep.finish(key, incoming, vouched=True, content=content, replace=True)

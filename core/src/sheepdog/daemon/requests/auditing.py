@@ -18,6 +18,7 @@ from sheepdog.model.inode import NAME_BYTES
 from sheepdog.toolkit.audit import audit
 from sheepdog.toolkit.net.tcp import TcpChannel
 from sheepdog.wire import extensions as own
+from sheepdog.wire.commands import DECLARED
 from sheepdog.wire.header import Buffer, Request, Response
 from sheepdog.wire.opcodes import OP_TABLE, Flag, Op, op_name
 from sheepdog.wire.payloads import VdiRequest
@@ -36,12 +37,7 @@ AUDITED = frozenset(
     }
 )  # fmt: skip
 
-# Orders that change nothing.
-_QUERIES = (
-    "users", "wait", "attributes", "find-attributes", "objects", "job", "settings", "status", "hosts", "describe",
-    "list", "changes", "defaults", "health", "nodes", "jobs", "nvme-target", "node-states", "capacity",
-    "classes", "versions", "stage", "staged", "stage-shard", "quota", "tenants", "quorum",
-)  # fmt: skip
+_QUERIES = ("status", *(name for name, command in DECLARED.items() if command.query))
 _FIELDS = (
     "then", "name", "names", "new", "tag", "id", "force", "policy", "plugin", "step", "keys", "mode", "group", "host",
     "shared", "all", "volumes", "snapshot", "size", "seconds", "disk", "cancel", "lost", "dry_run", "identity",

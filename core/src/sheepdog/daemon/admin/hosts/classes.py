@@ -15,7 +15,6 @@ from sheepdog.daemon.admin.hosts.class_moves import ClassMoves
 from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, unsafe
 from sheepdog.daemon.admin.room import Room, Sizes
 from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
-from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.coverage import class_widths
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend
@@ -30,6 +29,7 @@ from sheepdog.model.plural import plural
 from sheepdog.model.policy import data_strips
 from sheepdog.model.settings import REMOVED
 from sheepdog.model.vdi_state import VdiState
+from sheepdog.wire import commands
 from sheepdog.wire.results import Result
 
 ATTEMPTS = 10  # of a change, while other epochs come first
@@ -56,11 +56,6 @@ class DiskClasses:
         self._room = room
         self._moves = ClassMoves(vdis, backend, self.take_back)
         vdis.use_class = self._use
-        self.handlers: dict[str, Callable[[Fields], Awaitable[Fields]]] = {
-            "move": self._move,
-            "plan-move": self._plan,
-            "classes": self._list,
-        }
 
     def facts(self) -> Fields:
         """For health.
@@ -77,14 +72,13 @@ class DiskClasses:
             "moves": sorted(self._moves.unfinished().values())[:MOVES_TOLD_MAX],
         }
 
-    async def _list(self, fields: Fields) -> Fields:
-        """The command ``classes``."""
-        if "epoch" in fields:
-            ring = await self._vdis.membership.epoch_ring(messages.integer(fields, "epoch"))
+    async def list_classes(self, command: commands.Classes) -> Fields:
+        if command.epoch is not None:
+            ring = await self._vdis.membership.epoch_ring(command.epoch)
             return {"map": b"" if ring is None else ring.classes.pack()}
         table, found = self._state.vdis, dict[str, bytearray]()
-        if "origins_from" in fields:
-            first = messages.integer(fields, "origins_from")
+        if command.origins_from is not None:
+            first = command.origins_from
             clones = sorted(anchor for anchor in table.placing.origins if anchor >= first)[:ORIGINS_TOLD_MAX]
             return {"origins": [[anchor, *table.placing.origins[anchor]] for anchor in clones]}
         for anchor, name in table.placing.classes.items():
@@ -101,24 +95,22 @@ class DiskClasses:
         if name not in ring.classes.sizes or ring.of_class(name).zones < zones:
             await self._change(lambda survey: self._with_class(survey, name, zones))
 
-    async def _move(self, fields: Fields) -> Fields:
-        """The command ``move``."""
-        name, volume = class_name(messages.text(fields, "class")), messages.octets(fields, "name")
+    async def move(self, command: commands.Move) -> Fields:
+        name, volume = class_name(command.disk_class), command.name
         self._check_cluster()
         sizes = await self._room.sizes([known.vid for known in self._family(volume, 0)])
         async with self._vdis.sections.exclusive() as section:
             vid, _ = (await self._vdis.lookup(section, volume)).found()
-            expect_vid(messages.integer(fields, "vid"), vid)
+            expect_vid(command.vid, vid)
             anchors = await self._move_family(self._family(volume, vid), vid, name, sizes)
         await self._vdis.barrier.wait()
         return self._job(anchors)
 
-    async def _plan(self, fields: Fields) -> Fields:
-        """The command ``plan-move``."""
-        name, volume = class_name(messages.text(fields, "class")), messages.octets(fields, "name")
+    async def plan(self, command: commands.PlanMove) -> Fields:
+        name, volume = class_name(command.disk_class), command.name
         self._check_cluster()
         vid, _ = await self._vdis.find(volume, b"", 0)
-        expect_vid(messages.integer(fields, "vid"), vid)
+        expect_vid(command.vid, vid)
         family, survey = self._family(volume, vid), await self._surveyor.survey()
         await self._with_class(survey, name, max(known.copies for known in family))
         sizes = await self._room.sizes([known.vid for known in family])

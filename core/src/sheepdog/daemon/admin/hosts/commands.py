@@ -23,6 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import asdict
+from typing import Any
 
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.admin.hosts.capacity import ClusterCapacity, ListVolumes
@@ -32,7 +33,6 @@ from sheepdog.daemon.admin.hosts.maintenance import HostMaintenance
 from sheepdog.daemon.admin.hosts.records import HostRows
 from sheepdog.daemon.admin.hosts.removal import HostRemoval
 from sheepdog.daemon.admin.hosts.survey import Surveyor
-from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
@@ -42,6 +42,7 @@ from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.hosts import NodeState, nodes_of
 from sheepdog.model.node import Node
+from sheepdog.wire import commands
 
 
 class HostCommands:
@@ -74,15 +75,15 @@ class HostCommands:
         self._disk_drains = DiskDrains(state, settings, self._surveyor, backend, jobs)
         self._removal = HostRemoval(state, membership, settings, self._surveyor, lifecycle, spawn)
         self._capacity = ClusterCapacity(state, membership, self._surveyor, list_volumes, backend.executor, spawn)
-        self.handlers: dict[str, Callable[[Fields], Awaitable[Fields]]] = {
-            "node-states": self._list,
-            "maintenance": self._set_maintenance,
-            "drain": self._drain,
-            "plan-drain": self._plan_drain,
-            "remove": self._remove,
-            "capacity": self._measure,
-            "balance": self._balance,
-        }
+
+    def serve(self, add: Callable[[type[Any], Callable[[Any], Awaitable[Fields]]], None]) -> None:
+        add(commands.NodeStates, self._list)
+        add(commands.Maintenance, self._set_maintenance)
+        add(commands.Drain, self._drain)
+        add(commands.PlanDrain, self._plan_drain)
+        add(commands.Remove, self._remove)
+        add(commands.Capacity, self._measure)
+        add(commands.Balance, self._balance)
 
     async def facts(self) -> Fields:
         """For health.
@@ -111,23 +112,23 @@ class HostCommands:
         if counts:
             await self._surveyor.censuses.take(fresh=False)
 
-    async def _list(self, fields: Fields) -> Fields:
-        return await self._answer(await self._named(fields) if "host" in fields else await self._known())
+    async def _list(self, command: commands.NodeStates) -> Fields:
+        return await self._answer(await self._named(command.host) if command.host is not None else await self._known())
 
-    async def _set_maintenance(self, fields: Fields) -> Fields:
-        duration_s = messages.integer(fields, "seconds")
+    async def _set_maintenance(self, command: commands.Maintenance) -> Fields:
+        duration_s = command.seconds
         await self._prepare(counts=bool(duration_s))
         async with self._sections.exclusive():
-            nodes = await self._named(fields)
+            nodes = await self._named(command.host)
             await (self._maintenance.begin(nodes, duration_s) if duration_s else self._maintenance.end(nodes))
         await self._barrier.wait()
         return await self._answer(nodes)
 
-    async def _drain(self, fields: Fields) -> Fields:
-        disk, cancel = messages.text(fields, "disk"), messages.integer(fields, "cancel")
+    async def _drain(self, command: commands.Drain) -> Fields:
+        disk, cancel = command.disk, command.cancel
         await self._prepare(counts=not cancel)
         async with self._sections.exclusive():
-            nodes = await self._named(fields)
+            nodes = await self._named(command.host)
             if cancel:
                 await (self._disk_drains.end(nodes, disk) if disk else self._drains.end(nodes))
             elif disk:
@@ -137,27 +138,27 @@ class HostCommands:
         await self._barrier.wait()
         return await self._answer(nodes)
 
-    async def _plan_drain(self, fields: Fields) -> Fields:
+    async def _plan_drain(self, command: commands.PlanDrain) -> Fields:
         await self._settings.complete()
-        nodes = await self._named(fields)
-        if disk := messages.text(fields, "disk"):
+        nodes = await self._named(command.host)
+        if disk := command.disk:
             return asdict((await self._disk_drains.plan(nodes, disk))[1])
         return asdict((await self._drains.plan(nodes, self._maintenance.nodes()))[1])
 
-    async def _remove(self, fields: Fields) -> Fields:
-        lost, force = bool(messages.integer(fields, "lost")), bool(messages.integer(fields, "force"))
+    async def _remove(self, command: commands.Remove) -> Fields:
+        lost, force = command.lost, command.force
         await self._prepare(counts=True)
         async with self._sections.exclusive():
-            nodes = await self._named(fields)
+            nodes = await self._named(command.host)
             await self._removal.remove(nodes, self._maintenance.nodes(), lost=lost, force=force)
         await self._barrier.wait()
         return await self._answer(nodes)
 
-    async def _measure(self, fields: Fields) -> Fields:
+    async def _measure(self, command: commands.Capacity) -> Fields:
         return asdict(await self._capacity.measure())
 
-    async def _balance(self, fields: Fields) -> Fields:
-        return asdict(await self._capacity.balance(apply=not messages.integer(fields, "dry_run")))
+    async def _balance(self, command: commands.Balance) -> Fields:
+        return asdict(await self._capacity.balance(apply=not command.dry_run))
 
     async def _known(self) -> list[Node]:
         """A node is known until it is removed, and for some epochs after that."""
@@ -165,9 +166,9 @@ class HostCommands:
         removed = self._removal.names()
         return [one for one in nodes.values() if not (one.id.text in removed and self._surveyor.left_long_ago(one.id))]
 
-    async def _named(self, fields: Fields) -> list[Node]:
+    async def _named(self, host: str) -> list[Node]:
         """Nodes that were removed from a host earlier count only if it has no others."""
-        nodes, removed = nodes_of(messages.text(fields, "host"), await self._known()), self._removal.names()
+        nodes, removed = nodes_of(host, await self._known()), self._removal.names()
         return [node for node in nodes if node.id.text not in removed] or nodes
 
     async def _answer(self, nodes: Iterable[Node]) -> Fields:

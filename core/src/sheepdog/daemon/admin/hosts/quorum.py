@@ -16,13 +16,13 @@ from __future__ import annotations
 import logging
 
 from sheepdog.contracts.cluster import ClusterDriver
-from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.coverage import find_gap, redundancies
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import InvalidParameters
+from sheepdog.wire import commands
 
 logger = logging.getLogger(__name__)
 
@@ -36,9 +36,8 @@ class Quorum:
         self._driver = driver
         self._backend = backend
 
-    async def describe(self, fields: Fields) -> Fields:
-        """The command ``quorum``."""
-        state, present = self._state, messages.sequence(fields, "present")
+    async def describe(self, command: commands.Quorum) -> Fields:
+        state, present = self._state, command.present
         voters, own = await self._driver.servers(state.me)
         epochs = range(max(1, min(self._backend.recovery.clean_epoch, state.epoch)), state.epoch + 1)
         gap = await find_gap(
@@ -51,11 +50,10 @@ class Quorum:
             "doubtful": not state.alive(),
         }  # fmt: skip
 
-    async def restore(self, fields: Fields) -> Fields:
-        """The command ``restore-quorum``."""
+    async def restore(self, command: commands.RestoreQuorum) -> Fields:
         if self._membership.admitted:
             raise InvalidParameters(f"{self._state.me.id.text} is a member of a cluster that has a quorum")
-        server = messages.text(fields, "server")
+        server = command.server
         await self._driver.restore_quorum(self._state.me, server)
         logger.warning("the operator restores the quorum, with %s as the only voter", server)
         return {}
