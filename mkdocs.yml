@@ -74,6 +74,7 @@ nav:
       - Objects and plugins:
           - Serve S3 and Swift: http.md
           - Write a plugin: plugins.md
+          - Write a module: modules.md
   - Reference:
       - Commands and options:
           - Options of sheep: reference/sheep.md

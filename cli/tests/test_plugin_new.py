@@ -76,7 +76,7 @@ def test_names_are_understood(typed: str, here: Path) -> None:
     ("words", "code", "message"),
     [
         (["stor", "x"], 64, "There is no kind of plugin called 'stor'; did you mean store?"),
-        (["nfs", "x"], 64, "The kinds are cluster, store, redundancy, transport, frontend, observer"),
+        (["nfs", "x"], 64, "The kinds are cluster, store, redundancy, transport, frontend, module, observer"),
         (["front-end"], 64, "Specify a name for the plugin, for example: dog plugin new frontend mystore"),
         (["store", "schäfchen"], 64, "Invalid plugin name 'schäfchen': "),
         (["store", "--", "-"], 64, "Invalid plugin name '-': "),

@@ -111,6 +111,8 @@ def test_plugins_import_the_api_only(plugin):
     assert sources
     forbidden = ["sheepdog", "sheepdog_cli", *PLUGIN_PACKAGES]
     bare = ["sheepdog.api", "sheepdog.client.management", *own]
+    if plugin.name.startswith("module_"):  # dog and the management API read the same rows, and send the same commands
+        bare += ["sheepdog.modules", "sheepdog.model"]
     if set(tomllib.loads((plugin / "pyproject.toml").read_text())["project"]["entry-points"]) == {"sheepdog.command"}:
         bare += ["sheepdog.client", "sheepdog.errors"]
     found = offenders(sources, forbidden, allowed=bare, type_checking=True)
@@ -127,7 +129,7 @@ def test_built_ins_see_what_plugins_see():
     ("name", "forbidden"),
     [
         ("model", ["wire", "contracts", "daemon", "client", "builtin", "plugins", "api", "testing"]),
-        ("wire", ["contracts", "daemon", "client", "builtin", "plugins", "api", "testing"]),
+        ("wire", ["daemon", "client", "builtin", "plugins", "api", "testing"]),
         ("contracts", ["wire", "daemon", "client", "builtin", "plugins", "api", "testing"]),
         ("client", ["daemon", "builtin", "testing"]),
         ("daemon", ["client", "testing"]),
@@ -313,10 +315,10 @@ def test_the_command_api_is_in_the_guide():
 
 
 def test_api_exports_the_contracts():
-    """Whatever a contract module defines in public is to be had from ``sheepdog.api``, sorted and only once."""
-    from sheepdog import api
+    """Whatever a contract module defines in public is to be had once, from ``sheepdog.api`` or ``.modules``."""
+    from sheepdog import api, modules
 
-    names = list(api.__all__)
+    names = [*api.__all__, *modules.__all__]
     assert len(set(names)) == len(names)
     missing = []
     for path in room("contracts"):

@@ -72,7 +72,7 @@ def test_deletion_right_after_the_switch():
         volume, manager = await cluster(simulation), api(simulation, 0)
         await manager.take_snapshot(volume, "kept")
         await manager.move_volume(volume, redundancy="2")
-        switch = simulation.nodes[0].sheep.control.reshaping._switch
+        switch = simulation.nodes[0].sheep.control.modules.loaded["moves"]._placement.recode.__self__
         record, table = switch._record, simulation.nodes[0].sheep.state.vdis
 
         async def delete_first(vids):

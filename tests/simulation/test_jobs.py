@@ -8,9 +8,9 @@ import trio
 from sheepdog.client.management import JobFailed, NotFound
 from sheepdog.daemon.catalog.vdi_reclaim import Reclaimer
 from sheepdog.daemon.jobs import programs, records
-from sheepdog.daemon.management.reshaping import Reshaping
 from sheepdog.errors import StoreFull
 from sheepdog.model.jobs import STUCK_S
+from sheepdog_module_moves.reshaping import Reshaping
 
 from .guests import BLOCK, MiB
 from .managing import api, read, write
@@ -288,7 +288,7 @@ def test_a_scheduled_command_is_cancelled_through_another_node():
             finally:
                 ended.append(words)
 
-        simulation.nodes[0].sheep.schedules._run_dog = run_dog
+        simulation.nodes[0].sheep.control.modules.loaded["schedules"]._run_dog = run_dog
         await one.schedule_command("nightly", "backup run disk /backups", every="hourly")
         for node in simulation.nodes:
             node.clock.skew_s += 3600

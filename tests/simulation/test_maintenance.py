@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import trio
 
-from sheepdog.daemon.admin.hosts.maintenance import HostMaintenance
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import data_oid
 from sheepdog.wire.results import Result
+from sheepdog_module_hosts.maintenance import HostMaintenance
 
 from .cases import seeds, slow_except
 from .operations import KINDS, OBJECT_BYTES, OBJECTS, Refused, Site, run, vote

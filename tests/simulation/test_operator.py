@@ -14,7 +14,6 @@ from collections import Counter
 
 import pytest
 
-from sheepdog.daemon.admin.hosts.maintenance import HostMaintenance
 from sheepdog.daemon.admin.hosts.survey import Surveyor
 from sheepdog.daemon.objects.settler import Settler
 from sheepdog.daemon.recovery.lister import Lister
@@ -22,6 +21,7 @@ from sheepdog.daemon.recovery.purge import Purger
 from sheepdog.model import health
 from sheepdog.model.census import RedundancyInUse
 from sheepdog.testing.simulation.cluster import SimulationFailed
+from sheepdog_module_hosts.maintenance import HostMaintenance
 
 from .cases import seeds, slow_except
 from .operations import run

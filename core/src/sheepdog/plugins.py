@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
     from sheepdog.contracts.cluster import ClusterDriver
     from sheepdog.contracts.frontend import FrontEnd
+    from sheepdog.contracts.modules.context import ModuleContext
     from sheepdog.contracts.redundancy import RedundancyFactory
     from sheepdog.contracts.store import ObjectStore, StoreOptions
     from sheepdog.contracts.transport import Transport
@@ -65,6 +66,7 @@ KINDS: Mapping[str, PluginKind] = {
         PluginKind("redundancy", "sheepdog.redundancy", "sheepdog_redundancy"),
         PluginKind("transport", "sheepdog.transport", "sheepdog_transport"),
         PluginKind("frontend", "sheepdog.frontend", "sheepdog_frontend"),
+        PluginKind("module", "sheepdog.module", "sheepdog_module"),
         PluginKind("observer", "sheepdog.observer", None),
         PluginKind("command", "sheepdog.command", None),
     )
@@ -328,16 +330,24 @@ class PluginHost:
         if not callers:
             raise errors.PluginIncompatible(f"{title} implements no hook; is it marked with sheepdog.api.hookimpl?")
 
+    def caller(self, kind: str, name: str) -> Callable[..., list[Any]]:  # Any: what the hook returns
+        """Calls the maker hook of one plugin. Errors as ``load``."""
+        module = self.load(kind, name)
+        hook = KINDS[kind].hook
+        assert hook is not None, kind
+
+        def call(**arguments: object) -> list[Any]:
+            others = [plugin for plugin in self.manager.get_plugins() if plugin is not module]
+            return list(self.manager.subset_hook_caller(hook, remove_plugins=others)(**arguments))
+
+        return call
+
     def make(self, kind: str, name: str, expected: type[T], **arguments: object) -> T:
         """What the maker hook of one plugin returns.
 
         :raises PluginIncompatible: it is not what the contract says; otherwise as ``load``.
         """
-        module = self.load(kind, name)
-        hook = KINDS[kind].hook
-        assert hook is not None, kind
-        others = [plugin for plugin in self.manager.get_plugins() if plugin is not module]
-        made = self.manager.subset_hook_caller(hook, remove_plugins=others)(**arguments)
+        made = self.caller(kind, name)(**arguments)
         if len(made) != 1 or not isinstance(made[0], expected):  # pluggy drops a result of None
             found = type(made[0]).__name__ if made else "nothing"
             raise errors.PluginIncompatible(f"{kind} plugin {name!r} made {found} instead of a {expected.__name__}")
@@ -522,6 +532,21 @@ def installed_redundancies() -> dict[str, RedundancyFactory]:
                 raise
             logger.warning("skipped a redundancy scheme: %s", error)
     return factories
+
+
+def installed_modules() -> dict[str, Callable[[ModuleContext], object]]:
+    """The hook of each installed module, by name. One that cannot be imported is logged and left out."""
+
+    def start(caller: Callable[..., list[object]], context: ModuleContext) -> object:
+        return next(iter(caller(context=context)), None)
+
+    hooks: dict[str, Callable[[ModuleContext], object]] = {}
+    for name in plugin_names("module"):
+        try:
+            hooks[name] = functools.partial(start, _host.caller("module", name))
+        except errors.PluginError as error:
+            logger.warning("skipped a module: %s", error)
+    return hooks
 
 
 def make_transport(spec: str = "tcp") -> Transport:

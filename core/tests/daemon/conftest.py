@@ -10,6 +10,7 @@ PLUGINS = ("sheepdog_store_plain", "sheepdog_store_tree", "sheepdog_redundancy_e
 
 collect_ignore = (
     [
+        "control/test_schedules.py",
         "objects/test_client_reads.py",
         "objects/test_client_writes.py",
         "objects/test_copying.py",

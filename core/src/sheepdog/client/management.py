@@ -233,6 +233,7 @@ class Client:
     balance = _blocking(Management.balance)
     versions = _blocking(Management.versions)
     finish_upgrade = _blocking(Management.finish_upgrade)
+    send_command = _blocking(Management.send_command)
 
     trash_retention = _blocking(Management.trash_retention)
     set_trash_retention = _blocking(Management.set_trash_retention)

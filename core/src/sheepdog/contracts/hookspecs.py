@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 if TYPE_CHECKING:
     from sheepdog.contracts.cluster import ClusterDriver
     from sheepdog.contracts.frontend import FrontEnd
+    from sheepdog.contracts.modules.context import ModuleContext
     from sheepdog.contracts.redundancy import RedundancyFactory
     from sheepdog.contracts.store import ObjectStore, StoreOptions
     from sheepdog.contracts.transport import Transport
@@ -93,6 +94,14 @@ def sheepdog_frontend(options: str) -> FrontEnd:  # type: ignore[empty-body]  # 
 
     :param options: the operator's text for it, for example the argument of ``sheep --nbd``.
     :raises ConfigError: the options are invalid.
+    """
+
+
+@_hookspec
+def sheepdog_module(context: ModuleContext) -> object:
+    """Adds the module's tables, jobs, commands and health findings to the node (provisional in API 1.3).
+
+    Every installed module is loaded, inside the event loop and before the node joins. The node keeps the result.
     """
 
 

@@ -14,11 +14,12 @@ from sheepdog.daemon.admin.conversion import Conversion
 from sheepdog.daemon.admin.disks import DiskOperations
 from sheepdog.daemon.admin.headers import VolumeHeaders
 from sheepdog.daemon.admin.health import Health, HealthSources
+from sheepdog.daemon.admin.hosts.capacity import ClusterCapacity
 from sheepdog.daemon.admin.hosts.class_maps import ClassMaps
 from sheepdog.daemon.admin.hosts.classes import DiskClasses
-from sheepdog.daemon.admin.hosts.commands import HostCommands
 from sheepdog.daemon.admin.hosts.quorum import Quorum
 from sheepdog.daemon.admin.hosts.records import HostRows
+from sheepdog.daemon.admin.hosts.removed import RemovedHosts
 from sheepdog.daemon.admin.hosts.survey import Surveyor
 from sheepdog.daemon.admin.info import Info
 from sheepdog.daemon.admin.overview import ClusterOverview
@@ -58,14 +59,14 @@ from sheepdog.daemon.management.holdings import Holdings
 from sheepdog.daemon.management.job_commands import JobCommands
 from sheepdog.daemon.management.listing import Listing
 from sheepdog.daemon.management.orders import ManagedOrders
-from sheepdog.daemon.management.reshaping import Reshaping
 from sheepdog.daemon.management.scheme_switch import SchemeSwitch
 from sheepdog.daemon.management.status import Status
 from sheepdog.daemon.management.tenants import Tenants
 from sheepdog.daemon.management.terms import Terms
-from sheepdog.daemon.management.trash import Trash
 from sheepdog.daemon.metadata.codings import Codings
 from sheepdog.daemon.metadata.settings import Settings
+from sheepdog.daemon.modules.loading import Context, Hooks, Modules, RunDog
+from sheepdog.daemon.modules.operations import NodeCatalog, NodeMember, NodePlacement
 from sheepdog.daemon.recovery.staging import Staging
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.tracing import Tracers
@@ -132,6 +133,8 @@ class Control:
         contents: Callable[[], VolumeContents] = VolumeContents,
         staging: Staging | None = None,
         inventory: Inventory | None = None,
+        modules: Hooks | None = None,
+        run_dog: RunDog | None = None,
     ) -> None:
         """:param auto_vnodes: the sheep was started without ``-V``."""
         clock = services.clock
@@ -186,15 +189,15 @@ class Control:
         self.censuses = Censuses(state, self.membership, self.settings, backend, inventory, peers, services, spawn)
         self.commands.add(commands.Census, self.censuses.command)
         surveyor = Surveyor(state, self.membership, self._ask_all, self.censuses, backend.executor)
-        self.hosts = HostCommands(
-            state, self.membership, self.settings, self.barrier, backend, lifecycle, surveyor, self.list_vdis,
-            self.jobs, HostRows(state, self.membership, self.settings, hostname, services.random, spawn), clock, spawn,
-        )  # fmt: skip
+        rows = HostRows(state, self.membership, self.settings, hostname, services.random, spawn)
+        removed = RemovedHosts(state, self.membership, self.settings, lifecycle, spawn)
+        capacity = ClusterCapacity(state, self.membership, surveyor, self.list_vdis, backend.executor, spawn)
         maps = ClassMaps(state, self.membership, self.settings, backend, spawn)
         room = Room(state, surveyor, self.space.figures, self.headers, self.vdis.header, backend.executor, clock)
         self.classes = DiskClasses(self.vdis, maps, surveyor, backend, room)
         add = self.commands.add
-        self.hosts.serve(add)
+        add(commands.Capacity, capacity.serve)
+        add(commands.Balance, capacity.serve)
         add(commands.Move, self.classes.move)
         add(commands.PlanMove, self.classes.plan)
         add(commands.Classes, self.classes.list_classes)
@@ -203,15 +206,15 @@ class Control:
         add(commands.PlanCopy, room.plan_copy)
         add(commands.Headroom, room.tell_headroom)
         quorum = Quorum(state, self.membership, driver, backend)
-        self.commands.add(commands.Quorum, quorum.describe)
-        self.commands.add(commands.RestoreQuorum, quorum.restore)
+        add(commands.Quorum, quorum.describe)
+        add(commands.RestoreQuorum, quorum.restore)
         sources = replace(
             health or HealthSources(),
             freed=self.vdis.deletions.freed,
             jobs=lambda: programs.told() + self.jobs.told(),
             job_troubles=self.jobs.troubles,
-            hosts=self.hosts.facts,
-            trashed=lambda: len(self.trash.entries()),
+            removed=removed.names,
+            modules=lambda: self.modules.facts(),
             classes=self.classes.facts,
         )
         self.health = Health(state, self.membership, backend, clock, version, services.transport, sources)
@@ -227,26 +230,25 @@ class Control:
         )
         self._add_commands(listing, creation, Status(self.vdis, self.overview, peers))
         job_commands = JobCommands(self.vdis, self.jobs, self.overview)
-        self.commands.add(commands.Jobs, job_commands.list)
-        self.commands.add(commands.CancelJob, job_commands.cancel)
-        self.commands.add(commands.ResumeJob, job_commands.resume)
-        self.trash: Trash = Trash(self.vdis, listing, self.overview.ask_all, clock)
-        self.commands.into_trash = self.trash.take
-        self.commands.add(commands.TrashRetention, self.trash.set_retention)
-        self.commands.add(commands.Restore, self.trash.restore)
-        self.commands.add(commands.Purge, self.trash.purge)
+        add(commands.Jobs, job_commands.list)
+        add(commands.CancelJob, job_commands.cancel)
+        add(commands.ResumeJob, job_commands.resume)
         switch = SchemeSwitch(self.vdis, staging, backend, peers)
-        self.reshaping: Reshaping = Reshaping(
-            self.vdis, switch, room, self.classes.take_back, self.codings.bind, contents, services.random, spawn
-        )
-        self.reshaping.serve(add)
         if staging is not None:
             add(commands.Stage, staging.stage)
             add(commands.Staged, staging.lacking)
             add(commands.StageShard, staging.receive)
-        self.commands.add(commands.Details, Details(self.vdis, self.censuses, self.space.figures).details)
+        add(commands.Details, Details(self.vdis, self.censuses, self.space.figures).details)
         self.channel = LocalChannel(self.commands, services)
         self.front_end_orders = ManagedOrders(Management(self.channel))
+        context = Context(
+            services=services, state=state, tables=self.settings, jobs=self.jobs, hosts=surveyor,
+            catalog=NodeCatalog(self.vdis, listing, self.commands, self.list_vdis, self._orders),
+            placement=NodePlacement(room, switch, self.classes, self.codings, contents),
+            member=NodeMember(self.membership, backend, rows, self._ask_all, clock),
+            _commands=self.commands, _sections=self.sections, _barrier=self.barrier, _spawn=spawn, _dog=run_dog,
+        )  # fmt: skip
+        self.modules: Modules = Modules(modules or {}, context, self.settings, self.commands)
         self.disks = DiskOperations(backend)
         self.tracers = Tracers(dispatcher, clock)
         self._register(dispatcher)
@@ -254,8 +256,10 @@ class Control:
     async def _ask_all(self, nodes: Sequence[Node]) -> list[Member]:
         return await self.overview.ask_all(nodes)  # which is made after those that need it
 
-    def orders_of(self, schedule: Schedule) -> Orders:
-        """What a tenant's schedule may order. See ``Terms.scope_of``."""
+    def _orders(self, schedule: Schedule | None) -> Orders:
+        """See ``Catalog.orders`` and ``Terms.scope_of``."""
+        if schedule is None or not schedule.tenant:
+            return self.front_end_orders
         return ManagedOrders(Management(self.channel, self.terms.scope_of(schedule)))
 
     def _add_commands(self, listing: Listing, creation: Creation, status: Status) -> None:

@@ -9,11 +9,12 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol, TypeAlias, TypeVar
 
+from sheepdog.contracts.modules.hosts import Awaited as Awaited
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ObjectStore
 from sheepdog.model.clusterinfo import DiskConfig
 from sheepdog.model.epochs import EpochRecord
-from sheepdog.model.node import Node, NodeId
+from sheepdog.model.node import NodeId
 from sheepdog.model.ring import Ring
 from sheepdog.wire.header import Request, Response
 
@@ -66,14 +67,6 @@ class Gateway(Protocol):
 
     async def flush(self, vid: int) -> None:
         """The acknowledged writes to a write-back volume are durable, as far as the nodes can make them so."""
-
-
-@dataclass(frozen=True, slots=True)
-class Awaited:
-    """A node whose data is not rebuilt while it is absent, until that time of the monotonic clock."""
-
-    node: Node
-    until_s: float
 
 
 @dataclass(frozen=True, slots=True)

@@ -170,6 +170,7 @@ async def _run_sheep(
             front_ends=front_ends,
             listen=_listen_addresses(config),
             fixed_store=fixed,
+            modules=plugins.installed_modules(),
             announcer=plugins.load_observers(),
             notes=notes,
             identity=directories,

@@ -26,7 +26,6 @@ from sheepdog.daemon.admin.access import Access
 from sheepdog.daemon.admin.directories import Directories
 from sheepdog.daemon.admin.health import HealthSources
 from sheepdog.daemon.admin.measuring import Measuring
-from sheepdog.daemon.admin.schedules import RunDog, Schedules
 from sheepdog.daemon.catalog.classic_map_writes import ClassicMaps
 from sheepdog.daemon.catalog.host_paths import NodePaths
 from sheepdog.daemon.catalog.inode_coherence import Coherence
@@ -39,6 +38,7 @@ from sheepdog.daemon.control import Control
 from sheepdog.daemon.exposure import permitted, sentences
 from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.interfaces import StoreDirectory
+from sheepdog.daemon.modules.loading import Hooks, RunDog
 from sheepdog.daemon.objects.client_requests import ClientRequests
 from sheepdog.daemon.objects.data_path import DataPath
 from sheepdog.daemon.objects.gateway import Gateway
@@ -138,6 +138,7 @@ class SheepParts:
     disk_watch: DiskWatch | None = None
     work_waiting: Callable[[], int] = lambda: 0  # for the worker threads
     passphrases: Passphrases | None = None  # of encrypted volumes
+    modules: Hooks = field(default_factory=dict)
     run_dog: RunDog | None = None
     identity: Identity = field(default_factory=Identity)  # has to outlive the sheep, as ``storedir`` does
     access: AccessRecord = field(default_factory=AccessRecord)  # as the base directory has it
@@ -212,7 +213,6 @@ class Sheep:
         health = HealthSources(
             loads=lambda: self.measuring.loads(),
             waits=lambda: self.throttles.waits(),
-            failing=lambda: self.schedules.failing(),
             directories=lambda: self.directories.facts(),
             local_access=lambda: self.access.mode,
             data_path=self._data_path,
@@ -228,6 +228,7 @@ class Sheep:
             health=health, before_shutdown=lambda: self.directories.generations.advance_all(),
             contents=lambda: self._contents, inventory=inventory, hostname=config.hostname, witness=config.witness,
             staging=self.recovery.make_staging(schemes, lambda: self.objects, self.peers),
+            modules=parts.modules, run_dog=parts.run_dog,
         )  # fmt: skip
         membership = self.control.membership
         probes = Probes(self.state, self.peers, self.dispatcher)
@@ -269,10 +270,6 @@ class Sheep:
         remote = RemoteOpens(self.plain_volumes, self.volumes, self.spawn, self.outbox)
         self.dispatcher.path(OPEN_VOLUME, remote.serve)
         self.server.gone.append(remote.closed)
-        self.schedules: Schedules = Schedules(
-            self.control.settings, self.control.front_end_orders, self.control.list_vdis, self.control.jobs, clock,
-            parts.run_dog, self.control.orders_of,
-        )  # fmt: skip
         self.progress = ProgressReport(self.recovery.status, self.state, parts.announcer)
         self.measuring: Measuring = Measuring(
             self.state, self.control.membership, self.backend, self.stats, clock, self.spawn, config.version,

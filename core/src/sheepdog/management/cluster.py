@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Literal
 
+from sheepdog.contracts.command_fields import Command
 from sheepdog.errors import InvalidParameters
 from sheepdog.management.base import Operations
 from sheepdog.management.records import Disk, Fields, Finding, Health, Node
@@ -55,6 +56,13 @@ class ClusterOperations(Operations):
             nodes += map(_node, answer["rows"])
             if not answer["more"]:
                 return nodes
+
+    async def send_command(self, command: Command) -> Fields:
+        """Sends a management command that a module has declared, and returns its answer.
+
+        :raises SheepTooOld: the node does not have that module.
+        """
+        return await self._order(command)
 
 
 def _node(row: Fields) -> Node:

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from sheepdog.model.census import ObjectCounts
 from sheepdog.model.hosts import from_fields
 from sheepdog.model.node import Node, NodeId
+from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.ring import Ring, auto_vnodes
 
 FULL = 0.9  # of a node's disks; above this, health reports a lack of space
@@ -223,3 +224,8 @@ def _parts(redundancy: str) -> tuple[int, int]:
     """How many shards hold a guest's data once, and how many are stored."""
     first, _, parity = redundancy.partition(":")
     return (int(first), int(first) + int(parity)) if parity else (1, int(first))
+
+
+def stretch(redundancy: CopyPolicy, zones: int) -> float:
+    """The stored bytes for each byte of a guest."""
+    return min(redundancy.copies, max(zones, 1)) / redundancy.data

@@ -38,7 +38,7 @@ LOOPBACK_NOTICE = (
 WRONG = (
     "waiting", "unformatted", "outside", "unavailable", "lost", "silent", "copies", "recovery", "missing", "disk",
     "space", "voter", "certificate", "schedule", "clock", "network", "stuck", "replicas", "damaged", "absent",
-    "class", "census", "degraded", "unreadable", "job",
+    "class", "census", "degraded", "unreadable", "job", "module",
 )  # fmt: skip
 """What a problem that is one can be about. Monitoring has an alert for each."""
 
@@ -104,7 +104,7 @@ def judge(facts: Facts) -> list[Problem]:
     """The worst first."""
     looks = (
         _status, _members, _data_path, _slow, _volumes, _recovery, _awaited, _drains, _replicas, _disks, _refused,
-        _voters, _certificates, _schedules, _hosts, _local_access, _classes, _stores, _jobs,
+        _voters, _certificates, _schedules, _hosts, _local_access, _classes, _stores, _jobs, _modules,
     )  # fmt: skip
     found = [problem for look in looks for problem in look(facts)]
     if facts.census is not None:
@@ -402,6 +402,12 @@ def _stores(facts: Facts) -> Iterator[Problem]:
 def _jobs(facts: Facts) -> Iterator[Problem]:
     for needed, text, advice in job_findings(health for _, health in _answers(facts)):
         yield Problem(DEGRADED if needed else HEALTHY, "job", text, advice)
+
+
+def _modules(facts: Facts) -> Iterator[Problem]:
+    told = (tuple(one[:3]) for _, health in _answers(facts) for one in health.get("findings", ()))
+    for text, advice, notice in dict.fromkeys(told):
+        yield Problem(HEALTHY if notice else DEGRADED, "module", text, advice)
 
 
 def duration_text(seconds: float) -> str:

@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 from sheepdog.errors import InvalidParameters, SheepdogError
 from sheepdog.model import labels, settings
+from sheepdog.model.modules import PREFIX
 from sheepdog.model.protection import unpack_last_good
 from sheepdog.model.rates import BURST_S_MAX, PER_SECOND_MAX, imposed_rate, unpack_rate
 from sheepdog.model.schedule import INTERVAL_S_MAX, PERIODS, unpack_run, unpack_schedule
@@ -38,7 +39,7 @@ def check_requested(change: settings.Change) -> None:
         raise InvalidParameters("attachments can be changed only with the commands attach, detach and unrestrict")
     if subject == settings.HOST_SECRETS:
         raise InvalidParameters("secrets can be changed only with the command host-secrets")
-    if subject in _KEPT_BY_NODES or subject in settings.RECORDED:
+    if subject in _KEPT_BY_NODES or subject in settings.RECORDED or (subject.startswith(PREFIX) and text is not None):
         raise InvalidParameters(f"the setting {subject} can be changed only with its own command")
     if max(len(subject), len(change.name)) > settings.NAME_BYTES_MAX or len(text or "") > settings.TEXT_BYTES_MAX:
         raise InvalidParameters(

@@ -76,6 +76,13 @@ OF_VOLUMES = (LABELS, LIMIT, SCHEDULE, SCHEDULE + RUN, INCOMPLETE, *SINCE_1_2)
 ANY_VOLUME = -1  # in place of an expected vid: some working volume has the name
 
 
+class Setting(NamedTuple):
+    """A text, or ``None`` where there was one. The higher version of two is the later one."""
+
+    version: int
+    text: str | None
+
+
 class Change(NamedTuple):
     """A setting that is wanted.
 

@@ -502,5 +502,12 @@ def _named(base: type[Command]) -> dict[str, type[Command]]:
     return below | ({base.do: base} if base.__module__ == __name__ and "do" in vars(base) else {})
 
 
+OF_MODULES = {
+    **dict.fromkeys((one.do for one in (TrashRetention, Restore, Purge)), "trash"),
+    **dict.fromkeys([*_named(Reshape), CancelMove.do, CancelFlatten.do], "moves"),
+    **dict.fromkeys([*_named(OfHost), NodeStates.do], "hosts"),
+}
+"""The module that serves each of these commands."""
+
 DECLARED = _named(Command)
 """The commands of this release by name, also those that its modules serve."""

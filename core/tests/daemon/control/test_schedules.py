@@ -2,19 +2,20 @@
 
 import calendar
 import time
+from dataclasses import replace
 from types import SimpleNamespace
 
 import anyio
 import pytest
 
-from sheepdog.daemon.admin.schedules import COMMAND_RETRY_S, RETRY_S, SNAPSHOTS, Schedules
-from sheepdog.daemon.jobs.kinds import Progress
+from sheepdog.contracts.modules.jobs import Progress
 from sheepdog.model.ids import data_oid
 from sheepdog.model.labels import pack
 from sheepdog.model.retention import Retention
 from sheepdog.model.schedule import At, Schedule, tag_of, time_of, unpack_run
 from sheepdog.model.settings import LABELS, RUN, SCHEDULE, TASK, Change
 from sheepdog.wire.opcodes import Op
+from sheepdog_module_schedules.schedules import COMMAND_RETRY_S, RETRY_S, SNAPSHOTS, Schedules
 
 from .test_volumes import fill
 from .world import machines
@@ -52,7 +53,8 @@ class Care(Schedules):
     def __init__(self, world, control, clock, run_dog):
         self._world = world
         runner = SimpleNamespace(leads=lambda: control.membership.oldest, add=lambda kind: None)
-        super().__init__(control.settings, control.front_end_orders, control.list_vdis, runner, clock, run_dog)
+        context = replace(control.modules._context, jobs=runner, services=SimpleNamespace(clock=clock), _dog=run_dog)
+        super().__init__(context)
 
     async def look(self):
         await super().look()
@@ -160,9 +162,8 @@ async def test_retention_that_is_raised_during_a_run(monkeypatch):
             return await list_vdis()
 
         await plan(sheep, b"a", Schedule("hourly", since=START, retention=Retention(last=1)))
-        with monkeypatch.context() as patch:
-            patch.setattr(sheep.control, "list_vdis", list_slowly)
-            care = schedules(world, sheep, clock)
+        care = schedules(world, sheep, clock)
+        monkeypatch.setattr(care._catalog, "listed", list_slowly)
         for _ in range(2):
             clock.now += HOUR
             await work(world, sheep, b"a")

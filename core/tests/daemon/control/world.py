@@ -26,6 +26,7 @@ from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.ids import data_oid, is_inode, ledger_oid
 from sheepdog.model.inode import HEADER_BYTES, INODE_BYTES, MAP_OFFSET, REFS_OFFSET, InodeHeader
 from sheepdog.model.ledger import UNSHARED, drop
+from sheepdog.model.modules import OUR_MODULES
 from sheepdog.model.node import Node, NodeId, VnodeMode
 from sheepdog.testing.fakes.cluster import MemoryCluster
 from sheepdog.toolkit.net.tcp import TcpTransport
@@ -415,6 +416,7 @@ class Sheep:
             services=Services(Clock(), random.Random(node.id.port), InlineExecutor(), TcpTransport()),
             spawn=lambda function, *args: world.tasks.start_soon(function, *args),
             auto_vnodes=auto,
+            modules=dict.fromkeys(OUR_MODULES, lambda context: None),  # their rows may be set, and nothing acts on them
             schemes=Schemes({"copies": CopiesFactory(), **{name: AnyCode() for name in coders}}, self.state.codings),
         )
 

@@ -5,4 +5,5 @@ MODULES = {
     "list": "listing",
     "file": "file",
     "new": "new",
+    "forget": "forget",
 }

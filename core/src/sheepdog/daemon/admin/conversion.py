@@ -10,6 +10,7 @@ from __future__ import annotations
 import anyio
 import cbor2
 
+from sheepdog.contracts.modules.jobs import Kind, Progress, Work
 from sheepdog.contracts.store import ObjectStore
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.features import Features
@@ -17,7 +18,6 @@ from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Sections
 from sheepdog.daemon.interfaces import Backend, PeerCaller
-from sheepdog.daemon.jobs.kinds import Kind, Progress, Work
 from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import SheepState

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import astuple, dataclass, field
-from itertools import islice
 from typing import Any
 
 import anyio
@@ -22,7 +21,6 @@ from sheepdog.model.features import KNOWN
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result
 
-FAILING_MAX = 20  # schedules in one answer
 MORE = b"\x01"  # begins the variant of a request by a sheep, which wants to know more than dog
 
 
@@ -52,14 +50,13 @@ class HealthSources:
     loads: Callable[[], Mapping[str, Load]] = dict
     freed: Callable[[], tuple[int, int]] = lambda: (0, 0)
     waits: Callable[[], Mapping[bytes, Waits]] = dict
-    failing: Callable[[], Mapping[str, str]] = dict
     jobs: Callable[[], list[dict[str, Any]]] = list
     job_troubles: Callable[[], Sequence[object]] = list
     directories: Callable[[], Awaitable[dict[str, Any]]] | None = None  # see ``Directories.facts``
     local_access: Callable[[], str] = str
-    trashed: Callable[[], int] = int
     data_path: Callable[[], dict[str, Any]] = dict
-    hosts: Callable[[], Awaitable[dict[str, Any]]] | None = None  # see ``HostCommands.facts``
+    removed: Callable[[], list[str]] = list
+    modules: Callable[[], Awaitable[dict[str, Any]]] | None = None  # see ``Modules.facts``
     classes: Callable[[], dict[str, Any]] = dict  # see ``DiskClasses.facts``
 
 
@@ -119,13 +116,12 @@ class Health:
         the disk was taken out; ``driver``: what the cluster driver says of itself; ``codings``: policy byte -> the
         redundancy plugin that it belongs to in this cluster; ``jobs`` and ``job_troubles``: as ``Runner.told`` and
         ``troubles``; ``freed``: how many objects of deleted volumes are freed here, of how many; ``limited``: volumes
-        whose limits were felt -> requests that wait, that waited, and for how many seconds together; ``failing``:
-        schedules whose last run failed -> why; ``certificate``,
+        whose limits were felt -> requests that wait, that waited, and for how many seconds together; ``removed``:
+        a list of nodes; ``findings`` and more keys: what the modules say; ``certificate``,
         where the transport has one: its ``file``, when it should be renewed (``due``) and when it runs out (``ends``).
         ``admitted``: it is a member, whether or not the cluster runs; ``excluded``: it has left because its data path
         is broken; ``unreachable``: the sheep that it cannot reach; ``stuck_s``: how long its oldest request has waited;
         ``divergent``: objects whose replicas may differ; ``damaged``: shards that the scrub cannot repair.
-        ``trashed``: how many volumes are in the trash.
         ``open_volumes``: how many are open through it. ``slow``: node -> a ``latencies.Slowness`` as a list.
         ``local_access``: ``socket`` or ``loopback``; empty for a sheep that does not ask for certificates.
         ``recovery`` also has ``clean_epoch`` and ``lacking`` as in ``interfaces.Recovery``, and ``awaited``: the absent
@@ -175,14 +171,13 @@ class Health:
             "codings": {policy: coding.plugin for policy, coding in state.codings.items()},
             "jobs": self._sources.jobs(),
             "job_troubles": self._sources.job_troubles(),
-            "trashed": self._sources.trashed(),
+            "removed": self._sources.removed(),
             "freed": self._sources.freed(),
-            "failing": dict(islice(self._sources.failing().items(), FAILING_MAX)),
             "limited": {name: astuple(waits) for name, waits in self._sources.waits().items() if waits.delayed},
         } | certificate
-        for source in (self._sources.directories, self._sources.hosts):
+        for source in (self._sources.directories, self._sources.modules):
             if source is not None:
-                facts |= await source()
+                facts = await source() | facts
         if more:
             facts["loads"] = {kind: _packed(load) for kind, load in self._sources.loads().items()}
         return facts

@@ -4,39 +4,28 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import asdict
-from typing import NamedTuple
 
+from sheepdog.contracts.modules.volumes import Sizes
 from sheepdog.contracts.overview import VolumeSpace
 from sheepdog.contracts.services import Clock, Executor
 from sheepdog.daemon.admin.headers import VolumeHeaders
-from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, unsafe
+from sheepdog.daemon.admin.hosts.survey import Surveyor
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ConfigError, InvalidParameters, StoreFull
-from sheepdog.model.capacity import CROWDED, SpacePlan, headroom, shares
+from sheepdog.model.capacity import CROWDED, SpacePlan, headroom, shares, stretch
 from sheepdog.model.disk_classes import class_name
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.sizes import format_size
+from sheepdog.model.survey import Survey
+from sheepdog.toolkit.refusals import unsafe
 from sheepdog.wire import commands
 
 MEASURE_S = 5.0
 GRANT_S = 5.0  # for so long a look at the disks holds
 
 Measure = Callable[[float], Awaitable[Mapping[int, VolumeSpace]]]
-
-
-class Sizes(NamedTuple):
-    """Of a volume or snapshot, in the bytes of guests.
-
-    :param inherited: the part of its objects that other vids have created, from 0 to 1.
-    :param exact: ``False`` if whole objects of a thin cluster are counted, as during a recovery.
-    """
-
-    real: int
-    exclusive: int
-    inherited: float
-    exact: bool
 
 
 class Room:
@@ -147,8 +136,3 @@ class Room:
             size, exact = size + sizes.real, exact and sizes.exact
         needed = size * stretch(wanted, state.ring.zones)
         return asdict(await self.plan(needed, class_name(command.disk_class), exact=exact))
-
-
-def stretch(redundancy: CopyPolicy, zones: int) -> float:
-    """The stored bytes for each byte of a guest."""
-    return min(redundancy.copies, max(zones, 1)) / redundancy.data

@@ -26,7 +26,7 @@ import cbor2
 
 from sheepdog.daemon.catalog.deletions import to_delete
 from sheepdog.daemon.catalog.portals import Portals
-from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
+from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.transfer import RETRY_S, WAIT_S
 from sheepdog.daemon.interfaces import Gateway, PeerCaller
@@ -39,6 +39,7 @@ from sheepdog.model.nvme import HostSecrets, checked_nqn, is_nqn
 from sheepdog.model.settings import ATTACHED, HOST_SECRETS, IDENTITY, RENAMING, Change
 from sheepdog.model.stable_ids import stable_id
 from sheepdog.model.vdi_lookup import LookupResult
+from sheepdog.toolkit.refusals import expect_vid
 from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire import commands
 from sheepdog.wire.extensions import ATTACHMENTS, AttachmentStep

@@ -23,7 +23,7 @@ from sheepdog.daemon.catalog.group_snapshots import GroupSnapshots
 from sheepdog.daemon.catalog.renames import Renames
 from sheepdog.daemon.catalog.rollback_keys import Keys, keep_keys
 from sheepdog.daemon.catalog.unmapped_objects import UnmappedObjects
-from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
+from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
 from sheepdog.daemon.cluster.sections import Section
 from sheepdog.daemon.metadata.changes import requested_changes
@@ -35,6 +35,7 @@ from sheepdog.model.inode import InodeHeader, check_name
 from sheepdog.model.settings import ATTACHED, HOST_SECRETS, INCOMPLETE, TOKEN
 from sheepdog.model.trash import check_not_reserved
 from sheepdog.model.vdi_lookup import LookupResult, Outcome
+from sheepdog.toolkit.refusals import expect_vid
 from sheepdog.wire import commands
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.results import Result
@@ -102,7 +103,8 @@ class Commands:
         self.renames = renames
         self._unmapped = unmapped
         self._keys = keys
-        self.into_trash: Callable[[Section, LookupResult], Awaitable[bool]] | None = None
+        self.keepers: list[Callable[[Section, LookupResult], Awaitable[bool]]] = []
+        """See ``Catalog.before_deletion``."""
         self.gate: Callable[[Command, Handler], Awaitable[Fields]] = lambda command, handler: handler(command)
         """Every command passes here on its way to its handler."""
         self._known: dict[str, tuple[type[Command], Handler]] = {}
@@ -186,8 +188,9 @@ class Commands:
             how.check(vid)
             if not how.force:
                 await self._vdis.users.refuse(vid)
-            if how.trash and self.into_trash is not None and await self.into_trash(section, found):
-                return 0
+            for keep in self.keepers if how.trash else ():
+                if await keep(section, found):
+                    return 0
             incomplete = not (which.tag or which.snap_id) and which.name in self._vdis.settings.of(INCOMPLETE)
             await self._vdis.deletions.begin(section, found, batch=how.batch, pause_ms=how.pause_ms)
             if incomplete:

@@ -18,6 +18,7 @@ from typing import Any
 
 import anyio
 
+from sheepdog.contracts.modules.jobs import Kind, Progress, Work
 from sheepdog.daemon.catalog.unavailable_volumes import presumed
 from sheepdog.daemon.catalog.vdi_reclaim import Reclaimer
 from sheepdog.daemon.cluster import messages
@@ -26,7 +27,6 @@ from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section, Sections
 from sheepdog.daemon.interfaces import Objects
-from sheepdog.daemon.jobs.kinds import Kind, Progress, Work
 from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.vdi_table import Going

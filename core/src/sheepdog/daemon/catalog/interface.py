@@ -7,24 +7,14 @@ Open volumes call ``VdiControl``, which ``control.Control`` implements. The cata
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Container, Sequence
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
+from sheepdog.contracts.modules.volumes import ListedVdi as ListedVdi
 from sheepdog.contracts.services import VolumeInfo
 from sheepdog.encryption.luks import Header
 from sheepdog.errors import InvalidParameters
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.snapshot_diff import ChangedRange
-
-
-class ListedVdi(NamedTuple):
-    """``own``, ``shared``: objects that it does not share with its ancestors, and those that it does; ``first``: the
-    volume whose the first object is, 0 if there is none. All are ``None`` if they were not counted."""
-
-    vid: int
-    header: InodeHeader
-    own: int | None = None
-    shared: int | None = None
-    first: int | None = None
 
 
 class VolumeContents:

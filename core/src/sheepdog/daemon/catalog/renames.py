@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from sheepdog.daemon.catalog.object_search import ObjectSearch
-from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
+from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section
@@ -27,6 +27,7 @@ from sheepdog.model.inode import NAME_BYTES, name_field
 from sheepdog.model.node import NodeId
 from sheepdog.model.settings import RENAMED, RENAMING, Change
 from sheepdog.model.vid_lists import pack_numbers, unpack_numbers
+from sheepdog.toolkit.refusals import expect_vid
 from sheepdog.toolkit.volume_info import decode_name, encode_name
 from sheepdog.wire import commands
 

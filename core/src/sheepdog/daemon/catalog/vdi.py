@@ -665,15 +665,6 @@ def child_of(base: InodeHeader, *, snapid: int = 0) -> VdiRequest:
     )
 
 
-def expect_vid(expected: int, vid: int) -> None:
-    """Checks that a name still means the volume that the caller has seen. An ``expected`` of 0 accepts any.
-
-    :raises RequestError: AGAIN if it does not.
-    """
-    if expected not in (0, vid):
-        raise RequestError("it was changed in the meantime: check its state and try again", result=Result.AGAIN)
-
-
 def _vid(fields: Fields, key: str) -> int:
     vid = messages.integer(fields, key)
     if not 0 < vid < 1 << 24:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any
 
+from sheepdog.contracts.modules.jobs import Kind, Work
 from sheepdog.contracts.services import Clock
-from sheepdog.daemon.jobs.kinds import Kind, Work
 from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.errors import InvalidParameters

@@ -6,10 +6,10 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
+from sheepdog.contracts.modules.jobs import Work
+from sheepdog.contracts.modules.tables import Table
 from sheepdog.contracts.services import Clock
-from sheepdog.daemon.jobs.kinds import Work
 from sheepdog.daemon.metadata.settings import Settings
-from sheepdog.daemon.metadata.tables import Table
 from sheepdog.model.jobs import JobRecord, Outcome
 from sheepdog.model.settings import JOB, Change
 

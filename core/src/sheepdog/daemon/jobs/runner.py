@@ -15,14 +15,14 @@ from typing import Any, NamedTuple
 
 import anyio
 
+from sheepdog.contracts.modules.jobs import Kind, Progress, Work
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.interfaces import Spawn
-from sheepdog.daemon.jobs.kinds import Kind, Progress, Work
 from sheepdog.daemon.jobs.records import JobRecords
 from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.state import OK, SheepState
-from sheepdog.errors import SheepdogError
+from sheepdog.errors import RequestError, SheepdogError
 from sheepdog.model.jobs import (
     CANCELLED,
     DONE,
@@ -36,6 +36,7 @@ from sheepdog.model.jobs import (
     Outcome,
 )
 from sheepdog.model.settings import Change, batches
+from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
@@ -143,7 +144,7 @@ class Runner:
                     tasks.start_soon(self._look_for, kind)
             while True:
                 self._wake = anyio.Event()
-                with _Guard("the table of jobs"):
+                with Guard("the table of jobs"):
                     await self._look()
                 await anyio.sleep(PAUSE_S)
                 busy = self._active or not all(record.finished for record in self.records.all.values())
@@ -153,7 +154,7 @@ class Runner:
     async def _look_for(self, kind: Kind) -> None:
         while True:
             await anyio.sleep(kind.look_s)
-            with _Guard(f"the jobs of the kind '{kind.name}'"):
+            with Guard(f"the jobs of the kind '{kind.name}'"):
                 await kind.look()
                 for work in kind.wanted():
                     self.offer(kind, work)
@@ -164,7 +165,7 @@ class Runner:
                 active.progress.interrupt()
         wanted: dict[str, tuple[Kind, Work]] = {}
         for kind in self.kinds.values():
-            with _Guard(f"the jobs of the kind '{kind.name}'"):
+            with Guard(f"the jobs of the kind '{kind.name}'"):
                 for work in kind.wanted():
                     wanted[work.id] = kind, work
                     self.offer(kind, work)
@@ -197,6 +198,8 @@ class Runner:
         """How the job of this record has ended, which is not wanted any more."""
         if record.finished:
             return Outcome(record.state, record.reason)
+        if record.kind not in self.kinds and self._settings.lacking_modules():
+            raise RequestError(f"this node may lack the module of the kind '{record.kind}'", result=Result.AGAIN)
         if record.kind not in self.kinds:
             return Outcome(FAILED, f"this release does not know jobs of the kind '{record.kind}'")
         return await self.kinds[record.kind].outcome(number, record)
@@ -206,7 +209,7 @@ class Runner:
     async def _work(self, active: _Active) -> None:
         kind, number = active.kind, active.work.id
         try:
-            with _Guard(f"job {number}"):
+            with Guard(f"job {number}"):
                 while self._present(active) is not None:
                     if await self._attempt(active):
                         break
@@ -310,7 +313,7 @@ def _waited_s(progress: Progress) -> float:
     return anyio.current_time() - progress.since if progress.obstacle else 0.0
 
 
-class _Guard:
+class Guard:
     """Logs the exception of a block, so that it does not end the daemon."""
 
     def __init__(self, what: str) -> None:

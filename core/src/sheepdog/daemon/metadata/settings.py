@@ -10,7 +10,7 @@ The subjects in ``OF_VOLUMES`` belong to the volume that has the name: they foll
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
 import anyio
@@ -29,6 +29,7 @@ from sheepdog.daemon.metadata.view import Edit, Setting, View, size_of
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.errors import ClusterUnavailable, InvalidParameters, PayloadTooLarge, RequestError, SheepdogError
 from sheepdog.model.features import Feature, FeatureSet
+from sheepdog.model.modules import install_advice, module_of
 from sheepdog.model.node import NodeId
 from sheepdog.model.settings import (
     CHANGE_BYTES_MAX,
@@ -47,6 +48,12 @@ logger = logging.getLogger(__name__)
 
 SET = "setting.set"
 COMPLETE_S = 20.0  # how long a command waits for complete settings
+
+
+def lacks_module(node: NodeId, module: str) -> RequestError:
+    """The refusal of something that a module would have to act on."""
+    why = f"{node.text} lacks the module {module}; run '{install_advice(module)}' there, and restart the node"
+    return RequestError(why, result=Result.NO_SUPPORT)
 
 
 class Recorded(Protocol):
@@ -77,6 +84,8 @@ class Settings(MetadataKeeper):
         """All settings of a subject, by name."""
         self.text: Callable[[str, bytes], str | None] = self._view.text
         """The text of the setting with that subject and name."""
+        self.modules: Container[str] = ()
+        """The names of the modules that this node has."""
         membership.metadata = self
         membership.loaders.append(self._load)
         membership.extra("metadata", self._export, self._restore)
@@ -96,6 +105,10 @@ class Settings(MetadataKeeper):
     def follow(self, subject: str, changed: Callable[[bytes | None], None]) -> None:
         """``changed(name)`` is called when the setting of that name changes, ``changed(None)`` when all may have."""
         self._view.followers.setdefault(subject, []).append(changed)
+
+    def lacking_modules(self) -> list[str]:
+        """The modules that have rows, and that this node does not have."""
+        return sorted({one for one in map(module_of, self._view.subjects()) if one and one not in self.modules})
 
     def name_of(self, identity: str) -> bytes:
         """The name of the volume with that id; empty if there is none."""
@@ -150,6 +163,8 @@ class Settings(MetadataKeeper):
     async def change_even_if_full(self, changes: Sequence[Change]) -> None:
         """As ``change``, but only logs it if this sheep cannot store its file. The other members store theirs."""
         for change in changes:
+            if change.text is not None and (module := module_of(change.subject)) and module not in self.modules:
+                raise lacks_module(self._state.me.id, module)
             try:
                 length = len((change.text or "").encode())
             except UnicodeEncodeError:

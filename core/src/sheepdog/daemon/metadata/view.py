@@ -2,26 +2,30 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
-from typing import NamedTuple, TypeAlias
+from typing import TypeAlias
 
 from sheepdog.model.settings import IDENTITY, RECORDED
+from sheepdog.model.settings import Setting as Setting
+
+logger = logging.getLogger(__name__)
 
 Key: TypeAlias = tuple[str, bytes]  # subject and name
 Edit: TypeAlias = tuple[str, bytes, str | None]  # subject, name and text
 
 
-class Setting(NamedTuple):
-    """A text, or ``None`` where there was one. The higher version of two is the later one."""
-
-    version: int
-    text: str | None
-
-
 def size_of(subject: str, name: bytes, text: str | None) -> int:
     """How much of ``TOTAL_BYTES_MAX`` a setting takes."""
     return 0 if text is None or subject in RECORDED else len(name) + len(text)
+
+
+def _tell(changed: Callable[[bytes | None], None], name: bytes | None) -> None:
+    try:
+        changed(name)
+    except Exception:  # the other followers must hear of it, and the other rows of the change must be applied
+        logger.exception("a follower of the setting %r has failed", name)
 
 
 class View:
@@ -41,6 +45,10 @@ class View:
         setting = self.of(subject).get(name)
         return None if setting is None else setting.text
 
+    def subjects(self) -> list[str]:
+        """Those that have a setting."""
+        return [subject for subject, its in self._by_subject.items() if its]
+
     def items(self) -> Iterator[tuple[Key, Setting]]:
         return (((subject, name), one) for subject, its in self._by_subject.items() for name, one in its.items())
 
@@ -51,7 +59,7 @@ class View:
         """The setting is in force, or none is."""
         self._keep(key, setting)
         for changed in self.followers.get(key[0], ()):
-            changed(key[1])
+            _tell(changed, key[1])
 
     def replace(self, settings: Iterable[tuple[Key, Setting]]) -> None:
         """Only these are in force."""
@@ -59,7 +67,7 @@ class View:
         for key, setting in settings:
             self._keep(key, setting)
         for changed in chain.from_iterable(self.followers.values()):
-            changed(None)
+            _tell(changed, None)
 
     def _keep(self, key: Key, setting: Setting | None) -> None:
         subject, name = key

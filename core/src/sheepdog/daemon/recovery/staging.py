@@ -4,7 +4,7 @@ The objects belong to snapshots, so they never change. A *staged* shard is store
 the switch. Replicas and erasure-coded shards have different keys, so both forms exist side by side. Only memory records
 which shards are staged: recovery keeps those, and treats any other shard of the wrong form as stale.
 
-The leader (``management.reshaping``) polls each member with the command ``stage``, which starts a *pass* over the local
+The leader (the module ``moves``) polls each member with the command ``stage``, which starts a *pass* over the local
 objects of some vids. For each, the member asks the new holders whether they have their shards (``staged``), and sends
 the missing ones (``stage-shard``). A pass counts only if the epoch stays and this member has no cause to recover.
 """

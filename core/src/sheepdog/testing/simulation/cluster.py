@@ -42,12 +42,14 @@ from sheepdog.contracts.transport import Accept, Address, Channel, Listener, Tra
 from sheepdog.daemon.cluster.disk_list import with_disks
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.identity import Identity
+from sheepdog.daemon.modules.loading import Hooks
 from sheepdog.daemon.recovery.notes import Notes, Progress
 from sheepdog.daemon.sheep import Sheep, SheepParts
 from sheepdog.errors import SheepdogError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus, DiskConfig
 from sheepdog.model.epochs import EpochRecord
 from sheepdog.model.node import Node, NodeId, VnodeMode
+from sheepdog.plugins import installed_modules
 from sheepdog.testing.fakes.cluster import MemoryCluster
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.fakes.transport import MemoryNetwork, Timers
@@ -310,6 +312,7 @@ class SimulatedSheep:
         self.notes = SimulatedNotes()
         self.identity = Identity()
         self.witness = False  # for a gateway
+        self.modules: Hooks | None = None  # by default those that are installed
         self.resume_after_s = 0
         self.disk_class = ""  # of all its disks
         self.recovery_delay_s = simulation.recovery_delay_s
@@ -356,6 +359,7 @@ class SimulatedSheep:
             store_names=("plain",),
             make_store=lambda name: self.open_store(),
             redundancies=simulation.redundancies,
+            modules=installed_modules() if self.modules is None else self.modules,
             listen=listen,
             notes=self.notes,
             identity=self.identity,

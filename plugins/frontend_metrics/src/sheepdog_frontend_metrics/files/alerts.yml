@@ -71,6 +71,13 @@ groups:
         annotations:
           summary: A job of {{ $labels.job }} has failed or is stuck
           description: '"dog cluster jobs --all" shows the reason.'
+      - alert: SheepdogModule
+        expr: max by (job) (sheepdog_problems{about="module"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A module of {{ $labels.job }} is missing, or reports a problem
+          description: '"dog cluster health" says which.'
       - alert: SheepdogSilent
         expr: max by (job) (sheepdog_problems{about="silent"}) > 0
         for: 1m

@@ -9,12 +9,12 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 
 import anyio
 
 from sheepdog.contracts.services import Executor
-from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, names, unsafe
+from sheepdog.daemon.admin.hosts.survey import Surveyor
 from sheepdog.daemon.catalog.interface import ListedVdi
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.coverage import class_widths
@@ -29,6 +29,9 @@ from sheepdog.model.node import NodeId, VnodeMode
 from sheepdog.model.plural import plural
 from sheepdog.model.policy import data_strips, redundancy_text
 from sheepdog.model.ring import Ring, auto_vnodes
+from sheepdog.model.survey import Survey, names
+from sheepdog.toolkit.refusals import unsafe
+from sheepdog.wire import commands
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -59,6 +62,11 @@ class ClusterCapacity:
         self._executor = executor
         self._spawn = spawn
         membership.sections.register(WEIGH, self._apply_weights)
+
+    async def serve(self, command: commands.Capacity | commands.Balance) -> Fields:
+        if isinstance(command, commands.Balance):
+            return asdict(await self.balance(apply=not command.dry_run))
+        return asdict(await self.measure())
 
     async def measure(self) -> Capacity:
         """The figures of the members that answer."""

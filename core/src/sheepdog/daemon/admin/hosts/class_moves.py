@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
+from sheepdog.contracts.modules.jobs import Kind, Work
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.interfaces import Backend
-from sheepdog.daemon.jobs.kinds import Kind, Work
 from sheepdog.model.class_health import move_id, move_text
 from sheepdog.model.jobs import CANCELLED, DELETED, DONE, JobRecord, Outcome
 from sheepdog.model.settings import IDENTITY

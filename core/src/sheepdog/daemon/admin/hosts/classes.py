@@ -10,11 +10,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import asdict, replace
 
+from sheepdog.contracts.modules.volumes import Sizes
 from sheepdog.daemon.admin.hosts.class_maps import ClassMaps
 from sheepdog.daemon.admin.hosts.class_moves import ClassMoves
-from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, unsafe
-from sheepdog.daemon.admin.room import Room, Sizes
-from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
+from sheepdog.daemon.admin.hosts.survey import Surveyor
+from sheepdog.daemon.admin.room import Room
+from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.cluster.coverage import class_widths
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend
@@ -28,7 +29,9 @@ from sheepdog.model.node import NodeId
 from sheepdog.model.plural import plural
 from sheepdog.model.policy import data_strips
 from sheepdog.model.settings import REMOVED
+from sheepdog.model.survey import Survey
 from sheepdog.model.vdi_state import VdiState
+from sheepdog.toolkit.refusals import expect_vid, unsafe
 from sheepdog.wire import commands
 from sheepdog.wire.results import Result
 

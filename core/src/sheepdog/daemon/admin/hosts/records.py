@@ -6,10 +6,10 @@ import logging
 import random
 from dataclasses import replace
 
+from sheepdog.contracts.modules.tables import Table
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.metadata.settings import Settings
-from sheepdog.daemon.metadata.tables import Table
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
 from sheepdog.model.hosts import HostRow

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Any
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import replace
 
 import anyio
 
@@ -14,21 +13,18 @@ from sheepdog.daemon.cluster.coverage import EPOCHS_MAX, find_gap, in_the_way, r
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import RequestError
-from sheepdog.model.capacity import FULL, NodeSpace, SpacePlan, projected_fill
+from sheepdog.model.capacity import FULL, SpacePlan, projected_fill
 from sheepdog.model.census import Census, RedundancyInUse
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.health import Member
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.plural import plural
 from sheepdog.model.ring import Ring, weighted_ring
+from sheepdog.model.survey import Survey
+from sheepdog.toolkit.refusals import unsafe
 from sheepdog.wire.results import Result
 
 AskAll = Callable[[Sequence[Node]], Awaitable[list[Member]]]
-
-
-def unsafe(why: str) -> RequestError:
-    """The error of a command that would endanger data or the quorum."""
-    return RequestError(why, result=Result.HALT)
 
 
 def _ready(census: Census) -> Census:
@@ -40,84 +36,6 @@ def _ready(census: Census) -> Census:
 def unreadable_text(census: Census, verb: str) -> str:
     """Says which objects of the census are unreadable, with a verb such as ``cannot be read``."""
     return f"{plural(census.objects.unreadable, 'object')} of {census.affected.get('unreadable', 'the volumes')} {verb}"
-
-
-def names(nodes: Collection[Node]) -> str:
-    return ", ".join(node.id.text for node in nodes)
-
-
-@dataclass(frozen=True, slots=True)
-class Survey:
-    """What the members said about themselves in one epoch.
-
-    :param health: as HEALTH says, of the members that answered and serve.
-    :param census: without a count unless the survey was asked for one.
-    :param disk_class: the ring and the disks are only those of this class.
-    """
-
-    epoch: int
-    ring: Ring
-    health: Mapping[NodeId, dict[str, Any]]  # Any: what CBOR carries
-    disk_class: str = ""
-    census: Census = field(default_factory=Census)
-
-    @property
-    def class_names(self) -> list[str]:
-        """The classes that the members' disks have."""
-        return sorted({name for one in self.health.values() for name in one.get("class_sizes", ())})
-
-    def class_sizes(self, name: str) -> dict[str, int]:
-        """By ``address:port``, the recorded size of the disks of a class."""
-        sizes = {node.text: one.get("class_sizes", {}).get(name) for node, one in self.health.items()}
-        return {node: size for node, size in sizes.items() if size}
-
-    def of_class(self, name: str) -> Survey:
-        """The same, as if the cluster had only the disks of that class. An empty name leaves all of them."""
-        if not name:
-            return self
-
-        def disks(one: dict[str, Any]) -> dict[str, Any]:  # Any: as above
-            return {path: its for path, its in one["disks"].items() if one.get("disk_classes", {}).get(path) == name}
-
-        ring = self.ring.with_sizes(self.ring.classes.sizes.get(name) or self.class_sizes(name))
-        health = {node: one | {"disks": disks(one)} for node, one in self.health.items()}
-        return replace(self, ring=ring, health=health, disk_class=name)
-
-    @property
-    def clean_epoch(self) -> int:
-        """The newest clean epoch that any member knows."""
-        return max((int(one["recovery"].get("clean_epoch", 0)) for one in self.health.values()), default=0)
-
-    @property
-    def voters(self) -> tuple[str, ...]:
-        """The Raft addresses of the voters; none with another cluster driver."""
-        lists = (one["driver"].get("voters") for one in self.health.values())
-        return tuple(next((voters.split(",") for voters in lists if voters), ()))
-
-    def raft_addresses(self, without: Collection[NodeId] = ()) -> list[str]:
-        """Of the members that vote or could vote."""
-        found = (one["driver"].get("answers_at") for node, one in self.health.items() if node not in without)
-        return sorted(filter(None, found))
-
-    @property
-    def raft_zones(self) -> dict[str, int]:
-        """The zone of each of ``raft_addresses``."""
-        told = {node: one["driver"].get("answers_at") for node, one in self.health.items()}
-        return {address: node.zone for node in self.ring.nodes if (address := told.get(node.id))}
-
-    @property
-    def space(self) -> dict[NodeId, NodeSpace]:
-        """Of the members that have disks."""
-        disks = {node: one["disks"].values() for node, one in self.health.items() if one["disks"]}
-        return {
-            node: NodeSpace(sum(size - free for size, free in its), sum(size for size, _ in its))
-            for node, its in disks.items()
-        }
-
-    def has_data(self, node: NodeId) -> bool:
-        """Whether the node can be counted on for what it has stored. One that rebuilds a disk cannot."""
-        recovery = self.health[node]["recovery"] if node in self.health else None
-        return recovery is not None and not (recovery["unfinished"] and recovery.get("lacking", True))
 
 
 class Surveyor:
@@ -175,6 +93,10 @@ class Surveyor:
         """
         survey = await self.survey()
         return replace(survey, census=_ready(await self.censuses.take()))
+
+    async def count(self) -> None:
+        """Takes the first census, which is slow, so that a command can wait for it without the cluster-wide lock."""
+        await self.censuses.take(fresh=False)
 
     def redundancies(self, survey: Survey) -> list[RedundancyInUse]:
         """Those of the objects in the survey's disk class, the widest first."""
@@ -282,12 +204,3 @@ class Surveyor:
         if ClusterFlag.STRICT in self._state.flags and zones < min(widest, survey.ring.zones):
             return f"the cluster was formatted with --strict, and refuses writes with {plural(zones, 'zone')}"
         return None
-
-
-def quorum_obstacle(survey: Survey, gone: Collection[NodeId]) -> str | None:
-    """Why the cluster would stop without these members. Only the Raft driver tells who votes."""
-    voters = survey.voters
-    left = len(set(voters).intersection(survey.raft_addresses(gone)))
-    if voters and 2 * left <= len(voters):
-        return f"only {left} of {plural(len(voters), 'raft voter')} would be left, and the cluster needs a majority"
-    return None

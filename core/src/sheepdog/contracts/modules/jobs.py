@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import anyio
 
 from sheepdog.errors import InvalidParameters
 from sheepdog.model.jobs import DONE, JobRecord, Outcome
 from sheepdog.model.node import NodeId
+from sheepdog.model.settings import Change
 
 
 class Work(NamedTuple):
@@ -73,7 +74,7 @@ class Kind:
     recurs = False
     """Only the node that runs a job knows of it, and each run has the same id."""
     postponable = False
-    """The work remains necessary, so cancelling a job only postpones it. A step stops when ``Runner.is_postponed``."""
+    """The work remains necessary, so cancelling a job only postpones it. A step stops when ``Jobs.is_postponed``."""
 
     async def look(self) -> None:
         """Finds the work that time brings. Every member calls this."""
@@ -104,3 +105,37 @@ class Kind:
     async def cancel(self, number: str) -> None:
         """:raises InvalidParameters: such a job cannot be cancelled."""
         raise InvalidParameters(f"a job of the kind '{self.name}' cannot be cancelled")
+
+
+class Records(Protocol):
+    """The table of jobs. A command stores a job's row in the same change as its own rows."""
+
+    @property
+    def all(self) -> Mapping[str, JobRecord]:
+        """The records by id."""
+
+    def started(self, kind: str, work: Work) -> Change:
+        """The change that records a new job."""
+
+    def ended(self, kind: str, work: Work, outcome: Outcome) -> Change:
+        """The change that records the outcome of a job."""
+
+
+class Jobs(Protocol):
+    """The runner of this node."""
+
+    @property
+    def records(self) -> Records:
+        """What the cluster has recorded."""
+
+    def add(self, kind: Kind) -> None:
+        """The runner runs the jobs of this kind. Call it while the module is loaded."""
+
+    def wake(self) -> None:
+        """The wanted jobs may have changed."""
+
+    def leads(self) -> bool:
+        """Whether this node runs the jobs that name no node."""
+
+    def is_postponed(self, number: str) -> bool:
+        """Whether an operator has cancelled a job of a ``postponable`` kind."""

@@ -4,28 +4,16 @@ A command records the intent as a setting of the volume. The oldest member does 
 at the present state, so a rename, a snapshot, a rollback or the death of that member only causes another round.
 
 A flatten copies the objects that the volume shares with other volumes, as a guest's first write does. A move does that
-too. It gives the working volume a new vid with the new redundancy, and leaves the older vids to ``SchemeSwitch``.
+too. It gives the working volume a new vid with the new redundancy, and leaves the older vids to ``Placement.recode``.
 """
 
 from __future__ import annotations
 
 import logging
-import random
-from collections.abc import Awaitable, Callable
 from dataclasses import asdict, replace
 from functools import partial
-from typing import Any
 
-from sheepdog.daemon.admin.room import Room
-from sheepdog.daemon.catalog.interface import VolumeContents
-from sheepdog.daemon.catalog.vdi import Vdis, expect_vid
-from sheepdog.daemon.cluster.messages import Fields
-from sheepdog.daemon.cluster.sections import Section
-from sheepdog.daemon.interfaces import Spawn
-from sheepdog.daemon.jobs.kinds import Kind, Progress, Work
-from sheepdog.daemon.management.move_checks import MoveChecks
-from sheepdog.daemon.management.scheme_switch import SchemeSwitch
-from sheepdog.errors import ConfigError, InvalidParameters, RequestError
+from sheepdog.api import ConfigError, InvalidParameters, RequestError
 from sheepdog.model.disk_classes import class_name
 from sheepdog.model.features import Feature
 from sheepdog.model.inode import InodeHeader
@@ -34,8 +22,8 @@ from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.reshaping import Intent
 from sheepdog.model.settings import FLATTENING, IDENTITY, MOVING, Change
 from sheepdog.model.vdi_lookup import LookupResult
-from sheepdog.wire import commands
-from sheepdog.wire.results import Result
+from sheepdog.modules import Answer, HeldLock, Kind, ModuleContext, Progress, Result, Work, commands, expect_vid
+from sheepdog_module_moves.checks import MoveChecks
 
 logger = logging.getLogger(__name__)
 
@@ -46,42 +34,24 @@ class Reshaping(Kind):
     name = "reshaping"
     look_s = 1.0
 
-    def __init__(
-        self,
-        vdis: Vdis,
-        switch: SchemeSwitch,
-        room: Room,
-        cancel_class_move: Callable[[bytes, int], Awaitable[Fields | None]],
-        bind: Callable[[int], Awaitable[object]],
-        contents: Callable[[], VolumeContents],
-        dice: random.Random,
-        spawn: Spawn,
-    ) -> None:
-        """:param bind: as for ``Vdis``."""
-        self._vdis = vdis
-        self._state = vdis.state
-        self._settings = vdis.settings
-        self._switch = switch
-        self._room = room
-        self._checks = MoveChecks(vdis, room)
-        self._cancel_class_move = cancel_class_move
-        self._bind = bind
-        self._contents = contents
-        self._dice = dice
-        self._spawn = spawn
-        self._jobs = vdis.jobs
+    def __init__(self, context: ModuleContext) -> None:
+        self._context = context
+        self._catalog = context.catalog
+        self._placement = context.placement
+        self._state = context.state
+        self._settings = context.tables
+        self._jobs = context.jobs
+        self._checks = MoveChecks(context)
         self._recorded = 0  # the epoch in which the inodes of moved volumes were checked
         self._settings.follow(MOVING, self._moves_changed)
         self._settings.follow(FLATTENING, lambda _: self._jobs.wake())
         self._jobs.add(self)
-
-    def serve(self, add: Callable[[type[Any], Callable[[Any], Awaitable[Fields]]], None]) -> None:
-        add(commands.Recode, partial(self._start, MOVING))
-        add(commands.Flatten, partial(self._start, FLATTENING))
-        add(commands.PlanRecode, partial(self._plan, MOVING))
-        add(commands.PlanFlatten, partial(self._plan, FLATTENING))
-        add(commands.CancelMove, self._cancel_move)
-        add(commands.CancelFlatten, self._cancel_flatten)
+        context.add_command(commands.Recode, partial(self._start, MOVING))
+        context.add_command(commands.Flatten, partial(self._start, FLATTENING))
+        context.add_command(commands.PlanRecode, partial(self._plan, MOVING))
+        context.add_command(commands.PlanFlatten, partial(self._plan, FLATTENING))
+        context.add_command(commands.CancelMove, self._cancel_move)
+        context.add_command(commands.CancelFlatten, self._cancel_flatten)
 
     def _intents(self) -> dict[str, tuple[str, bytes, Intent]]:
         """By token, the subject and name of each setting, and what it says."""
@@ -93,11 +63,11 @@ class Reshaping(Kind):
         }
 
     def _moves_changed(self, name: bytes | None) -> None:
-        self._spawn(self._retain)  # not at once, because a rename removes the setting before it puts it back
+        self._context.spawn(self._retain)  # not at once, because a rename removes the setting before it puts it back
         self._jobs.wake()
 
     async def _retain(self) -> None:
-        self._switch.retain(self._intents().keys())
+        self._placement.retain(self._intents().keys())
 
     def _work(self, name: bytes, intent: Intent) -> Work:
         return Work(intent.job_id, intent.job_text(name), self._settings.text(IDENTITY, name) or "")
@@ -110,90 +80,90 @@ class Reshaping(Kind):
     def _intent(self, subject: str, name: bytes) -> Intent | None:
         return Intent.unpack(self._settings.text(subject, name))
 
-    async def _plan(self, subject: str, command: commands.Reshape) -> Fields:
+    async def _plan(self, subject: str, command: commands.Reshape) -> Answer:
         name, wanted = command.name, _wanted(subject, command)
         await self._settings.complete()
-        vid, header = await self._vdis.find(name, b"", 0)
+        vid, header = await self._catalog.find(name, b"", 0)
         expect_vid(command.vid, vid)
         running = self._intent(subject, name)
         returns = running is not None and wanted is not None and wanted == running.former
         if wanted is not None:
             self._checks.check(header, wanted, returns=returns)
         if returns or (running is not None and running.redundancy == wanted):
-            return asdict(await self._room.plan(0, self._state.class_of(vid)))  # a repetition is never refused
+            return asdict(await self._placement.plan(0, self._state.class_of(vid)))  # a repetition is never refused
         disk_class = class_name(command.disk_class) if command.disk_class is not None else None
         return asdict(await self._checks.plan(header, wanted, disk_class))
 
-    async def _start(self, subject: str, command: commands.Reshape) -> Fields:
+    async def _start(self, subject: str, command: commands.Reshape) -> Answer:
         await self._plan(subject, command)
-        async with self._vdis.sections.exclusive() as section:
-            found = await self._look_up(section, command)
-            answer = await self._record(section, found, subject, _wanted(subject, command))
-        await self._vdis.barrier.wait()
+        async with self._context.lock() as lock:
+            found = await self._look_up(lock, command)
+            answer = await self._record(lock, found, subject, _wanted(subject, command))
+        await self._context.barrier()
         return answer
 
-    async def _look_up(self, section: Section, command: commands.OfVolume) -> LookupResult:
-        found = await self._vdis.lookup(section, command.name)
+    async def _look_up(self, lock: HeldLock, command: commands.OfVolume) -> LookupResult:
+        found = await self._catalog.lookup(lock, command.name)
         expect_vid(command.vid, found.found()[0])
         return found
 
     async def _record(
-        self, section: Section, found: LookupResult, subject: str, wanted: CopyPolicy | None, why: str = REPLACED
-    ) -> Fields:
+        self, lock: HeldLock, found: LookupResult, subject: str, wanted: CopyPolicy | None, why: str = REPLACED
+    ) -> Answer:
         """Records the intent, unless it is there already, and returns its job.
 
         :param why: the move that was under way has ended.
         """
         _, header = found.found()
-        self._vdis.refuse_incomplete(header.name, b"", 0)
+        self._catalog.refuse_incomplete(header.name, b"", 0)
         intent, now = self._intent(subject, header.name), CopyPolicy(header.nr_copies, header.copy_policy)
         former = intent.former if intent is not None else None if wanted in (None, now) else now
         if wanted is not None:
             self._checks.check(header, wanted, returns=wanted == former)
             await self._state.require(Feature.RECODING)
-            await self._bind(wanted.policy)
+            await self._placement.bind(wanted.policy)
         if intent is None or intent.redundancy != wanted:
             changes = [] if intent is None else [self._ended(header.name, intent, Outcome(CANCELLED, why))]
-            intent = Intent.new(self._dice.getrandbits(48), wanted, former)
+            intent = Intent.new(self._context.services.random.getrandbits(48), wanted, former)
             changes.append(self._jobs.records.started(self.name, self._work(header.name, intent)))
             await self._settings.change_even_if_full([Change(subject, header.name, intent.pack()), *changes])
-        await self._renew(section, found, wanted)
+        await self._renew(lock, found, wanted)
         return {"id": intent.job_id, "what": intent.job_text(header.name)}
 
-    async def _cancel_move(self, command: commands.OfVolume) -> Fields:
+    async def _cancel_move(self, command: commands.OfVolume) -> Answer:
         await self._settings.complete()
-        async with self._vdis.sections.exclusive() as section:
-            found = await self._look_up(section, command)
+        async with self._context.lock() as lock:
+            found = await self._look_up(lock, command)
             vid, header = found.found()
             intent = self._intent(MOVING, header.name)
-            answer = {"class": await self._cancel_class_move(header.name, vid), "redundancy": None}
+            answer = {"class": await self._placement.cancel_class_move(header.name, vid), "redundancy": None}
             if intent is not None and intent.former is not None:
-                answer["redundancy"] = await self._record(section, found, MOVING, intent.former, BY_OPERATOR)
+                answer["redundancy"] = await self._record(lock, found, MOVING, intent.former, BY_OPERATOR)
             elif intent is not None:
                 raise InvalidParameters("this move does not record the former redundancy; move the volume back to it")
-        await self._vdis.barrier.wait()
+        await self._context.barrier()
         return answer
 
-    async def _cancel_flatten(self, command: commands.OfVolume) -> Fields:
+    async def _cancel_flatten(self, command: commands.OfVolume) -> Answer:
         await self._settings.complete()
-        async with self._vdis.sections.exclusive() as section:
-            name = (await self._look_up(section, command)).found()[1].name
+        async with self._context.lock() as lock:
+            name = (await self._look_up(lock, command)).found()[1].name
             running = self._intent(FLATTENING, name)
             if running is not None:
                 ended = self._ended(name, running, Outcome(CANCELLED, BY_OPERATOR))
                 await self._settings.change_even_if_full([Change(FLATTENING, name, None), ended])
-        await self._vdis.barrier.wait()
+        await self._context.barrier()
         return {"cancelled": running is not None}
 
-    async def _renew(self, section: Section, found: LookupResult, wanted: CopyPolicy | None) -> InodeHeader:
+    async def _renew(self, lock: HeldLock, found: LookupResult, wanted: CopyPolicy | None) -> InodeHeader:
         """Returns the header of the working volume, which has the wanted redundancy. Open volumes follow it."""
         vid, header = found.found()
         if wanted is None or (header.nr_copies, header.copy_policy) == (wanted.copies, wanted.policy):
             return header
         like = replace(header, nr_copies=wanted.copies, copy_policy=wanted.policy)
-        child = await self._vdis.continue_from(section, like, found, vid)
-        frozen = await self._vdis.header(vid)
-        await self._vdis.deletions.begin(section, replace(found, header=frozen), heir=True)
+        child = await self._catalog.continue_from(lock, like, found, vid)
+        frozen = await self._catalog.header(vid)
+        await self._catalog.delete(lock, replace(found, header=frozen), heir=True)
         return child
 
     # ---- the work
@@ -205,7 +175,7 @@ class Reshaping(Kind):
         """Every switch begins an epoch. Once in each, the inodes of moved volumes get the redundancy that they have."""
         if self._state.epoch != self._recorded and self._jobs.leads() and not self._intents():
             self._recorded = self._state.epoch
-            await self._switch.record_all()
+            await self._placement.record_all()
 
     async def cancel(self, number: str) -> None:
         for subject, name, intent in self._intents().values():
@@ -217,7 +187,7 @@ class Reshaping(Kind):
         name = self._settings.name_of(record.target)
         if not name:
             return Outcome(CANCELLED, DELETED)
-        _, header = await self._vdis.find(name, b"", 0, incomplete=True)
+        _, header = await self._catalog.find(name, b"", 0, incomplete=True)
         reached = record.what.endswith(f" {CopyPolicy(header.nr_copies, header.copy_policy)}")
         return Outcome(DONE) if reached or not number.startswith("move-") else Outcome(CANCELLED, REPLACED)
 
@@ -234,27 +204,27 @@ class Reshaping(Kind):
                 raise RequestError("the job has ended", result=Result.AGAIN)
             progress.report(done, max(total, 1))
 
-        async with self._vdis.sections.exclusive() as section:
+        async with self._context.lock() as lock:
             if not wanted():
                 return
             subject, name, intent = self._intents()[token]
-            self._vdis.refuse_incomplete(name, b"", 0)
-            working = await self._renew(section, await self._vdis.lookup(section, name), intent.redundancy)
+            self._catalog.refuse_incomplete(name, b"", 0)
+            working = await self._renew(lock, await self._catalog.lookup(lock, name), intent.redundancy)
             generations = await self._generations(name)
         older, former, target = generations - {working.vdi_id}, intent.former, intent.redundancy
         if former and target and not (former.policy or target.policy) and target.copies >= former.copies:
-            await self._switch.undo_raise(token, older, target)
+            await self._placement.undo_raise(token, older, target)
 
         async def before_copy(done: int, total: int) -> None:
             report(done, total)
-            await self._room.take(1 << working.block_size_shift, self._state.class_of(working.vdi_id))
+            await self._placement.take_room(1 << working.block_size_shift, self._state.class_of(working.vdi_id))
 
-        if not intent.returns and await self._contents().unshare(working, generations, before_copy):
+        if not intent.returns and await self._placement.unshare(working, generations, before_copy):
             return
-        if intent.redundancy is not None and await self._switch.step(token, older, intent.redundancy, report):
+        if intent.redundancy is not None and await self._placement.recode(token, older, intent.redundancy, report):
             return
-        async with self._vdis.sections.exclusive() as section:
-            now = await self._vdis.lookup(section, name)
+        async with self._context.lock() as lock:
+            now = await self._catalog.lookup(lock, name)
             not_rolled_back = self._state.vdis.descends(now.vid, working.vdi_id)
             if self._settings.text(subject, name) == intent.pack() and not_rolled_back:
                 await self._settings.change_even_if_full(
@@ -271,7 +241,7 @@ class Reshaping(Kind):
                 parent = table.get(known.parent_vid)
                 if parent is None or not parent.deleted:
                     break
-                if not known.anchor and (await self._vdis.stored_header(known.vid)).snap_id <= 1:
+                if not known.anchor and (await self._catalog.stored_header(known.vid)).snap_id <= 1:
                     break
                 known = parent
         return frozenset(found)

@@ -1,8 +1,6 @@
 """Removes nodes for good: takes away their votes and certificates, and records that nobody expects them back.
 
-The votes go first, and everything else is one change of settings, so an interrupted removal can be repeated. A removed
-node that is running stops. The cluster refuses its directory from then on, unless the operator accepts it, because it
-may hold data that the cluster has lost meanwhile. A node with an empty directory may take the address.
+The votes go first, and everything else is one change of settings, so an interrupted removal can be repeated.
 """
 
 from __future__ import annotations
@@ -11,15 +9,7 @@ import logging
 from collections import Counter
 from collections.abc import Collection
 
-from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, names, unsafe
-from sheepdog.daemon.cluster.admission import Member
-from sheepdog.daemon.cluster.host_reports import Report
-from sheepdog.daemon.cluster.membership import Membership
-from sheepdog.daemon.identity import ACCEPT_FILE
-from sheepdog.daemon.interfaces import Lifecycle, Spawn
-from sheepdog.daemon.metadata.settings import Settings
-from sheepdog.daemon.state import SheepState
-from sheepdog.errors import InvalidParameters, SheepdogError
+from sheepdog.api import InvalidParameters
 from sheepdog.model.hosts import host_of
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.plural import plural
@@ -33,32 +23,20 @@ from sheepdog.model.settings import (
     REVOKED,
     Change,
 )
+from sheepdog.model.survey import Survey, names
+from sheepdog.modules import ModuleContext, unsafe
 
 logger = logging.getLogger(__name__)
 
 
 class HostRemoval:
-    """The removed nodes, as one sheep knows them."""
+    """Checks and records a removal. The node itself keeps removed nodes out."""
 
-    def __init__(
-        self,
-        state: SheepState,
-        membership: Membership,
-        settings: Settings,
-        surveyor: Surveyor,
-        lifecycle: Lifecycle,
-        spawn: Spawn,
-    ) -> None:
-        self._state = state
-        self._membership = membership
-        self._settings = settings
-        self._surveyor = surveyor
-        self._lifecycle = lifecycle
-        self._spawn = spawn
-        self._stopping = self._clearing = False
-        settings.follow(REMOVED, self._changed)
-        membership.objection = self._objection
-        state.observe(self._look)
+    def __init__(self, context: ModuleContext) -> None:
+        self._state = context.state
+        self._settings = context.tables
+        self._surveyor = context.hosts
+        self._member = context.member
 
     def names(self) -> list[str]:
         """Of the removed nodes."""
@@ -141,7 +119,7 @@ class HostRemoval:
                 f"{names(nodes)}; start the hosts that are down or in maintenance first"
             )
         for number, voter in enumerate(leaving):
-            await self._membership.replace_server(voter, heirs[number] if number < len(heirs) else working[0])
+            await self._member.replace_voter(voter, heirs[number] if number < len(heirs) else working[0])
 
     def _votes_of(self, survey: Survey, nodes: Collection[Node]) -> list[str]:
         """A member tells its Raft address. Of one that is down, only the host is known."""
@@ -168,46 +146,3 @@ class HostRemoval:
             *(Change(REVOKED, key.encode(), "") for key in revoked),
             *(Change(one, name, None) for one in (MAINTENANCE, DRAINING, DRAINING_DISK, HOST) for name in gone),
         ]
-
-    def _objection(self, member: Member) -> str | None:
-        """Why the node must stay out."""
-        report = Report.unpack(member.greeting.directory.get("report")) or Report(base="DIRECTORY")
-        if (
-            member.node.id.text.encode() not in self._settings.of(REMOVED)
-            or report.accepted
-            or not member.greeting.ctime
-        ):
-            return None
-        return (
-            f"{member.node.id.text} was removed from the cluster. Take it out of the host's configuration, or start it "
-            f"with an empty directory. To bring it back with its old objects: touch {report.base}/{ACCEPT_FILE}"
-        )
-
-    # ---- on the node itself
-
-    def _changed(self, name: bytes | None) -> None:
-        me = self._state.me.id.text
-        if name == me.encode() and me in self.names() and self._state.settings_complete:
-            self._stopping = True
-            self._lifecycle.stop(0, "stopping: this sheep was removed from the cluster")
-        self._look()
-
-    def _look(self) -> None:
-        listed = self._state.me.id.text.encode() in self._settings.of(REMOVED)
-        if not listed or not self._state.serving or self._stopping or self._clearing:
-            return
-        me = next((one for one in self._membership.members() if one.node.id == self._state.me.id), None)
-        if me is not None and (why := self._objection(me)):  # it has joined while the cluster waited for members
-            self._stopping = True
-            self._lifecycle.stop(1, why)
-        else:
-            self._clearing = True
-            self._spawn(self._clear)
-
-    async def _clear(self) -> None:
-        """This sheep has joined after a node with its address was removed."""
-        try:
-            await self._settings.change([Change(REMOVED, self._state.me.id.text.encode(), None)])
-        except SheepdogError as error:
-            logger.info("this sheep is still listed as removed: %s", error)  # the next change of state tries again
-        self._clearing = False

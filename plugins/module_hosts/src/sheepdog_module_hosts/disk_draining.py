@@ -10,19 +10,14 @@ import logging
 
 import anyio
 
-from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, unsafe
-from sheepdog.daemon.interfaces import Backend
-from sheepdog.daemon.jobs.kinds import Kind, Progress, Work
-from sheepdog.daemon.jobs.runner import Runner
-from sheepdog.daemon.metadata.settings import Settings
-from sheepdog.daemon.state import SheepState
-from sheepdog.errors import InvalidParameters, RequestError
+from sheepdog.api import InvalidParameters, RequestError
 from sheepdog.model.capacity import FULL, SpacePlan
 from sheepdog.model.hosts import split_host
 from sheepdog.model.jobs import BY_OPERATOR, CANCELLED, DONE, FAILED, JobRecord, Outcome
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.settings import DRAINING_DISK, Change
-from sheepdog.wire.results import Result
+from sheepdog.model.survey import Survey
+from sheepdog.modules import Kind, ModuleContext, Progress, Result, Work, unsafe
 
 logger = logging.getLogger(__name__)
 
@@ -39,16 +34,14 @@ class DiskDrains(Kind):
 
     name = "disk drain"
 
-    def __init__(
-        self, state: SheepState, settings: Settings, surveyor: Surveyor, backend: Backend, jobs: Runner
-    ) -> None:
-        self._state = state
-        self._settings = settings
-        self._surveyor = surveyor
-        self._backend = backend
-        self._jobs = jobs
-        jobs.add(self)
-        settings.follow(DRAINING_DISK, lambda _: jobs.wake())
+    def __init__(self, context: ModuleContext) -> None:
+        self._state = context.state
+        self._settings = context.tables
+        self._surveyor = context.hosts
+        self._member = context.member
+        self._jobs = context.jobs
+        context.jobs.add(self)
+        context.tables.follow(DRAINING_DISK, lambda _: context.jobs.wake())
 
     def path(self, node: NodeId) -> str:
         """Of the node's disk that is being drained; empty for none."""
@@ -122,42 +115,41 @@ class DiskDrains(Kind):
     async def step(self, work: Work, progress: Progress) -> None:
         """Returns when the disk is out of use, or the setting names it no more."""
         await self._settings.complete()
-        backend, name, path = self._backend, work.target.encode(), self.path(self._state.me.id)
+        member, name, path = self._member, work.target.encode(), self.path(self._state.me.id)
         if not path:
             return
         version = self._settings.of(DRAINING_DISK)[name].version
         if self._can_leave(path):
             logger.info("draining the disk %s", path)
             try:
-                await backend.drain_disk(path)
+                await member.drain_disk(path)
                 if await self._emptied(path):
-                    await backend.unplug(path)
+                    await member.unplug(path)
                     logger.info("the disk %s is empty, and was unplugged", path)
             except Exception:
-                await backend.drain_disk(None)
+                await member.drain_disk(None)
                 raise
-            await backend.drain_disk(None)
+            await member.drain_disk(None)
         if self.path(self._state.me.id) == path:
-            stays = backend.store is not None and path in backend.store.weights()
+            stays = path in member.disks()
             outcome = Outcome(FAILED, "it is the last disk of its node") if stays else Outcome(DONE)
             ended = self._jobs.records.ended(self.name, work, outcome)
             await self._settings.change([Change(DRAINING_DISK, name, None, version), ended])
 
     def _can_leave(self, path: str) -> bool:
         """It may have failed meanwhile, or all other disks may have."""
-        disks = self._backend.store.weights() if self._backend.store is not None else {}
+        disks = self._member.disks()
         return path in disks and len(disks) > 1
 
     async def _emptied(self, path: str) -> bool:
-        recovery, idle_looks = self._backend.recovery, 0
+        idle_looks = 0
         while self.path(self._state.me.id) == path and self._can_leave(path):
-            status = recovery.status()
-            if self._state.serving and (not status.in_recovery or status.awaited):
-                if not await self._backend.use(lambda store: store.uses_disk(path)):
+            if self._state.serving and not self._member.is_recovering():
+                if not await self._member.uses_disk(path):
                     return self._can_leave(path)
                 idle_looks += 1
                 if idle_looks % AGAIN_LOOKS == 0:
-                    recovery.disks_changed()
+                    self._member.recover()
             await anyio.sleep(LOOK_S)
         return False
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from sheepdog.daemon.admin.room import Room, stretch
-from sheepdog.daemon.catalog.vdi import Vdis
-from sheepdog.errors import InvalidParameters
-from sheepdog.model.capacity import SpacePlan
+from sheepdog.api import InvalidParameters
+from sheepdog.model.capacity import SpacePlan, stretch
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.plural import plural
@@ -13,15 +11,16 @@ from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.reshaping import OBJECT_BYTES_MAX, replicas_between
 from sheepdog.model.settings import CACHE, DRAINING, REPLICATED_ONLY
 from sheepdog.model.sizes import format_size
+from sheepdog.modules import ModuleContext
 
 
 class MoveChecks:
     """Changes nothing, and needs no lock."""
 
-    def __init__(self, vdis: Vdis, room: Room) -> None:
-        self._state = vdis.state
-        self._settings = vdis.settings
-        self._room = room
+    def __init__(self, context: ModuleContext) -> None:
+        self._state = context.state
+        self._settings = context.tables
+        self._room = context.placement
 
     def check(self, header: InodeHeader, wanted: CopyPolicy, *, returns: bool = False) -> None:
         """:param returns: the move undoes an unfinished one, which is also possible while a host is down.

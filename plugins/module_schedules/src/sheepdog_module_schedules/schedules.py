@@ -1,7 +1,7 @@
-"""Does what is scheduled (``model.schedule``): the oldest member does it, and when it goes the next one takes over.
+"""Runs the schedules (``model.schedule``) on the oldest member.
 
-What a schedule has done is a setting, too, so every member knows what is left to do. Nothing has to be handed over: a
-snapshot has the time in its tag, and is not made twice; commands of dog can be repeated, and go on where they were.
+The last run of each schedule is a setting too, so another member can take over without a handover. A snapshot has the
+time in its tag, and is not taken twice. A command of dog can be repeated, and continues where it was.
 """
 
 from __future__ import annotations
@@ -9,20 +9,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from itertools import count
+from itertools import count, islice
 from typing import TypeAlias
 from zlib import crc32
 
 import anyio
 import anyio.lowlevel
 
-from sheepdog.contracts.orders import Orders
-from sheepdog.contracts.services import Clock, VolumeInfo
-from sheepdog.daemon.catalog.interface import ListedVdi
-from sheepdog.daemon.jobs.kinds import Kind, Progress, Work
-from sheepdog.daemon.jobs.runner import Runner
-from sheepdog.daemon.metadata.settings import Settings
-from sheepdog.errors import ProtocolError, SheepdogError, VdiExists, VdiLocked
+from sheepdog.api import Orders, ProtocolError, SheepdogError, VdiExists, VdiLocked, VolumeInfo
 from sheepdog.model import labels
 from sheepdog.model.jobs import BY_OPERATOR, CANCELLED, DONE, FAILED, Outcome
 from sheepdog.model.schedule import (
@@ -39,7 +33,17 @@ from sheepdog.model.schedule import (
 )
 from sheepdog.model.scopes import Scope
 from sheepdog.model.settings import INCOMPLETE, LABELS, RUN, SCHEDULE, TASK, Change
-from sheepdog.toolkit.volume_info import decode_name, encode_name, info_of
+from sheepdog.modules import (
+    Answer,
+    Kind,
+    ListedVdi,
+    ModuleContext,
+    Progress,
+    Work,
+    decode_name,
+    encode_name,
+    info_of,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -52,16 +56,11 @@ AT_ONCE = 256  # schedules or volumes that are looked at without a break
 TOGETHER_MAX = 256
 COMMANDS_MAX = 4  # that run at the same time
 ERROR_MAX = 500
+FAILING_MAX = 20  # schedules in one health report
 
 Key: TypeAlias = tuple[str, bytes]  # subject and name of the setting
 
 Step: TypeAlias = Callable[[Progress], Awaitable[Outcome | None]]
-RunDog: TypeAlias = Callable[[str], Awaitable[tuple[int, str]]]
-"""``await run_dog(words)``: dog ended with that code, and had that to say at the end."""
-
-
-async def _no_dog(words: str) -> tuple[int, str]:
-    return 127, "this sheep cannot run dog"
 
 
 def _work(name: bytes) -> Work:
@@ -77,28 +76,13 @@ class Schedules(Kind):
     look_s = 5.0
     recurs = True
 
-    def __init__(
-        self,
-        settings: Settings,
-        orders: Orders,
-        volumes: Callable[[], Awaitable[Sequence[ListedVdi]]],
-        jobs: Runner,
-        clock: Clock,
-        run_dog: RunDog | None,
-        orders_of: Callable[[Schedule], Orders] = lambda schedule: Orders(),
-    ) -> None:
-        """
-        :param volumes: all volumes and snapshots.
-        :param orders_of: what a tenant's schedule may order, within its scope and quota.
-        """
-        self._settings = settings
-        self._orders = orders
-        self._orders_of = orders_of
-        self._volumes = volumes
-        self._jobs = jobs
-        self._leads = jobs.leads
-        self._clock = clock
-        self._run_dog = run_dog or _no_dog
+    def __init__(self, context: ModuleContext) -> None:
+        self._settings = settings = context.tables
+        self._catalog = context.catalog
+        self._jobs = context.jobs
+        self._leads = context.jobs.leads
+        self._clock = context.services.clock
+        self._run_dog = context.run_dog
         self._schedules: dict[Key, Schedule] | None = None  # as they were set when we last looked
         self._due: dict[Key, float] = {}  # when to look at each again
         self._looked = 0.0
@@ -106,7 +90,8 @@ class Schedules(Kind):
         self._runs: dict[str, tuple[Work, Step]] = {}  # that are due, by id
         self._running: set[str] = set()
         self._failing: dict[Key, str] = {}
-        jobs.add(self)
+        context.jobs.add(self)
+        context.add_facts(self._facts)
         for subject in (SCHEDULE, TASK):
             settings.follow(subject, self._changed)
             settings.follow(subject + RUN, partial(self._ran, subject))
@@ -116,7 +101,7 @@ class Schedules(Kind):
         self._edits += 1
 
     def _ran(self, subject: str, name: bytes | None) -> None:
-        """Somebody told how a schedule got on."""
+        """The record of a run has changed."""
         if name is None:
             self._failing = {key: why for key, why in self._failing.items() if key[0] != subject}
         runs = self._settings.of(subject + RUN)
@@ -134,6 +119,9 @@ class Schedules(Kind):
             for (subject, name), why in self._failing.items()
             if (text := self._settings.text(subject, name)) and not _is_tenants(text)
         }
+
+    async def _facts(self) -> Answer:
+        return {"failing": dict(islice(self.failing().items(), FAILING_MAX))}
 
     async def look(self) -> None:
         """Finds what is due."""
@@ -209,7 +197,7 @@ class Schedules(Kind):
         return schedules
 
     async def _ended(self, key: Key, schedule: Schedule, now: float, error: str, retry_s: float = RETRY_S) -> None:
-        """Everybody knows how it went."""
+        """Records the result of a run, and when the next one is due."""
         subject, name = key
         before = unpack_run(self._settings.text(subject + RUN, name))
         if name not in self._settings.of(subject):
@@ -273,7 +261,7 @@ class Schedules(Kind):
         :param suffix: of the tags of these plans, which are all the operator's or all tenants'.
         :param valid: the plans are still in force. Otherwise no snapshot is deleted; the next run catches up.
         """
-        listed = {vdi.vid: vdi for vdi in await self._volumes()}
+        listed = {vdi.vid: vdi for vdi in await self._catalog.listed()}
         filling = self._settings.of(INCOMPLETE)
         volumes = {
             decode_name(vdi.header.name): vdi
@@ -290,7 +278,7 @@ class Schedules(Kind):
         for name in due:
             schedule = plans[name]
             try:
-                orders = self._orders_of(schedule) if schedule.tenant else self._orders
+                orders = self._catalog.orders(schedule)
             except SheepdogError as error:
                 await self._ended((SCHEDULE, name), schedule, now, str(error), COMMAND_RETRY_S)
                 continue

@@ -15,20 +15,15 @@ from dataclasses import replace
 
 import anyio
 
-from sheepdog.daemon.admin.hosts.survey import Survey, Surveyor, names, unsafe
-from sheepdog.daemon.cluster.membership import Membership
-from sheepdog.daemon.interfaces import Recovery, Spawn
-from sheepdog.daemon.jobs.kinds import Kind, Progress, Work
-from sheepdog.daemon.jobs.runner import Runner
-from sheepdog.daemon.metadata.settings import Settings
-from sheepdog.daemon.state import SheepState
-from sheepdog.errors import SheepdogError
+from sheepdog.api import SheepdogError
 from sheepdog.model.capacity import SpacePlan
 from sheepdog.model.features import Feature
 from sheepdog.model.jobs import BY_OPERATOR, CANCELLED, DONE, JobRecord, Outcome
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.ring import ZONES_MAX
 from sheepdog.model.settings import DRAINING, REMOVED, Change
+from sheepdog.model.survey import Survey, names
+from sheepdog.modules import Kind, ModuleContext, Progress, Work, unsafe
 
 logger = logging.getLogger(__name__)
 
@@ -47,27 +42,17 @@ class HostDrains(Kind):
     name = "drain"
     at_once = 64
 
-    def __init__(
-        self,
-        state: SheepState,
-        membership: Membership,
-        settings: Settings,
-        surveyor: Surveyor,
-        recovery: Recovery,
-        jobs: Runner,
-        spawn: Spawn,
-    ) -> None:
-        self._state = state
-        self._membership = membership
-        self._settings = settings
-        self._surveyor = surveyor
-        self._spawn = spawn
-        self._recovery = recovery
-        self._jobs = jobs
+    def __init__(self, context: ModuleContext) -> None:
+        self._context = context
+        self._state = context.state
+        self._settings = context.tables
+        self._surveyor = context.hosts
+        self._member = context.member
+        self._jobs = context.jobs
         self._announcing = False
-        jobs.add(self)
-        settings.follow(DRAINING, lambda _: self._changed())
-        state.observe(self._changed)
+        context.jobs.add(self)
+        context.tables.follow(DRAINING, lambda _: self._changed())
+        context.state.observe(self._changed)
 
     def zones(self, node: NodeId) -> int:
         """The ``drain_zones`` that the node should announce; 0 if it is not to be drained."""
@@ -120,7 +105,7 @@ class HostDrains(Kind):
     async def step(self, work: Work, progress: Progress) -> Outcome | None:
         ring = self._state.ring
         node = next((node for node in ring.nodes if node.id.text == work.target), None)
-        if work.target not in {one.text for one in await self._surveyor.needed(self._recovery.clean_epoch)}:
+        if work.target not in {one.text for one in await self._surveyor.needed(self._member.clean_epoch)}:
             return Outcome(DONE) if self.find(work.id) else None
         if node is not None and node.drain_zones and any(one.id == node.id for one in ring.storage):
             raise unsafe("too few other zones are left")
@@ -132,7 +117,7 @@ class HostDrains(Kind):
         return Outcome(DONE) if removed else Outcome(CANCELLED, BY_OPERATOR)
 
     async def cancel(self, number: str) -> None:
-        async with self._membership.sections.exclusive():
+        async with self._context.lock():
             if (work := self.find(number)) is not None:
                 await self._settings.change([Change(DRAINING, work.target.encode(), None)])
 
@@ -142,7 +127,7 @@ class HostDrains(Kind):
         self._jobs.wake()
         if not self._announcing and self._is_outdated():
             self._announcing = True
-            self._spawn(self._announce)
+            self._context.spawn(self._announce)
 
     def _is_outdated(self) -> bool:
         state = self._state
@@ -160,7 +145,7 @@ class HostDrains(Kind):
                 if zones != state.me.drain_zones and not self._settings.text(REMOVED, state.me.id.text.encode()):
                     logger.info("this sheep %s", "is drained" if zones else "stores objects again")
                     with anyio.move_on_after(ANNOUNCE_S):
-                        await self._membership.update(replace(state.me, drain_zones=zones))
+                        await self._member.announce(replace(state.me, drain_zones=zones))
             except SheepdogError as error:
                 logger.info("the record of this sheep cannot be announced yet: %s", error)
             await anyio.sleep(RETRY_S)

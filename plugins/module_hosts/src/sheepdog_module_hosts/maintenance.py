@@ -14,16 +14,12 @@ from math import ceil
 
 import anyio
 
-from sheepdog.contracts.services import Clock
-from sheepdog.daemon.admin.hosts.survey import Surveyor, names, quorum_obstacle, unsafe
-from sheepdog.daemon.cluster.membership import Membership
-from sheepdog.daemon.interfaces import Awaited, Recovery, Spawn
-from sheepdog.daemon.metadata.settings import Settings
-from sheepdog.daemon.state import SheepState
-from sheepdog.errors import InvalidParameters, SheepdogError
+from sheepdog.api import InvalidParameters, SheepdogError
 from sheepdog.model.hosts import MAINTENANCE_MAX_S, Maintenance
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.settings import MAINTENANCE, Change
+from sheepdog.model.survey import names, quorum_obstacle
+from sheepdog.modules import Awaited, ModuleContext, unsafe
 
 logger = logging.getLogger(__name__)
 
@@ -42,26 +38,16 @@ class _Entry:
 class HostMaintenance:
     """The nodes that are in maintenance, as one sheep knows them."""
 
-    def __init__(
-        self,
-        state: SheepState,
-        membership: Membership,
-        settings: Settings,
-        surveyor: Surveyor,
-        recovery: Recovery,
-        clock: Clock,
-        spawn: Spawn,
-    ) -> None:
-        self._state = state
-        self._membership = membership
-        self._settings = settings
-        self._surveyor = surveyor
-        self._recovery = recovery
-        self._clock = clock
-        self._spawn = spawn
+    def __init__(self, context: ModuleContext) -> None:
+        self._context = context
+        self._state = context.state
+        self._settings = context.tables
+        self._surveyor = context.hosts
+        self._member = context.member
+        self._clock = context.services.clock
         self._entries: dict[bytes, _Entry] = {}
         self._watching = False
-        settings.follow(MAINTENANCE, self._changed)
+        context.tables.follow(MAINTENANCE, self._changed)
 
     def nodes(self) -> dict[NodeId, Node]:
         """Their records from when the maintenance began."""
@@ -120,10 +106,10 @@ class HostMaintenance:
                 awaited = Awaited(found.node, self._clock.monotonic() + left_s)
                 self._entries[key] = _Entry(awaited, setting.version, witnessed)
         ended = name.decode("ascii", "replace") if name is not None and witnessed and name not in self._entries else ""
-        self._recovery.maintenance_changed([entry.awaited for entry in self._entries.values()], ended)
+        self._member.await_nodes([entry.awaited for entry in self._entries.values()], ended)
         if self._entries and not self._watching:
             self._watching = True
-            self._spawn(self._watch)
+            self._context.spawn(self._watch)
 
     async def _watch(self) -> None:
         while self._entries:
@@ -132,7 +118,7 @@ class HostMaintenance:
             expired = [
                 Change(MAINTENANCE, name, None, entry.version)  # not if an operator has just extended it
                 for name, entry in self._entries.items()
-                if entry.awaited.until_s <= now_s and (entry.witnessed or self._membership.oldest)
+                if entry.awaited.until_s <= now_s and (entry.witnessed or self._member.oldest)
             ]
             if expired and self._state.serving:
                 try:

@@ -1,0 +1,107 @@
+"""What a module can ask about the hosts, and what it can do to its own node."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from sheepdog.model.capacity import SpacePlan
+from sheepdog.model.census import Census, RedundancyInUse
+from sheepdog.model.hosts import HostRow
+from sheepdog.model.node import Node, NodeId
+from sheepdog.model.survey import Survey
+
+
+@dataclass(frozen=True, slots=True)
+class Awaited:
+    """A node whose data is not rebuilt while it is absent, until that time of the monotonic clock."""
+
+    node: Node
+    until_s: float
+
+
+class Hosts(Protocol):
+    """Finds out which nodes the cluster has, and whether it can do without some of them."""
+
+    async def known_nodes(self) -> dict[NodeId, Node]:
+        """The newest record of each node that is a member, or ever was one."""
+
+    def left_long_ago(self, node: NodeId) -> bool:
+        """Whether one of ``known_nodes`` was no member in any recent epoch."""
+
+    async def count(self) -> None:
+        """Takes the first census, which is slow. Call it before the cluster-wide lock is taken."""
+
+    async def counted_survey(self) -> Survey:
+        """What the members say about themselves, with a fresh census. Refuses with AGAIN if that is not ready."""
+
+    def check_unchanged(self, survey: Survey) -> None:
+        """Refuses with AGAIN if the members have changed since the survey."""
+
+    def redundancies(self, survey: Survey) -> list[RedundancyInUse]:
+        """Those of the objects in the survey's disk class, the widest first."""
+
+    async def census_without(self, survey: Survey, gone: Collection[NodeId]) -> Census:
+        """The survey's census as if these members had left."""
+
+    async def needed(self, clean_epoch: int) -> set[NodeId]:
+        """The nodes that may have data which no other node has."""
+
+    async def check_room(self, survey: Survey, gone: Collection[NodeId], what: str) -> SpacePlan:
+        """Refuses with HALT unless the other members have the zones and the room to take over the data."""
+
+    async def data_obstacle(self, survey: Survey, gone: Collection[NodeId]) -> str | None:
+        """Why some data might not be read or written without these members."""
+
+    async def loss(self, survey: Survey, lost: Collection[NodeId]) -> str | None:
+        """Why some data may exist only on absent nodes."""
+
+
+class Member(Protocol):
+    """This node as a member of the cluster, with its recovery and its disks."""
+
+    @property
+    def oldest(self) -> bool:
+        """Whether no present member has joined before it."""
+
+    @property
+    def clean_epoch(self) -> int:
+        """The last epoch in which all data was where it belongs."""
+
+    @property
+    def drains_disks(self) -> bool:
+        """Whether its store can empty a disk."""
+
+    def row_of(self, node: NodeId, /) -> HostRow:
+        """What the cluster has recorded about a host."""
+
+    async def clocks(self) -> list[float]:
+        """The present time according to each member that answers."""
+
+    async def announce(self, record: Node, /) -> None:
+        """All members have this node's new record, which starts an epoch."""
+
+    async def replace_voter(self, old: str, new: str, /) -> object:
+        """The server at one Raft address has the vote of another."""
+
+    def await_nodes(self, nodes: Sequence[Awaited], ended: str, /) -> None:
+        """Recovery waits for these nodes while they are absent, and no longer for the one named by ``ended``."""
+
+    def is_recovering(self) -> bool:
+        """Whether recovery has work that does not wait for an absent node."""
+
+    def recover(self) -> None:
+        """Recovery looks for misplaced shards again."""
+
+    def disks(self) -> Collection[str]:
+        """The paths of the disks in use."""
+
+    async def drain_disk(self, path: str | None) -> None:
+        """Recovery moves the shards of that disk to the others. ``None`` ends that."""
+
+    async def uses_disk(self, path: str) -> bool:
+        """Whether a shard is left on the disk."""
+
+    async def unplug(self, path: str) -> None:
+        """The node no longer uses the disk."""

@@ -1,0 +1,117 @@
+"""The cluster's replicated tables: texts by subject and name, and typed records on top of them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+
+from sheepdog.model.settings import Change, Setting
+
+if TYPE_CHECKING:
+    from _typeshed import DataclassInstance
+
+T = TypeVar("T", bound="DataclassInstance")
+
+
+class Tables(Protocol):
+    """Every member has all rows, and changes them in the same order. So a read never waits."""
+
+    def of(self, subject: str, /) -> Mapping[bytes, Setting]:
+        """All rows of a subject, by name."""
+
+    def text(self, subject: str, name: bytes, /) -> str | None:
+        """The text of one row."""
+
+    def follow(self, subject: str, changed: Callable[[bytes | None], None]) -> None:
+        """``changed(name)`` is called when that row changes, and ``changed(None)`` when all may have."""
+
+    def name_of(self, identity: str) -> bytes:
+        """The name of the volume with that id; empty if there is none."""
+
+    def trashed_text(self, identity: str, subject: str) -> str | None:
+        """A setting of the volume in the trash that has this id."""
+
+    async def complete(self) -> None:
+        """Waits until the rows are in force after an outage.
+
+        :raises ClusterUnavailable: that takes too long.
+        """
+
+    async def change(self, changes: Sequence[Change]) -> None:
+        """All changes are made and stored, or none is.
+
+        :raises RequestError: AGAIN, a row has another version than expected.
+        :raises InvalidParameters: a text is too long, or there are too many.
+        """
+
+    async def change_even_if_full(self, changes: Sequence[Change]) -> None:
+        """As ``change``, but succeeds also if this node has no room for its own copy."""
+
+
+class Table(Generic[T]):
+    """The records of one subject, by key. Each field of the dataclass has a default, whose type the field keeps."""
+
+    def __init__(
+        self,
+        settings: Tables,
+        subject: str,
+        kind: type[T],
+        changed: Callable[[str | None], None] = lambda _: None,
+        prefix: str = "",
+    ) -> None:
+        """
+        :param changed: is called with the key of a record that has changed, or ``None`` when all may have.
+        :param prefix: begins the names of its rows, if several tables share the subject.
+        """
+        self._prefix = prefix.encode()
+        self._settings = settings
+        self._subject = subject
+        self._kind = kind
+        self._defaults = asdict(kind())
+        self._changed = changed
+        self._records: dict[str, T] = {}
+        settings.follow(subject, self._follow)
+
+    @property
+    def records(self) -> Mapping[str, T]:
+        return self._records
+
+    def change(self, key: str, record: T | None, *, unless_changed: bool = False) -> Change:
+        """The change that stores the record, or removes it.
+
+        :param unless_changed: it is refused if another change of the record comes first.
+        """
+        name = self._prefix + key.encode()
+        now = self._settings.of(self._subject).get(name)
+        version = (now.version if now else 0) if unless_changed else None
+        return Change(self._subject, name, None if record is None else json.dumps(asdict(record)), version)
+
+    def _follow(self, name: bytes | None) -> None:
+        if name is None:
+            self._records = {}
+            for one in self._settings.of(self._subject):
+                self._read(one)
+            self._changed(None)
+        elif (key := self._read(name)) is not None:
+            self._changed(key)
+
+    def _read(self, name: bytes) -> str | None:
+        """Returns the key of the row, unless it belongs to another table."""
+        if not name.startswith(self._prefix):
+            return None
+        key = name.removeprefix(self._prefix).decode(errors="replace")
+        self._records.pop(key, None)
+        if (record := self._parse(self._settings.text(self._subject, name))) is not None:
+            self._records[key] = record
+        return key
+
+    def _parse(self, text: str | None) -> T | None:
+        """Skips the fields of later releases, and a text that an older node has accepted from a client."""
+        try:
+            found = json.loads(text or "")
+            known = {name: type(value)(found[name]) for name, value in self._defaults.items() if name in found}
+        except (ValueError, TypeError, OverflowError, RecursionError):
+            return None
+        return self._kind(**known)

@@ -1,0 +1,158 @@
+"""Starts the modules of a node, and reports the state of those that it lacks.
+
+Such a node still serves guests. It refuses what the module would have to act on, and health says what to install.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import islice
+from typing import TypeAlias
+
+from sheepdog.contracts.command_fields import Answer, Command
+from sheepdog.contracts.modules.context import C, ClusterView, Finding, ModuleContext
+from sheepdog.contracts.modules.hosts import Hosts, Member
+from sheepdog.contracts.modules.jobs import Jobs
+from sheepdog.contracts.modules.tables import T, Table, Tables
+from sheepdog.contracts.modules.volumes import Catalog, Placement
+from sheepdog.contracts.services import Services
+from sheepdog.daemon.catalog.commands import Commands
+from sheepdog.daemon.cluster.barrier import Barrier
+from sheepdog.daemon.cluster.sections import Section, Sections
+from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.jobs.runner import Guard
+from sheepdog.daemon.metadata.settings import Settings, lacks_module
+from sheepdog.errors import ConfigError
+from sheepdog.model.modules import OUR_MODULES, PREFIX, install_advice
+from sheepdog.model.node import NodeId
+from sheepdog.model.vdi_lookup import LookupResult
+from sheepdog.wire.commands import DECLARED, OF_MODULES
+
+FINDINGS_MAX = 10  # of one source, because they are part of every health report
+TEXT_MAX = 300
+
+Hooks: TypeAlias = Mapping[str, Callable[[ModuleContext], object]]
+RunDog: TypeAlias = Callable[[str], Awaitable[tuple[int, str]]]
+
+
+@dataclass(kw_only=True)
+class Context:
+    """Implements ``ModuleContext``. The contexts of one node share their lists."""
+
+    services: Services
+    state: ClusterView
+    tables: Tables
+    jobs: Jobs
+    catalog: Catalog
+    placement: Placement
+    hosts: Hosts
+    member: Member
+    _commands: Commands
+    _sections: Sections
+    _barrier: Barrier
+    _spawn: Spawn
+    _dog: RunDog | None
+    name: str = ""
+    findings: list[Callable[[], Iterable[Finding]]] = field(default_factory=list)
+    facts: list[Callable[[], Awaitable[Answer]]] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self.lock = self._sections.exclusive
+
+    def table(self, name: str, kind: type[T]) -> Table[T]:
+        return Table(self.tables, PREFIX + self.name, kind, lambda _: self.jobs.wake(), f"{name}/")
+
+    def add_command(self, kind: type[C], handler: Callable[[C], Awaitable[Answer]], /) -> None:
+        if self._commands.knows(kind.do):
+            raise ConfigError(f"the node has a command {kind.do!r} already")
+        self._commands.add(kind, handler)
+
+    def add_findings(self, findings: Callable[[], Iterable[Finding]]) -> None:
+        self.findings.append(findings)
+
+    def add_facts(self, facts: Callable[[], Awaitable[Answer]]) -> None:
+        self.facts.append(facts)
+
+    async def barrier(self) -> object:
+        return await self._barrier.wait()
+
+    def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
+        async def guarded() -> None:
+            with Guard(f"a task of the module {self.name}"):
+                await work()
+
+        self._spawn(guarded)
+
+    async def run_dog(self, words: str, /) -> tuple[int, str]:
+        return (127, "this sheep cannot run dog") if self._dog is None else await self._dog(words)
+
+
+class Modules:
+    """The modules of one node."""
+
+    def __init__(self, hooks: Hooks, context: Context, settings: Settings, commands: Commands) -> None:
+        """:raises ConfigError: a hook has failed, and may have added a part of its module."""
+        self._context = context
+        self._settings = settings
+        self.loaded: dict[str, object] = {}
+        """What the hook of each module has returned."""
+        settings.modules = self.loaded
+        for name, hook in hooks.items():
+            try:
+                self.loaded[name] = hook(replace(context, name=name))
+            except Exception as error:
+                raise ConfigError(f"the module {name} cannot start: {error!r}; update or uninstall it") from error
+        for command, module in OF_MODULES.items():
+            if not commands.knows(command):
+                commands.add(DECLARED[command], partial(self._refuse, module))
+        if "trash" not in self.loaded:
+            commands.keepers.append(self._refuse_deletion)
+        context.add_findings(self._lacking)
+
+    @property
+    def _me(self) -> NodeId:
+        return self._context.state.me.id
+
+    async def _refuse(self, module: str, command: Command) -> Answer:
+        raise lacks_module(self._me, module)
+
+    async def _refuse_deletion(self, section: Section, found: LookupResult) -> bool:
+        """A deletion through this node would be permanent, although the cluster has a trash."""
+        await self._settings.complete()
+        if "trash" in self._settings.lacking_modules():
+            raise lacks_module(self._me, "trash")
+        return False
+
+    def _lacking(self) -> Iterator[Finding]:
+        for name in self._settings.lacking_modules():
+            advice = f"run '{install_advice(name)}' there, and restart the node"
+            yield Finding(
+                f"the cluster uses the module {name}, which {self._me.text} lacks",
+                advice if name in OUR_MODULES else f"{advice}; or delete its state with 'dog plugin forget {name}'",
+            )
+
+    async def facts(self) -> Answer:
+        """For the health report. A source that fails is a finding."""
+        told: Answer = {}
+        found: list[Finding] = []
+        failure = [Finding(f"a module of {self._me.text} cannot report its health", "see the log of that node")]
+        for source in self._context.facts:
+            some = failure
+            with Guard("the facts of a module"):
+                told, some = told | await source(), []
+            found += some
+        for findings in self._context.findings:
+            some = failure
+            with Guard("the findings of a module"):
+                some = [
+                    Finding(_shown(text), _shown(advice), bool(notice))
+                    for text, advice, notice in islice(findings(), FINDINGS_MAX)
+                ]
+            found += some
+        return told | {"findings": found}
+
+
+def _shown(text: str) -> str:
+    return text[:TEXT_MAX].encode(errors="backslashreplace").decode()

@@ -1,0 +1,137 @@
+"""Modules add to the cluster through one hook, and a node never silently ignores one that it lacks."""
+
+import logging
+import runpy
+from importlib.resources import files
+
+import pytest
+import trio
+
+from sheepdog.client.management import NotPermitted, Scope, SheepTooOld
+from sheepdog.errors import ConfigError, InvalidParameters, RequestError
+from sheepdog.model.schedule import Schedule
+from sheepdog.plugins import installed_modules
+from sheepdog.wire import commands
+
+from .guests import BLOCK, MiB
+from .managing import api, read, write
+from .operations import run
+from .outages import Scene
+
+SAMPLE = runpy.run_path(str(files("sheepdog_cli") / "plugin_projects/module/src/sheepdog_module_sample/__init__.py"))
+Later = SAMPLE["Later"]
+HOURLY = Schedule("hourly").pack()
+
+
+async def restart_with(simulation, number, modules):
+    await simulation.kill(number)
+    simulation.nodes[number].modules = modules
+    await simulation.restart(number)
+    await simulation.settled()
+
+
+async def cluster(simulation, modules):
+    await simulation.start(3)
+    await simulation.format(copies=3, shift=20)
+    for number in range(3):
+        await restart_with(simulation, number, modules)
+    await api(simulation, 0).create_volume("disk", MiB)
+    return api(simulation, 1)
+
+
+async def findings(one):
+    await trio.sleep(2)
+    return [(found.severity, found.text) for found in (await one.health()).problems if found.about == "module"]
+
+
+def test_the_sample_module():
+    """Its row outlasts an outage, its job runs when it is due, and its finding is shown once for three nodes."""
+
+    async def scenario(simulation):
+        one = await cluster(simulation, {"sample": SAMPLE["sheepdog_module"]})
+        job = (await one.send_command(Later(volume="disk", tag="later", seconds=100)))["job"]
+        assert await findings(one) == [(0, "snapshots that are planned: 1")]
+        await Scene(simulation).crash()
+        await Scene(simulation).start(2, 1, 0)
+        await trio.sleep(100)
+        one = api(simulation, 2)
+
+        assert (await one.wait(job)).state == "done"
+        assert [found.tag for found in await one.list_snapshots("disk")] == ["later"] and await findings(one) == []
+        with pytest.raises(InvalidParameters, match="field 'seconds'"):
+            await one.send_command(Later(seconds=-1))
+        channel = simulation.nodes[0].sheep.control.channel
+        with pytest.raises(NotPermitted):
+            await channel.send(Later.do, {"volume": "disk", "tag": "t", "scope": Scope(prefix="d").pack()})
+        with pytest.raises(InvalidParameters, match="its own command"):
+            await one.send_command(commands.Set(changes=[["module:sample", b"wishes/x", "{}", None]]))
+
+    run(scenario, setup="init")
+
+
+def test_a_node_without_the_modules():
+    """It serves guests, refuses what a module would have to act on, and health names what it lacks."""
+
+    async def scenario(simulation):
+        one = await cluster(simulation, installed_modules() | {"sample": SAMPLE["sheepdog_module"]})
+        await one.set_trash_retention(3600)
+        await one.send_command(Later(volume="disk", tag="later", seconds=3600))
+        await restart_with(simulation, 0, {})
+        bare, name = api(simulation, 0), simulation.nodes[0].address
+        await write(simulation, "disk", 0, b"d" * BLOCK)
+
+        for refused, module in (
+            (lambda: bare.delete_volume("disk"), "trash"),
+            (lambda: bare.flatten_volume("disk"), "moves"),
+            (lambda: bare.node_states(), "hosts"),
+            (lambda: bare.send_command(commands.Set(changes=[["schedule", b"disk", HOURLY, None]])), "schedules"),
+        ):
+            with pytest.raises((RequestError, InvalidParameters), match=f"pip install sheepdog-module-{module}"):
+                await refused()
+        with pytest.raises(SheepTooOld):
+            await bare.send_command(Later(volume="disk", tag="t"))
+        assert await read(simulation, "disk", 0, BLOCK) == b"d" * BLOCK
+        assert [text for severity, text in await findings(one) if severity] == [
+            f"the cluster uses the module {module}, which {name} lacks" for module in ("sample", "trash")
+        ]
+
+    run(scenario, setup="init")
+
+
+def test_a_classic_cluster_needs_no_module():
+    """Volumes come and go, and the cluster is healthy."""
+
+    async def scenario(simulation):
+        one = await cluster(simulation, {})
+        await write(simulation, "disk", 0, b"d" * BLOCK)
+        await one.clone_snapshot(await one.take_snapshot("disk", "base"), "clone")
+        await one.wait(await one.delete_volume("disk"))
+
+        assert await read(simulation, "clone", 0, BLOCK) == b"d" * BLOCK
+        assert [found for found in (await one.health()).problems if found.severity] == []
+
+    run(scenario)
+
+
+def test_a_faulty_module_ends_no_node(monkeypatch):
+    """Its exceptions are logged, and health shows that it cannot report. Only one that cannot start stops the start."""
+    for name in ("sheepdog.daemon.jobs.runner", "sheepdog.daemon.metadata.view"):
+        monkeypatch.setattr(logging.getLogger(name), "disabled", True)
+
+    def faulty(context):
+        async def task():
+            raise ValueError
+
+        context.tables.follow("labels", lambda _: context.spawn(task) or 1 / 0)
+        context.add_findings(lambda: 1 / 0)
+        context.add_facts(task)
+
+    async def scenario(simulation):
+        one = await cluster(simulation, {"faulty": faulty})
+        await one.set_labels("disk", {"a": "b"})
+
+        assert (await one.get_volume("disk")).labels == {"a": "b"} and len(await findings(one)) == 3
+        with pytest.raises(ConfigError, match="the module broken cannot start: ZeroDivisionError"):
+            await restart_with(simulation, 0, {"broken": lambda _: 1 / 0})
+
+    run(scenario, setup="init")
