@@ -18,7 +18,7 @@ class Guest:
 
     @classmethod
     async def open(cls, node, name="disk"):
-        return cls(node.sheep, await node.sheep.plain_volumes.open(name))
+        return cls(node.sheep, await node.sheep.decrypted_volumes.open(name))
 
     async def _ask(self, request, *arguments):
         def start(done):

@@ -183,7 +183,9 @@ class Operator:
 
         with trio.move_on_after(ANSWER_S) as scope:
             try:
-                volume = await sheep.plain_volumes.open(image.name, snapshot=image.number or None, read_only=not data)
+                volume = await sheep.decrypted_volumes.open(
+                    image.name, snapshot=image.number or None, read_only=not data
+                )
             except SheepdogError as error:
                 raise Finding(f"{image.name}@{image.number} is unreadable through {node.number}: {error!r}") from error
             async with trio.open_nursery() as nursery:

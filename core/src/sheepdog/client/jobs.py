@@ -73,7 +73,7 @@ class Job:
             try:
                 answer = send(
                     self._call,
-                    commands.Job(
+                    commands.ReportJob(
                         **self._fields, **self._outcome, done=self.done, total=self.total, seconds=seconds, ended=ended
                     ),
                 )

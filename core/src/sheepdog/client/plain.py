@@ -10,7 +10,7 @@ from sheepdog.client.encryption_record import read_record, record_of
 from sheepdog.client.volume import Inode, ObjectReadError, Piece, Volume, read_object
 from sheepdog.contracts.outside import RemoteVolume
 from sheepdog.encryption.keyslots import WrongPassphrase
-from sheepdog.encryption.luks import HEAD_BYTES, Change, Header
+from sheepdog.encryption.luks import HEAD_BYTES, Header, HeaderWrite
 from sheepdog.encryption.mark import HEADER_BYTES_MIN, SUBSYSTEM
 from sheepdog.encryption.sectors import BLOCK_BYTES
 from sheepdog.errors import InvalidParameters
@@ -53,7 +53,7 @@ def _first_owner(inode: Inode) -> int:
     return int.from_bytes(read_object(inode.call, inode.oid, MAP_ENTRY_BYTES, offset=MAP_OFFSET), "little")
 
 
-def write_changes(inode: Inode, changes: Iterable[Change]) -> None:
+def write_changes(inode: Inode, changes: Iterable[HeaderWrite]) -> None:
     """The stored header has these changes.
 
     :raises ObjectWriteError: refused; the header is the old one or the new one.

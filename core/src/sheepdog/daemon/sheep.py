@@ -67,7 +67,7 @@ from sheepdog.daemon.storage.disk_watch import DiskWatch
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.volume_io.comparisons import GatewayChangedBlocks
 from sheepdog.daemon.volume_io.contents import GatewayContents
-from sheepdog.daemon.volume_io.encryption import PlainVolumes
+from sheepdog.daemon.volume_io.encryption import DecryptedVolumes
 from sheepdog.daemon.volume_io.hypervolumes import GatewayHypervolumes
 from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes
 from sheepdog.daemon.volume_io.remote_opens import RemoteOpens
@@ -257,17 +257,17 @@ class Sheep:
         self.volumes = GatewayVolumes(
             self.gateway, self.control, self.spawn, self.stats, self.throttles.of, self.state.may_write
         )
-        self.plain_volumes = PlainVolumes(
+        self.decrypted_volumes = DecryptedVolumes(
             self.volumes, self.gateway, keys, services.executor, self.control.refuse_incomplete, self.control.present
         )
-        self._changed_blocks = GatewayChangedBlocks(self.volumes, self.plain_volumes, path.changed_ranges.find)
-        self._contents: GatewayContents = GatewayContents(self.volumes, self.plain_volumes, self._changed_blocks)
-        self.traced_volumes = TracedVolumes(self.plain_volumes, self.spans)
+        self._changed_blocks = GatewayChangedBlocks(self.volumes, self.decrypted_volumes, path.changed_ranges.find)
+        self._contents: GatewayContents = GatewayContents(self.volumes, self.decrypted_volumes, self._changed_blocks)
+        self.traced_volumes = TracedVolumes(self.decrypted_volumes, self.spans)
         self.host_paths = NodePaths(self.control.vdis, self.control.attachments, self.traced_volumes, self.spawn)
         self.volumes.on_deleted = self.host_paths.volume_deleted
         self.hypervolumes = GatewayHypervolumes(self.volumes, self.gateway, self.control)
         self.control.follow(self.volumes)
-        remote = RemoteOpens(self.plain_volumes, self.volumes, self.spawn, self.outbox)
+        remote = RemoteOpens(self.decrypted_volumes, self.volumes, self.spawn, self.outbox)
         self.dispatcher.path(OPEN_VOLUME, remote.serve)
         self.server.gone.append(remote.closed)
         self.progress = ProgressReport(self.recovery.status, self.state, parts.announcer)
@@ -302,7 +302,7 @@ class Sheep:
     def _settle_encryption(self, vid: int, done: Callable[[int, bool], None]) -> None:
         async def settle() -> None:
             try:
-                answer = 0, await self.plain_volumes.settle(vid)
+                answer = 0, await self.decrypted_volumes.settle(vid)
             except SheepdogError as error:
                 answer = error.result, False
             with self.outbox:

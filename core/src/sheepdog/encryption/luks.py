@@ -40,7 +40,7 @@ def _understood() -> Iterator[None]:
         raise InvalidParameters(f"the LUKS2 header is invalid ({type(error).__name__}: {error})") from None
 
 
-class Change(NamedTuple):
+class HeaderWrite(NamedTuple):
     """Bytes to write to the volume."""
 
     offset: int
@@ -90,7 +90,7 @@ class Header:
     @classmethod
     def make(
         cls, passphrase: bytes, payload_offset: int, random: Callable[[int], bytes]
-    ) -> tuple[Header, list[Change]]:
+    ) -> tuple[Header, list[HeaderWrite]]:
         """The header of a new volume with a new key.
 
         :param payload_offset: where the header ends, at least ``HEADER_BYTES_MIN``.
@@ -187,7 +187,7 @@ class Header:
         """Of the payload, whose offsets begin with 0."""
         return SectorCipher(key, self.sector_bytes, first=self._first)
 
-    def add(self, passphrase: bytes, key: bytes, random: Callable[[int], bytes]) -> list[Change]:
+    def add(self, passphrase: bytes, key: bytes, random: Callable[[int], bytes]) -> list[HeaderWrite]:
         """One more passphrase opens the volume.
 
         :raises InvalidParameters: all slots are in use.
@@ -198,16 +198,16 @@ class Header:
         area = {"offset": str(offset), "size": str(AREA_BYTES)}
         slots[number], material = keyslots.make_slot(passphrase, key, area, random)
         self._digest["keyslots"].append(number)
-        return [Change(offset, material), *self._copies()]
+        return [HeaderWrite(offset, material), *self._copies()]
 
-    def remove(self, slot: int, random: Callable[[int], bytes]) -> list[Change]:
+    def remove(self, slot: int, random: Callable[[int], bytes]) -> list[HeaderWrite]:
         """The passphrase of that slot opens the volume no more."""
         offset, length = self.area(slot)
         del self._settings["keyslots"][str(slot)]
         self._digest["keyslots"].remove(str(slot))
         for token in self._settings.get("tokens", {}).values():
             token["keyslots"] = [one for one in token["keyslots"] if one != str(slot)]
-        return [*self._copies(), Change(offset, random(length))]
+        return [*self._copies(), HeaderWrite(offset, random(length))]
 
     def _free_area(self) -> int:
         taken = [(int(slot["area"]["offset"]), int(slot["area"]["size"])) for slot in self.slots().values()]
@@ -217,7 +217,7 @@ class Header:
                 return offset
         raise InvalidParameters(f"the volume has {len(taken)} keys, and no room for more: remove one first")
 
-    def _copies(self) -> list[Change]:
+    def _copies(self) -> list[HeaderWrite]:
         """The second copy goes first: the volume has a good one at any time, and the newer one counts."""
         self._number += 1
         text = json.dumps(self._settings, separators=(",", ":")).encode()
@@ -231,7 +231,7 @@ class Header:
             )  # fmt: skip
             copy = bytearray(fields.ljust(_JSON_AT, b"\0") + text.ljust(COPY_BYTES - _JSON_AT, b"\0"))
             copy[_CHECKSUM_AT : _CHECKSUM_AT + 32] = _checksum(copy)
-            changes.append(Change(offset, bytes(copy)))
+            changes.append(HeaderWrite(offset, bytes(copy)))
         return changes
 
 

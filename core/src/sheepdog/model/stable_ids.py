@@ -18,9 +18,9 @@ def stable_id(vid: int, create_time: int) -> str:
     return f"{vid:06x}{create_time:016x}"
 
 
-def random_id(dice: random.Random) -> str:
+def random_id(rng: random.Random) -> str:
     """An id for a new volume."""
-    return f"{dice.getrandbits(88):022x}"
+    return f"{rng.getrandbits(88):022x}"
 
 
 def vid_in(snapshot_id: str) -> int:

@@ -329,7 +329,7 @@ class Jobs(Command):
     finished: bool = False
 
 
-class Job(Command):
+class ReportJob(Command):
     """A program reports its progress."""
 
     do, room, query = "job", 0, True

@@ -10,7 +10,7 @@ import pytest
 
 from sheepdog.contracts.services import completed
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
-from sheepdog.daemon.volume_io.encryption import PlainVolumes
+from sheepdog.daemon.volume_io.encryption import DecryptedVolumes
 from sheepdog.encryption.luks import Header
 from sheepdog.encryption.mark import HEADER_BYTES_MIN
 from sheepdog.encryption.passphrases import Passphrases
@@ -45,7 +45,7 @@ def plain(volumes, io, passphrases=None, *, key=True):
     keys = VolumeKeys(passphrases)
     if key:
         keys.give(made_header()[0].mark, made_header()[2])
-    return PlainVolumes(volumes, io, keys, ThreadExecutor())
+    return DecryptedVolumes(volumes, io, keys, ThreadExecutor())
 
 
 async def write(volume, offset, data):
@@ -200,7 +200,7 @@ async def test_slow_passphrases(make_cluster):
             return PASSPHRASE.encode()
 
     keys = VolumeKeys(Slow("/"))
-    volumes = PlainVolumes(stored, cluster, keys, ThreadExecutor())
+    volumes = DecryptedVolumes(stored, cluster, keys, ThreadExecutor())
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(volumes.open, "vm")
         while not asked.is_set():

@@ -31,7 +31,7 @@ from sheepdog_cli.dog.vdi.walk import walk
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from sheepdog.encryption.luks import Change, Header
+    from sheepdog.encryption.luks import Header, HeaderWrite
 
 app = Typer(
     name="key", help="Manage the keys of an encrypted volume.", context_settings=classic("aphT", synopsis="<vdiname>")
@@ -110,7 +110,7 @@ def _new(source: str | None, shown: str) -> bytes:
     return new_passphrase(source, shown, f"New passphrase of VDI {shown}")
 
 
-def _store(session: Session, shown: str, header: Header, change: Callable[[], list[Change]]) -> None:
+def _store(session: Session, shown: str, header: Header, change: Callable[[], list[HeaderWrite]]) -> None:
     """The header has the change, unless the volume or its keys have changed while dog asked for a passphrase."""
     from sheepdog.client.plain import write_changes
 

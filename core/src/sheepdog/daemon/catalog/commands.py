@@ -120,7 +120,7 @@ class Commands:
         self.add(commands.FindAttributes, renames.attributes.serve_cluster)
         self.add(commands.If, ConditionalCommands(vdis, self.together, unmapped).serve)
         self.add(commands.Snapshot, self._snapshot)
-        self.add(commands.Job, report)
+        self.add(commands.ReportJob, report)
         self.add(commands.Settings, self.settings)
         self.add(commands.Set, self._set)
         self.add(commands.Attach, attachments.attach)

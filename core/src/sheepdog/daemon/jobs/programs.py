@@ -25,7 +25,7 @@ SILENT = "the program has stopped reporting"
 
 
 @dataclass(slots=True)
-class Job:
+class _Report:
     """``done`` of ``total`` in that unit; ``total`` is 0 while nobody knows it."""
 
     what: str
@@ -48,7 +48,7 @@ class ProgramJobs(Kind):
         self._records = runner.records
         self._settings = settings
         self._clock = clock
-        self._jobs: dict[str, Job] = {}
+        self._jobs: dict[str, _Report] = {}
         runner.add(self)
 
     def told(self) -> list[dict[str, Any]]:  # Any: what CBOR carries
@@ -61,14 +61,16 @@ class ProgramJobs(Kind):
             for number, job in sorted(self._jobs.items(), key=lambda item: item[1].began)
         ]  # fmt: skip
 
-    async def order(self, command: commands.Job) -> dict[str, Any]:  # Any: as above
+    async def order(self, command: commands.ReportJob) -> dict[str, Any]:  # Any: as above
         number, outcome = command.id, command.outcome
         if max(map(len, (number, outcome, command.what, command.who, command.unit, command.reason))) > TEXT_MAX:
             raise InvalidParameters(f"the texts of a job have at most {TEXT_MAX} characters")
         if abs(command.seconds) >= 1 << 32:
             raise InvalidParameters("the field seconds of a job is not a duration")
         began = self._clock.time() - command.seconds
-        job = Job(command.what, command.who, began, command.unit, command.done, command.total, self._clock.monotonic())
+        job = _Report(
+            command.what, command.who, began, command.unit, command.done, command.total, self._clock.monotonic()
+        )
         if command.ended:
             if outcome in (DONE, FAILED, CANCELLED):  # a program of release 1.2 does not say
                 await self._record(number, job, Outcome(outcome, command.reason))
@@ -92,10 +94,10 @@ class ProgramJobs(Kind):
                     self._jobs.pop(number, None)
 
     async def cancel(self, number: str) -> None:
-        job = self._jobs.get(number) or Job("the job of a program", "", self._clock.time(), "", 0, 0, 0)
+        job = self._jobs.get(number) or _Report("the job of a program", "", self._clock.time(), "", 0, 0, 0)
         await self._record(number, job, Outcome(CANCELLED, BY_OPERATOR))
 
-    async def _record(self, number: str, job: Job, outcome: Outcome) -> None:
+    async def _record(self, number: str, job: _Report, outcome: Outcome) -> None:
         if number.isascii() and number.isalnum() and len(number) <= ID_MAX:  # the ids of the cluster's jobs have a dash
             record = replace(
                 self._records.new(self.name, Work(number, job.what)), who=job.who[:ID_MAX], began=job.began

@@ -84,7 +84,7 @@ class Creation:
         holdings: Holdings,
         terms: Terms,
         contents: Callable[[], VolumeContents],
-        dice: random.Random,
+        rng: random.Random,
     ) -> None:
         self._vdis = vdis
         self._settings = vdis.settings
@@ -94,7 +94,7 @@ class Creation:
         self._holdings = holdings
         self._terms = terms
         self._contents = contents
-        self._dice = dice
+        self._rng = rng
 
     async def defaults(self, command: commands.Defaults) -> Fields:
         return {"object": 1 << self._vdis.state.block_size_shift}
@@ -184,7 +184,7 @@ class Creation:
         :param parent: returns the snapshot of a clone. It runs under the cluster-wide lock, and may refuse by raising.
         :raises _Exists: a volume has the name.
         """
-        scope, identity = Scope.unpack(command.scope), random_id(self._dice)
+        scope, identity = Scope.unpack(command.scope), random_id(self._rng)
         texts = {
             IDENTITY: identity,
             LABELS: labels.pack(requested_labels(command.labels)),

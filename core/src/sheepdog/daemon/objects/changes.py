@@ -10,7 +10,7 @@ from sheepdog.contracts.store import Buffer
 from sheepdog.daemon.objects.copying import Copying
 from sheepdog.daemon.objects.discards import Discards
 from sheepdog.daemon.objects.placement import Placement
-from sheepdog.daemon.objects.primary import Change, Primary
+from sheepdog.daemon.objects.primary import OrderedChange, Primary
 from sheepdog.daemon.objects.queues import Done
 from sheepdog.daemon.objects.references import References, is_map_write
 from sheepdog.daemon.objects.striped import Striped
@@ -42,9 +42,9 @@ class Changes:
         self._discards = discards
         self._copying = copying
 
-    def apply(self, batch: Sequence[Change]) -> None:
+    def apply(self, batch: Sequence[OrderedChange]) -> None:
         """Each change is made at all nodes of its object, in this order. Consecutive plain writes stay a batch."""
-        writes: list[Change] = []
+        writes: list[OrderedChange] = []
         for change in batch:
             oid, offset, data, placement = change.oid, change.offset, change.data, change.placement
             fits = offset + len(data) <= placement.object_bytes

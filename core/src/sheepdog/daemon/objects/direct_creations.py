@@ -19,7 +19,7 @@ from functools import partial
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.objects.fanout import FanOut
 from sheepdog.daemon.objects.placement import Placement
-from sheepdog.daemon.objects.primary import MOVED, Change, Primary
+from sheepdog.daemon.objects.primary import MOVED, OrderedChange, Primary
 from sheepdog.daemon.objects.queues import Done
 from sheepdog.daemon.requests.peers import PeerLink, PeerPool
 from sheepdog.daemon.state import SheepState
@@ -40,7 +40,7 @@ class DirectCreations:
         self._clock = clock
         self._paused_until: float | None = None
 
-    def claim(self, change: Change, placement: Placement) -> bool:
+    def claim(self, change: OrderedChange, placement: Placement) -> bool:
         """Whether the creation goes this way. If so, it has entered its object's queue, and ``create`` follows."""
         if self._paused_until is not None:
             if self._clock.monotonic() < self._paused_until:
@@ -56,10 +56,10 @@ class DirectCreations:
             and primary.queues.join(change.oid, None)
         )
 
-    def create(self, batch: Sequence[Change]) -> None:
+    def create(self, batch: Sequence[OrderedChange]) -> None:
         """Each creation succeeds at all nodes, or ends with ``MOVED``."""
         state, primary, unsettled = self._state, self._primary, self._primary.unsettled
-        groups: dict[frozenset[PeerLink], list[tuple[Change, FanOut]]] = {}
+        groups: dict[frozenset[PeerLink], list[tuple[OrderedChange, FanOut]]] = {}
         for change in batch:
             placement, done = change.placement, partial(self._ended, change.applied)
             fan = FanOut(state, unsettled, change.oid, len(placement.holders), done, primary.queues)
@@ -72,7 +72,7 @@ class DirectCreations:
                 key, size = change.placement.replica, change.placement.object_bytes
                 primary.shards.create(key, change.offset, change.data, size, True, fan.stored, only_new=True)
 
-    def _message(self, change: Change, fan: FanOut) -> ShardChange:
+    def _message(self, change: OrderedChange, fan: FanOut) -> ShardChange:
         return ShardChange(
             Op.CREATE_AND_WRITE_PEER, change.oid, change.offset, change.data, change.placement.copies,
             sequence=fan.sequence, low_water=self._primary.unsettled.low_water, only_new=True,

@@ -22,7 +22,7 @@ from sheepdog.daemon.objects.direct_creations import DirectCreations
 from sheepdog.daemon.objects.flushes import Flushes, View
 from sheepdog.daemon.objects.leases import Leases
 from sheepdog.daemon.objects.placement import Placement, Placer
-from sheepdog.daemon.objects.primary import BATCH_MAX, MOVED, Change, Primary
+from sheepdog.daemon.objects.primary import BATCH_MAX, MOVED, OrderedChange, Primary
 from sheepdog.daemon.objects.reads import Read
 from sheepdog.daemon.objects.striped import Striped
 from sheepdog.daemon.requests.client import LATE_S, Client
@@ -235,12 +235,12 @@ class Gateway:
         finally:
             self._starting = False
 
-    def _route(self, batch: list[_Change]) -> tuple[list[Change], list[Change]]:
+    def _route(self, batch: list[_Change]) -> tuple[list[OrderedChange], list[OrderedChange]]:
         """Admits the changes and forwards those that another sheep orders.
 
         Returns those that this sheep orders, and the direct creations.
         """
-        state, ordered_here, direct = self.state, list[Change](), list[Change]()
+        state, ordered_here, direct = self.state, list[OrderedChange](), list[OrderedChange]()
         serving = state.serving
         epoch, plain, leases = state.epoch, self.placer.plain(), self.leases
         restricted = state.writers or not state.settings_complete

@@ -40,7 +40,7 @@ NOT_TOLD = -1  # no low-water mark
 MOVED = -1  # result of a change that has to go to the primary after all; never sent
 
 
-class Change(Protocol):
+class OrderedChange(Protocol):
     """A change that has been admitted, and that this sheep orders."""
 
     opcode: int  # one of the FORWARD opcodes, or DISCARD
@@ -59,7 +59,7 @@ class Change(Protocol):
 
 @dataclass(slots=True)
 class PlainChange:
-    """A ``Change`` that is nothing else."""
+    """A ``OrderedChange`` that is nothing else."""
 
     oid: int
     offset: int
@@ -138,7 +138,7 @@ class Primary:
 
     # ---- replicated objects
 
-    def write(self, batch: Sequence[Change], *, queued: bool = False, fetched: bool = False) -> None:
+    def write(self, batch: Sequence[OrderedChange], *, queued: bool = False, fetched: bool = False) -> None:
         """Bytes of existing objects are replaced at all their replicas.
 
         This sheep is the primary of each object, or had its lease. A write ends with ``MOVED`` if the lease is gone
@@ -214,7 +214,7 @@ class Primary:
             if placement.links:
                 self._peers.broadcast(placement.links, self._state.epoch, unsent, at_once=at_once)
 
-    def _failed_here(self, write: Change, fan: FanOut, result: int, fetched: bool) -> None:
+    def _failed_here(self, write: OrderedChange, fan: FanOut, result: int, fetched: bool) -> None:
         """The local replica refuses a write of which no other node has heard."""
         if result != Result.NO_OBJ:
             # Space can end inside a write where the guest had discarded, and an unexpected error can leave anything.

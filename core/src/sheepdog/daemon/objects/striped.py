@@ -144,7 +144,7 @@ class Striped:
         if len(data) > ROUND_BYTES_MAX:
             self._write_in_parts(oid, offset, memoryview(data), placement, done)
             return
-        write = Write(offset, data, placement, done)
+        write = StripeWrite(offset, data, placement, done)
         # Only the last one: behind another may wait a removal, a creation or a lease, which came before this write.
         last = self._primary.queues.last_waiting(oid)
         if not (isinstance(last, _Round) and last.take(write)):
@@ -156,8 +156,8 @@ class Striped:
         end = offset + len(data)
         view = memoryview(data)
 
-        def part(at: int, stop: int) -> Write:
-            return Write(at, view[at - offset : stop - offset], placement, done)
+        def part(at: int, stop: int) -> StripeWrite:
+            return StripeWrite(at, view[at - offset : stop - offset], placement, done)
 
         self._write_in_turn(oid, starmap(part, pairwise(_cuts(offset, end))), done, 0)
 
@@ -170,12 +170,12 @@ class Striped:
         widen = placement.scheme.widen
         first, last = sum(widen(offset - 1, 1)) if offset else 0, widen(end, 1)[0]  # whole stripes lie between
 
-        def part(at: int, stop: int) -> Write:
-            return Write(at, bytes(stop - at), placement, done, discards=True)
+        def part(at: int, stop: int) -> StripeWrite:
+            return StripeWrite(at, bytes(stop - at), placement, done, discards=True)
 
         self._write_in_turn(oid, starmap(part, pairwise(_cuts(offset, end, first, last))), done, 0)
 
-    def _write_in_turn(self, oid: int, writes: Iterator[Write], done: Done, result: int) -> None:
+    def _write_in_turn(self, oid: int, writes: Iterator[StripeWrite], done: Done, result: int) -> None:
         write = None if result else next(writes, None)
         if write is None:
             done(result)
@@ -189,7 +189,7 @@ class Striped:
         for at, stop in pairwise(cuts):
             self.write(oid, at, data[at - offset : stop - offset], placement, one)
 
-    def _write_now(self, oid: int, round_: list[Write], placement: Placement, done: Done) -> None:
+    def _write_now(self, oid: int, round_: list[StripeWrite], placement: Placement, done: Done) -> None:
         primary = self._primary
         if not placement.here:
             if oid in primary.leased and oid not in primary.unsettled.oids:
@@ -211,7 +211,7 @@ class Striped:
         # Strips that are missing are computed from strips of the same version, so before one is changed.
         recovery.mender.settle(oid, mended)
 
-    def _write_whole(self, oid: int, round_: list[Write], placement: Placement, done: Done) -> None:
+    def _write_whole(self, oid: int, round_: list[StripeWrite], placement: Placement, done: Done) -> None:
         """The round as whole stripes; what of them nobody writes is read before."""
         scheme = placement.scheme
         if len(round_) == 1:
@@ -325,7 +325,7 @@ class Striped:
                 self.undo.write(key, tuple(pieces), number, start, low_water, holders, fan.stored, discards=discards)
 
 
-class Write(NamedTuple):
+class StripeWrite(NamedTuple):
     """A write that waits for its round."""
 
     offset: int
@@ -340,13 +340,13 @@ class _Round:
 
     __slots__ = ("_oid", "_size_bytes", "_striped", "_writes")
 
-    def __init__(self, striped: Striped, oid: int, first: Write) -> None:
+    def __init__(self, striped: Striped, oid: int, first: StripeWrite) -> None:
         self._striped = striped
         self._oid = oid
         self._writes = [first]
         self._size_bytes = len(first.data)
 
-    def take(self, write: Write) -> bool:
+    def take(self, write: StripeWrite) -> bool:
         """The write is one of this round, if it fits."""
         writes, size_bytes = self._writes, self._size_bytes + len(write.data)
         if (
@@ -372,7 +372,7 @@ class _Segments:
 
     __slots__ = ("_starts", "made", "to_read")
 
-    def __init__(self, writes: list[Write], scheme: RedundancyScheme) -> None:
+    def __init__(self, writes: list[StripeWrite], scheme: RedundancyScheme) -> None:
         partial_stripes: list[tuple[int, int]] = []
         wide: list[tuple[int, int]] = []
         for write in writes:

@@ -12,7 +12,7 @@ import anyio.lowlevel
 from sheepdog.contracts.changed_blocks import ChangedBlocks, Comparison
 from sheepdog.contracts.services import VolumeInfo
 from sheepdog.daemon.volume_io.block_device import BlockDevice
-from sheepdog.daemon.volume_io.encryption import PlainVolumes
+from sheepdog.daemon.volume_io.encryption import DecryptedVolumes
 from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes
 from sheepdog.errors import InvalidParameters, TagNotFound
 from sheepdog.model.snapshot_diff import ChangedRange, SnapshotDiff, SnapshotMap, extend_merged
@@ -28,7 +28,7 @@ FindRanges: TypeAlias = Callable[[int, int], Awaitable[Ranges]]  # ``ChangedRang
 class GatewayChangedBlocks(ChangedBlocks):
     """``contracts.changed_blocks.ChangedBlocks``. It needs no keys, because it reads no data."""
 
-    def __init__(self, volumes: GatewayVolumes, plain: PlainVolumes, find: FindRanges) -> None:
+    def __init__(self, volumes: GatewayVolumes, plain: DecryptedVolumes, find: FindRanges) -> None:
         self._volumes = volumes
         self._plain = plain
         self._find = find

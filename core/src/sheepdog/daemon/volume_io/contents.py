@@ -13,7 +13,7 @@ from sheepdog.daemon.catalog.interface import ListedVdi, VolumeContents
 from sheepdog.daemon.state import CLUSTER_ITSELF
 from sheepdog.daemon.volume_io.block_device import BlockDevice
 from sheepdog.daemon.volume_io.comparisons import GatewayChangedBlocks
-from sheepdog.daemon.volume_io.encryption import PlainVolumes
+from sheepdog.daemon.volume_io.encryption import DecryptedVolumes
 from sheepdog.daemon.volume_io.object_requests import Unshare
 from sheepdog.daemon.volume_io.open_volumes import BACKGROUND, GatewayVolumes, OpenVolume, VolumeClient
 from sheepdog.encryption.luks import Header
@@ -29,7 +29,7 @@ REST_S_MAX = 0.1  # after each object, so that guests get on
 class GatewayContents(VolumeContents):
     """Through the gateway of this sheep."""
 
-    def __init__(self, volumes: GatewayVolumes, plain: PlainVolumes, changed_blocks: GatewayChangedBlocks) -> None:
+    def __init__(self, volumes: GatewayVolumes, plain: DecryptedVolumes, changed_blocks: GatewayChangedBlocks) -> None:
         self._volumes = volumes
         self._plain = plain
         self._changed_blocks = changed_blocks

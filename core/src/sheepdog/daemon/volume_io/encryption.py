@@ -1,6 +1,6 @@
 """The volumes as front ends are given them: what is stored encrypted is plain here (docs/encryption.md).
 
-A volume that is not encrypted goes through as it is; around an encrypted one there is a ``PlainVolume``. Everything
+A volume that is not encrypted goes through as it is; around an encrypted one there is a ``DecryptedVolume``. Everything
 below, down to the disks, sees cipher text.
 
 The inode records which of the two a volume is, because the guest of a plain volume can write a LUKS2 header. A volume
@@ -52,7 +52,7 @@ EDGE = BLOCK_BYTES - 1
 ZeroIt: TypeAlias = Callable[[int, int, Done], None]  # discard or write_zeroes of what is stored
 
 
-class PlainVolumes:
+class DecryptedVolumes:
     """``Volumes`` for front ends."""
 
     def __init__(
@@ -190,7 +190,7 @@ class PlainVolumes:
                 return bytes(await completed(lambda done: volume.read(offset, length, done)))
 
             key = await self._keys.find(name, header, read)
-            return PlainVolume(volume, header, header.cipher(key), self._executor, volume.shared.block_locks)
+            return DecryptedVolume(volume, header, header.cipher(key), self._executor, volume.shared.block_locks)
         except BaseException:
             with anyio.CancelScope(shield=True):
                 await volume.aclose()
@@ -221,7 +221,7 @@ def plain_info(info: VolumeInfo, header: Header, *, locked: bool = False) -> Vol
     return replace(info, size_bytes=header.payload_bytes(info.size_bytes), encrypted=True, locked=locked)
 
 
-class PlainVolume:
+class DecryptedVolume:
     """One open of an encrypted volume. Offsets are those of its payload."""
 
     def __init__(

@@ -28,14 +28,14 @@ class HostRows:
         membership: Membership,
         settings: Settings,
         hostname: str,
-        dice: random.Random,
+        rng: random.Random,
         spawn: Spawn,
     ) -> None:
         self._state = state
         self._membership = membership
         self._settings = settings
         self._hostname = hostname
-        self._dice = dice
+        self._rng = rng
         self._spawn = spawn
         self._writing = False
         self._table = Table(settings, HOST, HostRow, lambda _: self._look())
@@ -62,7 +62,7 @@ class HostRows:
     async def _write(self) -> None:
         try:
             if self._is_due():
-                row = replace(self._wanted(), id=self._wanted().id or f"{self._dice.getrandbits(64):016x}")
+                row = replace(self._wanted(), id=self._wanted().id or f"{self._rng.getrandbits(64):016x}")
                 await self._settings.change_even_if_full([self._table.change(self._state.me.id.text, row)])
         except SheepdogError as error:
             logger.info("this host is not recorded yet: %s", error)  # the next change of state tries again
