@@ -134,13 +134,13 @@ def test_in_use_right_after_a_snapshot():
         await one.create_volume("a", MiB)
         gateway = simulation.nodes[2].sheep
         guest = await gateway.volumes.open("a", user="a guest")
-        present = gateway.control.present
+        present = gateway.control.volumes.present
 
         async def slowly(vid):
             await trio.sleep(5)
             return await present(vid)
 
-        gateway.control.present = slowly
+        gateway.control.volumes.present = slowly
         snapshot = await one.take_snapshot("a", "s")
 
         assert list((await two.usage()).hosts) == [(await two.get_volume("a")).vid]

@@ -1,4 +1,4 @@
-"""The control plane of one sheep, put together, and its part of the opcode table."""
+"""The control plane of one sheep, put together."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from sheepdog.contracts.cluster import ClusterDriver
 from sheepdog.contracts.orders import Orders
 from sheepdog.contracts.services import Services
 from sheepdog.daemon.admin.admin import Admin
+from sheepdog.daemon.admin.classic_requests import register_classic
 from sheepdog.daemon.admin.conversion import Conversion
 from sheepdog.daemon.admin.disks import DiskOperations
 from sheepdog.daemon.admin.headers import VolumeHeaders
@@ -25,14 +26,14 @@ from sheepdog.daemon.admin.info import Info
 from sheepdog.daemon.admin.overview import ClusterOverview
 from sheepdog.daemon.admin.room import Room
 from sheepdog.daemon.admin.space import Space
+from sheepdog.daemon.admin.volume_control import VolumeControl
 from sheepdog.daemon.catalog.attachments import VolumeAttachments
 from sheepdog.daemon.catalog.attributes import Attributes
 from sheepdog.daemon.catalog.cache_modes import CacheModes
-from sheepdog.daemon.catalog.commands import Commands, How, Which
+from sheepdog.daemon.catalog.commands import Commands
 from sheepdog.daemon.catalog.header_writes import HeaderWrites
-from sheepdog.daemon.catalog.interface import ListedVdi, VolumeContents, VolumeListener
+from sheepdog.daemon.catalog.interface import VolumeContents
 from sheepdog.daemon.catalog.locks import Locks
-from sheepdog.daemon.catalog.map_leases import Party
 from sheepdog.daemon.catalog.object_search import ObjectSearch
 from sheepdog.daemon.catalog.renames import Renames
 from sheepdog.daemon.catalog.unavailable_volumes import Absence
@@ -47,7 +48,7 @@ from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.disk_list import DiskList
 from sheepdog.daemon.cluster.features import Features
 from sheepdog.daemon.cluster.membership import Membership
-from sheepdog.daemon.cluster.sections import Section, Sections, guarded
+from sheepdog.daemon.cluster.sections import Sections
 from sheepdog.daemon.cluster.transfer import BARRIER, FETCH_STATE
 from sheepdog.daemon.interfaces import Backend, Gateway, Lifecycle, Objects, PeerCaller, Spawn
 from sheepdog.daemon.jobs.programs import ProgramJobs
@@ -74,18 +75,13 @@ from sheepdog.daemon.requests.trust import distrusted
 from sheepdog.daemon.schemes import Schemes
 from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import ClusterUnavailable, InvalidParameters, SheepdogError
 from sheepdog.management.api import Management
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.health import Member
 from sheepdog.model.ids import is_attribute, is_data
-from sheepdog.model.inode import InodeHeader
-from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, HYPERVOLUME_SHIFT
 from sheepdog.model.node import Node
 from sheepdog.model.ring import Ring
 from sheepdog.model.schedule import Schedule
-from sheepdog.model.vdi_state import LockState, LockType
-from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire import commands
 from sheepdog.wire.extensions import (
     ATTACHMENTS,
@@ -102,7 +98,6 @@ from sheepdog.wire.extensions import (
     VOLUMES_AWAY,
 )
 from sheepdog.wire.opcodes import Op
-from sheepdog.wire.payloads import VdiRequest
 
 
 class Control:
@@ -139,7 +134,6 @@ class Control:
         """:param auto_vnodes: the sheep was started without ``-V``."""
         clock = services.clock
         self.state = state
-        self._clock = clock
         self.sections = Sections(state.me.id)
         self.membership = Membership(
             state, driver, backend, peers, self.sections, lifecycle, clock,
@@ -185,13 +179,14 @@ class Control:
         )
         self.info = Info(state, self.membership, backend, clock, repairs)
         self.headers = VolumeHeaders(state, backend, peers)
+        self.volumes = VolumeControl(self.vdis, self.locks, self.headers, self.commands, clock)
         self.space = Space(state, backend, objects, peers, clock, spawn)
         self.censuses = Censuses(state, self.membership, self.settings, backend, inventory, peers, services, spawn)
         self.commands.add(commands.Census, self.censuses.command)
         surveyor = Surveyor(state, self.membership, self._ask_all, self.censuses, backend.executor)
         rows = HostRows(state, self.membership, self.settings, hostname, services.random, spawn)
         removed = RemovedHosts(state, self.membership, self.settings, lifecycle, spawn)
-        capacity = ClusterCapacity(state, self.membership, surveyor, self.list_vdis, backend.executor, spawn)
+        capacity = ClusterCapacity(state, self.membership, surveyor, self.volumes.list_vdis, backend.executor, spawn)
         maps = ClassMaps(state, self.membership, self.settings, backend, spawn)
         room = Room(state, surveyor, self.space.figures, self.headers, self.vdis.header, backend.executor, clock)
         self.classes = DiskClasses(self.vdis, maps, surveyor, backend, room)
@@ -243,7 +238,7 @@ class Control:
         self.front_end_orders = ManagedOrders(Management(self.channel))
         context = Context(
             services=services, state=state, tables=self.settings, jobs=self.jobs, hosts=surveyor,
-            catalog=NodeCatalog(self.vdis, listing, self.commands, self.list_vdis, self._orders),
+            catalog=NodeCatalog(self.vdis, listing, self.commands, self.volumes.list_vdis, self._orders),
             placement=NodePlacement(room, switch, self.classes, self.codings, contents),
             member=NodeMember(self.membership, backend, rows, self._ask_all, clock),
             _commands=self.commands, _sections=self.sections, _barrier=self.barrier, _spawn=spawn, _dog=run_dog,
@@ -251,6 +246,7 @@ class Control:
         self.modules: Modules = Modules(modules or {}, context, self.settings, self.commands)
         self.disks = DiskOperations(backend)
         self.tracers = Tracers(dispatcher, clock)
+        register_classic(dispatcher, self.vdis, self.locks, self.attributes, self.admin, self.info, self.disks)
         self._register(dispatcher)
 
     async def _ask_all(self, nodes: Sequence[Node]) -> list[Member]:
@@ -276,62 +272,8 @@ class Control:
         self.commands.add(commands.Nodes, status.nodes)
 
     def _register(self, dispatcher: Dispatcher) -> None:
-        vdis, locks, admin, info, disks = self.vdis, self.locks, self.admin, self.info, self.disks
-        for opcode, handler in (
-            (Op.READ_VDIS, info.read_vdis),
-            (Op.READ_DEL_VDIS, info.read_del_vdis),
-            (Op.GET_CLUSTER_DEFAULT, info.cluster_default),
-            (Op.GET_NODE_LIST, info.node_list),
-            (Op.CLUSTER_INFO, info.cluster_info),
-            (Op.GET_VDI_COPIES, info.vdi_copies),
-            (Op.GET_STORE_LIST, info.store_list),
-            (Op.STAT_RECOVERY, info.stat_recovery),
-            (Op.STAT, info.stat),
-            (Op.GET_LOGLEVEL, info.get_log_level),
-            (Op.SET_LOGLEVEL, info.set_log_level),
-            (Op.GET_RECOVERY, info.get_throttle),
-            (Op.SET_RECOVERY, info.set_throttle),
-            (Op.GET_VNODES, info.get_vnodes),
-            (Op.FLUSH_DEL_CACHE, info.success),
-            (Op.DELETE_CACHE, info.success),
-        ):
-            dispatcher.fast(opcode, handler)
-        for opcode, task in (
-            (Op.NEW_VDI, vdis.new_vdi),
-            (Op.DEL_VDI, vdis.del_vdi),
-            (Op.GET_VDI_INFO, vdis.get_vdi_info),
-            (Op.DISCARD_OBJ, vdis.discard_obj),
-            (Op.LOCK_VDI, locks.lock_vdi),
-            (Op.RELEASE_VDI, locks.release_vdi),
-            (Op.INODE_COHERENCE, locks.inode_coherence),
-            (Op.VDI_STATE_CHECKPOINT_CTL, locks.checkpoint_ctl),
-            (Op.GET_VDI_ATTR, self.attributes.get_vdi_attr),
-            (Op.MAKE_FS, admin.make_fs),
-            (Op.SHUTDOWN, admin.shutdown),
-            (Op.KILL_NODE, admin.kill_node),
-            (Op.FORCE_RECOVER, admin.force_recover),
-            (Op.ENABLE_RECOVER, admin.enable_recover),
-            (Op.DISABLE_RECOVER, admin.disable_recover),
-            (Op.CLEANUP, admin.cleanup),
-            (Op.COMPLETE_RECOVERY, admin.complete_recovery),
-            (Op.ALTER_CLUSTER_COPY, admin.alter_cluster_copy),
-            (Op.ALTER_VDI_COPY, admin.alter_vdi_copy),
-            (Op.NOTIFY_VDI_ADD, admin.notify_vdi_add),
-            (Op.NOTIFY_VDI_DEL, admin.notify_vdi_del),
-            (Op.REWEIGHT, admin.reweight),
-            (Op.SET_VNODES, admin.set_vnodes),
-            (Op.STAT_CLUSTER, info.stat_cluster),
-            (Op.STAT_SHEEP, info.stat_sheep),
-            (Op.GET_OBJ_LIST, info.object_list),
-            (Op.GET_HASH, info.get_hash),
-            (Op.EXIST, info.exist),
-            (Op.OIDS_EXIST, info.oids_exist),
-            (Op.REPAIR_REPLICA, info.repair_replica),
-            (Op.MD_INFO, disks.md_info),
-            (Op.MD_PLUG, disks.md_plug),
-            (Op.MD_UNPLUG, disks.md_unplug),
-        ):
-            dispatcher.task(opcode, task)
+        """The requests that the original protocol lacks, or that a waiting node answers too."""
+        vdis, admin, info = self.vdis, self.admin, self.info
         dispatcher.task(VOLUME_ORDER, self.commands.serve, force=True)
         dispatcher.task(VOLUMES_AWAY, self.absence.volumes_away)
         dispatcher.task(VOLUME_HEADERS, self.headers.serve)
@@ -370,153 +312,3 @@ class Control:
     async def coherence(self, vid: int, *, validate: bool) -> None:
         """See ``Locks.coherence``."""
         await self.locks.coherence(vid, validate=validate)
-
-    # ---- for front ends
-
-    def refuse_incomplete(self, name: bytes) -> None:
-        """What follows does not ask this: whoever fills a volume opens it, too.
-
-        :raises VdiLocked: the volume is being filled.
-        """
-        self.vdis.refuse_incomplete(self.present_name(name), b"", 0)
-
-    async def lookup(self, name: bytes, tag: bytes, snapid: int) -> tuple[int, int, int]:
-        """(vid, copies, block size shift).
-
-        :raises VdiNotFound: no such name.
-        :raises TagNotFound: no such snapshot of the name.
-        """
-        vid, header = await self.vdis.find(name, tag, snapid, incomplete=True)
-        return self._scheme(vid, header)
-
-    def present_name(self, name: bytes) -> bytes:
-        """See ``Settings.present_name``."""
-        return self.settings.present_name(name)
-
-    async def lock(self, name: bytes) -> tuple[int, int, int]:
-        """As ``lookup`` of the working volume, which this sheep holds the lock of now (where locks are enforced).
-
-        :raises VdiLocked: somebody holds it.
-        """
-        vid, header = await self.locks.lock(name, b"", 0, LockType.NORMAL, incomplete=True)
-        return self._scheme(vid, header)
-
-    async def release(self, vid: int) -> None:
-        """The lock that ``lock`` took is given back; harmless when there is none."""
-        await self.locks.give_up(vid)
-
-    async def list_vdis(self) -> Sequence[ListedVdi]:
-        """Every volume and snapshot that is not deleted, ordered by vid. One whose inode cannot be read is left out."""
-        vdis = self.state.vdis
-        vids = [vid for vid in vdis.in_use if vid not in vdis.deleted]
-        known = await self.headers.read([vid for vid in vids if vid not in vdis.half_done])
-        found = []
-        for vid in vids:
-            told = known.get(vid)
-            if told is None:
-                try:
-                    header = await self.vdis.complete_header(vid)
-                except SheepdogError:
-                    continue
-                told = None if header is None else ListedVdi(vid, header)
-            if told is not None and not told.header.is_deleted:
-                found.append(told)
-        return found
-
-    async def create_hypervolume(self, name: bytes) -> None:
-        """There is an empty hypervolume of that name, with the cluster's redundancy.
-
-        :raises VdiExists: there is a volume of that name.
-        :raises ClusterUnavailable: there is no running cluster.
-        """
-        if not self.state.serving:
-            raise ClusterUnavailable("the cluster is not formatted, or is waiting for members")
-        wanted = VdiRequest(vdi_size=HYPERVOLUME_BYTES_MAX, store_policy=1, block_size_shift=HYPERVOLUME_SHIFT)
-        await self.vdis.make(name, wanted)
-
-    async def delete_volume(self, name: bytes) -> None:
-        """The hypervolume does not exist any more, even if somebody has it open.
-
-        :raises VdiNotFound: no such name.
-        :raises InvalidParameters: an ordinary volume has the name.
-        """
-
-        async def guard(section: Section) -> None:
-            _, header = (await self.vdis.lookup(section, name)).found()
-            if not header.is_hypervolume:
-                raise InvalidParameters(f"volume {decode_name(name)} is not a hypervolume")
-
-        with guarded(guard):
-            await self.commands.delete(Which(name), How(force=True))
-
-    async def open_elsewhere(self, vid: int) -> bool:
-        """See ``Users.elsewhere``."""
-        return await self.vdis.users.elsewhere(vid)
-
-    async def present(self, vid: int) -> int:
-        """See ``Vdis.present``."""
-        return await self.vdis.present(vid)
-
-    async def keep_lock(self, vid: int) -> None:
-        """See ``Locks.keep``."""
-        await self.locks.keep(vid)
-
-    def unlocked(self, vid: int) -> bool:
-        """Whether nobody holds a lock of the volume, as far as this sheep knows."""
-        known = self.state.vdis.get(vid)
-        return known is None or known.lock_state is LockState.UNLOCKED
-
-    def serving(self) -> bool:
-        """Whether this sheep is certainly a member of a running cluster."""
-        return self.state.status is ClusterStatus.OK and self.state.alive()
-
-    def now(self) -> float:
-        """The monotonic clock, in seconds."""
-        return self._clock.monotonic()
-
-    def map_lease(self, vid: int) -> int:
-        """See ``MapLeases.right``, as the other two."""
-        return self.vdis.map_leases.right(vid, Party.OPEN_VOLUMES)
-
-    def map_contended(self, vid: int) -> bool:
-        """See ``MapLeases.contended``."""
-        return self.vdis.map_leases.contended(vid, Party.OPEN_VOLUMES)
-
-    async def acquire_map_lease(self, vid: int, *, wait: bool = True) -> bool:
-        """See ``MapLeases.take``."""
-        return await self.vdis.map_leases.take(vid, Party.OPEN_VOLUMES, wait=wait)
-
-    async def release_map_lease(self, vid: int) -> None:
-        """See ``MapLeases.give``."""
-        await self.vdis.map_leases.give(vid, Party.OPEN_VOLUMES)
-
-    def follow(self, opened: VolumeListener) -> None:
-        """The open volumes of this sheep hear what becomes of them."""
-        self.vdis.opened = opened
-        self.vdis.map_leases.listeners[Party.OPEN_VOLUMES] = opened
-
-    def owner_of_copy(self, vid: int, source: int) -> int:
-        """The map entry for the volume's copy of an object of ``source``: its vid, or that of an overlay."""
-        return self.state.owner_of_copy(vid, source)
-
-    def copy_shares(self, vid: int, source: int) -> bool:
-        """See ``SheepState.copy_shares``."""
-        return self.state.copy_shares(vid, source)
-
-    def inherited(self, vid: int) -> set[int]:
-        """See ``VdiTable.inherited``."""
-        return self.state.vdis.inherited(vid)
-
-    def thin(self) -> bool:
-        """Whether the cluster is thin."""
-        return self.state.thin
-
-    def readonly(self, vid: int) -> bool:
-        """Whether this sheep knows by now that the volume is a snapshot."""
-        return self.state.vdis.readonly(vid)
-
-    def _scheme(self, vid: int, header: InodeHeader) -> tuple[int, int, int]:
-        known = self.state.vdis.scheme_of(vid)
-        if known is not None:
-            return vid, known[0], known[2]
-        return vid, header.nr_copies, header.block_size_shift

@@ -255,18 +255,23 @@ class Sheep:
             self.state, self.control.settings, clock, self.spawn, self.outbox, self._limits_changed
         )
         self.volumes = GatewayVolumes(
-            self.gateway, self.control, self.spawn, self.stats, self.throttles.of, self.state.may_write
+            self.gateway, self.control.volumes, self.spawn, self.stats, self.throttles.of, self.state.may_write
         )
         self.decrypted_volumes = DecryptedVolumes(
-            self.volumes, self.gateway, keys, services.executor, self.control.refuse_incomplete, self.control.present
+            self.volumes,
+            self.gateway,
+            keys,
+            services.executor,
+            self.control.volumes.refuse_incomplete,
+            self.control.volumes.present,
         )
         self._changed_blocks = GatewayChangedBlocks(self.volumes, self.decrypted_volumes, path.changed_ranges.find)
         self._contents: GatewayContents = GatewayContents(self.volumes, self.decrypted_volumes, self._changed_blocks)
         self.traced_volumes = TracedVolumes(self.decrypted_volumes, self.spans)
         self.host_paths = NodePaths(self.control.vdis, self.control.attachments, self.traced_volumes, self.spawn)
         self.volumes.on_deleted = self.host_paths.volume_deleted
-        self.hypervolumes = GatewayHypervolumes(self.volumes, self.gateway, self.control)
-        self.control.follow(self.volumes)
+        self.hypervolumes = GatewayHypervolumes(self.volumes, self.gateway, self.control.volumes)
+        self.control.volumes.follow(self.volumes)
         remote = RemoteOpens(self.decrypted_volumes, self.volumes, self.spawn, self.outbox)
         self.dispatcher.path(OPEN_VOLUME, remote.serve)
         self.server.gone.append(remote.closed)

@@ -43,11 +43,11 @@ class ControlCase(OrdersCase):
         self.orders = sheep.control.front_end_orders
 
     async def list(self):
-        return [info_of(header, own) for _, header, own, *_ in await self.sheep.control.list_vdis()]
+        return [info_of(header, own) for _, header, own, *_ in await self.sheep.control.volumes.list_vdis()]
 
     @asynccontextmanager
     async def opened(self, name, user):
-        vid, *_ = await self.sheep.control.lookup(name.encode(), b"", 0)
+        vid, *_ = await self.sheep.control.volumes.lookup(name.encode(), b"", 0)
         self.sheep.control.vdis.opened.users = lambda asked: (user,) if asked == vid else ()
         yield
         self.sheep.control.vdis.opened.users = lambda asked: ()

@@ -52,7 +52,7 @@ async def test_all_volumes():
         for vid, told in found.items():
             assert told.header == world.space.header(vid)
             assert told.counts == {vids[0]: (1, 1), vids[-2]: (1, 0), vids[-1]: (1, 0)}.get(vid, (0, 0))
-        assert [vid for vid, *_ in await sheep[1].control.list_vdis()] == sorted(found)  # what front ends list
+        assert [vid for vid, *_ in await sheep[1].control.volumes.list_vdis()] == sorted(found)  # what front ends list
         assert asked == [VOLUME_HEADERS_HERE] * 4
         assert not world.space.log
 

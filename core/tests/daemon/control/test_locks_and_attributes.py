@@ -205,7 +205,7 @@ async def test_closed_without_a_session():
         assert await one.lock(b"other") == 0
         await world.until(lambda: not two.control.membership.admitted)
         for closed in (TEST, vid):
-            await two.control.release(closed)
+            await two.control.volumes.release(closed)
         await world.agreed(one, two)
         await anyio.sleep(5)
 

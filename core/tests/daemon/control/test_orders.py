@@ -75,7 +75,7 @@ async def test_two_snapshots_at_once(late):
             assert await set_tag(one, TEST, b"hourly") == 0
         assert await one.new_vdi(b"test", size=16 * MiB, base=TEST, snapid=1) == (0, TEST + 2)
 
-        assert listed(one, await one.control.list_vdis()) == [
+        assert listed(one, await one.control.volumes.list_vdis()) == [
             (TEST, "daily", True), (TEST + 1, "hourly", True), (TEST + 2, "", False)
         ]  # fmt: skip
         assert entries(world, TEST + 2, 1) == [TEST + 1]
@@ -93,7 +93,7 @@ async def test_going_back_to_a_snapshot():
             assert await sheep.new_vdi(b"test", base=base, snapid=1) == (0, vid)
             assert world.space.header(vid).parent_vdi_id == base
 
-        assert [header.tag for _, header, *_ in await sheep.control.list_vdis()] == [b"one", b"two", b"", b""]
+        assert [header.tag for _, header, *_ in await sheep.control.volumes.list_vdis()] == [b"one", b"two", b"", b""]
 
 
 async def test_one_tag_twice():
@@ -106,7 +106,7 @@ async def test_one_tag_twice():
         assert await sheep.new_vdi(b"test", base=TEST, snapid=1) == (0, TEST + 1)
         assert (await sheep.new_vdi(b"test", base=TEST, snapid=1))[0] == Result.VDI_EXIST
 
-        assert listed(sheep, await sheep.control.list_vdis()) == [(TEST, "daily", True), (TEST + 1, "", False)]
+        assert listed(sheep, await sheep.control.volumes.list_vdis()) == [(TEST, "daily", True), (TEST + 1, "", False)]
 
 
 async def test_resize_during_a_snapshot():
@@ -170,7 +170,7 @@ async def test_a_deletion_goes_on_without_its_sheep():
         await world.until(lambda: not world.space.data_objects(), "the rest to go", seconds=120)
         assert await order(one, "wait", vid=TEST) == {"left": False}
         assert world.space.header(TEST).vdi_size == 0
-        assert [vid for vid, *_ in await one.control.list_vdis()] == [TEST + 1]
+        assert [vid for vid, *_ in await one.control.volumes.list_vdis()] == [TEST + 1]
 
 
 @pytest.mark.parametrize("flags", [AUTO, RECYCLE])
@@ -270,7 +270,7 @@ async def test_rollback():
         assert (header.snap_id, header.parent_vdi_id, header.vdi_size) == (3, TEST, 40 * MiB)
         assert entries(world, TEST + 3, 3) == [TEST, TEST, 0]
         assert world.space.data_objects() == [data_oid(TEST, 0), data_oid(TEST, 1)]
-        assert [vid for vid, *_ in await sheep.control.list_vdis()] == [TEST, TEST + 1, TEST + 3]
+        assert [vid for vid, *_ in await sheep.control.volumes.list_vdis()] == [TEST, TEST + 1, TEST + 3]
         assert (await order(sheep, "rollback", name=b"test"))["result"] == Result.NO_TAG
         assert (await order(sheep, "rollback", name=b"test", tag=b"none"))["result"] == Result.NO_TAG
 
@@ -305,4 +305,7 @@ async def test_rollback_that_fails_or_stops():
         world.space.fail = None
         await world.kill(one)
         result, vid = await two.find(b"test")
-        assert (result, [v for v, header, *_ in await two.control.list_vdis() if not header.is_snapshot]) == (0, [vid])
+        assert (result, [v for v, header, *_ in await two.control.volumes.list_vdis() if not header.is_snapshot]) == (
+            0,
+            [vid],
+        )

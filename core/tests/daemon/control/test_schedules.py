@@ -83,7 +83,7 @@ async def plan(sheep, name, schedule, subject=SCHEDULE):
 
 async def tags(sheep, name):
     """Of the volume's snapshots by schedule, as hours since the start."""
-    headers = [vdi.header for vdi in await sheep.control.list_vdis()]
+    headers = [vdi.header for vdi in await sheep.control.volumes.list_vdis()]
     times = [time_of(header.tag.decode()) for header in headers if header.name == name and header.is_snapshot]
     return sorted((when - START) / HOUR for when in times if when is not None)
 
@@ -154,7 +154,7 @@ async def test_retention_that_is_raised_during_a_run(monkeypatch):
         (sheep,) = await world.start_all(0)
         await sheep.format()
         await sheep.new_vdi(b"a", size=MiB)
-        clock, list_vdis = Calendar(), sheep.control.list_vdis
+        clock, list_vdis = Calendar(), sheep.control.volumes.list_vdis
 
         async def list_slowly():
             if clock.now > START + HOUR:

@@ -75,7 +75,7 @@ async def test_numbering(number):
             assert (result != 0) == (step["exit"] != 0), step
             assert vid == int(wanted or "0", 16), step
 
-        headers = {vid: header for vid, header, *_ in await sheep.control.list_vdis()}
+        headers = {vid: header for vid, header, *_ in await sheep.control.volumes.list_vdis()}
         listed = [
             (f"{vid:x}", header.name.decode(), header.tag.decode() if header.is_snapshot else "")
             for vid, header in headers.items()

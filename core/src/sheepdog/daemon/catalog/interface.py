@@ -1,6 +1,6 @@
 """The interface between the catalogue and the open volumes above it.
 
-Open volumes call ``VdiControl``, which ``control.Control`` implements. The catalogue calls back through
+Open volumes call ``VdiControl``, which ``admin.volume_control`` implements. The catalogue calls back through
 ``MapLeaseListener`` and ``VolumeListener`` when the cluster changes a volume.
 """
 
