@@ -48,9 +48,9 @@ class ControlCase(OrdersCase):
     @asynccontextmanager
     async def opened(self, name, user):
         vid, *_ = await self.sheep.control.volumes.lookup(name.encode(), b"", 0)
-        self.sheep.control.vdis.opened.users = lambda asked: (user,) if asked == vid else ()
+        self.sheep.control.vdis.steps.opened.users = lambda asked: (user,) if asked == vid else ()
         yield
-        self.sheep.control.vdis.opened.users = lambda asked: ()
+        self.sheep.control.vdis.steps.opened.users = lambda asked: ()
 
 
 class TestMemoryOrders(OrdersKit):

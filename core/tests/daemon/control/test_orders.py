@@ -233,7 +233,7 @@ async def test_what_is_in_use_stays():
         await one.format(flags=int(AUTO | ClusterFlag.USE_LOCK))
         await one.new_vdi(b"test", size=16 * MiB)
         await one.snapshot(b"test", b"good")
-        two.control.vdis.opened.users = lambda vid: ["guest 7"] if vid == TEST + 1 else []
+        two.control.vdis.steps.opened.users = lambda vid: ["guest 7"] if vid == TEST + 1 else []
         why = f"it is in use by guest 7 at node {two.node.id.text}"
 
         for do, fields in (("delete", {}), ("rollback", {"tag": b"good"})):

@@ -9,7 +9,8 @@ import cbor2
 
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.catalog.deletions import DELETED
-from sheepdog.daemon.catalog.vdi import ADDED, Vdis
+from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.catalog.vdi_steps import ADDED
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.disk_list import DiskList
@@ -171,7 +172,7 @@ class Admin:
             )
         state.install(status=ClusterStatus.WAIT)  # no I/O while objects and epochs go
         self._sections.reset()
-        self._vdis.reset()
+        self._vdis.steps.reset()
         state.vdis.clear()
         state.codings.clear()
         state.features = FeatureSet.unpack(fields.get("features"))

@@ -151,7 +151,7 @@ class VolumeControl:
 
     def follow(self, opened: VolumeListener) -> None:
         """The open volumes of this sheep hear what becomes of them."""
-        self._vdis.opened = opened
+        self._vdis.steps.opened = opened
         self._vdis.map_leases.listeners[Party.OPEN_VOLUMES] = opened
 
     def owner_of_copy(self, vid: int, source: int) -> int:

@@ -253,7 +253,7 @@ class VolumeAttachments:
     # ---- where volumes are in use
 
     def _hosts_here(self) -> list[tuple[int, str]]:
-        return [(vid, host or self._state.me.id.host) for vid, host in self._vdis.opened.hosts()]
+        return [(vid, host or self._state.me.id.host) for vid, host in self._vdis.steps.opened.hosts()]
 
     async def hosts(self, command: commands.Hosts) -> Fields:
         told, silent = await self._gather(AttachmentStep.HOSTS, lambda pair: (int(pair[0]), str(pair[1])))

@@ -30,7 +30,8 @@ from anyio.lowlevel import checkpoint
 
 from sheepdog.daemon.catalog.group_snapshots import GroupSnapshots
 from sheepdog.daemon.catalog.unmapped_objects import UnmappedObjects
-from sheepdog.daemon.catalog.vdi import CHANGED, Vdis
+from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.catalog.vdi_steps import CHANGED
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section
 from sheepdog.daemon.metadata.changes import requested_changes

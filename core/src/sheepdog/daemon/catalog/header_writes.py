@@ -23,7 +23,8 @@ from typing import TypeAlias
 import anyio
 
 from sheepdog.contracts.services import Buffer
-from sheepdog.daemon.catalog.vdi import CHANGED, Vdis
+from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.catalog.vdi_steps import CHANGED
 from sheepdog.daemon.cluster.sections import Section
 from sheepdog.daemon.interfaces import Objects, Spawn
 from sheepdog.errors import ClusterUnavailable, ReadOnlyObject, SessionLost, SheepdogError, VdiNotFound

@@ -193,7 +193,7 @@ class Locks:
     async def _apply_released(self, fields: Fields, sender: NodeId) -> None:
         kind = _lock_type(messages.integer(fields, "type"))
         vid, own = messages.integer(fields, "vid"), bool(messages.integer(fields, "own"))
-        moved = self._vdis.moved_locks
+        moved = self._vdis.steps.moved_locks
         for _ in range(MOVES_MAX):
             known = self._state.vdis.get(vid)
             if known is None:
@@ -218,7 +218,7 @@ class Locks:
 
     def _returned(self, node: NodeId, known: Sequence[VdiState]) -> None:
         """On every member, when ``node`` becomes one again and says what it knows."""
-        vdis, moved = self._state.vdis, self._vdis.moved_locks
+        vdis, moved = self._state.vdis, self._vdis.steps.moved_locks
         locks = []
         for state in known:
             vid = state.vid

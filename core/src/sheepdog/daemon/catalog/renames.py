@@ -147,7 +147,7 @@ class Renames:
                 table.put(replace(known, name=target))
             self._vdis.snapshot_names.forget(vid)
         self._vdis.settings.volume_renamed(name, target, pack_numbers(vids))
-        self._vdis.opened.renamed(name, target)
+        self._vdis.steps.opened.renamed(name, target)
 
     def _strayed(self, name: bytes | None) -> None:
         strays = self._state.vdis.strays

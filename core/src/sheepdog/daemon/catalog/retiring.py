@@ -35,6 +35,6 @@ class Retiring:
 
     async def _apply(self, fields: Fields, sender: NodeId) -> None:
         vid, table = messages.integer(fields, "vid"), self._vdis.state.vdis
-        self._vdis.close(vid, messages.octets(fields, "old"))
+        self._vdis.steps.close(vid, messages.octets(fields, "old"))
         if (known := table.get(vid)) is not None:
             table.put(replace(known, name=messages.octets(fields, "new"), snapshot=True))

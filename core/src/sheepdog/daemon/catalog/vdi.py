@@ -6,36 +6,27 @@ all members. The client is answered after a barrier, so an acknowledged change i
 Making a child of a volume changes several objects, in an order that survives a crash after any step (``vdi_child``).
 All members track unfinished children (``pending_children``), and a mark in the child's inode covers a crash of all of
 them. The next operation under the lock resolves these first.
-
-Lookups are optimistic: they run without the lock, and trust only a hit while no child is unfinished. Otherwise they
-are repeated under the lock, so a lookup never falls between the two halves of a snapshot.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from functools import partial
-from typing import Any
 
 from sheepdog.contracts.services import Clock
-from sheepdog.daemon.catalog.deletions import DELETED, DELETING, Deletions, to_delete
-from sheepdog.daemon.catalog.interface import VolumeListener
+from sheepdog.daemon.catalog.deletions import Deletions, to_delete
+from sheepdog.daemon.catalog.lookups import Lookups
 from sheepdog.daemon.catalog.map_leases import MapLeases
-from sheepdog.daemon.catalog.pending_children import CREATED, PREPARE, UNDONE, PendingChildren, number_lists
+from sheepdog.daemon.catalog.pending_children import CREATED, PREPARE, PendingChildren
 from sheepdog.daemon.catalog.pending_tags import SentTags
-from sheepdog.daemon.catalog.snapshot_names import SnapshotNames
-from sheepdog.daemon.catalog.succession import present_vid
-from sheepdog.daemon.catalog.unavailable_volumes import find_volume
-from sheepdog.daemon.catalog.vdi_child import ChildMaker, PendingChild, read_pending
-from sheepdog.daemon.catalog.vdi_reclaim import Reclaimer, forget_locally
+from sheepdog.daemon.catalog.vdi_child import ChildMaker
+from sheepdog.daemon.catalog.vdi_reclaim import Reclaimer
+from sheepdog.daemon.catalog.vdi_steps import ALTERED, VdiSteps
 from sheepdog.daemon.catalog.volume_users import Users
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.local_volumes import state_of
 from sheepdog.daemon.cluster.membership import Membership
-from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sections import Section, Sections
 from sheepdog.daemon.interfaces import Backend, Objects, PeerCaller, Spawn
 from sheepdog.daemon.jobs.runner import Runner
@@ -45,12 +36,10 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.errors import (
     InvalidParameters,
     ObjectNotFound,
-    ProtocolError,
     ReadOnlyObject,
     RequestError,
     SheepdogError,
     VdiExists,
-    VdiLocked,
     VdiNotFound,
 )
 from sheepdog.model.clusterinfo import ClusterFlag
@@ -65,31 +54,13 @@ from sheepdog.model.inode import (
     map_offset,
     name_field,
 )
-from sheepdog.model.node import NodeId
-from sheepdog.model.settings import DETAILS, INCOMPLETE
 from sheepdog.model.vdi_lookup import LookupResult, Outcome
-from sheepdog.model.vdi_state import VdiState
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.payloads import VdiRequest, VdiResponse, unpack_names, unpack_new_vdi_name
 from sheepdog.wire.results import Result
 
-logger = logging.getLogger(__name__)
 
-ADDED = "vdi.added"  # NOTIFY_VDI_ADD
-ALTERED = "vdi.altered"
-CHANGED = "vdi.changed"  # the header of a volume: each sheep that caches it reads it again
-
-
-class HalfDone(Exception):
-    """A lookup met the inode of a child that is not complete."""
-
-    def __init__(self, vid: int, pending: PendingChild) -> None:
-        super().__init__(vid)
-        self.vid = vid
-        self.pending = pending
-
-
-class Vdis:
+class Vdis(Lookups):
     """All operations on volumes but locks and attributes."""
 
     def __init__(
@@ -108,166 +79,30 @@ class Vdis:
         jobs: Runner,
     ) -> None:
         """:param bind: ``await bind(policy)``: every member knows what that policy byte means; or it raises."""
-        self.state = state
-        self.settings = settings
-        self.jobs = jobs
-        self._bind = bind
-        self.sections = sections
-        self.barrier = barrier
-        self.objects = objects
-        self._settling = False
-        self.moved_locks: dict[int, int] = {}  # a snapshot whose lock went to the working volume -> that volume
-        self.membership = membership
-        self.settlers: dict[str, Callable[[Section], Awaitable[None]]] = {}
-        """The subject of settings that record an intent -> what finishes the operations that they name."""
-        self.use_class: Callable[[str, int], Awaitable[None]] | None = None  # with the zones that are needed
-        self._backend = backend
-        self._spawn = spawn
-        self.map_leases = MapLeases(state, sections, membership)
-        self.opened = VolumeListener()  # those of this sheep's front ends
-        self.snapshot_names = SnapshotNames()
         self.children = ChildMaker(state, objects, clock)
-        self.half_done = PendingChildren(state, membership, sections, objects, self.children, spawn, self._retire)
+        half_done = PendingChildren(
+            state, membership, sections, objects, self.children, spawn, lambda vid: self.steps.retire(vid)
+        )
+        super().__init__(state, sections, objects, settings, half_done)
+        self.jobs = jobs
+        self.barrier = barrier
+        self.membership = membership
+        self._bind = bind
+        self.use_class: Callable[[str, int], Awaitable[None]] | None = None  # with the zones that are needed
+        self.map_leases = MapLeases(state, sections, membership)
         self._reclaimer = Reclaimer(objects, state.anchor_record)
         self.deletions = Deletions(state, membership, sections, barrier, objects, self._reclaimer, jobs)
+        self.steps: VdiSteps = VdiSteps(self, membership, backend, self.map_leases, self.deletions)
         self.tags = SentTags(clock)
-        self.users = Users(state, membership, settings, peers, lambda vid: self.opened.users(vid))
-        membership.extra("moved_locks", self._export_moved, self._restore_moved)
-        membership.known.tell = self._make_known
-        for name, applier in (
-            (PREPARE, self._apply_prepare),
-            (CREATED, self._apply_created),
-            (UNDONE, self._apply_undone),
-            (DELETING, self._apply_deleting),
-            (DELETED, self._apply_deleted),
-            (ADDED, self._apply_added),
-            (ALTERED, self._apply_altered),
-            (CHANGED, self._apply_changed),
-        ):
-            sections.register(name, applier)
-        settings.record_after(CREATED, UNDONE, DELETING, DELETED, ADDED, ALTERED)
+        self.users = Users(state, membership, settings, peers, lambda vid: self.steps.opened.users(vid))
 
     # ---- lookup
-
-    async def header(self, vid: int) -> InodeHeader:
-        """The header of a volume that is complete; one without a name for a deleted volume.
-
-        :raises HalfDone: it is not complete.
-        :raises SheepdogError: it cannot be read.
-        """
-        if vid in self.state.vdis.deleted:
-            return InodeHeader(vdi_id=vid)
-        header, pending = await read_pending(self.objects, vid)
-        if pending is not None:
-            raise HalfDone(vid, pending)
-        return header
-
-    async def stored_header(self, vid: int) -> InodeHeader:
-        """The header as it is stored, which for a deleted volume still has its snapshot id and its parent."""
-        return (await read_pending(self.objects, vid))[0]
-
-    async def complete_header(self, vid: int) -> InodeHeader | None:
-        """As ``header``; ``None`` while the volume is not complete."""
-        try:
-            return await self.header(vid)
-        except HalfDone:
-            return None
-
-    async def _lookup(self, name: bytes, tag: bytes, snap_id: int, without: int = 0) -> LookupResult:
-        names = self.snapshot_names
-
-        async def read(vid: int) -> InodeHeader:
-            if vid == without:
-                return InodeHeader(vdi_id=vid)
-            changes = names.changes
-            header = await self.header(vid)
-            names.learn(self.state.vdis, vid, header, changes)
-            return header
-
-        while True:
-            result = await find_volume(self.state, read, name, tag, snap_id, known=names.headers)
-            known = names.headers.get(result.vid)
-            if result.header is None or result.header is not known:
-                return result
-            try:
-                header = await self.header(result.vid)
-                if (header.name, header.tag, header.snap_id) == (known.name, known.tag, known.snap_id):
-                    return replace(result, header=header)
-            except SheepdogError as error:
-                logger.debug("vid=%x was known, and cannot be read now: %s", result.vid, error)
-            names.forget(result.vid)
-
-    async def lookup(
-        self, section: Section, name: bytes, tag: bytes = b"", snap_id: int = 0, *, without: int = 0
-    ) -> LookupResult:
-        """What the name means, under the cluster-wide lock. Unfinished children are resolved first.
-
-        :param without: as if the volume of this number were deleted.
-        """
-        await self.half_done.settle(section)
-        for subject, settle in self.settlers.items():
-            if self.settings.of(subject) and not self._settling:
-                self._settling = True
-                try:
-                    await settle(section)
-                finally:
-                    self._settling = False
-        while True:
-            try:
-                return await self._lookup(name, tag, snap_id, without)
-            except HalfDone as half:
-                await self.half_done.complete(section, half.vid, half.pending)
-
-    def _in_between(self) -> bool:
-        """Names may mean what they will not mean in a moment."""
-        return bool(self.half_done.known) or any(map(self.settings.of, self.settlers))
-
-    async def find(self, name: bytes, tag: bytes, snap_id: int, *, incomplete: bool = False) -> tuple[int, InodeHeader]:
-        """The volume or snapshot meant, by an optimistic lookup.
-
-        :param incomplete: also one that is being filled.
-        :raises VdiNotFound: no such name.
-        :raises TagNotFound: no such snapshot.
-        :raises VdiLocked: what the volume has to contain is still on its way.
-        :raises SheepdogError: an inode cannot be read.
-        """
-        if not incomplete:
-            self.refuse_incomplete(name, tag, snap_id)
-        if not self._in_between():
-            try:
-                result = await self._lookup(name, tag, snap_id)
-                if result.outcome is Outcome.FOUND and not self._in_between():
-                    return result.found()
-            except (HalfDone, SheepdogError) as error:
-                logger.debug("repeating the lookup of %r under the cluster-wide lock: %r", name, error)
-        async with self.sections.exclusive() as section:
-            return (await self.lookup(section, name, tag, snap_id)).found()
-
-    def refuse_incomplete(self, name: bytes, tag: bytes, snap_id: int) -> None:
-        """No client is shown a volume that is being filled. Its snapshots are complete.
-
-        :raises VdiLocked: this is one; the message says why.
-        """
-        why = None if tag or snap_id else self.settings.text(INCOMPLETE, name)
-        if why is not None:
-            raise VdiLocked(f"volume {name.decode(errors='replace')} {why.partition(DETAILS)[0]}")
 
     def reply(self, vid: int, header: InodeHeader, attr_id: int = 0) -> Response:
         """The reply that names a volume."""
         known = self.state.vdis.scheme_of(vid)
         copies, shift = (known[0], known[2]) if known else (header.nr_copies, header.block_size_shift)
         return Response(variant=VdiResponse(vid, attr_id, copies, shift).pack())
-
-    async def present(self, vid: int) -> int:
-        """The vid that a working volume has now.
-
-        :raises VdiNotFound: it was deleted.
-        """
-
-        async def read(number: int) -> InodeHeader:
-            return (await read_pending(self.objects, number))[0]
-
-        return await present_vid(vid, self.state.vdis, read, lambda name: self.find(name, b"", 0))
 
     async def get_vdi_info(self, request: Request) -> Response:
         """GET_VDI_INFO."""
@@ -487,170 +322,6 @@ class Vdis:
             await self.objects.write(inode_oid(vid), map_offset(index), bytes(MAP_ENTRY_BYTES), host=ASKED_FROM.get())
         return Response()
 
-    # ---- steps on every member
-
-    async def _apply_prepare(self, fields: Fields, sender: NodeId) -> None:
-        vid, base, retired = _vid(fields, "vid"), _vid(fields, "base"), messages.integer(fields, "retired")
-        vdis = self.state.vdis
-        self.snapshot_names.forget(vid)
-        vdis.put(messages.unpack_state(fields.get("state")))
-        vdis.make(vid)
-        if retired:
-            self._retire(retired)
-        group = number_lists([fields.get("group", [])])[0]
-        self.half_done.prepared(vid, base, retired, group)
-
-    async def _apply_created(self, fields: Fields, sender: NodeId) -> None:
-        vid, retired = _vid(fields, "vid"), messages.integer(fields, "retired")
-        vdis = self.state.vdis
-        self.snapshot_names.forget(vid)
-        if "state" in fields:
-            made = messages.unpack_state(fields["state"])
-            vdis.put(made)
-            self.settings.volume_made(made.name)
-        vdis.deleted.discard(vid)
-        vdis.make(vid)
-        if retired:
-            self._retire(retired)
-            # What is made on top of an older snapshot has other content: open devices do not follow it.
-            if messages.integer(fields, "base", retired) == retired:
-                self._move_lock(retired, vid)
-                self.opened.continued(retired, vid)
-                self.map_leases.retired(retired, vid)
-            else:
-                self.map_leases.deleted(retired)
-                self.opened.deleted(retired)
-        self.half_done.ended(vid)
-
-    async def _apply_undone(self, fields: Fields, sender: NodeId) -> None:
-        vid, retired = _vid(fields, "vid"), messages.integer(fields, "retired")
-        if not self.half_done.ended(vid):
-            return
-        self.state.vdis.forget(vid)
-        self.snapshot_names.forget(vid)
-        self.snapshot_names.forget(retired)
-        known = self.state.vdis.get(retired)
-        if known is not None:
-            self.state.vdis.put(replace(known, snapshot=False))
-
-    async def _apply_deleting(self, fields: Fields, sender: NodeId) -> None:
-        vid = _vid(fields, "vid")
-        self._gone(vid, messages.octets(fields, "free"))
-        self.deletions.began(vid, fields, sender)
-
-    def _gone(self, vid: int, name: bytes) -> None:
-        """The volume does not exist any more, also for clients that have it open or locked.
-
-        :param name: that no volume has any more, if there is one.
-        """
-        self.state.vdis.mark_deleted(vid)
-        self.close(vid, name)
-
-    def close(self, vid: int, name: bytes) -> None:
-        """Ends the opens, locks and leases of a volume, and removes the settings of ``name`` unless that is empty."""
-        if name:
-            self.settings.volume_gone(name)
-        vdis = self.state.vdis
-        self.snapshot_names.forget(vid)
-        self.map_leases.deleted(vid)
-        self.opened.deleted(vid)
-        known = vdis.get(vid)
-        if known is not None:
-            vdis.put(known.unlocked())
-        vdis.abandoned.pop(vid, None)
-        self.moved_locks.pop(vid, None)
-
-    async def _apply_deleted(self, fields: Fields, sender: NodeId) -> None:
-        vid = _vid(fields, "vid")
-        vdis = self.state.vdis
-        self._gone(vid, messages.octets(fields, "free"))
-        self.deletions.ended(vid)
-        self._backend.recovery.volume_deleted()
-        if self.state.flags & ClusterFlag.RECYCLE_VID:
-            dead = vdis.dead_families()
-            if dead and self._backend.store is not None:
-                await self._backend.use(partial(forget_locally, vids=frozenset(dead)))
-            for member in dead:
-                vdis.forget(member)
-                self.snapshot_names.forget(member)
-
-    async def _apply_added(self, fields: Fields, sender: NodeId) -> None:
-        old = messages.integer(fields, "old")
-        state = messages.unpack_state(fields.get("state"))
-        if old and old != state.vid:
-            self._retire(old)
-        self.snapshot_names.forget(state.vid)
-        self.state.vdis.put(state)
-        if messages.integer(fields, "used"):
-            self.state.vdis.use(state.vid)
-
-    async def _apply_altered(self, fields: Fields, sender: NodeId) -> None:
-        vid = _vid(fields, "vid")
-        known = self.state.vdis.get(vid) or VdiState(vid=vid)
-        copies = messages.integer(fields, "copies")
-        self.state.vdis.put(
-            replace(
-                known,
-                copies=copies,
-                copy_policy=0,
-                block_size_shift=messages.integer(fields, "shift") or known.block_size_shift,
-            )
-        )
-        self._backend.recovery.copies_changed(vid, known.copies or self.state.copies, copies)
-        self.opened.changed(vid)
-
-    async def _apply_changed(self, fields: Fields, sender: NodeId) -> None:
-        self.snapshot_names.forget(_vid(fields, "vid"))
-        self.opened.changed(_vid(fields, "vid"))
-
-    def _retire(self, vid: int) -> None:
-        known = self.state.vdis.get(vid)
-        if known is None:
-            known = VdiState(
-                vid=vid,
-                copies=self.state.copies,
-                copy_policy=self.state.copy_policy,
-                block_size_shift=self.state.block_size_shift,
-            )
-        self.state.vdis.put(replace(known, snapshot=True))
-        self.opened.retiring(vid)
-
-    def _move_lock(self, source: int, target: int) -> None:
-        """A client that holds a normal lock goes on with the working volume, so its lock does too.
-
-        Shared locks stay: their users lock the new volume themselves when they learn of the snapshot.
-        """
-        if self.state.vdis.move_lock(source, target):
-            self.moved_locks[source] = target
-
-    # ---- state transfer
-
-    async def _make_known(self, states: Sequence[VdiState]) -> None:
-        """The cluster knows these volumes, too. Only this sheep has heard of them, of all that are there."""
-        if self.state.flags & ClusterFlag.RECYCLE_VID:
-            return  # it may have given their numbers back in our absence
-        for state in states:
-            async with self.sections.exclusive() as section:
-                if state.vid not in self.state.vdis.in_use:
-                    logger.info("vid=%x is known to this sheep, but no longer to the cluster", state.vid)
-                    await section.finish(ADDED, old=0, used=1, state=messages.pack_state(state))
-
-    def _export_moved(self) -> list[list[int]]:
-        return [list(pair) for pair in sorted(self.moved_locks.items())]
-
-    def _restore_moved(self, value: Any) -> None:
-        self.snapshot_names.clear()  # much may have changed in our absence
-        self.moved_locks = {entry[0]: entry[1] for entry in number_lists(value, 2)}
-
-    def reset(self) -> None:
-        """The cluster was formatted."""
-        self.half_done.reset()
-        self.snapshot_names.clear()
-        self.moved_locks = {}
-        self.deletions.reset()
-        self.map_leases.reset()
-        self.opened.formatted()
-
 
 def child_of(base: InodeHeader, *, snapid: int = 0) -> VdiRequest:
     """The request for a volume like ``base``, on top of it."""
@@ -663,13 +334,6 @@ def child_of(base: InodeHeader, *, snapid: int = 0) -> VdiRequest:
         block_size_shift=base.block_size_shift,
         snapid=snapid,
     )
-
-
-def _vid(fields: Fields, key: str) -> int:
-    vid = messages.integer(fields, key)
-    if not 0 < vid < 1 << 24:
-        raise ProtocolError(f"field {key!r} is not a vid: {vid:x}")
-    return vid
 
 
 def _variant(request: Request) -> VdiRequest:

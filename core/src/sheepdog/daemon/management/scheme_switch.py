@@ -17,7 +17,8 @@ from itertools import count
 import anyio
 
 from sheepdog.daemon.catalog.deleted_inode import leave_header
-from sheepdog.daemon.catalog.vdi import CHANGED, Vdis
+from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.catalog.vdi_steps import CHANGED
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend, PeerCaller

@@ -1,0 +1,172 @@
+"""Finds the volume or snapshot that a name means.
+
+Lookups are optimistic: they run without the lock, and trust only a hit while no child is unfinished. Otherwise they
+are repeated under the lock, so a lookup never falls between the two halves of a snapshot.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+
+from sheepdog.daemon.catalog.pending_children import PendingChildren
+from sheepdog.daemon.catalog.snapshot_names import SnapshotNames
+from sheepdog.daemon.catalog.succession import present_vid
+from sheepdog.daemon.catalog.unavailable_volumes import find_volume
+from sheepdog.daemon.catalog.vdi_child import PendingChild, read_pending
+from sheepdog.daemon.cluster.sections import Section, Sections
+from sheepdog.daemon.interfaces import Objects
+from sheepdog.daemon.metadata.settings import Settings
+from sheepdog.daemon.state import SheepState
+from sheepdog.errors import (
+    SheepdogError,
+    VdiLocked,
+)
+from sheepdog.model.inode import (
+    InodeHeader,
+)
+from sheepdog.model.settings import DETAILS, INCOMPLETE
+from sheepdog.model.vdi_lookup import LookupResult, Outcome
+
+logger = logging.getLogger(__name__)
+
+
+class HalfDone(Exception):
+    """A lookup met the inode of a child that is not complete."""
+
+    def __init__(self, vid: int, pending: PendingChild) -> None:
+        super().__init__(vid)
+        self.vid = vid
+        self.pending = pending
+
+
+class Lookups:
+    """The reading half of ``Vdis``."""
+
+    def __init__(
+        self, state: SheepState, sections: Sections, objects: Objects, settings: Settings, half_done: PendingChildren
+    ) -> None:
+        self.state = state
+        self.sections = sections
+        self.objects = objects
+        self.settings = settings
+        self.half_done = half_done
+        self.snapshot_names = SnapshotNames()
+        self.settlers: dict[str, Callable[[Section], Awaitable[None]]] = {}
+        """The subject of settings that record an intent -> what finishes the operations that they name."""
+        self._settling = False
+
+    async def header(self, vid: int) -> InodeHeader:
+        """The header of a volume that is complete; one without a name for a deleted volume.
+
+        :raises HalfDone: it is not complete.
+        :raises SheepdogError: it cannot be read.
+        """
+        if vid in self.state.vdis.deleted:
+            return InodeHeader(vdi_id=vid)
+        header, pending = await read_pending(self.objects, vid)
+        if pending is not None:
+            raise HalfDone(vid, pending)
+        return header
+
+    async def stored_header(self, vid: int) -> InodeHeader:
+        """The header as it is stored, which for a deleted volume still has its snapshot id and its parent."""
+        return (await read_pending(self.objects, vid))[0]
+
+    async def complete_header(self, vid: int) -> InodeHeader | None:
+        """As ``header``; ``None`` while the volume is not complete."""
+        try:
+            return await self.header(vid)
+        except HalfDone:
+            return None
+
+    async def _lookup(self, name: bytes, tag: bytes, snap_id: int, without: int = 0) -> LookupResult:
+        names = self.snapshot_names
+
+        async def read(vid: int) -> InodeHeader:
+            if vid == without:
+                return InodeHeader(vdi_id=vid)
+            changes = names.changes
+            header = await self.header(vid)
+            names.learn(self.state.vdis, vid, header, changes)
+            return header
+
+        while True:
+            result = await find_volume(self.state, read, name, tag, snap_id, known=names.headers)
+            known = names.headers.get(result.vid)
+            if result.header is None or result.header is not known:
+                return result
+            try:
+                header = await self.header(result.vid)
+                if (header.name, header.tag, header.snap_id) == (known.name, known.tag, known.snap_id):
+                    return replace(result, header=header)
+            except SheepdogError as error:
+                logger.debug("vid=%x was known, and cannot be read now: %s", result.vid, error)
+            names.forget(result.vid)
+
+    async def lookup(
+        self, section: Section, name: bytes, tag: bytes = b"", snap_id: int = 0, *, without: int = 0
+    ) -> LookupResult:
+        """What the name means, under the cluster-wide lock. Unfinished children are resolved first.
+
+        :param without: as if the volume of this number were deleted.
+        """
+        await self.half_done.settle(section)
+        for subject, settle in self.settlers.items():
+            if self.settings.of(subject) and not self._settling:
+                self._settling = True
+                try:
+                    await settle(section)
+                finally:
+                    self._settling = False
+        while True:
+            try:
+                return await self._lookup(name, tag, snap_id, without)
+            except HalfDone as half:
+                await self.half_done.complete(section, half.vid, half.pending)
+
+    def _in_between(self) -> bool:
+        """Names may mean what they will not mean in a moment."""
+        return bool(self.half_done.known) or any(map(self.settings.of, self.settlers))
+
+    async def find(self, name: bytes, tag: bytes, snap_id: int, *, incomplete: bool = False) -> tuple[int, InodeHeader]:
+        """The volume or snapshot meant, by an optimistic lookup.
+
+        :param incomplete: also one that is being filled.
+        :raises VdiNotFound: no such name.
+        :raises TagNotFound: no such snapshot.
+        :raises VdiLocked: what the volume has to contain is still on its way.
+        :raises SheepdogError: an inode cannot be read.
+        """
+        if not incomplete:
+            self.refuse_incomplete(name, tag, snap_id)
+        if not self._in_between():
+            try:
+                result = await self._lookup(name, tag, snap_id)
+                if result.outcome is Outcome.FOUND and not self._in_between():
+                    return result.found()
+            except (HalfDone, SheepdogError) as error:
+                logger.debug("repeating the lookup of %r under the cluster-wide lock: %r", name, error)
+        async with self.sections.exclusive() as section:
+            return (await self.lookup(section, name, tag, snap_id)).found()
+
+    def refuse_incomplete(self, name: bytes, tag: bytes, snap_id: int) -> None:
+        """No client is shown a volume that is being filled. Its snapshots are complete.
+
+        :raises VdiLocked: this is one; the message says why.
+        """
+        why = None if tag or snap_id else self.settings.text(INCOMPLETE, name)
+        if why is not None:
+            raise VdiLocked(f"volume {name.decode(errors='replace')} {why.partition(DETAILS)[0]}")
+
+    async def present(self, vid: int) -> int:
+        """The vid that a working volume has now.
+
+        :raises VdiNotFound: it was deleted.
+        """
+
+        async def read(number: int) -> InodeHeader:
+            return (await read_pending(self.objects, number))[0]
+
+        return await present_vid(vid, self.state.vdis, read, lambda name: self.find(name, b"", 0))
