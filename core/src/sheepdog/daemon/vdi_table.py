@@ -151,6 +151,19 @@ class VdiTable:
         """All states, ordered by vid."""
         return [self._states[vid] for vid in sorted(self._states)]
 
+    def named(self, name: bytes) -> list[VdiState]:
+        """The volume and the snapshots that have this name, ordered by vid."""
+        found = (known for snapshots in (False, True) for known in self.by_name(name + b"\0", snapshots=snapshots))
+        return sorted(found, key=lambda known: known.vid)
+
+    def by_name(self, prefix: bytes, *, snapshots: bool, start: bytes = b"") -> Iterator[VdiState]:
+        """See ``NameIndex.vids``."""
+        return map(self._states.__getitem__, self._families.names.vids(prefix, snapshots=snapshots, start=start))
+
+    def unnamed(self) -> list[int]:
+        """The vids that are not deleted, and whose name has not been read yet."""
+        return sorted(self._families.names.unnamed)
+
     def descends(self, vid: int, ancestor: int) -> bool:
         """Whether the volume was made on top of ``ancestor``, or of what was."""
         seen = set()

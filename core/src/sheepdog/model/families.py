@@ -12,19 +12,28 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator
 
+from sheepdog.model.name_index import NameIndex
 from sheepdog.model.vdi_state import VdiState
 
 
 class Families:
     """The states of all known volumes. ``states`` is for reading; changes go through the methods."""
 
-    __slots__ = ("_children", "_lines", "_strangers", "states")
+    __slots__ = ("_children", "_lines", "_names", "_strangers", "states")
 
     def __init__(self) -> None:
         self.states: dict[int, VdiState] = {}
         self._children: dict[int, int | set[int]] = {}  # the only child, as most have one at the most, or all of them
         self._lines: dict[int, int] = {}  # children with somebody alive in their line, and 1 for a living volume itself
         self._strangers: set[int] = set()  # unknown parents of lines with a living volume
+        self._names: NameIndex | None = None
+
+    @property
+    def names(self) -> NameIndex:
+        """It is built at its first use: sorting once is much cheaper than inserting each state of a starting node."""
+        if self._names is None:
+            self._names = NameIndex(self.states.values())
+        return self._names
 
     def put(self, state: VdiState) -> None:
         """``state`` replaces what was known of its volume."""
@@ -34,6 +43,8 @@ class Families:
             self.pop(vid)
             known = None
         self.states[vid] = state
+        if self._names is not None:
+            self._names.replace(known, state)
         if known is None:
             self._strangers.discard(vid)
             if state.parent_vid:
@@ -53,6 +64,8 @@ class Families:
         if not state.deleted:
             self._count(vid, -1)
         del self.states[vid]
+        if self._names is not None:
+            self._names.replace(state, None)
         if vid in self._lines:
             self._strangers.add(vid)
         if state.parent_vid:
@@ -64,6 +77,7 @@ class Families:
         """No volume is known."""
         for content in (self.states, self._children, self._lines, self._strangers):
             content.clear()
+        self._names = None
 
     def children(self, vid: int) -> set[int]:
         """The volumes that name this one as their parent."""

@@ -55,7 +55,7 @@ class MoveChecks:
         :raises RequestError: HALT, the disks have too little room.
         """
         state, vid = self._state, header.vdi_id
-        family = [one for one in state.vdis.states() if one.name == header.name and not one.deleted]
+        family = state.vdis.named(header.name)
         sizes, zones = await self._room.sizes([one.vid for one in family]), state.ring.zones
         now = CopyPolicy(header.nr_copies, header.copy_policy)
         size = max([sum(one.exclusive for one in sizes.values()), *(one.real for one in sizes.values())])

@@ -235,7 +235,7 @@ class Reshaping(Kind):
     async def _generations(self, name: bytes) -> frozenset[int]:
         """The vids of the volume, of its snapshots, and of their deleted ancestors up to where it was cloned."""
         table, found = self._state.vdis, set[int]()
-        for known in [known for known in table.states() if known.name == name and not known.deleted]:
+        for known in table.named(name):
             while known.vid not in found:
                 found.add(known.vid)
                 parent = table.get(known.parent_vid)

@@ -53,8 +53,8 @@ class KnownVids(Protocol):
     def get(self, vid: int) -> VdiState | None:
         """The state of one vid."""
 
-    def states(self) -> list[VdiState]:
-        """The states of all vids."""
+    def named(self, name: bytes) -> list[VdiState]:
+        """The volume and the snapshots that have this name."""
 
     def descends(self, vid: int, ancestor: int) -> bool:
         """Whether the volume was made on top of ``ancestor``, or of a descendant."""

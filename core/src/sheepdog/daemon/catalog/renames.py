@@ -88,7 +88,7 @@ class Renames:
         return {}
 
     def _called(self, name: bytes) -> list[int]:
-        return [known.vid for known in self._state.vdis.states() if known.name == name and not known.deleted]
+        return [known.vid for known in self._state.vdis.named(name)]
 
     async def _check(self, vids: Iterable[int]) -> None:
         """:raises SheepdogError: an inode cannot be read, and so not be written either."""

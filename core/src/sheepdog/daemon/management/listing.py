@@ -7,7 +7,7 @@ it is first described. A command with ``scope`` treats everything outside it as 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 
 import anyio
@@ -24,6 +24,7 @@ from sheepdog.encryption.luks import Header
 from sheepdog.errors import InvalidParameters, RequestError, SheepdogError, TagNotFound, VdiNotFound
 from sheepdog.model import labels, trash
 from sheepdog.model.inode import InodeHeader
+from sheepdog.model.name_index import sort_key
 from sheepdog.model.scopes import Scope
 from sheepdog.model.setting_texts import check_requested
 from sheepdog.model.settings import ATTACHED, CACHE, IDENTITY, INCOMPLETE, LABELS, LIMIT, TRASHED, Change, batches
@@ -77,7 +78,7 @@ class Listing:
 
     async def page(self, command: commands.List) -> Fields:
         await self._settings.complete()
-        await self._learn_names([known.vid for known in self._state.vdis.states() if not known.name])
+        await self._learn_names(self._state.vdis.unnamed())
         limit = min(command.limit or 1, ROWS_MAX)
         if self._vdis.half_done.known:  # a volume is between two vids, and the table shows neither as working
             async with self._vdis.sections.exclusive() as section:
@@ -154,15 +155,27 @@ class Listing:
 
     async def members(self, scope: Scope) -> list[VdiState]:
         """The volumes and snapshots that were in the scope at the call, without those in the trash."""
-        table, found = self._state.vdis, []
-        half_done = set(table.half_done)
-        for count, known in enumerate(table.states(), 1):
-            live = known.name and not known.deleted and known.vid not in half_done and known.vid in table.in_use
-            if live and self.contains(scope, known.name) and not self._trashed(known):
+        found = []
+        at_the_call = [known for snapshots in (False, True) for known in self._candidates(scope, b"", snapshots, b"")]
+        for count, known in enumerate(at_the_call, 1):
+            if self.contains(scope, known.name) and not self._trashed(known):
                 found.append(known)
             if not count % AT_ONCE:
                 await checkpoint()
         return found
+
+    def _candidates(self, scope: Scope, prefix: bytes, snapshots: bool, start: bytes) -> Iterator[VdiState]:
+        """In the order of their keys, the complete ones that the names of the scope allow. Do not await meanwhile."""
+        table = self._state.vdis
+        allowed = (
+            [_as_stored(scope.prefix)]
+            if scope.names is None
+            else sorted(_as_stored(name) + b"\0" for name in scope.names)
+        )
+        for begin in allowed:
+            if begin.startswith(prefix) or prefix.startswith(begin):
+                found = table.by_name(max(begin, prefix), snapshots=snapshots, start=start)
+                yield from (known for known in found if known.vid not in table.half_done and known.vid in table.in_use)
 
     def _trashed(self, known: VdiState) -> bool:
         identity = trash.identity_in(known.name)
@@ -171,19 +184,21 @@ class Listing:
 
     async def _matching(self, command: commands.List, count: int) -> list[tuple[bytes, int]]:
         """The sort key and the vid of the first ``count`` that a command ``list`` selects."""
-        after, prefix, name = command.after, command.prefix, command.name
-        labelled = Scope(labels=requested_labels(command.labels))
-        snapshots = command.snapshots
+        scope, labelled = Scope.unpack(command.scope), Scope(labels=requested_labels(command.labels))
+        prefix = command.name + b"\0" if command.name else command.prefix
+        found: Iterable[VdiState] = self._candidates(scope, prefix, command.snapshots, command.after)
+        slow = bool(scope.labels or labelled.labels)  # labels have no index, so any number may have to be skipped
         first: list[tuple[bytes, int]] = []
-        for number, known in enumerate(await self.members(Scope.unpack(command.scope)), 1):
-            if known.snapshot == snapshots and known.name.startswith(prefix) and name in (b"", known.name):
-                key = known.name + b"\0" + (known.snap_id.to_bytes(4) + known.vid.to_bytes(3) if snapshots else b"")
-                if key > after and self.contains(labelled, known.name):
-                    first.append((key, known.vid))
-            if not number % AT_ONCE:
-                first = sorted(first)[:count]
+        for number, known in enumerate(list(found) if slow else found, 1):
+            key = sort_key(known) if command.snapshots else known.name + b"\0"
+            wanted = key > command.after and known.name.startswith(command.prefix) and not self._trashed(known)
+            if wanted and self.contains(scope, known.name) and self.contains(labelled, known.name):
+                first.append((key, known.vid))
+                if len(first) == count:
+                    break
+            if slow and not number % AT_ONCE:
                 await checkpoint()
-        return sorted(first)[:count]
+        return first
 
     async def _learn_names(self, vids: Sequence[int]) -> None:
         """Completes the table for those among these that a client has loaded, or a sheep of the original has made."""
@@ -300,6 +315,11 @@ class Listing:
             "encrypted": luks is not None, "locked": luks is not None and not self._keys.can_open(luks.mark, info.name),
             "settings": {subject: text for subject, text in texts.items() if text is not None},
         }  # fmt: skip
+
+
+def _as_stored(text: str) -> bytes:
+    """As ``encode_name``, without its limits: a scope may have a prefix that no name can have."""
+    return text.encode("utf-8", "surrogateescape")
 
 
 def requested_labels(text: str) -> dict[str, str]:

@@ -137,7 +137,9 @@ class DiskClasses:
         return self._state.vdis.placing.class_of(ring or self._state.ring, vid)
 
     def _family(self, volume: bytes, vid: int) -> list[VdiState]:
-        return [known for known in self._state.vdis.states() if known.name == volume or known.vid == vid]
+        table = self._state.vdis
+        found = {known.vid: known for known in (*table.named(volume), table.get(vid)) if known is not None}
+        return [found[number] for number in sorted(found)]
 
     async def _move_family(
         self, family: list[VdiState], vid: int, name: str, sizes: Mapping[int, Sizes], why: str = REPLACED
