@@ -38,7 +38,14 @@ CHAPTERS = {
         "sheepdog.contracts.store",
         "sheepdog.contracts.incoming",
         "sheepdog.toolkit.filestore.store",
+        "sheepdog.contracts.store_interfaces",
+        "sheepdog.toolkit.filestore.direct",
+        "sheepdog.contracts.stopped_disks",
         "sheepdog.toolkit.filestore.disk",
+        "sheepdog.toolkit.filestore.open_files",
+        "sheepdog.toolkit.net.file_ranges",
+        "sheepdog.toolkit.held",
+        "sheepdog.toolkit.reserve",
     ),
     "Redundancy": ("sheepdog.contracts.redundancy", "sheepdog.toolkit.stripes"),
     "Transports": (
@@ -82,6 +89,8 @@ CHAPTERS = {
     "Nodes, objects and placement": (
         "sheepdog.model.node",
         "sheepdog.model.ids",
+        "sheepdog.model.overlays",
+        "sheepdog.model.ordering",
         "sheepdog.model.hashing",
         "sheepdog.model.ring",
     ),

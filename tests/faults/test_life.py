@@ -16,8 +16,8 @@ from sheepdog.contracts.store import REPLICA
 from sheepdog.model.ids import data_oid
 from sheepdog.testing.processes import network
 from sheepdog.testing.processes.cluster import wait_until
-from sheepdog.testing.processes.packs import packed_shards
 from sheepdog.testing.processes.services import missing_service
+from sheepdog_store_packs.testing import packed_shards
 
 from .hosts import Hosts
 from .upgrades import WAIT_S, guests, install_release, restart_with, upgrade

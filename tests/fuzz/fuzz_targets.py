@@ -50,11 +50,6 @@ with instrumented:
     )
     from sheepdog.contracts.store import ShardKey
     from sheepdog.daemon.storage import journal_files, recent_sums
-    from sheepdog.daemon.storage.offline.packed import PackedDisk
-    from sheepdog.daemon.storage.packs import records
-    from sheepdog.daemon.storage.packs.layout import Layout
-    from sheepdog.daemon.storage.packs.stamps import Stamp
-    from sheepdog.daemon.storage.packs.store import PackedStore
     from sheepdog.encryption import keyslots, luks
     from sheepdog.model import backup, journal_entry
     from sheepdog.testing import nvme_host
@@ -76,6 +71,11 @@ with instrumented:
     from sheepdog_frontend_nbd.negotiation import Negotiation
     from sheepdog_frontend_nvme import admission, options
     from sheepdog_frontend_nvme.target import Target
+    from sheepdog_store_packs import records
+    from sheepdog_store_packs.layout import Layout
+    from sheepdog_store_packs.offline import PackedDisk
+    from sheepdog_store_packs.stamps import Stamp
+    from sheepdog_store_packs.store import PackedStore
 
 TARGETS = {}
 """Name -> (target, valid inputs to start from)."""
@@ -387,7 +387,7 @@ class Flat(FileLayout):
 
 
 def open_packs(disk):
-    return PackedStore(FileStore(StoreOptions((str(disk),)), Flat()), durable=True, thin=True)
+    return PackedStore(FileStore(options := StoreOptions((str(disk),)), Flat()), options)
 
 
 @cache
@@ -427,8 +427,8 @@ def pack_index(data):
         for path, content in files.items():
             path.write_bytes(content)
         with suppress(ConfigError):  # a newer format
-            for name, version in PackedDisk(f"{disk}/packs").versions():
-                assert version.read(0, version.size).data == contents[name.key]
+            for key, version in PackedDisk(f"{disk}/packs").versions():
+                assert version.read(0, version.size).data == contents[key]
             store = open_packs(disk)
             found = store.integrity.repairing(lambda: {key: get(store, key) for key in store.keys()})  # noqa: SIM118
             assert found.items() <= contents.items() and (found == contents or store.integrity.has_lost)

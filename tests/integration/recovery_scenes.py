@@ -19,7 +19,7 @@ from sheepdog.model.node import Node
 from sheepdog.model.placement import Placing
 from sheepdog.model.ring import Ring
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
-from sheepdog.testing.processes.packs import PackedShard
+from sheepdog_store_packs.testing import PackedShard
 
 __all__ = ["KiB", "MiB", "wait_stored"]
 _SHARD = re.compile(r"([0-9a-f]{16})(_\d+)?")

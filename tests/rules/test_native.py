@@ -14,7 +14,7 @@ from sheepdog.testing.processes.services import missing_service
 CHECKOUT = Path(__file__).resolve().parents[2]
 USERS = (
     "core/tests/daemon/recovery/test_patching.py",
-    "core/tests/daemon/storage/packs/test_layered_reads.py",
+    "plugins/store_packs/tests/test_layered_reads.py",
     "core/tests/daemon/storage/test_block_sums.py",
     "core/tests/daemon/storage/test_checksums.py",
     "core/tests/daemon/storage/test_prefetch.py",

@@ -4,12 +4,10 @@ from contextlib import contextmanager
 from itertools import count
 
 from sheepdog.contracts.store import DiskInfo, StoreOptions, Usage
-from sheepdog.daemon.storage.packs.files import PackFiles
-from sheepdog.daemon.storage.packs.store import PackedStore
 from sheepdog.testing.simulation.cluster import SimulatedSheep
 from sheepdog.toolkit.filestore.disk import Disk
-from sheepdog.toolkit.filestore.store import FileStore
-from sheepdog_store_plain import PlainLayout
+from sheepdog_store_packs import sheepdog_object_store
+from sheepdog_store_packs.files import PackFiles
 
 DISK_BYTES = 1 << 30
 ROOMY, CROWDED, FULL = 0.1, 0.97, 1.0
@@ -32,8 +30,7 @@ class RealStores:
             self._open.pop(node.number).close()
         path = self.base / str(node.number)
         path.mkdir(parents=True, exist_ok=True)
-        files = FileStore(StoreOptions((str(path),)), PlainLayout())
-        self._open[node.number] = PackedStore(files, durable=False, direct=False)
+        self._open[node.number] = sheepdog_object_store(StoreOptions((str(path),), durable=False))
         return self._open[node.number]
 
     def used(self, path):

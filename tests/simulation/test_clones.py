@@ -12,6 +12,8 @@ from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid, is_data, vid_of
 from sheepdog.model.inode import map_offset
 from sheepdog.model.overlays import LEVEL_SHIFT, is_overlay, is_overlay_of
+from sheepdog.testing.fakes.store import MemoryStore
+from sheepdog.testing.simulation import cluster, simulate
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result
@@ -406,3 +408,17 @@ def test_a_planted_bug_is_found(plant, monkeypatch):
     with pytest.raises(AssertionError, match="stale data"):
         for seed in range(1, 7):
             under_load(seed, "3", ())
+
+
+def test_no_overlays_without_shared_blocks(monkeypatch):
+    """A store that would copy the object for an overlay, and again for its move, gets the clone's own object."""
+    monkeypatch.setattr(cluster, "SimulatedStore", MemoryStore)
+
+    async def scenario(simulation):
+        clone = await Clone.make(simulation, objects=2)
+        await clone.write(0, 0)
+
+        oids = {key.oid for key in stored_keys(simulation)}
+        assert data_oid(clone.device.vid, 0) in oids and not any(map(is_overlay, oids))
+
+    simulate(1, scenario, thin=True)

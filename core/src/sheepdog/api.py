@@ -72,7 +72,18 @@ from sheepdog.contracts.services import (
     Volumes,
     completed,
 )
+from sheepdog.contracts.stopped_disks import ShardContent, ShardVersion, StoppedDisk, Trust
 from sheepdog.contracts.store import Allocation, DiskInfo, ObjectStore, Staged, StoreOptions, Usage, Verified
+from sheepdog.contracts.store_interfaces import (
+    BlockChecksums,
+    BlockSharing,
+    Damage,
+    DiskPlacement,
+    Integrity,
+    Lineage,
+    OrderedCommits,
+    SelfChecking,
+)
 from sheepdog.contracts.traces import Span, Told, Trace
 from sheepdog.contracts.transport import Accept, Address, Buffer, Channel, Listener, Proof, Receiver, Transport
 from sheepdog.errors import (
@@ -100,6 +111,7 @@ from sheepdog.errors import (
     ShardCorrupt,
     SheepdogError,
     StoreBusy,
+    StoreDamaged,
     StoreDeviceError,
     StoreError,
     StoreFull,
@@ -116,8 +128,11 @@ from sheepdog.model.health import Problem
 from sheepdog.model.http_users import HttpUser
 from sheepdog.model.identity import Identity, Role
 from sheepdog.model.ids import (
+    INDEX_MASK,
     REPLICA,
     SPARSE_BITS,
+    TYPE_BITS,
+    VID_MASK,
     Epoch,
     Oid,
     ShardKey,
@@ -143,13 +158,18 @@ from sheepdog.model.ids import (
 )
 from sheepdog.model.node import NODE_BYTES, Node, NodeId
 from sheepdog.model.nvme import ChapSecret, HostSecrets, subsystem_nqn
+from sheepdog.model.ordering import in_order
+from sheepdog.model.overlays import OWNER_MASK, is_overlay
 from sheepdog.model.plural import plural
 from sheepdog.model.ring import DiskRing, Ring
 from sheepdog.model.sizes import format_size, volume_bytes
 
 if TYPE_CHECKING:
     from sheepdog.toolkit.audit import audit
-    from sheepdog.toolkit.directories import exchange_names, sync_directory
+    from sheepdog.toolkit.directories import exchange_names, remove_path, sync_directory
+    from sheepdog.toolkit.filestore.direct import DirectFiles, file_io, native_io
+    from sheepdog.toolkit.filestore.disk import ROOM_BYTES, Disk, file_name, without_slashes
+    from sheepdog.toolkit.filestore.open_files import CLOSED, Handle, Ticket, new_ticket
     from sheepdog.toolkit.filestore.store import FileStore, Layout
     from sheepdog.toolkit.group.log import GroupMember, GroupState, RecordDamaged
     from sheepdog.toolkit.group.session import (
@@ -160,8 +180,10 @@ if TYPE_CHECKING:
         ServiceSession,
         check_size,
     )
+    from sheepdog.toolkit.held import held
     from sheepdog.toolkit.httpusers import read_http_users
-    from sheepdog.toolkit.linux import mounts, open_process
+    from sheepdog.toolkit.linux import filesystem_of, mounts, open_process, read_cached
+    from sheepdog.toolkit.net.file_ranges import FileRange
     from sheepdog.toolkit.net.handshakes import Handshakes
     from sheepdog.toolkit.net.http_server import HttpLimits, HttpServer
     from sheepdog.toolkit.net.streams import StreamListening, StreamTransport
@@ -171,6 +193,7 @@ if TYPE_CHECKING:
     from sheepdog.toolkit.options import OptionPart, PluginOptions, split_options
     from sheepdog.toolkit.pki.credentials import Credentials
     from sheepdog.toolkit.pki.server_certificate import ServerCertificate
+    from sheepdog.toolkit.reserve import Reserve
     from sheepdog.toolkit.stripes import gather_strips, new_strips, scatter_strip
     from sheepdog.toolkit.textfiles import read_secret, write_text
 
@@ -179,6 +202,23 @@ API_VERSION = (1, 3)
 
 # Halves of plugins. They bring an event loop and other libraries, so they are loaded when first asked for.
 _LATE = {
+    "DirectFiles": "sheepdog.toolkit.filestore.direct",
+    "file_io": "sheepdog.toolkit.filestore.direct",
+    "native_io": "sheepdog.toolkit.filestore.direct",
+    "Disk": "sheepdog.toolkit.filestore.disk",
+    "ROOM_BYTES": "sheepdog.toolkit.filestore.disk",
+    "file_name": "sheepdog.toolkit.filestore.disk",
+    "without_slashes": "sheepdog.toolkit.filestore.disk",
+    "CLOSED": "sheepdog.toolkit.filestore.open_files",
+    "Handle": "sheepdog.toolkit.filestore.open_files",
+    "Ticket": "sheepdog.toolkit.filestore.open_files",
+    "new_ticket": "sheepdog.toolkit.filestore.open_files",
+    "FileRange": "sheepdog.toolkit.net.file_ranges",
+    "held": "sheepdog.toolkit.held",
+    "Reserve": "sheepdog.toolkit.reserve",
+    "remove_path": "sheepdog.toolkit.directories",
+    "filesystem_of": "sheepdog.toolkit.linux",
+    "read_cached": "sheepdog.toolkit.linux",
     "gather_strips": "sheepdog.toolkit.stripes",
     "new_strips": "sheepdog.toolkit.stripes",
     "scatter_strip": "sheepdog.toolkit.stripes",
@@ -248,16 +288,24 @@ def map_errors(mapping: Mapping[type[BaseException], type[SheepdogError]]) -> It
 
 __all__ = [
     "API_VERSION",
+    "CLOSED",
+    "INDEX_MASK",
     "NODE_BYTES",
+    "OWNER_MASK",
     "PAYLOAD_BYTES_MAX",
     "REPLICA",
+    "ROOM_BYTES",
     "SPARSE_BITS",
+    "TYPE_BITS",
+    "VID_MASK",
     "AbsentNode",
     "Accept",
     "AccessPolicy",
     "Address",
     "Allocation",
     "Attachments",
+    "BlockChecksums",
+    "BlockSharing",
     "Buffer",
     "ChangedBlocks",
     "Channel",
@@ -272,8 +320,12 @@ __all__ = [
     "Comparison",
     "ConfigError",
     "Credentials",
+    "Damage",
     "Delivered",
+    "DirectFiles",
+    "Disk",
     "DiskInfo",
+    "DiskPlacement",
     "DiskRing",
     "DiskUse",
     "Done",
@@ -283,6 +335,7 @@ __all__ = [
     "Event",
     "EventStream",
     "Executor",
+    "FileRange",
     "FileStore",
     "FrontEnd",
     "FrontEndContext",
@@ -292,6 +345,7 @@ __all__ = [
     "GroupState",
     "GrowingVolume",
     "Halted",
+    "Handle",
     "Handshakes",
     "HeldMap",
     "HostPath",
@@ -304,6 +358,7 @@ __all__ = [
     "Hypervolumes",
     "Identity",
     "Incoming",
+    "Integrity",
     "InvalidParameters",
     "JobState",
     "JoinRefused",
@@ -311,6 +366,7 @@ __all__ = [
     "KeyMissing",
     "Layout",
     "Left",
+    "Lineage",
     "Listener",
     "Load",
     "Mailbox",
@@ -328,6 +384,7 @@ __all__ = [
     "Offer",
     "Oid",
     "OptionPart",
+    "OrderedCommits",
     "Orders",
     "OutsideContext",
     "Overview",
@@ -351,22 +408,28 @@ __all__ = [
     "RemoteVolume",
     "RemoteVolumes",
     "RequestError",
+    "Reserve",
     "Ring",
     "Role",
     "ScrubProgress",
+    "SelfChecking",
     "ServerCertificate",
     "ServiceDriver",
     "ServiceSession",
     "Services",
     "SessionLost",
+    "ShardContent",
     "ShardCorrupt",
     "ShardKey",
     "ShardRange",
+    "ShardVersion",
     "ShardWrite",
     "SheepdogError",
     "Span",
     "Staged",
+    "StoppedDisk",
     "StoreBusy",
+    "StoreDamaged",
     "StoreDeviceError",
     "StoreError",
     "StoreFull",
@@ -376,11 +439,13 @@ __all__ = [
     "TagNotFound",
     "TcpTransport",
     "Throttled",
+    "Ticket",
     "TlsChannel",
     "Told",
     "Trace",
     "Transport",
     "TransportError",
+    "Trust",
     "Updated",
     "Usage",
     "VdiExists",
@@ -402,12 +467,17 @@ __all__ = [
     "connect_tls",
     "data_oid",
     "exchange_names",
+    "file_io",
+    "file_name",
+    "filesystem_of",
     "fnv1a",
     "format_oid",
     "format_size",
     "gather_strips",
     "hash_oid",
+    "held",
     "hookimpl",
+    "in_order",
     "index_of",
     "inode_oid",
     "is_attribute",
@@ -415,18 +485,23 @@ __all__ = [
     "is_data",
     "is_inode",
     "is_ledger",
+    "is_overlay",
     "is_sparse",
     "is_vmstate",
     "ledger_oid",
     "map_errors",
     "mounts",
+    "native_io",
     "new_strips",
+    "new_ticket",
     "next_hash",
     "object_bytes",
     "open_process",
     "plural",
+    "read_cached",
     "read_http_users",
     "read_secret",
+    "remove_path",
     "scatter_strip",
     "sd_hash",
     "split_options",
@@ -435,5 +510,6 @@ __all__ = [
     "vid_of",
     "vmstate_oid",
     "volume_bytes",
+    "without_slashes",
     "write_text",
 ]

@@ -175,6 +175,10 @@ class StoreBusy(StoreError):
     retryable = True
 
 
+class StoreDamaged(StoreBusy):
+    """A disk has found a damaged file, and refuses calls until the node has determined which shards are lost."""
+
+
 class RequestError(SheepdogError):
     """A request was refused with a result code. ``result`` is that code."""
 

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from sheepdog.contracts.frontend import FrontEnd
     from sheepdog.contracts.modules.context import ModuleContext
     from sheepdog.contracts.redundancy import RedundancyFactory
+    from sheepdog.contracts.stopped_disks import StoppedDisk
     from sheepdog.contracts.store import ObjectStore, StoreOptions
     from sheepdog.contracts.transport import Transport
     from sheepdog.model.node import Node
@@ -501,6 +502,17 @@ def make_object_store(name: str, options: StoreOptions) -> ObjectStore:
     from sheepdog.contracts.store import ObjectStore
 
     return _host.make("store", name, ObjectStore, options=options)  # type: ignore[type-abstract]  # a contract
+
+
+def read_stopped_disk(path: str) -> StoppedDisk | None:
+    """What the first store plugin that recognises the disk of a stopped node has on it."""
+    for entry in _entry_points(KINDS["store"]):
+        try:
+            _host.load("store", entry.name)
+        except errors.PluginError as error:
+            logger.warning("skipped a store: %s", error)
+    found: list[StoppedDisk] = _host.manager.hook.sheepdog_stopped_disk(path=path)
+    return found[0] if found else None
 
 
 def make_redundancy(name: str) -> RedundancyFactory:

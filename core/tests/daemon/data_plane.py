@@ -22,6 +22,7 @@ from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.runtime.spawner import Spawner
 from sheepdog.daemon.schemes import Schemes
 from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.node import Node, NodeId
@@ -46,6 +47,7 @@ class Plane:
             self.peers,
         )
         self.store = store
+        store = store if isinstance(store, LocalStore) else LocalStore(store)
         shards = Shards(store, executor, self.outbox, clock, spawn, durable=durable, device_failed=lambda error: False)
         self.shards = shards
         self.recovery = Recovery(

@@ -10,11 +10,11 @@ import anyio
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.storage import held
 from sheepdog.errors import ObjectNotFound
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.ids import data_oid
 from sheepdog.model.ring import Ring
+from sheepdog.toolkit import held
 from sheepdog.wire.extensions import WITHOUT_ZEROS
 from sheepdog.wire.header import Response
 from sheepdog.wire.opcodes import Op

@@ -40,9 +40,10 @@ Paths = Annotated[list[str], Argument(metavar="<path>...")]
 
 def _open(paths: Sequence[str]) -> list[StoppedNode]:
     from sheepdog.daemon.storage.offline.node import StoppedNode
+    from sheepdog.plugins import read_stopped_disk
 
     try:
-        return [StoppedNode(path) for path in paths]
+        return [StoppedNode(path, read_stopped_disk) for path in paths]
     except SheepdogError as error:
         fail(str(error), EXIT_USAGE)
 
@@ -188,7 +189,7 @@ def _find(gathered: Gathered, name: str, snapshot: Selector) -> Volume:
 
 def _write(target: str, size: int, pieces: Iterable[Piece], progress: Progress) -> list[tuple[int, int, bool]]:
     """Returns the ranges that cannot be trusted: their begin and end, and whether they are unreadable."""
-    from sheepdog.daemon.storage.offline.content import Trust
+    from sheepdog.contracts.stopped_disks import Trust
     from sheepdog.toolkit.filestore import io
 
     flaws: list[tuple[int, int, bool]] = []

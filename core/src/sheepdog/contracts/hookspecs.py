@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from sheepdog.contracts.frontend import FrontEnd
     from sheepdog.contracts.modules.context import ModuleContext
     from sheepdog.contracts.redundancy import RedundancyFactory
+    from sheepdog.contracts.stopped_disks import StoppedDisk
     from sheepdog.contracts.store import ObjectStore, StoreOptions
     from sheepdog.contracts.transport import Transport
     from sheepdog.model.node import Node
@@ -70,6 +71,14 @@ def sheepdog_object_store(options: StoreOptions) -> ObjectStore:  # type: ignore
     """Returns an open store on the given disks.
 
     :raises StoreError: no disk is usable.
+    """
+
+
+@_hookspec
+def sheepdog_stopped_disk(path: str) -> StoppedDisk | None:
+    """Returns what this store has on the disk of a stopped node, or ``None`` if it has nothing there.
+
+    The hook is optional. ``dog store`` asks every store plugin that has it, and reads object files itself.
     """
 
 
@@ -139,6 +148,7 @@ def sheepdog_object_corrupt(oid: int, index: int, reason: str) -> None:
 MAKERS = (
     "sheepdog_cluster_driver",
     "sheepdog_object_store",
+    "sheepdog_stopped_disk",
     "sheepdog_redundancy",
     "sheepdog_transport",
     "sheepdog_frontend",

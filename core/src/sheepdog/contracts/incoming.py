@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from array import array
 from typing import Protocol, TypeAlias
 
 from sheepdog.model.ids import ShardKey
@@ -23,6 +24,10 @@ class Incoming(ABC):
         :param offset_bytes: a multiple of 4 KiB; chunks never overlap.
         :raises StoreFull: there is no space for it.
         """
+
+    def write_summed(self, data: Buffer, sums: array[int]) -> None:
+        """As ``write`` at offset 0, for whole blocks whose checksums the caller has computed (since API 1.3)."""
+        self.write(data, offset_bytes=0)
 
     def take(self, source: ShardKey) -> bool:
         """Copies the content from another live shard, which has the same size and does not change.

@@ -51,6 +51,11 @@ class StoreOptions:
         that the loss of a disk moves only that disk's objects.
     :param reserved_bytes: returns the space that the node holds for its own files on the file system of a disk. A store
         should count it as free when it records the disk's weight (since API 1.2).
+    :param durable: core flushes what must survive a power loss. Otherwise (``sheep -n``) it never flushes, and every
+        change must survive the end of the process by itself (since API 1.3, as are the next two).
+    :param former: an open store on the same disks. The new store owns it from now on, serves its shards, and lists them
+        as ``misplaced`` until ``relocate`` has copied them. Core passes it only to the store of thin clusters.
+    :param converting: the cluster has been classic until now, so only ``former`` has shards.
     """
 
     disks: tuple[str, ...]
@@ -58,6 +63,9 @@ class StoreOptions:
     replacing: bool = False
     node: NodeId | None = None
     reserved_bytes: Callable[[str], int] | None = None
+    durable: bool = True
+    former: ObjectStore | None = None
+    converting: bool = False
 
 
 class Verified(NamedTuple):

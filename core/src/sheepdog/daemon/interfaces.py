@@ -278,6 +278,12 @@ class Backend(Protocol):
         :raises RequestError: NO_STORE; nothing changed.
         """
 
+    def lacks_packs(self, store_name: str) -> bool:
+        """Whether this sheep would need the plugin ``packs`` in a thin cluster with that store, and lacks it."""
+
+    async def convert(self) -> None:
+        """Lets the packs take over from a classic store if the cluster is thin. Stops the sheep if they cannot."""
+
     async def plug(self, path: str, disk_class: str | None = None) -> None:
         """The directory takes its share of the objects; recovery was told.
 

@@ -19,7 +19,6 @@ from sheepdog.contracts.cluster import ClusterDriver
 from sheepdog.contracts.frontend import FrontEnd
 from sheepdog.contracts.redundancy import RedundancyFactory
 from sheepdog.contracts.services import Services
-from sheepdog.contracts.store import ObjectStore
 from sheepdog.contracts.transport import Transport
 from sheepdog.daemon.config import POOLS, POOLS_RENAMED, SheepConfig
 from sheepdog.daemon.runtime.dog import Dog
@@ -27,6 +26,7 @@ from sheepdog.daemon.runtime.memory import give_back, keep_freed, keep_started
 from sheepdog.daemon.scrub.notes import ScrubNotes
 from sheepdog.daemon.sheep import Sheep, SheepParts, Supervisor
 from sheepdog.daemon.storage.disk_watch import DiskWatch
+from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.encryption.passphrases import Passphrases
 from sheepdog.errors import SheepdogError
 from sheepdog.model.node import Node, NodeId, VnodeMode
@@ -137,7 +137,7 @@ async def _run_sheep(
     store_name = fixed or (disk_config.default_store if disk_config is not None else "") or "plain"
 
     stores: LocalStores | None = None
-    store: ObjectStore | None = None
+    store: LocalStore | None = None
     space = 0
     if not config.gateway:
         stores = LocalStores(
@@ -171,6 +171,7 @@ async def _run_sheep(
             listen=_listen_addresses(config),
             fixed_store=fixed,
             modules=plugins.installed_modules(),
+            open_packs=None if stores is None else stores.open_packs,
             announcer=plugins.load_observers(),
             notes=notes,
             identity=directories,
@@ -206,7 +207,7 @@ def _dog(config: SheepConfig, transport: Transport) -> Dog:
     return Dog(config.dog, config.bind_address or "127.0.0.1", config.port, certificate)
 
 
-def _no_store(name: str) -> ObjectStore:
+def _no_store(name: str) -> LocalStore:
     raise AssertionError(f"a gateway has no store, so it cannot use {name!r}")
 
 

@@ -64,6 +64,7 @@ from sheepdog.daemon.scrub.scrub import Scrubber
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.backend import LocalBackend
 from sheepdog.daemon.storage.disk_watch import DiskWatch
+from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.volume_io.comparisons import GatewayChangedBlocks
 from sheepdog.daemon.volume_io.contents import GatewayContents
@@ -122,14 +123,15 @@ class SheepParts:
     services: Services
     driver: ClusterDriver
     storedir: StoreDirectory
-    store: ObjectStore | None
+    store: LocalStore | None
     store_name: str
     store_names: Sequence[str]
-    make_store: Callable[[str], ObjectStore]
+    make_store: Callable[[str], LocalStore]
     redundancies: Mapping[str, RedundancyFactory]
     front_ends: Sequence[FrontEnd] = ()
     listen: Sequence[str] = ()
     fixed_store: str | None = None
+    open_packs: Callable[[ObjectStore], ObjectStore] | None = None  # takes over when the cluster becomes thin
     announcer: Announcer = field(default_factory=Announcer)
     notes: Notes = field(default_factory=Notes)
     supervisor: Supervisor = field(default_factory=Supervisor)
@@ -178,7 +180,7 @@ class Sheep:
             shards = Shards(
                 parts.store, services.executor, self.outbox, clock, self.spawn,
                 durable=not config.nosync or config.journal is not None,
-                direct=config.directio, lineage=self.state,
+                direct=config.directio,
                 device_failed=lambda error: self.backend.device_failed(error),
             )  # fmt: skip
         self.recovery = Recovery(
@@ -196,7 +198,7 @@ class Sheep:
             make_store=parts.make_store, store_names=parts.store_names, store=parts.store,
             store_name=parts.store_name, fixed_name=parts.fixed_store, shards=shards, recovery=self.recovery,
             identity=parts.identity, disks_changed=lambda: self.control.disk_list.changed(),
-            named_classes=config.disk_classes,
+            named_classes=config.disk_classes, open_packs=parts.open_packs,
         )  # fmt: skip
         self.data_path = path = DataPath(
             self.dispatcher, self.placer, self.peers, shards, self.recovery, self.unsettled, self.stats, clock,

@@ -1,7 +1,7 @@
 """What one sheep knows: its own identity, the cluster's configuration, the epoch and its ring, all volumes.
 
 The control plane (membership, cluster operations) changes it, always between two awaits; the data path only reads it.
-Everything here is the same on every member once the same events were processed, except ``me`` and ``disk_classes``.
+Everything here is the same on every member once the same events were processed, except ``me`` and the local store.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from sheepdog.model.ids import is_sparse
 from sheepdog.model.node import Node, VnodeMode
 from sheepdog.model.overlays import OBJECT_SHIFT_MAX, volume_of
 from sheepdog.model.ring import Ring
+from sheepdog.model.stores import CLASSIC_STORES, PACKS_STORE
 from sheepdog.model.vdi_state import VdiState
 
 CLUSTER_ITSELF = "(the cluster)"  # in place of the host of a client, for work that changes no content
@@ -81,6 +82,8 @@ class SheepState:
         """Returns when the feature is on, or refuses with the way out; see ``cluster.features``."""
         self.disk_classes: Mapping[str, str] = {}
         """The class of each disk of this sheep that has one, by path. It is replaced as a whole."""
+        self.store_shares: bool | None = None
+        """Whether the store of this sheep can share blocks; ``None`` on a gateway."""
         self._observers: list[Callable[[], None]] = []
 
     @property
@@ -96,6 +99,12 @@ class SheepState:
     def thin(self) -> bool:
         """Objects take only the space of what was written, and share blocks with those of snapshots."""
         return ClusterFlag.THIN in self.flags
+
+    @property
+    def makes_overlays(self) -> bool:
+        """Whether new clones get overlays. A gateway has no store to ask, and knows only those of this release."""
+        shares = self.store_name in (PACKS_STORE, *CLASSIC_STORES) if self.store_shares is None else self.store_shares
+        return self.thin and shares
 
     @property
     def needed_features(self) -> frozenset[str]:

@@ -26,13 +26,16 @@ ATTRIBUTE_BIT = 1 << 61
 BTREE_BIT = 1 << 60
 LEDGER_BIT = 1 << 59
 TYPE_BITS = INODE_BIT | VMSTATE_BIT | ATTRIBUTE_BIT | BTREE_BIT | LEDGER_BIT
+"""The bits of an oid that say its kind. A data object has none of them."""
 REPLICATED_BITS = INODE_BIT | BTREE_BIT | LEDGER_BIT
 SPARSE_BITS = INODE_BIT | LEDGER_BIT
 """The type bits of the objects for which ``is_sparse`` is true."""
 
 VID_SHIFT = 32
 VID_MASK = (1 << 24) - 1
+"""Masks a vid."""
 INDEX_MASK = (1 << 32) - 1
+"""Masks the index in an oid."""
 
 _INODE_BYTES = 12587576
 _ATTRIBUTE_BYTES = 66320

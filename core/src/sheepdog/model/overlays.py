@@ -18,6 +18,7 @@ from sheepdog.model.ids import TYPE_BITS, VID_MASK, VID_SHIFT
 LEVEL_SHIFT = 24  # in an owner
 ORIGINS_MAX = 7
 OWNER_MASK = ORIGINS_MAX << LEVEL_SHIFT | VID_MASK
+"""Masks the owner in the upper half of an oid: the vid, and the level of an overlay."""
 LEVEL_BITS = ORIGINS_MAX << LEVEL_SHIFT << VID_SHIFT  # of an object id
 OBJECT_SHIFT_MAX = 24
 """Larger objects get no overlays, because a node has the whole object in memory when it moves one."""
@@ -34,6 +35,7 @@ def volume_of(owner: int) -> int:
 
 
 def is_overlay(oid: int) -> bool:
+    """Whether a clone keeps this object beside that of its template."""
     return bool(oid & LEVEL_BITS) and not oid & TYPE_BITS
 
 

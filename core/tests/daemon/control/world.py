@@ -345,6 +345,12 @@ class Backend:
     async def use(self, work):
         return await self.executor.run(lambda: work(self.store))
 
+    def lacks_packs(self, store_name):
+        return False
+
+    async def convert(self):
+        pass
+
     async def switch(self, name):
         self.storedir.wiped += 1
         self.store_name = name

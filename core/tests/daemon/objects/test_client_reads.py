@@ -17,9 +17,9 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.batch_decoder import BatchDecoder
 from sheepdog.daemon.requests.loads import Loads
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.vdi_state import VdiState
+from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.toolkit import huge_pages
 from sheepdog.wire.header import HEADER_BYTES, Request
 from sheepdog.wire.opcodes import Flag, Op
@@ -225,14 +225,14 @@ async def test_corrupt(make_store, served, tmp_path):
     """Bytes that are not what was stored never reach the client, and somebody hears of them."""
 
     def make(number):
-        return ChecksummedStore(make_store(number), ChecksumFiles(str(tmp_path), durable=False, boot_id=str(number)))
+        return checksummed(make_store(number), ChecksumFiles(str(tmp_path), durable=False, boot_id=str(number)))
 
     async with planes(3, make, sheepdog_transport) as sheep:
         await begin(sheep)
         plane = elsewhere(sheep)
         found = []
         plane.shards.corrupt = found.append
-        plane.store.inner.write(ShardKey(OID), b"rot", offset_bytes=BLOCK + 7, durable=False)
+        plane.store.engine.write(ShardKey(OID), b"rot", offset_bytes=BLOCK + 7, durable=False)
         read = partial(ask, plane, [(OID, 0, BLOCK), (OID, BLOCK, BLOCK), (OID, 2 * BLOCK, BLOCK)])
 
         assert b"".join([body for _, body in await read()]) == CONTENT[: 3 * BLOCK]
@@ -244,7 +244,7 @@ async def test_corrupt_elsewhere(make_store, served, tmp_path):
     """The primary is asked once; then another holder answers."""
 
     def make(number):
-        return ChecksummedStore(make_store(number), ChecksumFiles(str(tmp_path), durable=False, boot_id=str(number)))
+        return checksummed(make_store(number), ChecksumFiles(str(tmp_path), durable=False, boot_id=str(number)))
 
     async with planes(3, make, sheepdog_transport, copies=2) as sheep:
         await begin(sheep, copies=2)
@@ -252,7 +252,7 @@ async def test_corrupt_elsewhere(make_store, served, tmp_path):
         primary = next(plane for plane in sheep if plane.placer.placement(OID).here)
         found = []
         primary.shards.corrupt = found.append
-        primary.store.inner.write(ShardKey(OID), b"rot", offset_bytes=7, durable=False)
+        primary.store.engine.write(ShardKey(OID), b"rot", offset_bytes=7, durable=False)
 
         assert (await ask(far, [(OID, 0, BLOCK)]))[0][1] == CONTENT[:BLOCK]
         assert sum(served) == HEADER_BYTES
@@ -264,7 +264,7 @@ async def test_large_read_leaves_the_loop_free(make_store, monkeypatch, cached):
     """A worker reads it. Where that finds nothing in the cache, or meets a write, the answer is right all the same."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         await begin(sheep)
-        store, threads = sheep[0].shards.store, []
+        store, threads = sheep[0].store, []
 
         def read(*words, **more):
             threads.append(threading.current_thread())

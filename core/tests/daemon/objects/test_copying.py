@@ -11,10 +11,10 @@ import pytest
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.errors import ObjectNotFound, ShardCorrupt
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import data_oid
+from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.wire.extensions import COPY_SHARD
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
@@ -39,7 +39,7 @@ def make_summed(tmp_path):
         base = tmp_path / f"sheep{number}"
         (base / "obj").mkdir(parents=True)
         inner = sheepdog_object_store(StoreOptions((str(base / "obj"),)))
-        made.append(ChecksummedStore(inner, ChecksumFiles(str(base), durable=False, boot_id="b")))
+        made.append(checksummed(inner, ChecksumFiles(str(base), durable=False, boot_id="b")))
         return made[-1]
 
     made = []
@@ -149,7 +149,7 @@ async def test_a_corrupt_source(make_summed):
         source = await store_source(sheep, 0)
         target = data_oid(CHILD, 0)
         primary = next(plane for plane in sheep if plane.placer.placement(target).here)
-        primary.store.inner.write(ShardKey(source), b"rot", offset_bytes=MiB, durable=False)
+        primary.store.engine.write(ShardKey(source), b"rot", offset_bytes=MiB, durable=False)
 
         await sheep[1].objects.create(target, 8192, NEW, cow_oid=source)
 
@@ -165,7 +165,7 @@ async def test_a_corrupt_source_without_another_way(make_summed):
         source = await store_source(sheep, 0)
         target = data_oid(CHILD, 0)
         primary, other = sorted(sheep, key=lambda plane: not plane.placer.placement(target).here)[:2]
-        primary.store.inner.write(ShardKey(source), b"rot", offset_bytes=MiB, durable=False)
+        primary.store.engine.write(ShardKey(source), b"rot", offset_bytes=MiB, durable=False)
         other.store.remove(ShardKey(source))
 
         await sheep[1].objects.create(target, 8192, NEW, cow_oid=source)

@@ -10,9 +10,9 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.batch_decoder import BatchDecoder
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.model.ids import data_oid
 from sheepdog.model.vdi_state import VdiState
+from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.wire.header import HEADER_BYTES
 from sheepdog.wire.results import Result
 
@@ -147,13 +147,13 @@ async def test_corrupt(make_store, served, tmp_path):
     """Bytes that are not what was stored never leave the sheep that has them."""
 
     def make(number):
-        return ChecksummedStore(make_store(number), ChecksumFiles(str(tmp_path), durable=False, boot_id=str(number)))
+        return checksummed(make_store(number), ChecksumFiles(str(tmp_path), durable=False, boot_id=str(number)))
 
     async with planes(3, make, sheepdog_transport, copies=2) as sheep:
         far, primary, _ = await begin(sheep)
         found = []
         primary.shards.corrupt = found.append
-        primary.store.inner.write(ShardKey(OID), b"rot", offset_bytes=BLOCK + 7, durable=False)
+        primary.store.engine.write(ShardKey(OID), b"rot", offset_bytes=BLOCK + 7, durable=False)
 
         assert await read(far, BLOCK, BLOCK) == (0, CONTENT[BLOCK : 2 * BLOCK])
         assert len(found) == 1

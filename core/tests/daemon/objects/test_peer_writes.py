@@ -14,7 +14,7 @@ from sheepdog.daemon.objects import leases
 from sheepdog.daemon.objects.batch_decoder import BatchDecoder
 from sheepdog.daemon.requests.client import Client
 from sheepdog.daemon.runtime.awaiting import result_of
-from sheepdog.daemon.storage.store_wrapper import StoreWrapper
+from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.errors import StoreDeviceError, StoreFull
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.ids import data_oid
@@ -282,7 +282,7 @@ async def test_not_serving(make_store, served):
         await waits(sheep, guest, content, lambda: install(ClusterStatus.OK))
 
 
-class Disk(StoreWrapper):
+class Disk(LocalStore):
     """A store whose flushes wait, or fail, when they are told to."""
 
     def __init__(self, inner):
@@ -297,7 +297,7 @@ class Disk(StoreWrapper):
         if self.failing:
             self.failing -= 1
             raise StoreDeviceError("the disk does not take it")
-        self.inner.sync(keys)
+        self.engine.sync(keys)
         self.flushed += 1
 
 

@@ -13,13 +13,13 @@ from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.objects import striped
 from sheepdog.daemon.objects.striped_undo import StripUndo
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.checksums import ChecksummedStore
-from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWriteStore
-from sheepdog.daemon.storage.store_wrapper import StoreWrapper
+from sheepdog.daemon.storage.local_store import LocalStore
+from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.strip_memory import StripMemory
 from sheepdog.daemon.volume_io.object_io import error_of
 from sheepdog.errors import RequestError, ShardCorrupt, SheepdogError
 from sheepdog.model.ids import attribute_oid, data_oid
+from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.wire.extensions import STRIP_WRITE
 from sheepdog.wire.opcodes import Op
@@ -244,21 +244,21 @@ async def test_whole_object_that_dies_half_way(tmp_path, reached, stays):
     done = []
     logs = []
 
-    class Watched(StoreWrapper):
+    class Watched(LocalStore):
         def exchange(self, staged):
             done.append("exchange")
-            super().exchange(staged)
+            self.engine.exchange(staged)
 
         def put_back(self, key, old, *, durable):
             done.append("put back")
-            return super().put_back(key, old, durable=durable)
+            return self.engine.put_back(key, old, durable=durable)
 
     def real_store(number):
         base = tmp_path / str(number)
         (base / "obj").mkdir(parents=True)
         made = plain_store(StoreOptions((str(base / "obj"),)))
         logs.append(SmallWriteLog(str(base), synced=False))
-        return SmallWriteStore(Watched(made), logs[-1])
+        return LocalStore(Watched(made)).with_small_writes(logs[-1])
 
     async with striped_world(6, make_store=real_store) as made:
         oid = made.object_on(0, copies=6)
@@ -387,15 +387,15 @@ async def test_write_to_a_corrupt_strip(tmp_path):
     """What was there before cannot be read: the write is made nevertheless, is on record like any other, and makes the
     blocks that it covers right again."""
 
-    def checksummed(number):
+    def with_checksums(number):
         base = tmp_path / str(number)
         base.mkdir()
-        return ChecksummedStore(make_store(number), ChecksumFiles(str(base), durable=True, boot_id="b"))
+        return checksummed(make_store(number), ChecksumFiles(str(base), durable=True, boot_id="b"))
 
-    async with world(3, checksummed, copies=3, factories=(sheepdog_redundancy(),), policy=TWO_ONE) as made:
+    async with world(3, with_checksums, copies=3, factories=(sheepdog_redundancy(),), policy=TWO_ONE) as made:
         oid = made.object_on(0, 1, 2, copies=3)
         await made.sheep[0].objects.create(oid, 0, random_bytes(1, 2 * PART))
-        made.sheep[1].store.inner.write(ShardKey(oid, 1), b"rotten", offset_bytes=4096, durable=False)
+        made.sheep[1].store.engine.write(ShardKey(oid, 1), b"rotten", offset_bytes=4096, durable=False)
         with pytest.raises(ShardCorrupt):
             made.content(1, oid, 1, PART)
 

@@ -143,7 +143,7 @@ async def test_a_missing_copy(guest_of, loser):
 async def test_one_is_refused(guest_of):
     """What a replica says of one write is the result of that one alone."""
     async with guest_of() as guest:
-        store = guest.sheep[1].store.inner
+        store = guest.sheep[1].store.engine
         write = store.try_write
 
         def full(key, data, *, offset_bytes):
@@ -151,7 +151,7 @@ async def test_one_is_refused(guest_of):
                 raise StoreFull("no space")
             return write(key, data, offset_bytes=offset_bytes)
 
-        guest.sheep[1].store.try_write = full
+        store.try_write = full
 
         assert await guest.write(guest.each()) == [Result.NO_SPACE, 0]
         assert guest.taken == [2]
@@ -269,7 +269,7 @@ async def test_store_that_raises(guest_of, monkeypatch, node, length):
         write = guest.oids[0], 0, random_bytes(1, length)
         with monkeypatch.context() as patch:
             for method in ("write", "try_write"):
-                patch.setattr(guest.sheep[node].store, method, broken)
+                patch.setattr(guest.sheep[node].store.engine, method, broken)
             assert await submit(guest, [write]) == [Result.SYSTEM_ERROR]
 
         assert await submit(guest, [write]) == [0]

@@ -15,9 +15,9 @@ from sheepdog.daemon.scrub.notes import ScrubNotes
 from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.scrub.scrub import Scrubber
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import inode_oid
+from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.toolkit.filestore.io import nonzero_runs
 
@@ -159,7 +159,7 @@ class Scene:
         return self.world.sheep[number]
 
     def spoil(self, number, oid, at=5000, index=REPLICA):
-        inner = self.plane(number).store.inner
+        inner = self.plane(number).store.engine
         byte = bytearray(1)
         inner.read_into(ShardKey(oid, index), memoryview(byte), offset_bytes=at)
         inner.write(ShardKey(oid, index), bytes([byte[0] ^ 1]), offset_bytes=at, durable=False)
@@ -168,13 +168,13 @@ class Scene:
         """As after kill -9 of these, or before they ever kept checksums."""
         for number in numbers:
             store = self.plane(number).store
-            with store._table.lock:
-                for key in list(store._states):
-                    store._files.drop(key)
-                    store._table.forget(key)
+            with store.checksums._table.lock:
+                for key in list(store.checksums._states):
+                    store.checksums._files.drop(key)
+                    store.checksums._table.forget(key)
 
     def stored(self, number, oid, index=REPLICA):
-        inner = self.plane(number).store.inner
+        inner = self.plane(number).store.engine
         content = bytearray(inner.size(ShardKey(oid, index)))
         inner.read_into(ShardKey(oid, index), memoryview(content), offset_bytes=0)
         return bytes(content)
@@ -201,7 +201,7 @@ async def scene(tmp_path):
         base = tmp_path / str(zone)
         base.mkdir()
         inner = MemoryStore(StoreOptions((str(base),)), MemoryMedium())
-        return ChecksummedStore(inner, ChecksumFiles(str(base), durable=True, boot_id="b"))
+        return checksummed(inner, ChecksumFiles(str(base), durable=True, boot_id="b"))
 
     async with world(4, make_store, copies=3, factories=(CopiesFactory(),)) as made, anyio.create_task_group() as tasks:
         for number, plane in enumerate(made.sheep):
@@ -306,10 +306,10 @@ async def test_unknown_copies_are_compared_after_the_start(scene):
         scene.plane(number).store.upkeep()
         scene.plane(number).store.upkeep()
         store = scene.plane(number).store
-        store._files.drop(ShardKey(oid))
-        with store._table.lock:
-            for key in list(store._states):
-                store._table.forget(key)
+        store.checksums._files.drop(ShardKey(oid))
+        with store.checksums._table.lock:
+            for key in list(store.checksums._states):
+                store.checksums._table.forget(key)
     scene.spoil(0, oid)
     scene.spoil(1, known)
 
@@ -502,7 +502,7 @@ async def test_holes_are_not_read(scene, monkeypatch):
     holders = scene.world.holders(oid)
     read = []
     for number in holders:
-        inner = scene.plane(number).store.inner
+        inner = scene.plane(number).store.engine
         monkeypatch.setattr(
             inner, "read_into", lambda key, view, _of=inner, **at: read.append(len(view)) or MemoryStore.read_into(
                 _of, key, view, **at
@@ -512,7 +512,7 @@ async def test_holes_are_not_read(scene, monkeypatch):
     await scene.scrub()
 
     assert 0 < sum(read) <= len(holders) * 3 * 4096
-    damaged = scene.plane(holders[1]).store.inner
+    damaged = scene.plane(holders[1]).store.engine
     damaged.discard(ShardKey(oid), offset_bytes=4_900_000, length_bytes=300_000, durable=False)
     await scene.scrub()
     assert scene.found == [(holders[1], oid, REPLICA)]

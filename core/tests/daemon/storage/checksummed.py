@@ -2,8 +2,8 @@
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.model.ids import data_oid
+from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.toolkit.filestore.store import FileStore, Layout
 
 KEY = ShardKey(data_oid(0x1234, 1))
@@ -24,7 +24,7 @@ def open_store(tmp_path, *, durable=True, boot_id="b", started_ns=0, **more):
     disk = tmp_path / "disk"
     disk.mkdir(exist_ok=True)
     files = ChecksumFiles(str(tmp_path), durable=durable, boot_id=boot_id, started_ns=started_ns)
-    return ChecksummedStore(FileStore(StoreOptions((str(disk),)), Flat()), files, **more)
+    return checksummed(FileStore(StoreOptions((str(disk),)), Flat()), files, **more)
 
 
 def rest(store):
@@ -36,5 +36,5 @@ def rest(store):
 def flip(store, key, offset):
     """One bit changes on the medium."""
     byte = bytearray(1)
-    store.inner.read_into(key, memoryview(byte), offset_bytes=offset)
-    store.inner.write(key, bytes([byte[0] ^ 1]), offset_bytes=offset, durable=False)
+    store.engine.read_into(key, memoryview(byte), offset_bytes=offset)
+    store.engine.write(key, bytes([byte[0] ^ 1]), offset_bytes=offset, durable=False)

@@ -12,6 +12,7 @@ from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.runtime.executor import ThreadExecutor
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.backend import LocalBackend
+from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.errors import StoreDeviceError, StoreError
 from sheepdog.model.ids import data_oid
 from sheepdog.model.node import Node, NodeId, VnodeMode
@@ -53,7 +54,7 @@ def medium():
 @pytest.fixture
 async def backend(medium):
     """A store of three disks with some objects on each of them."""
-    store = MemoryStore(StoreOptions(DISKS), medium)
+    store = LocalStore(MemoryStore(StoreOptions(DISKS), medium))
     for oid in OIDS:
         store.create(ShardKey(oid), b"x" * 512, offset_bytes=0, size_bytes=512, sparse=False, durable=True)
     assert all(medium.disk(path).now for path in DISKS)
@@ -132,12 +133,12 @@ async def test_another_store(backend, tmp_path):
                 path.unlink()
 
     backend.store_names = ("plain", "database")
-    backend.store = Wiping(StoreOptions(DISKS), MemoryMedium())
-    backend._make_store = lambda _: Database()
+    backend.store = LocalStore(Wiping(StoreOptions(DISKS), MemoryMedium()))
+    backend._make_store = lambda _: LocalStore(Database())
 
     await backend.switch("database")
 
-    assert os.path.samestat(os.fstat(backend.store.file.fileno()), os.stat(tmp_path / "database"))
+    assert os.path.samestat(os.fstat(backend.store.engine.file.fileno()), os.stat(tmp_path / "database"))
     backend.store.close()
 
 

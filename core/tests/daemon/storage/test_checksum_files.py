@@ -96,12 +96,12 @@ def test_journal_replay(tmp_path):
     path.write_bytes(raw)  # its removal did not reach the disk, what was written did
 
     after = open_store(tmp_path, boot_id="c")
-    after.distrust = True
+    after.checksums.distrust = True
     after.write(KEY, b"second", offset_bytes=5000, durable=False)
-    after.distrust = False
+    after.checksums.distrust = False
 
     assert get(after, KEY)[10:15] == b"first"
-    assert after._table.memory_bytes == OTHER_BYTES + 4 * 11
+    assert after.checksums._table.memory_bytes == OTHER_BYTES + 4 * 11
     assert not after.verify(KEY, offset_bytes=0, length_bytes=SIZE).complete
 
 
@@ -113,7 +113,7 @@ def test_another_program_used_the_directory(tmp_path):
     store.close()
     same = open_store(tmp_path)
     assert same.verify(KEY, offset_bytes=0, length_bytes=SIZE).complete
-    same._files.config_written()
+    same.checksums._files.config_written()
     same.close()
     os.replace(tmp_path / "config", tmp_path / "old")
     (tmp_path / "config").write_bytes(b"thei")
@@ -173,7 +173,7 @@ def test_damaged_checksums(tmp_path, damage):
 def test_unwritable_checksums(tmp_path, store):
     """Without room for checksums there are none; nothing else fails."""
     put(store, KEY, content(1, SIZE))
-    store._files._path = lambda key, epoch: str(tmp_path / "disk" / f"{key.oid:016x}" / "below-a-file")
+    store.checksums._files._path = lambda key, epoch: str(tmp_path / "disk" / f"{key.oid:016x}" / "below-a-file")
     rest(store)
 
     assert get(store, KEY) == content(1, SIZE)
@@ -211,22 +211,22 @@ def test_removals_are_flushed_before_a_change(tmp_path, durable):
     put(store, KEY, content(1, SIZE))
     rest(store)
     (path,) = (tmp_path / "sums").glob("??/*")
-    flush, write = store._files.flush, store.inner.write
+    flush, write = store.checksums._files.flush, store.engine.write
 
     def failing():
         raise StoreBusy("too many open files")
 
     def written(*arguments, **named):
-        order.append((path.exists(), len(store._files._unflushed)))
+        order.append((path.exists(), len(store.checksums._files._unflushed)))
         write(*arguments, **named)
 
-    store.inner.write = written
-    store._files.flush = failing
+    store.engine.write = written
+    store.checksums._files.flush = failing
     assert not store.ready(KEY)
     with pytest.raises(StoreBusy):
         store.write(KEY, content(2, BLOCK), offset_bytes=0, durable=durable)
     assert (get(store, KEY), order) == (content(1, SIZE), [])
-    store._files.flush = flush
+    store.checksums._files.flush = flush
     store.write(KEY, content(2, BLOCK), offset_bytes=0, durable=durable)
 
     assert order == [(False, 0)]
@@ -239,7 +239,7 @@ def test_removals_of_a_killed_process_are_flushed(tmp_path, monkeypatch):
     store = open_store(tmp_path)
     put(store, KEY, content(1, SIZE))
     rest(store)
-    store._files.drop(KEY)
+    store.checksums._files.drop(KEY)
     flushed = []
     real = os.fsync
     monkeypatch.setattr(os, "fsync", lambda fd: (flushed.append(os.readlink(f"/proc/self/fd/{fd}")), real(fd)))
@@ -263,10 +263,10 @@ def test_failed_flush(tmp_path):
     def failing(keys):
         raise StoreBusy("too many open files")
 
-    store.inner.sync, sync = failing, store.inner.sync
+    store.engine.sync, sync = failing, store.engine.sync
     with pytest.raises(StoreBusy):
         store.sync(iter([KEY]))
-    store.inner.sync = sync
+    store.engine.sync = sync
     rest(store)
 
     assert store.verify(KEY, offset_bytes=0, length_bytes=SIZE) == (SIZE, True)
@@ -280,9 +280,9 @@ def test_data_is_flushed_before_checksums_are_written(tmp_path, step):
     put(store, KEY, content(1, SIZE))
     store.write(KEY, content(2, BLOCK), offset_bytes=0, durable=False)
     order = []
-    sync, save = store.inner.sync, store._files.save
-    store.inner.sync = lambda keys: (order.append("data"), sync(keys))
-    store._files.save = lambda *what: order.append("sums") or save(*what)
+    sync, save = store.engine.sync, store.checksums._files.save
+    store.engine.sync = lambda keys: (order.append("data"), sync(keys))
+    store.checksums._files.save = lambda *what: order.append("sums") or save(*what)
 
     if step == "rest":
         rest(store)
@@ -299,16 +299,16 @@ def test_change_while_coming_to_rest(tmp_path):
     """A change between the flush of a shard and the writing of its checksums is not flushed: it does not rest."""
     store = open_store(tmp_path)
     put(store, KEY, content(1, SIZE))
-    sync = store.inner.sync
+    sync = store.engine.sync
 
     def changing(keys):
         sync(keys)
         store.write(KEY, content(2, BLOCK), offset_bytes=0, durable=False)
 
     store.upkeep()
-    store.inner.sync = changing
+    store.engine.sync = changing
     store.upkeep()
-    store.inner.sync = sync
+    store.engine.sync = sync
 
     assert not list((tmp_path / "sums").glob("??/*"))
     rest(store)
@@ -323,7 +323,7 @@ def test_side_file_is_small(tmp_path, store):
 
     (path,) = (tmp_path / "sums").glob("??/*")
     assert path.stat().st_size == 4096 + 56
-    size, sums, _ = store._files.load(KEY)
+    size, sums, _ = store.checksums._files.load(KEY)
     assert (size, sums) == (4 << 20, array("I", [sums[0]]) * 1024)
 
 
@@ -331,7 +331,7 @@ def saved_then_changed(tmp_path, change, *, stale=False):
     """A shard that rests (or lies aside), of whose file a bit changes while no store is open; its path."""
     store = open_store(tmp_path)
     put(store, KEY, content(1, SIZE))
-    path = store.inner._paths[KEY]
+    path = store.engine._paths[KEY]
     if stale:
         rest(store)
         store.retire(KEY, 3)

@@ -9,12 +9,11 @@ import pytest
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.daemon.storage.journal import Journal
-from sheepdog.daemon.storage.journaled_store import JournaledStore
 from sheepdog.daemon.storage.known_sums import OTHER_BYTES
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreDeviceError, StoreError
 from sheepdog.model.ids import data_oid
+from sheepdog.testing.fakes.local_stores import checksummed, local
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.kits.store import StoreKit, content, get, get_stale, put
 from sheepdog.toolkit.filestore.store import FileStore
@@ -35,7 +34,7 @@ class TestChecksummedFiles(StoreKit):
     @pytest.fixture
     def store_factory(self, tmp_path):
         def make(options):
-            return ChecksummedStore(FileStore(options, Flat()), ChecksumFiles(str(tmp_path), durable=True, boot_id="b"))
+            return checksummed(FileStore(options, Flat()), ChecksumFiles(str(tmp_path), durable=True, boot_id="b"))
 
         return make
 
@@ -52,7 +51,7 @@ class TestChecksummedJournal(StoreKit):
             directory.mkdir()
             made.append(Journal(str(directory), 64 << 20))
             files = ChecksumFiles(str(tmp_path), durable=True, boot_id="b")
-            return JournaledStore(ChecksummedStore(FileStore(options, Flat()), files), made[-1])
+            return local(checksummed(FileStore(options, Flat()), files)).with_journal(made[-1])
 
         yield make
         for journal in made:
@@ -88,7 +87,7 @@ def test_flipped_bit(tmp_path, offset, restart):
 def test_truncated_and_grown(store):
     """A file that was cut short, or grew, is not what was stored."""
     put(store, KEY, content(1, SIZE))
-    path = store.inner._paths[KEY]
+    path = store.engine._paths[KEY]
 
     os.truncate(path, SIZE - 1)
     with pytest.raises(ShardCorrupt, match="bytes instead of"):
@@ -199,7 +198,7 @@ def test_nothing_is_left_behind(tmp_path, store):
 
 def test_accept(store):
     """Accepted content is known from then on, if it is what was compared."""
-    put(store.inner, KEY, content(1, SIZE))
+    put(store.engine, KEY, content(1, SIZE))
     digest = store.stored_digest(KEY)
     assert not store.verify(KEY, offset_bytes=0, length_bytes=SIZE).complete
 
@@ -223,8 +222,8 @@ def test_bounded_memory(tmp_path):
         put(store, key, content(key.oid, SIZE))
         rest(store)
 
-    assert len(store._states) <= 100
-    assert store._table.memory_bytes <= 20_000
+    assert len(store.checksums._states) <= 100
+    assert store.checksums._table.memory_bytes <= 20_000
     for key in keys:
         assert store.verify(key, offset_bytes=0, length_bytes=SIZE).complete
 
@@ -242,7 +241,7 @@ def test_what_rests_makes_room(tmp_path):
         store.verify(key, offset_bytes=0, length_bytes=SIZE)
 
     assert store.verify(KEY, offset_bytes=0, length_bytes=SIZE) == (SIZE, True)
-    assert len(store._states) <= 20
+    assert len(store.checksums._states) <= 20
 
 
 def test_failed_write(tmp_path):
@@ -258,7 +257,7 @@ def test_failed_write(tmp_path):
             super().write(key, data, offset_bytes=offset_bytes, durable=durable)
 
     inner = Failing(StoreOptions((str(tmp_path),)), MemoryMedium())
-    store = ChecksummedStore(inner, ChecksumFiles(str(tmp_path), durable=True, boot_id="b"))
+    store = checksummed(inner, ChecksumFiles(str(tmp_path), durable=True, boot_id="b"))
     put(store, KEY, content(1, SIZE))
     inner.failing = True
 
@@ -325,7 +324,7 @@ def test_reads_while_a_shard_is_replaced(tmp_path, change):
         thread.start()
         thread.join(0.05)
         threads.append(thread)
-        return getattr(type(store.inner), change)(store.inner, *arguments, **named)
+        return getattr(type(store.engine), change)(store.engine, *arguments, **named)
 
     def read():
         try:
@@ -334,7 +333,7 @@ def test_reads_while_a_shard_is_replaced(tmp_path, change):
             seen.append(type(error))
 
     threads = []
-    setattr(store.inner, change, look)
+    setattr(store.engine, change, look)
     if change == "create":
         put(store, KEY, content(2, SIZE))
     elif change == "remove":
@@ -355,10 +354,10 @@ def test_failed_create(store):
     def full(*arguments, **named):
         raise StoreError("full")
 
-    store.inner.create = full
+    store.engine.create = full
     with pytest.raises(StoreError):
         put(store, KEY, content(2, SIZE))
-    del store.inner.create
+    del store.engine.create
 
     assert store.verify(KEY, offset_bytes=0, length_bytes=SIZE) == (SIZE, True)
     assert get(store, KEY) == content(1, SIZE)
@@ -374,8 +373,8 @@ def test_ready(store):
     assert not store.ready(KEY)
     store.write(KEY, b"x", offset_bytes=0, durable=False)
     assert store.ready(KEY)
-    with store._table.lock:
-        store._table.forget(KEY)
+    with store.checksums._table.lock:
+        store.checksums._table.forget(KEY)
     assert not store.ready(KEY)
 
 
@@ -398,9 +397,9 @@ def test_zeros_that_were_not_stored(tmp_path):
     store = open_store(tmp_path)
     put(store, KEY, content(1, SIZE))
 
-    store.inner.discard(KEY, offset_bytes=0, length_bytes=SIZE, durable=False)
+    store.engine.discard(KEY, offset_bytes=0, length_bytes=SIZE, durable=False)
 
-    assert store.inner.blank(KEY)
+    assert store.engine.blank(KEY)
     assert not store.blank(KEY)
 
 
@@ -435,7 +434,7 @@ def test_one_change_at_a_time(tmp_path, monkeypatch):
     """A second change of a shard during the first one fails an assertion: it would make the counter even."""
     store = open_store(tmp_path)
     put(store, KEY, bytes(SIZE))
-    monkeypatch.setattr(store.inner, "write", lambda *_, **__: store.remove(KEY))
+    monkeypatch.setattr(store.engine, "write", lambda *_, **__: store.remove(KEY))
 
     with pytest.raises(AssertionError, match="two changes of one shard"):
         store.write(KEY, bytes(BLOCK), offset_bytes=0, durable=False)

@@ -71,10 +71,10 @@ def test_file_of_an_older_sheep(tmp_path):
     store.close()
     (path,) = files(tmp_path)
     store = open_store(tmp_path)
-    sums = store._table.load(KEY).sums
-    store.inner.create(KEY, DELETED, offset_bytes=0, size_bytes=INODE_BYTES, sparse=True, durable=True)
+    sums = store.checksums._table.load(KEY).sums
+    store.engine.create(KEY, DELETED, offset_bytes=0, size_bytes=INODE_BYTES, sparse=True, durable=True)
     sums[0] = open_sum(store)
-    store._files.save(KEY, store._files.load(KEY)._replace(sums=sums, modified_ns=0))
+    store.checksums._files.save(KEY, store.checksums._files.load(KEY)._replace(sums=sums, modified_ns=0))
     assert path.exists()
 
     store = open_store(tmp_path)
@@ -86,7 +86,7 @@ def test_file_of_an_older_sheep(tmp_path):
 def open_sum(store):
     from sheepdog.daemon.storage.block_sums import sum_of
 
-    return sum_of(get(store.inner, KEY, 4096))
+    return sum_of(get(store.engine, KEY, 4096))
 
 
 @pytest.mark.parametrize("where", [0, 560, 5000])

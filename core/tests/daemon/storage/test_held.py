@@ -3,11 +3,11 @@
 import pytest
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.storage.held import digest, held
 from sheepdog.errors import ObjectNotFound, ShardCorrupt
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import INODE_BYTES
 from sheepdog.testing.kits.store import content, get
+from sheepdog.toolkit.held import digest, held
 
 from .checksummed import open_store, rest
 
@@ -32,14 +32,14 @@ def read_bytes(store, monkeypatch):
     """Counts what is read of live and of set-aside shards."""
     counts = []
     for name in ("read_into", "read_stale_into", "digest"):
-        real = getattr(store.inner, name)
+        real = getattr(store.engine, name)
 
         def counted(key, *arguments, _real=real, **named):
             found = _real(key, *arguments, **named)
             counts.append(found if isinstance(found, int) else INODE_BYTES)
             return found
 
-        monkeypatch.setattr(store.inner, name, counted)
+        monkeypatch.setattr(store.engine, name, counted)
     return counts
 
 
@@ -95,8 +95,8 @@ def test_a_hole_where_something_was(store, epoch):
     rest(store)
     if epoch is not None:
         store.retire(KEY, epoch)
-        store.inner.revive(KEY, epoch)  # the same file, without its checksums
-    store.inner.discard(KEY, offset_bytes=4_900_000, length_bytes=200_000, durable=False)
+        store.engine.revive(KEY, epoch)  # the same file, without its checksums
+    store.engine.discard(KEY, offset_bytes=4_900_000, length_bytes=200_000, durable=False)
 
     with pytest.raises(ShardCorrupt):
         digest(store, KEY, epoch=epoch, without_zeros=True)

@@ -14,10 +14,10 @@ from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.config import JournalConfig, SheepConfig
 from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.journal_files import SMALL_WRITES, JournalFile, file_paths, replay
-from sheepdog.daemon.storage.journaled_store import JournaledStore
 from sheepdog.daemon.storage.opening import start_journal
 from sheepdog.errors import ConfigError, StoreDeviceError, StoreFull
 from sheepdog.model.journal_entry import JournalEntry, JournalKind, scan
+from sheepdog.testing.fakes.local_stores import local
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.kits.store import StoreKit
 from sheepdog.testing.kits.store_tools import KEY, OTHER, get, put
@@ -42,7 +42,7 @@ class TestJournaledStore(StoreKit):
             directory = tmp_path / f"journal{number}"
             directory.mkdir()
             made.append(Journal(str(directory), 64 * MiB))
-            return JournaledStore(plain_store(options), made[-1])
+            return local(plain_store(options)).with_journal(made[-1])
 
         yield make
         for journal in made:
@@ -62,7 +62,7 @@ class Machine:
         inner = MemoryStore(OPTIONS, self.medium)
         self.replayed = replay(self.directory, inner, block_size_shift=22)
         self.journal = Journal(self.directory, self.size)
-        self.store = JournaledStore(inner, self.journal)
+        self.store = local(inner).with_journal(self.journal)
 
     def lose_power(self, chance=None):
         """The journal files keep what was written to them, the disk what was flushed."""
@@ -315,7 +315,7 @@ def test_disk_fails_while_a_half_is_emptied(tmp_path):
     machine = Machine(tmp_path, size=MiB)
     put(machine.store, KEY, bytes(100_000), durable=True)
     refusing = threading.Event()
-    real = machine.store.inner.sync
+    real = machine.store.engine.sync
 
     def flush(keys):
         if refusing.is_set():
@@ -352,7 +352,7 @@ def test_disk_that_lost_what_it_was_given(tmp_path):
     flush, which would succeed, proves nothing."""
     machine = Machine(tmp_path, size=MiB)
     put(machine.store, KEY, bytes(100_000), durable=True)
-    machine.store.inner.sync([KEY])
+    machine.store.engine.sync([KEY])
     machine.medium.fail_flush("/d")
 
     last = _written_until_refused(machine)
@@ -386,7 +386,7 @@ def test_journal_and_disk_fail_together(tmp_path):
     acknowledgement, and its files stay for the next start."""
     machine = Machine(tmp_path, size=MiB)
     put(machine.store, KEY, b"a" * 1000, durable=True)
-    machine.store.inner.sync([KEY])
+    machine.store.engine.sync([KEY])
     machine.store.write(KEY, b"b" * 1000, offset_bytes=0, durable=True)
 
     def broken(*_):

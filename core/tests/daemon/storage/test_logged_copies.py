@@ -4,8 +4,9 @@ import pytest
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.storage import small_writes
-from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWriteStore
+from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.errors import ObjectNotFound, StoreDeviceError
+from sheepdog.testing.fakes.local_stores import local
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 
 MiB = 1 << 20
@@ -42,7 +43,7 @@ class Machine:
         self.log = SmallWriteLog(self.directory, synced=self.synced, size_bytes=self.size)
         self.log.replay(self.inner, block_size_shift=22)
         self.log.begin()
-        self.store = SmallWriteStore(self.inner, self.log)
+        self.store = local(self.inner).with_small_writes(self.log)
         self.inner.flushed.clear()
 
     def lose_power(self):
@@ -279,7 +280,7 @@ def test_without_flushes_nothing_is_logged(tmp_path):
     machine.store.try_write(COPY, b"c" * 4096, offset_bytes=0)
 
     assert machine.log.made is None
-    assert not machine.store._past_log
+    assert not machine.store.log._past_log
 
 
 def test_disks_of_their_own(tmp_path):
@@ -291,7 +292,7 @@ def test_disks_of_their_own(tmp_path):
 
     assert machine.inner.flushed == [COPY]
     assert machine.log.made is None
-    assert not machine.store._past_log
+    assert not machine.store.log._past_log
     machine.lose_power()
     assert machine.get(COPY)[:4097] == b"c" * 4096 + b"a"
 

@@ -9,12 +9,12 @@ import pytest
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.journal_files import SMALL_WRITES, Left, file_paths, left_journal, replay
-from sheepdog.daemon.storage.journaled_store import JournaledStore
-from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWriteStore
+from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemory
 from sheepdog.errors import StoreDeviceError
 from sheepdog.model.ids import data_oid
 from sheepdog.model.node import NodeId
+from sheepdog.testing.fakes.local_stores import local
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.kits.store import StoreKit
 from sheepdog_store_plain import sheepdog_object_store as plain_store
@@ -38,7 +38,7 @@ class TestSmallWriteStore(StoreKit):
             directory = tmp_path / f"log{len(logs)}"
             directory.mkdir()
             logs.append(SmallWriteLog(str(directory), synced=True, size_bytes=4 * MiB))
-            return SmallWriteStore(plain_store(options), logs[-1])
+            return local(plain_store(options)).with_small_writes(logs[-1])
 
         yield make
         for log in logs:
@@ -62,7 +62,7 @@ class Machine:
         self.log = SmallWriteLog(self.directory, synced=self.synced, size_bytes=self.size)
         self.log.replay(inner, block_size_shift=22)
         self.log.begin()
-        self.store = SmallWriteStore(inner, self.log)
+        self.store = local(inner).with_small_writes(self.log)
 
     def crash(self):
         """The power is gone and back."""
@@ -83,7 +83,7 @@ class Machine:
     def change(self, count, offset, data, *, key=STRIP, low_water=1):
         old = self.get(key)[offset : offset + len(data)]
         record = Record(PRIMARY | count, 5, 9, key, ((offset, old),), HOLDERS)
-        (result,) = self.store.write_strips([StripChange(record, low_water, ((offset, data),))])
+        (result,) = self.store.log.write_strips([StripChange(record, low_water, ((offset, data),))])
         return result
 
 
@@ -103,7 +103,7 @@ def test_change_survives_with_what_undoes_it(machine, length):
     machine.crash()
 
     assert machine.get(STRIP) == b"a" * 100 + b"b" * length + b"a" * (300_000 - 100 - length)
-    record = machine.store.strips_left.records[STRIP.oid]
+    record = machine.store.log.strips_left.records[STRIP.oid]
     assert record == Record(PRIMARY | 1, 5, 9, STRIP, ((100, b"a" * length),), HOLDERS)
 
 
@@ -118,7 +118,7 @@ def test_large_change_over_a_small_one(machine):
 
     content = b"a" * 50 + b"b" * 50 + b"c" * 100 + b"d" * 100 + b"c" * 199_800 + b"a" * 99_900
     assert machine.get(STRIP) == content
-    assert machine.store.strips_left.records[STRIP.oid].pieces == ((200, b"c" * 100),)
+    assert machine.store.log.strips_left.records[STRIP.oid].pieces == ((200, b"c" * 100),)
 
 
 def test_half_of_a_large_change(machine, monkeypatch):
@@ -129,17 +129,17 @@ def test_half_of_a_large_change(machine, monkeypatch):
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(machine.store.inner, "write", dies)
+        patch.setattr(machine.store.engine, "write", dies)
         machine.change(1, 100, b"b" * 200_000)
 
     for _ in range(2):
         machine.crash()
 
-        record = machine.store.strips_left.records[STRIP.oid]
+        record = machine.store.log.strips_left.records[STRIP.oid]
         assert record.pieces == ((100, b"a" * 200_000),) and not record.whole
     assert machine.change(2, 100, b"c" * 200_000) is None
     machine.crash()
-    assert machine.store.strips_left.records[STRIP.oid].whole
+    assert machine.store.log.strips_left.records[STRIP.oid].whole
 
 
 def test_killed_process(tmp_path):
@@ -147,12 +147,12 @@ def test_killed_process(tmp_path):
     machine = Machine(str(tmp_path), synced=False)
     machine.put(STRIP, b"a" * 1000)
     assert machine.change(1, 0, b"b" * 10) is None
-    assert machine.store.ready_for([]), "further small changes need no worker thread"
+    assert machine.store.log.ready_for([]), "further small changes need no worker thread"
 
     machine.crash()
 
     assert machine.get(STRIP) == b"b" * 10 + b"a" * 990
-    record = machine.store.strips_left.records[STRIP.oid]
+    record = machine.store.log.strips_left.records[STRIP.oid]
     assert record.pieces == ((0, b"a" * 10),) and record.whole
     machine.log.finish()
 
@@ -169,8 +169,8 @@ def test_bounded(machine):
     machine.crash()
     assert machine.get(STRIP)[:4000] == bytes([1499 % 256]) * 4000
     assert machine.get(OTHER)[:5] == b"first"
-    assert machine.store.strips_left.records[OTHER.oid].pieces == ((0, b"aaaaa"),)
-    assert machine.store.strips_left.records[STRIP.oid].number == PRIMARY | 1499
+    assert machine.store.log.strips_left.records[OTHER.oid].pieces == ((0, b"aaaaa"),)
+    assert machine.store.log.strips_left.records[STRIP.oid].number == PRIMARY | 1499
 
 
 def test_much_that_is_under_way(machine):
@@ -184,7 +184,7 @@ def test_much_that_is_under_way(machine):
 
     machine.crash()
 
-    records = machine.store.strips_left.records
+    records = machine.store.log.strips_left.records
     assert {key.oid: (PRIMARY | count, ((0, b"a" * 190_000),)) for count, key in enumerate(keys, start=1)} == {
         oid: (record.number, record.pieces) for oid, record in records.items()
     }
@@ -223,7 +223,7 @@ def test_complete_changes_are_forgotten(machine):
 
     machine.crash()
 
-    left = machine.store.strips_left
+    left = machine.store.log.strips_left
     assert OTHER.oid not in left.records
     assert left.complete(OTHER.oid, PRIMARY | 1) and not left.complete(STRIP.oid, PRIMARY | 1499)
 
@@ -233,14 +233,14 @@ def test_decisions_survive(machine):
     for key in (STRIP, OTHER):
         machine.put(key, b"a" * 1000)
         assert machine.change(1, 0, b"b" * 10, key=key) is None
-    machine.store.keep_strip(STRIP.oid, PRIMARY | 1)
+    machine.store.log.keep_strip(STRIP.oid, PRIMARY | 1)
     machine.store.write(OTHER, b"a" * 10, offset_bytes=0, durable=True)
-    machine.store.drop_strip(OTHER)
+    machine.store.log.drop_strip(OTHER)
     assert machine.change(1, 100, b"c", key=STRIP) is None  # takes what is waiting with it
 
     machine.crash()
 
-    left = machine.store.strips_left
+    left = machine.store.log.strips_left
     assert left.complete(STRIP.oid, PRIMARY | 1) and OTHER.oid not in left.records
     assert machine.get(OTHER) == b"a" * 1000
 
@@ -251,12 +251,12 @@ def test_change_before_one_that_was_taken_back(machine):
     assert machine.change(1, 0, b"b" * 10) is None
     assert machine.change(2, 0, b"c" * 10) is None
     machine.store.write(STRIP, b"b" * 10, offset_bytes=0, durable=True)
-    machine.store.drop_strip(STRIP)
-    machine.store.meet_primary(5, 1)  # takes what is waiting with it
+    machine.store.log.drop_strip(STRIP)
+    machine.store.log.meet_primary(5, 1)  # takes what is waiting with it
 
     machine.crash()
 
-    left = machine.store.strips_left
+    left = machine.store.log.strips_left
     assert STRIP.oid not in left.records and left.complete(STRIP.oid, PRIMARY | 1)
     assert machine.get(STRIP) == b"b" * 10 + b"a" * 990
 
@@ -269,7 +269,7 @@ def test_repeated_replay(machine):
         machine.crash()
 
         assert machine.get(STRIP) == b"b" * 10 + b"a" * 990
-        assert machine.store.strips_left.records[STRIP.oid].number == PRIMARY | 1
+        assert machine.store.log.strips_left.records[STRIP.oid].number == PRIMARY | 1
 
 
 @pytest.mark.parametrize("what", ["create", "remove", "retire"])
@@ -293,7 +293,7 @@ def test_nothing_old_comes_back(machine, what):
         assert not machine.store.exists(STRIP)
     else:
         assert machine.get(STRIP) == b"new" * 100
-    assert what == "retire" or STRIP.oid not in machine.store.strips_left.records
+    assert what == "retire" or STRIP.oid not in machine.store.log.strips_left.records
 
 
 def test_clean_end(machine):
@@ -320,7 +320,7 @@ def test_damaged_entry(machine):
 
     machine.crash()
 
-    assert STRIP.oid not in machine.store.strips_left.records
+    assert STRIP.oid not in machine.store.log.strips_left.records
 
 
 def test_failing_disk_and_log(machine, caplog):
@@ -329,10 +329,10 @@ def test_failing_disk_and_log(machine, caplog):
     assert machine.change(1, 0, b"b" * 10) is None
     record = Record(PRIMARY | 2, 5, 9, STRIP, ((0, b"b"),), HOLDERS)
     machine.medium.break_disk("/d")
-    (result,) = machine.store.write_strips([StripChange(record, 1, ((0, b"c"),))])
+    (result,) = machine.store.log.write_strips([StripChange(record, 1, ((0, b"c"),))])
     assert isinstance(result, StoreDeviceError)
     machine.medium.disk("/d").broken = False
-    assert not machine.store._journal.strips().records, "what failed is not on record"
+    assert not machine.store.log._journal.strips().records, "what failed is not on record"
 
     for file in machine.log.made._files:
         os.close(file._fd)
@@ -356,10 +356,10 @@ def test_from_one_journal_to_the_other(tmp_path):
     replay(str(tmp_path), inner, block_size_shift=22, name=SMALL_WRITES, left=left)
     journal = Journal(str(tmp_path), 2 * MiB, left=Left(strips=left.strips))
     machine.log.remove()
-    store = JournaledStore(inner, journal)
-    assert store.strips_left.records[STRIP.oid].number == PRIMARY | 1
+    store = local(inner).with_journal(journal)
+    assert store.log.strips_left.records[STRIP.oid].number == PRIMARY | 1
     record = Record(PRIMARY | 2, 5, 9, STRIP, ((5, b"bb"),), HOLDERS)
-    assert store.write_strips([StripChange(record, 2, ((5, b"cc"),))]) == [None]
+    assert store.log.write_strips([StripChange(record, 2, ((5, b"cc"),))]) == [None]
     journal.close(remove=False)
     machine.medium.lose_power()
 
@@ -368,9 +368,9 @@ def test_from_one_journal_to_the_other(tmp_path):
     assert replay(str(tmp_path), inner, block_size_shift=22, left=left) > 0
     log = SmallWriteLog(str(tmp_path), synced=True, size_bytes=2 * MiB)
     log.begin(left)
-    store = SmallWriteStore(inner, log)
+    store = local(inner).with_small_writes(log)
 
-    assert store.strips_left.records[STRIP.oid] == record
+    assert store.log.strips_left.records[STRIP.oid] == record
     buffer = bytearray(10)
     store.read_into(STRIP, memoryview(buffer), offset_bytes=0)
     assert buffer == b"bbbbbccbbb"

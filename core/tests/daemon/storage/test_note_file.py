@@ -3,7 +3,7 @@
 import os
 import threading
 
-from sheepdog.daemon.storage.reserve import NoteFile
+from sheepdog.toolkit.reserve import NoteFile
 
 
 def test_flush_waits_for_a_running_flush(tmp_path, monkeypatch):

@@ -12,8 +12,8 @@ import pytest
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreDeviceError, StoreError
+from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.kits.store_tools import get, put
 from sheepdog.toolkit.filestore import open_files as filestore_open
 from sheepdog.toolkit.filestore import store as filestore
@@ -41,7 +41,7 @@ def make(tmp_path, disk):
 
     def make(kind=filestore.FileStore):
         files = ChecksumFiles(str(tmp_path), durable=False, boot_id="b", started_ns=0)
-        store = ChecksummedStore(kind(StoreOptions((str(disk),)), Flat()), files)
+        store = checksummed(kind(StoreOptions((str(disk),)), Flat()), files)
         use(store, KEY)
         return store
 
@@ -117,7 +117,7 @@ def test_several_blocks_have_their_sums(store):
     put(store, KEY, bytes(6 * BLOCK))
     write(store, OLD)
     data = os.urandom(4 * BLOCK)
-    assert store.write_blocks(KEY, data, BLOCK)
+    assert store.checksums.write_blocks(KEY, data, BLOCK)
     assert get(store, KEY) == OLD + data + bytes(BLOCK)
     flip(store, KEY, 5 * BLOCK - 1)
     with pytest.raises(ShardCorrupt):
@@ -217,11 +217,11 @@ def test_writes_that_share_a_look(tmp_path):
 def test_directory_that_has_just_changed(store, disk):
     """Its time may not show the next change, so each write looks for itself."""
     look = new_look()
-    assert store.write_blocks(KEY, NEW, 0, look)
+    assert store.checksums.write_blocks(KEY, NEW, 0, look)
     (disk / file_name(KEY)).unlink()
 
     with pytest.raises(ObjectNotFound):
-        store.write_blocks(KEY, NEW, 0, look)
+        store.checksums.write_blocks(KEY, NEW, 0, look)
 
 
 def test_write_that_ends_half_way(store):

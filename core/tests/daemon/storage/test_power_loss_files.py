@@ -16,12 +16,11 @@ import pytest
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import StoreOptions
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.journal_files import replay
-from sheepdog.daemon.storage.journaled_store import JournaledStore
-from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWriteStore
+from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.model.ids import data_oid, inode_oid
+from sheepdog.testing.fakes.local_stores import checksummed, local
 from sheepdog_redundancy_ec import sheepdog_redundancy
 from sheepdog_store_plain import sheepdog_object_store as plain
 from sheepdog_store_tree import sheepdog_object_store as tree
@@ -62,22 +61,22 @@ class Machines:
         (directory / "obj").mkdir(parents=True, exist_ok=True)
         files = ChecksumFiles(str(directory), durable=True, boot_id=self._boot)
         made = self._make_store(StoreOptions((str(directory / "obj"),), direct_io=self._direct))
-        store = ChecksummedStore(made, files)
+        store = checksummed(made, files)
         self.stores.append(store)
         if not self._journal:
             return store
-        store.distrust = True
+        store.checksums.distrust = True
         if self._journal == "log":
             log = SmallWriteLog(str(directory), synced=True, size_bytes=1 << 18)
             log.replay(store, block_size_shift=22)
-            store.distrust = False
+            store.checksums.distrust = False
             log.begin()
             self.logs.append(log)
-            return SmallWriteStore(store, log)
+            return local(store).with_small_writes(log)
         replay(str(directory), store, block_size_shift=22)
-        store.distrust = False
+        store.checksums.distrust = False
         self.journals.append(Journal(str(directory), 1 << 20))
-        return JournaledStore(store, self.journals[-1])
+        return local(store).with_journal(self.journals[-1])
 
     def rest(self):
         """What is not being changed at this moment rests: its checksums are written down."""

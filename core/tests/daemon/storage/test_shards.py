@@ -9,8 +9,9 @@ from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.storage.group_commits import FLUSH_THREADS
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.daemon.storage.small_writes import COPY_BYTES_MAX, SmallWriteLog, SmallWriteStore
+from sheepdog.daemon.storage.small_writes import COPY_BYTES_MAX, SmallWriteLog
 from sheepdog.model.ids import inode_oid
+from sheepdog.testing.fakes.local_stores import local
 from sheepdog.testing.kits.store_tools import put
 
 from .checksummed import BLOCK, KEY, open_store
@@ -34,7 +35,7 @@ def workers():
 def shards(tmp_path, workers, monkeypatch):
     monkeypatch.setattr(os, "fdatasync", lambda _: None)
     log = SmallWriteLog(str(tmp_path), synced=True, size_bytes=1 << 20)
-    store = SmallWriteStore(open_store(tmp_path), log)
+    store = local(open_store(tmp_path)).with_small_writes(log)
     for key in KEYS:
         put(store, key, bytes(2 * COPY_BYTES_MAX))
     store.sync(KEYS)

@@ -18,15 +18,14 @@ from sheepdog.daemon.objects.striped_undo import _put_back
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.checksums import ChecksummedStore
 from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, Left, left_journal, replay
-from sheepdog.daemon.storage.journaled_store import JournaledStore
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWriteStore
+from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.strip_memory import Record, StripChange
 from sheepdog.errors import ObjectNotFound, StoreBusy
 from sheepdog.model.node import NodeId
+from sheepdog.testing.fakes.local_stores import checksummed, local
 from sheepdog.toolkit.filestore import io
 from sheepdog.toolkit.filestore import spares as filestore_spares
 from sheepdog.toolkit.filestore.digest import DIGEST_ATTRIBUTE, DIGEST_OF_ATTRIBUTE
@@ -52,21 +51,21 @@ class Sheep:
         self.journal = None
         (directory / "obj").mkdir(parents=True, exist_ok=True)
         self.files = make_store(StoreOptions((str(directory / "obj"),)))
-        inner = ChecksummedStore(self.files, ChecksumFiles(str(directory), durable=synced, boot_id=boot))
-        inner.distrust = True
+        inner = checksummed(self.files, ChecksumFiles(str(directory), durable=synced, boot_id=boot))
+        inner.checksums.distrust = True
         self.log = SmallWriteLog(str(directory), synced=synced, size_bytes=LOG_BYTES)
         if journal:
             left = Left()
             replay(str(directory), inner, block_size_shift=22, left=left)
             self.journal = Journal(str(directory), LOG_BYTES, left=left)
-            self.store = JournaledStore(inner, self.journal)
+            self.store = local(inner).with_journal(self.journal)
         else:
             self.log.replay(inner, block_size_shift=22)
             self.log.begin()
-            self.store = SmallWriteStore(inner, self.log)
-        inner.distrust = False
+            self.store = local(inner).with_small_writes(self.log)
+        inner.checksums.distrust = False
         self.inner = inner
-        self.records = self.store.strips_left.records
+        self.records = self.store.log.strips_left.records
 
     def get(self, key):
         buffer = bytearray(SIZE)
@@ -89,7 +88,7 @@ class Sheep:
 
     def _make(self, key, count, old, new, low_water, staged):
         record = Record(PRIMARY | count, 5, 9, key, old, HOLDERS, exchange=staged)
-        assert self.store.write_strips([StripChange(record, low_water, new, staged)]) == [None]
+        assert self.store.log.write_strips([StripChange(record, low_water, new, staged)]) == [None]
         self.records[key.oid] = record
 
     def take_back(self, key):
@@ -363,7 +362,7 @@ class Holder:
     def __init__(self, directory):
         self.sheep = Sheep(directory, plain, synced=False)
         self.sheep.put(KEYS[0], b"a" * SIZE)
-        self.sheep.store.meet_primary(PRIMARY >> 32, 0)
+        self.sheep.store.log.meet_primary(PRIMARY >> 32, 0)
         self.waiting = []
         self.results = []
         self.shards = Shards(

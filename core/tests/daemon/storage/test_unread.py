@@ -4,12 +4,9 @@ import pytest
 
 from sheepdog.contracts.store import StoreOptions
 from sheepdog.daemon.storage.block_sums import summary_of, sums_of
-from sheepdog.daemon.storage.checked_reads import checked_reads_of
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.checksums import ChecksummedStore
-from sheepdog.daemon.storage.store_wrapper import StoreWrapper
-from sheepdog.daemon.storage.summed_incoming import write_whole
 from sheepdog.errors import ShardCorrupt
+from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.kits.store import content, get, put
 from sheepdog.toolkit.filestore.store import FileStore
 
@@ -28,7 +25,7 @@ def store(tmp_path):
 
 def received(store, offset, length):
     """The bytes, and whether they fit what the store says of them."""
-    found, summary = store.unread(KEY, offset, length)
+    found, summary = store.checksums.unread(KEY, offset, length)
     data = found.take(length)
     return data, summary_of(sums_of(memoryview(data))) == summary
 
@@ -51,7 +48,7 @@ def test_wrong_bytes_do_not(store):
 
 def test_write_before_the_bytes_arrive(store):
     """Nobody takes a mixture of two versions."""
-    found, summary = store.unread(KEY, 0, len(DATA))
+    found, summary = store.checksums.unread(KEY, 0, len(DATA))
     first = found.take(BLOCK)
     store.write(KEY, content(2, 2 * BLOCK), offset_bytes=0, durable=False)
     assert summary_of(sums_of(memoryview(first + found.take(len(DATA))))) != summary
@@ -60,15 +57,15 @@ def test_write_before_the_bytes_arrive(store):
 @pytest.mark.parametrize(("offset", "length"), [(1, BLOCK), (0, BLOCK + 1), (8 * BLOCK, BLOCK), (0, 0)])
 def test_whole_blocks_only(store, offset, length):
     """There is no checksum of anything else."""
-    assert store.unread(KEY, offset, length) is None
+    assert store.checksums.unread(KEY, offset, length) is None
 
 
 def test_not_without_checksums(store):
     """Of all blocks or of one."""
-    store._states[KEY].sums[2] = 0
-    assert store.unread(KEY, 0, len(DATA)) is None
+    store.checksums._states[KEY].sums[2] = 0
+    assert store.checksums.unread(KEY, 0, len(DATA)) is None
     store.doubt(KEY)
-    assert store.unread(KEY, 0, BLOCK) is None
+    assert store.checksums.unread(KEY, 0, BLOCK) is None
 
 
 class Derived(FileStore):
@@ -80,10 +77,9 @@ def test_plain_files_only(tmp_path, kind, direct):
     """And not past the wish to keep them out of the page cache."""
     (tmp_path / "disk").mkdir()
     inner = kind(StoreOptions((str(tmp_path / "disk"),), direct_io=direct), Flat())
-    store = ChecksummedStore(inner, ChecksumFiles(str(tmp_path), durable=False, boot_id="b"))
+    store = checksummed(inner, ChecksumFiles(str(tmp_path), durable=False, boot_id="b"))
     put(store, KEY, DATA)
-    assert checked_reads_of(StoreWrapper(store)).unread(KEY, 0, BLOCK) is None
-    assert checked_reads_of(inner) is None
+    assert store.checksums.unread(KEY, 0, BLOCK) is None
     store.close()
 
 
@@ -93,7 +89,7 @@ def test_sums_that_came_along_are_kept(store):
     sums = sums_of(memoryview(data))
     data[5 * BLOCK] ^= 1
     incoming = store.receive(KEY, 9 * BLOCK, sparse=False)
-    write_whole(incoming, data, sums)
+    incoming.write_summed(data, sums)
     incoming.finish(durable=False)
 
     assert get(store, KEY, 5 * BLOCK) == data[: 5 * BLOCK]

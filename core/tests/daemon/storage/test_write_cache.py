@@ -7,6 +7,7 @@ from sheepdog.daemon.recovery.notes import INTENTS_FILE, FileNotes
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.storage import write_cache
+from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.write_cache import DIRTY_S, IDLE_S, WriteCache
 from sheepdog.errors import StoreBusy, StoreError
@@ -33,7 +34,13 @@ class Node:
         self.notes = FileNotes(str(self.base))
         self.store = MemoryStore(StoreOptions(("/disk",)), self.medium)
         shards = Shards(
-            self.store, self, Outbox(), SystemClock(), None, durable=self.durable, device_failed=lambda error: False
+            LocalStore(self.store),
+            self,
+            Outbox(),
+            SystemClock(),
+            None,
+            durable=self.durable,
+            device_failed=lambda error: False,
         )
         self.cache = WriteCache(shards, self.notes, 100, 0.0)
 

@@ -10,6 +10,7 @@ from typer import Option, Typer
 from sheepdog.client import admin
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.node import VnodeMode
+from sheepdog.model.stores import CLASSIC_STORES, PACKS_MISSING, PACKS_STORE
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.cluster.options import DefaultCopies
@@ -34,8 +35,11 @@ app = Typer()
 def format_command(
     session: Session,
     store: Annotated[
-        str, Option("-b", "--store", autocompletion=store_names, help="store driver of all nodes")
-    ] = DEFAULT_STORE,
+        str | None,
+        Option(
+            "-b", "--store", autocompletion=store_names, help="store of all nodes (default: plain; with --thin: packs)"
+        ),
+    ] = None,
     redundancy: DefaultCopies = None,
     lock: Annotated[bool, Option("-l", "--lock", help="enforce volume locks")] = False,
     strict: Annotated[
@@ -88,7 +92,7 @@ def format_command(
 def format_cluster(
     session: Session,
     *,
-    store: str,
+    store: str | None,
     copies: int,
     policy: int,
     shift: int,
@@ -98,6 +102,7 @@ def format_cluster(
 ) -> None:
     """The cluster is new and empty, after the questions that were due.
 
+    :param store: ``None`` for the default of this kind of cluster.
     :param copies: 0 for the daemon's default.
     :param fixed: whether the numbers of virtual nodes are fixed; ``None``: as the sheep were started.
     :raises Quit: declined or refused; said.
@@ -117,6 +122,8 @@ def format_cluster(
         if isinstance(error, RequestError):
             complain(str(error))
         fail("Format failed: I/O error", EXIT_SYSTEM)
+    if store is None:  # a sheep of release 1.2 has packs, but not under that name
+        store = PACKS_STORE if flags & admin.FLAG_THIN and PACKS_STORE in _stores(session).split() else DEFAULT_STORE
     sys.stdout.write(f"using backend {store} store\n")
     sys.stdout.flush()
     make(session, store=store, copies=copies, policy=policy, shift=shift, flags=flags)
@@ -139,7 +146,10 @@ def make(session: Session, *, store: str, copies: int, policy: int, shift: int, 
         return
     complain(f"Format failed: {describe(response.result)}")
     if response.result == Result.NO_STORE:
-        _print_stores(session)
+        if names := _stores(session):
+            sys.stdout.write("Available stores:\n" + "-" * 39 + "\n" + names + "\n")
+        if store == PACKS_STORE or (flags & admin.FLAG_THIN and store in CLASSIC_STORES and store in names.split()):
+            complain(PACKS_MISSING)
     if flags & admin.FLAG_THIN and response.result in (Result.NO_SUPPORT, Result.INVALID_PARMS):
         complain("A thin cluster needs a release after 1.1.0 on every node.")
     raise Quit(EXIT_SYSTEM)
@@ -170,10 +180,10 @@ def check_vnode_strategy(session: Session, fixed: bool | None) -> bool:
     return bool(fixed)
 
 
-def _print_stores(session: Session) -> None:
+def _stores(session: Session) -> str:
+    """The names of the stores that the sheep has, with blanks between them; empty if it does not answer."""
     try:
         response = session.call(Op.GET_STORE_LIST, data_length=STORE_LIST_BYTES)
     except TransportError:
-        return
-    names = bytes(response.body).split(b"\0", 1)[0].decode("ascii", "replace")
-    sys.stdout.write("Available stores:\n" + "-" * 39 + "\n" + names + "\n")
+        return ""
+    return bytes(response.body).split(b"\0", 1)[0].decode("ascii", "replace")

@@ -19,7 +19,7 @@ from sheepdog.errors import ProtocolError, RequestError, SheepdogError, Transpor
 from sheepdog.model.farm import SnapshotLog, SnapshotRecord, TrunkEntry
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.plural import plural
-from sheepdog_cli.dog.cluster.formatting import DEFAULT_STORE, format_cluster
+from sheepdog_cli.dog.cluster.formatting import format_cluster
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import QUESTION, Progress, confirm, print_json
@@ -203,7 +203,7 @@ def _format(session: Session, log: SnapshotLog) -> None:
     flags = admin.FLAG_THIN if is_thin(session) else 0
     format_cluster(
         session,
-        store=DEFAULT_STORE,
+        store=None,
         copies=log.copies,
         policy=log.copy_policy,
         shift=log.block_size_shift,

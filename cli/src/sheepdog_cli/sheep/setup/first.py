@@ -15,11 +15,12 @@ from sheepdog.client.connection import format_address
 from sheepdog.errors import ConfigError, SheepdogError
 from sheepdog.model.plural import plural
 from sheepdog.model.policy import CopyPolicy
+from sheepdog.model.stores import PACKS_STORE
 from sheepdog.model.trash import parse_retention
 from sheepdog.plugins import require
 from sheepdog.toolkit import textfiles
 from sheepdog.toolkit.access_file import LOOPBACK, SOCKET
-from sheepdog_cli.dog.cluster.formatting import DEFAULT_STORE, make
+from sheepdog_cli.dog.cluster.formatting import make
 from sheepdog_cli.dog.management import cluster
 from sheepdog_cli.sheep.arguments import plugin_spec
 from sheepdog_cli.sheep.options import installed
@@ -174,7 +175,7 @@ def _format(settings: Settings, copies: CopyPolicy) -> None:
     try:
         make(
             made,
-            store=DEFAULT_STORE,
+            store=PACKS_STORE,
             copies=copies.copies,
             policy=copies.policy,
             shift=0,

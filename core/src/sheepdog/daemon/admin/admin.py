@@ -131,7 +131,8 @@ class Admin:
         """MAKE_FS: the cluster is new and empty, through whichever gateway one looks."""
         wanted = ClusterRequest.unpack(request.variant or b"")
         store = unpack_text(request.body)
-        if store not in self._backend.store_names:
+        thin = bool(wanted.flags & ClusterFlag.THIN)
+        if store not in self._backend.store_names or (thin and self._backend.lacks_packs(store)):
             return Response(Result.NO_STORE)
         pack_store_name(store)
         copies, policy = wanted.copies or COPIES_DEFAULT, wanted.copy_policy
@@ -144,7 +145,7 @@ class Admin:
         mode = mode_flag(self._state.mode)  # what dog says of it does not matter, but it must not be the other one
         if wanted.flags & ~int(KNOWN_FLAGS | mode):
             raise InvalidParameters(f"cluster flags 0x{wanted.flags:x}")
-        features = FeatureSet(KNOWN if wanted.flags & ClusterFlag.THIN else frozenset(), KNOWN)
+        features = FeatureSet(KNOWN if thin else frozenset(), KNOWN)
         if features.on:
             await self._features.check(features.on)
         now = self._clock.time()
@@ -190,7 +191,8 @@ class Admin:
             if not self._membership.gateway:
                 await backend.switch(state.store_name)
             await self._membership.formatted(messages.integer(fields, "time"))
-        except Exception:
+        except Exception as error:
+            logger.error("cannot format: %s", error)
             # The others are a new cluster now, which this sheep cannot take part in with half-formatted disks.
             self._lifecycle.stop(1, "format failed on this sheep")
             raise

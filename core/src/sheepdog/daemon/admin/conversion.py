@@ -1,8 +1,8 @@
 """Converts a running classic cluster to a thin one (``dog cluster thin``).
 
-The conversion is one flag. Once it is set, new objects go to packs, new generations of volumes have anchors, and each
-node's recovery moves the node's object files into its packs. No object moves between nodes, and a node that restarts or
-returns continues by itself.
+The conversion is one flag. Once it is set, the store ``packs`` takes over from ``plain`` or ``tree``, new generations
+of volumes have anchors, and each node's recovery moves the node's object files into its packs. No object moves between
+nodes, and a node that restarts or returns continues by itself.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from sheepdog.model.features import KNOWN, Feature
 from sheepdog.model.jobs import DONE, Outcome
 from sheepdog.model.node import NodeId
 from sheepdog.model.settings import JOB
+from sheepdog.model.stores import PACKS_MISSING
 from sheepdog.wire.extensions import THIN, ThinOrder
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER
@@ -84,11 +85,32 @@ class Conversion(Kind):
             store.sync_stale()  # commits the index, so that the answer still holds after a crash
             return sum(1 for _ in store.misplaced())
 
-        return {"thin": self._state.thin, "left": 0 if self._backend.store is None else await self._backend.use(count)}
+        left = 0 if self._backend.store is None else await self._backend.use(count)
+        lacks = {"lacks_packs": True} if self._backend.lacks_packs(self._state.store_name) else {}
+        return {"thin": self._state.thin, "left": left, **lacks}
+
+    async def _status_of(self, node: NodeId) -> Fields:
+        request = Request(THIN, proto=SHEEP_PROTO_VER, variant=bytes([ThinOrder.STATUS]), data_length=256)
+        response = await self._peers.call(node, request)
+        if response.result:
+            raise RequestError(f"{node.text} does not report its conversion", result=response.result)
+        status: Fields = cbor2.loads(response.body)
+        return status
+
+    async def _check_plugins(self) -> None:
+        """:raises RequestError: a member would have to stop, because it cannot open packs."""
+        await self._features.check(KNOWN)
+        lacking = [self._state.me.id] if self._backend.lacks_packs(self._state.store_name) else []
+        lacking += [node for node in self._membership.other_members() if "lacks_packs" in await self._status_of(node)]
+        if lacking:
+            why = f"{', '.join(node.text for node in lacking)}: {PACKS_MISSING}, and restart the sheep"
+            raise RequestError(why, result=Result.NO_STORE)
 
     async def _convert(self) -> Fields:
         """The operator has confirmed that there is no way back, so this finishes an upgrade too."""
         try:
+            if not self._state.thin:
+                await self._check_plugins()
             await self._features.enable([Feature.THIN] if self._state.thin else KNOWN)
         except RequestError as error:
             return {"refused": str(error)}
@@ -112,11 +134,7 @@ class Conversion(Kind):
     async def step(self, work: Work, progress: Progress) -> Outcome | None:
         began, left = anyio.current_time(), (await self._status())["left"]
         for node in self._membership.other_members():
-            request = Request(THIN, proto=SHEEP_PROTO_VER, variant=bytes([ThinOrder.STATUS]), data_length=256)
-            response = await self._peers.call(node, request)
-            if response.result:
-                raise RequestError(f"{node.text} does not report its conversion", result=response.result)
-            left += cbor2.loads(response.body)["left"]
+            left += (await self._status_of(node))["left"]
         if not left:
             return Outcome(DONE)
         total = max(progress.total, left)

@@ -18,12 +18,12 @@ from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
 from sheepdog.daemon.catalog.interface import ListedVdi
 from sheepdog.daemon.interfaces import Backend, PeerCaller
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.storage.held import held
 from sheepdog.errors import InvalidParameters, ProtocolError, StoreError, TransportError
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import FIELDS_BYTES, MAP_ENTRIES, MAP_ENTRY_BYTES, MAP_OFFSET, InodeHeader
 from sheepdog.model.node import NodeId
 from sheepdog.model.overlays import count_objects
+from sheepdog.toolkit.held import held
 from sheepdog.wire.codec import BODY_BYTES_MAX
 from sheepdog.wire.extensions import COUNTS_UNKNOWN, VID_RANGE, VOLUME_HEADER, VOLUME_HEADERS_HERE
 from sheepdog.wire.header import Request, Response

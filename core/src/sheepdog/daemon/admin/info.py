@@ -20,7 +20,6 @@ from sheepdog.daemon.config import LOGGING_LEVELS
 from sheepdog.daemon.interfaces import Backend
 from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.storage.held import digest
 from sheepdog.errors import InvalidParameters, ObjectNotFound
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterInfo, ClusterStatus, cluster_info_bytes, mode_flag
 from sheepdog.model.epochs import EpochLogEntry, EpochRecord, epoch_entry_bytes, pack_epoch_log
@@ -29,6 +28,7 @@ from sheepdog.model.limits import VDI_BITMAP_BYTES
 from sheepdog.model.node import pack_nodes
 from sheepdog.model.ordering import in_order
 from sheepdog.model.vdi_state import VDI_STATE_BYTES, pack_vdi_states
+from sheepdog.toolkit.held import digest
 from sheepdog.wire.extensions import OBJECT_PAGE, WITHOUT_ZEROS
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.payloads import (

@@ -154,7 +154,7 @@ class ChildMaker:
             anchor = state.vdis.anchors.get(parent, parent)
             return state_of(header.vdi_id, header, anchor, state.vdis.placing.first_class(parent))
         clone = state_of(header.vdi_id, header, 0, state.class_of(parent) if disk_class is None else disk_class)
-        return replace(clone, origins=state.vdis.origins_above(parent)) if state.thin else clone
+        return replace(clone, origins=state.vdis.origins_above(parent)) if state.makes_overlays else clone
 
     def clone_class(self, base: int, name: bytes, wanted: str | None) -> str | None:
         """The class of a clone; ``None`` if it only continues its parent, as after a rollback by a classic client.

@@ -171,7 +171,7 @@ class Inventory:
         return await self._backend.use(lambda store: [self._read_map(store, oid, bytes_max) for oid in oids])
 
     def _read_map(self, store: ObjectStore, oid: int, bytes_max: int) -> bytes | int | None:
-        reader = VersionReader(lambda: store, self._stale)
+        reader = VersionReader(lambda: self._shards.store, self._stale)
 
         def read(length: int) -> bytearray | None:
             content = bytearray(length)

@@ -98,6 +98,7 @@ class EpochLog:
 
         await self._backend.executor.run(write)
         self.own_ctime = state.ctime
+        await self._backend.convert()  # the sheep may just have learned that its cluster is thin
 
     async def become_thin(self) -> None:
         """The cluster is thin for good."""

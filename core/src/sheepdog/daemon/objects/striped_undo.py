@@ -41,14 +41,14 @@ from typing import Any, NamedTuple, TypeAlias
 
 import anyio
 
-from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey, Staged
+from sheepdog.contracts.store import Buffer, ShardKey, Staged
 from sheepdog.daemon.objects.unsettled import Unsettled
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.retries import collect, worse
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.storage.journaled_store import JournaledStore
+from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.daemon.storage.small_writes import REDO_BYTES_MAX, strips_of
+from sheepdog.daemon.storage.small_writes import REDO_BYTES_MAX
 from sheepdog.daemon.storage.strip_memory import (
     COUNT_MASK,
     NODE_PACKED_BYTES,
@@ -113,7 +113,7 @@ class StripUndo:
         self._unsettled = unsettled
         self._peers = peers
         self._shards = shards
-        self.memory = strips_of(shards.store) if shards is not None else StripMemory()
+        self.memory = shards.store.log.strips_left.copy() if shards and shards.store.log else StripMemory()
         self._introduced: set[NodeId] = set()  # in this epoch
         self._preparing: dict[int, int] = {}
         """Numbers of changes that wait for the disk and are not on record yet, by oid. Such a change is void when
@@ -166,8 +166,8 @@ class StripUndo:
         """Changes of a primary are to come: from now on it means something that one of them is not on record here."""
         self.memory.mark(base >> 32, low_water)
         shards = self._shards
-        if shards is not None and isinstance(store := shards.store, JournaledStore):
-            shards.submit(partial(store.meet_primary, base >> 32, low_water), done)
+        if shards is not None and (log := shards.store.log) is not None:
+            shards.submit(partial(log.meet_primary, base >> 32, low_water), done)
         else:
             done(0, None)
 
@@ -299,10 +299,10 @@ class StripUndo:
             number, stays = record.number, True  # the one before, which was complete when the other one began
         if stays:
             self.memory.keep(oid, number)
-            if shards is not None and isinstance(store := shards.store, JournaledStore):
+            if shards is not None and (log := shards.store.log) is not None:
                 # After the change itself, which may be on its way to the journal still.
                 key = record.key if record is not None else ShardKey(oid)
-                shards.run(key, partial(store.keep_strip, oid, number), done)
+                shards.run(key, partial(log.keep_strip, oid, number), done)
             else:
                 done(0, None)
             return
@@ -385,13 +385,13 @@ def _unpack(body: Buffer) -> StripState:
     return StripState(number, epoch, start, bool(whole), bool(knows), bool(complete), holders)
 
 
-def _put_back(store: ObjectStore, record: Record, durable: bool) -> None:
+def _put_back(store: LocalStore, record: Record, durable: bool) -> None:
     """The strip has its old bytes, be it live or set aside meanwhile. On a worker thread."""
     key = record.key
 
     def write() -> None:
-        if isinstance(store, JournaledStore):
-            store.doubt_strip(record)
+        if store.log is not None:
+            store.log.doubt_strip(record)
         for offset, old in record.pieces:
             try:
                 store.write(key, old, offset_bytes=offset, durable=durable)
@@ -404,8 +404,8 @@ def _put_back(store: ObjectStore, record: Record, durable: bool) -> None:
             logger.warning("oid=%016x: shard %d cannot be rolled back, and will be rebuilt", key.oid, key.index)
             store.remove(key)
             store.sync((key,))
-        if isinstance(store, JournaledStore):
-            store.drop_strip(key)
+        if store.log is not None:
+            store.log.drop_strip(key)
 
     for _ in range(3):  # it may be set aside between two looks
         try:

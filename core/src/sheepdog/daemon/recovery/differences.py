@@ -14,10 +14,10 @@ from typing import NamedTuple
 
 from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, block_count
-from sheepdog.daemon.storage.checked_reads import checked_reads_of
-from sheepdog.daemon.storage.held import held, size_of
+from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.errors import ProtocolError
 from sheepdog.toolkit.filestore.io import nonzero_runs
+from sheepdog.toolkit.held import held, size_of
 
 SIZE_BYTES_MIN = 64 << 10  # a smaller replica is cheaper to send than to compare
 SIZE_BYTES_MAX = 16 << 20  # the comparison holds a whole replica in memory
@@ -44,17 +44,10 @@ def list_bytes_max(size_bytes: int) -> int:
     return _SIZE.size + _BLOCK.size * block_count(size_bytes)
 
 
-def as_stored(store: ObjectStore) -> ObjectStore:
-    """Reads what is on the disk, even if it is corrupt."""
-    checked = checked_reads_of(store)
-    return store if checked is None else checked.inner
-
-
-def content_of(store: ObjectStore, key: ShardKey, epoch: int | None = None) -> bytearray:
-    """All bytes of the live shard, or of a stale version, as they are stored. Blocks."""
-    store = as_stored(store)
+def content_of(store: LocalStore, key: ShardKey, epoch: int | None = None) -> bytearray:
+    """All bytes of the live shard, or of a stale version, as they are stored, even if corrupt. Blocks."""
     content = bytearray(size_of(store, key, epoch))
-    for offset, data in held(store, key, epoch=epoch):
+    for offset, data in held(store.engine, key, epoch=epoch):
         content[offset : offset + len(data)] = data
     return content
 

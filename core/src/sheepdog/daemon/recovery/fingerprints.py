@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
-from sheepdog.daemon.storage.held import held, size_of
+from sheepdog.toolkit.held import held, size_of
 
 FINGERPRINT_BYTES: Final = 16
 

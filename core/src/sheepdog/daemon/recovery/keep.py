@@ -16,7 +16,6 @@ from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Done, Shards
-from sheepdog.daemon.storage.summed_incoming import write_whole
 from sheepdog.errors import InvalidParameters, RequestError, StoreDeviceError
 from sheepdog.wire.without_zeros import unpack
 
@@ -127,7 +126,10 @@ class Keeper:
                 return
             try:
                 if len(content):
-                    write_whole(incoming, content, sums)
+                    if sums is None:
+                        incoming.write(content, offset_bytes=0)
+                    else:
+                        incoming.write_summed(content, sums)
                 incoming.finish(durable=durable)
             except BaseException:
                 incoming.discard()

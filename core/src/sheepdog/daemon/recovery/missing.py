@@ -27,8 +27,8 @@ from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.storage.held import digest
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, SheepdogError, StoreDeviceError
+from sheepdog.toolkit.held import digest
 from sheepdog.wire.peer_messages import Resync
 from sheepdog.wire.results import Result
 

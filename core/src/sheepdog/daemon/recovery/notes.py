@@ -32,10 +32,10 @@ from itertools import islice
 from struct import Struct
 
 from sheepdog.daemon.objects.unsettled import Marks
-from sheepdog.daemon.storage.reserve import NoteFile, Reserve
 from sheepdog.daemon.storage.write_cache import INTENTS_BYTES
 from sheepdog.errors import ConfigError, StoreError
 from sheepdog.toolkit.directories import sync_directory
+from sheepdog.toolkit.reserve import NoteFile, Reserve
 from sheepdog.toolkit.state_files import read_state_file, write_state_file
 
 logger = logging.getLogger(__name__)

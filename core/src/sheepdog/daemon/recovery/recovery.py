@@ -27,7 +27,7 @@ import anyio
 from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.services import Clock, Executor
-from sheepdog.contracts.store import REPLICA, ObjectStore, ShardKey
+from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.interfaces import Awaited, Objects, PeerCaller, RecoveryStatus
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.objects.placement import Placer, SchemeOf
@@ -51,6 +51,7 @@ from sheepdog.daemon.recovery.wanted import Wanted
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import RequestError, SheepdogError, StoreDeviceError
 from sheepdog.model.clusterinfo import ClusterFlag
@@ -183,7 +184,7 @@ class Recovery:
         """The stale versions on this node."""
         return self._index
 
-    def _store(self) -> ObjectStore:
+    def _store(self) -> LocalStore:
         assert self._shards is not None, "only a sheep with a store holds objects"
         return self._shards.store
 
@@ -681,8 +682,7 @@ class Recovery:
         self._stranded = set()
         if self._shards is None or not self._state.ring.classes:
             return False
-        store = self._store()
-        self._stranded = await self._executor.run(lambda: set(store.misplaced()))
+        self._stranded = await self._executor.run(lambda: set(self._store().misplaced()))
         new = set() if self._state.conversion_postponed else self._stranded - self._relocated
         self._relocated |= new
         self.missing.misplaced |= new

@@ -15,7 +15,6 @@ from sheepdog.daemon.recovery.fingerprints import Fingerprinter
 from sheepdog.daemon.recovery.standing import Standing
 from sheepdog.daemon.recovery.versions import LIVE, VERSION, VersionReader
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.storage.checked_reads import checked_reads_of
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, SheepdogError
 from sheepdog.toolkit.net.file_ranges import FileRange
@@ -79,7 +78,7 @@ class VersionServer:
         """Of the live version we only say what it must be, if we know."""
         shards = self._shards
         assert shards is not None, "asked of a sheep with a store"
-        checked = checked_reads_of(shards.store)
+        checked = shards.store.checksums
 
         def work() -> tuple[FileRange, int] | None:
             with suppress(ObjectNotFound):

@@ -37,12 +37,12 @@ from sheepdog.daemon.recovery.wanted import Wanted
 from sheepdog.daemon.runtime.awaiting import each, result_of
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.storage.held import digest
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, SheepdogError, StoreDeviceError
 from sheepdog.model.ids import is_sparse
 from sheepdog.model.node import NodeId
 from sheepdog.toolkit.filestore.io import nonzero_runs
+from sheepdog.toolkit.held import digest
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.peer_messages import ShardChange
 from sheepdog.wire.results import Result

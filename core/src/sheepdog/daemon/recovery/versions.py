@@ -12,8 +12,9 @@ from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
 from sheepdog.daemon.recovery import differences
 from sheepdog.daemon.recovery.fingerprints import Fingerprinter
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
-from sheepdog.daemon.storage.held import held, size_of
+from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.errors import ObjectNotFound, StoreBusy
+from sheepdog.toolkit.held import held, size_of
 from sheepdog.wire.without_zeros import HEAD_BYTES, PIECE_HEAD_BYTES, Held
 
 T = TypeVar("T")
@@ -128,7 +129,7 @@ class StaleIndex:
 class VersionReader:
     """Reads the version of a shard that an epoch needs, from this sheep's store. Blocks; for worker threads."""
 
-    def __init__(self, store: Callable[[], ObjectStore], index: StaleIndex) -> None:
+    def __init__(self, store: Callable[[], LocalStore], index: StaleIndex) -> None:
         self._store = store
         self._index = index
 
@@ -153,7 +154,7 @@ class VersionReader:
 
     def read_hashes(self, key: ShardKey, epoch: int, *, verified: bool) -> tuple[bytes | None, int]:
         """As ``read``, but gives the list of ``differences.list_blocks``."""
-        store = self._store() if verified else differences.as_stored(self._store())
+        store = self._store() if verified else self._store().engine
         return self._of_version(key, epoch, lambda version: differences.list_blocks(store, key, version))
 
     def read_fingerprints(self, key: ShardKey, epoch: int, printer: Fingerprinter) -> tuple[bytes | None, int]:

@@ -1,4 +1,4 @@
-"""Acts on damage to the files of a thin store (``storage.packs.integrity``).
+"""Acts on damage to the files of a store that checks itself (``SelfChecking``).
 
 When a disk raises its alarm, the node has it repaired, records that it has lost shards, and starts recovery. What the
 store has kept aside is released when every object that a volume names is stored without it. The node reads the block
@@ -18,16 +18,14 @@ from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, ShardKey
+from sheepdog.contracts.store_interfaces import Integrity
 from sheepdog.daemon.interfaces import Objects
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.fetch import indexes
 from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.recovery.versions import LIVE
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.storage.packs.integrity import Integrity
-from sheepdog.daemon.storage.packs.store import PackedStore
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.daemon.storage.store_wrapper import layer_of
 from sheepdog.errors import ShardCorrupt, SheepdogError, StoreDeviceError
 from sheepdog.model.block_maps import BlockMap, read_block_map
 from sheepdog.model.ids import inode_oid
@@ -73,12 +71,11 @@ class DamageWatch:
         self.repairing: Callable[[], bool] = bool
         """Whether the scrub has corrupt shards to repair."""
         if shards is not None:
-            shards.damaged = lambda: self._wake.set()
+            shards.damaged = shards.replaced = lambda: self._wake.set()
 
     @property
     def _integrity(self) -> Integrity | None:
-        packs = None if self._shards is None else layer_of(self._shards.store, PackedStore)
-        return None if packs is None else packs.integrity
+        return None if self._shards is None else self._shards.store.integrity
 
     def facts(self) -> dict[str, Any]:  # Any: what CBOR carries
         """For ``model.store_health``."""
@@ -104,8 +101,9 @@ class DamageWatch:
 
     async def run(self) -> None:
         """Until cancelled."""
-        if self._integrity is None:
-            return
+        while self._integrity is None:  # a format or a conversion may bring such a store
+            await self._wake.wait()
+            self._wake = anyio.Event()
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(partial(self.verify, again=False))
             tasks.start_soon(self._release_all)

@@ -8,8 +8,8 @@ import os
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
-from sheepdog.daemon.storage.reserve import Reserve
 from sheepdog.toolkit.directories import replace_file
+from sheepdog.toolkit.reserve import Reserve
 
 logger = logging.getLogger(__name__)
 

@@ -35,9 +35,8 @@ from sheepdog.daemon.scrub.notes import ScrubNotes, ScrubState
 from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
-from sheepdog.daemon.storage.damage import StoreDamaged
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.errors import ObjectNotFound, ShardCorrupt, SheepdogError, StoreBusy, StoreDeviceError
+from sheepdog.errors import ObjectNotFound, ShardCorrupt, SheepdogError, StoreBusy, StoreDamaged, StoreDeviceError
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.plural import plural
 from sheepdog.wire.header import Request, Response

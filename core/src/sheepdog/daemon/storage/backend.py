@@ -12,18 +12,27 @@ import anyio
 
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ObjectStore
+from sheepdog.contracts.store_interfaces import BlockSharing, DiskPlacement
 from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.interfaces import Lifecycle, Recovery, StoreDirectory
 from sheepdog.daemon.requests.stats import Stats
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.storage.damage import StoreDamaged
 from sheepdog.daemon.storage.disk_classes import class_of_disk, record_class
-from sheepdog.daemon.storage.packs.store import PackedStore
+from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.daemon.storage.store_wrapper import layer_of
-from sheepdog.errors import PluginError, RequestError, ShardCorrupt, StoreDeviceError, StoreError
+from sheepdog.errors import (
+    ConfigError,
+    PluginError,
+    RequestError,
+    ShardCorrupt,
+    StoreDamaged,
+    StoreDeviceError,
+    StoreError,
+)
 from sheepdog.model.limits import NODE_DISKS_MAX
 from sheepdog.model.node import VnodeMode
+from sheepdog.model.stores import CLASSIC_STORES, PACKS_MISSING, PACKS_STORE
+from sheepdog.plugins import package_for
 from sheepdog.toolkit.filestore.disk import DiskReplaced
 from sheepdog.wire.results import Result
 
@@ -31,7 +40,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 REPAIR_S = 0.1  # between attempts while a disk waits for its repair
-MakeStore = Callable[[str], ObjectStore]
+MakeStore = Callable[[str], LocalStore]
 
 
 class LocalBackend:
@@ -47,7 +56,7 @@ class LocalBackend:
         *,
         make_store: MakeStore,
         store_names: Sequence[str],
-        store: ObjectStore | None,
+        store: LocalStore | None,
         store_name: str,
         fixed_name: str | None,
         shards: Shards | None,
@@ -55,6 +64,7 @@ class LocalBackend:
         identity: Identity,
         disks_changed: Callable[[], None],
         named_classes: Sequence[tuple[str, str]] = (),
+        open_packs: Callable[[ObjectStore], ObjectStore] | None = None,
     ) -> None:
         """
         :param make_store: opens a store plugin by name on this sheep's disks.
@@ -63,6 +73,7 @@ class LocalBackend:
         :param identity: remembers over a restart which disks are in use.
         :param disks_changed: called on the event loop when a disk came or went.
         :param named_classes: as ``SheepConfig.disk_classes``.
+        :param open_packs: opens the engine that takes over from a classic one. Without it, the engine always stays.
         """
         self.storedir = storedir
         self.executor = executor
@@ -81,13 +92,18 @@ class LocalBackend:
         self._make_store = make_store
         self._fixed_name = fixed_name
         self._named_classes = named_classes
+        self._open_packs = open_packs
+        self._switching = anyio.Lock()  # a format and a conversion both change the engine
+        if store is not None:
+            store.follow(state, state.disks_for)
         self._set_classes({path: class_of_disk(path, named_classes) for path in self._paths})
 
     def _set_classes(self, classes: Mapping[str, str]) -> None:
-        """Only packs can keep an object on certain disks. With another store, all disks must have one class."""
+        """Tells the state what the engine can do. Without ``DiskPlacement``, all disks must have one class."""
         self._classes = classes
-        packed = self.store is not None and layer_of(self.store, PackedStore) is not None
-        usable = packed or len({classes.get(path) for path in self._paths}) == 1
+        engine = None if self.store is None else self.store.engine
+        self._state.store_shares = None if engine is None else isinstance(engine, BlockSharing)
+        usable = isinstance(engine, DiskPlacement) or len({classes.get(path) for path in self._paths}) == 1
         self._state.disk_classes = {path: name for path, name in classes.items() if name and usable}
 
     async def switch(self, store_name: str) -> None:
@@ -96,15 +112,19 @@ class LocalBackend:
         :raises RequestError: NO_STORE; nothing changed.
         """
         if store_name not in self.store_names:
-            raise RequestError(f"no store {store_name!r} is installed", result=Result.NO_STORE)
+            why = f"no store {store_name!r} is installed; try: pip install {package_for('store', store_name)}"
+            raise RequestError(why, result=Result.NO_STORE)
         old = self.store
         if old is None:
             self.store_name = store_name
             return
         name = self._fixed_name or store_name
+        open_packs = self._open_packs if self._state.thin and name in CLASSIC_STORES else None
+        if self._state.thin and self.lacks_packs(store_name):
+            raise RequestError(PACKS_MISSING, result=Result.NO_STORE)
 
-        def work() -> ObjectStore:
-            if name == self.store_name:
+        def work() -> LocalStore:
+            if name == self.store_name and old.converted == (open_packs is not None):
                 old.wipe()
                 return old
             try:
@@ -114,19 +134,48 @@ class LocalBackend:
             old.wipe()  # everything on the disks, also what the other store has just made there
             old.close()
             new = self._make_store(name)
+            new.follow(self._state, self._state.disks_for)
+            if open_packs is not None:
+                new.convert(open_packs(new.engine))
             new.wipe()
             return new
 
-        self.store = await self.executor.run(work)
-        await self.executor.run(self.identity.disks_wiped)
-        self.store_name = name
+        async with self._switching:
+            self.store = await self.executor.run(work)
+            await self.executor.run(self.identity.disks_wiped)
+            self.store_name = name
         self._paths = list(self.store.weights())
         self._set_classes(self._classes)
         if self.shards is not None:
             self.shards.replace(self.store)
         self.disks_changed()  # another store knows nothing of disks that came or went since the start
 
-    async def use(self, work: Callable[[ObjectStore], T]) -> T:
+    def lacks_packs(self, store_name: str) -> bool:
+        """See ``interfaces.Backend``."""
+        needed = self._open_packs is not None and (self._fixed_name or store_name) in CLASSIC_STORES
+        return needed and PACKS_STORE not in self.store_names
+
+    async def convert(self) -> None:
+        """See ``interfaces.Backend``."""
+        if self._open_packs is None:
+            return
+        async with self._switching:
+            store, shards = self._own_store(), self.shards
+            if store.converted or not self._state.thin or self.store_name not in CLASSIC_STORES:
+                return
+            try:
+                engine = await self.executor.run(partial(self._open_packs, store.engine))
+            except (PluginError, ConfigError) as error:
+                logger.error("the cluster is thin, and this sheep cannot open its packs: %s", error)
+                self._lifecycle.stop(1, "no store for a thin cluster, going down")
+                return
+            assert shards is not None, "a sheep with a store has shards"
+            store.convert(engine)
+            shards.replace(store)
+            self._set_classes(self._classes)
+            self.disks_changed()  # the disks may have several classes now
+
+    async def use(self, work: Callable[[LocalStore], T]) -> T:
         """``work(store)`` on a worker thread; again without the disk that failed in it, as long as one is left.
 
         It waits for the repair of a damaged disk. What it finds corrupt is reported.
@@ -242,7 +291,7 @@ class LocalBackend:
         await ended.wait()
         self.recovery.disks_changed()
 
-    def _own_store(self) -> ObjectStore:
+    def _own_store(self) -> LocalStore:
         if self.store is None:
             raise StoreError("a gateway has no disks")
         return self.store

@@ -1,4 +1,4 @@
-"""The reading half of a store with checksums (``checksums``): whatever is read is compared with what was stored.
+"""The reading half of ``checksums``: it compares whatever the engine reads with what was stored.
 
 Every read is compared, on the event loop too: what the page cache answers was read from a disk once. A read beside a
 write of the same shard may see bytes of one and sums of the other. Each change counts ``changes`` up before and after,
@@ -28,12 +28,10 @@ from sheepdog.daemon.storage.block_sums import (
 )
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.known_sums import KnownSums
-from sheepdog.daemon.storage.packs.store import PackedStore
-from sheepdog.daemon.storage.store_wrapper import StoreWrapper, layer_of
 from sheepdog.daemon.storage.sum_table import SumTable
 from sheepdog.errors import ShardCorrupt, StoreBusy
+from sheepdog.toolkit.filestore.direct import DirectFiles
 from sheepdog.toolkit.filestore.open_files import CLOSED, SMALL_READ_BYTES_MAX, Handle, Ticket, native
-from sheepdog.toolkit.filestore.store import FileStore
 from sheepdog.toolkit.net.file_ranges import FileRange
 
 MEMORY_BYTES_MAX = 64 << 20  # of sums: those of 16,384 data objects
@@ -41,23 +39,25 @@ _ATTEMPTS = 200  # of a read that meets writes of the same shard
 _PAUSE_S = 0.001  # between them
 
 
-class CheckedReads(StoreWrapper):
-    """Reads ``inner``, and raises ``ShardCorrupt`` instead of handing out other bytes than were stored."""
+class CheckedReads:
+    """Reads from the engine, and raises ``ShardCorrupt`` instead of returning other bytes than were stored.
 
-    def __init__(self, inner: ObjectStore, files: ChecksumFiles, *, memory_bytes_max: int = MEMORY_BYTES_MAX) -> None:
-        super().__init__(inner)
-        self._try_inner = inner.try_read_into
-        # What is derived from the file store may store other bytes than it is given.
-        self._packs = inner if isinstance(inner, PackedStore) else None
-        files_store = inner if self._packs is None else self._packs.inner
-        self._file_store = files_store if type(files_store) is FileStore else None
-        self._open_file = _no_file if self._file_store is None else self._file_store.open_file
-        if self._packs is not None:
-            self._open_file = self._packs.open_file
+    Methods that ``ObjectStore`` has too keep its contract.
+    """
+
+    def __init__(self, engine: ObjectStore, files: ChecksumFiles, *, memory_bytes_max: int = MEMORY_BYTES_MAX) -> None:
         self._files = files
-        self._table = SumTable(inner, files, memory_bytes_max)
+        self._table = SumTable(engine, files, memory_bytes_max)
         self._states = self._table.states
         self._closed = threading.Event()
+        self.use(engine)
+
+    def use(self, engine: ObjectStore) -> None:
+        """Calls this engine from now on. It has all shards of the one before."""
+        self._table.engine = engine
+        self.engine = engine
+        self._direct = engine if isinstance(engine, DirectFiles) else None
+        self._open_file = _no_file if self._direct is None else self._direct.open_file
 
     def _read(
         self, state: KnownSums, view: memoryview, offset: int, read: Callable[[memoryview, int], int | None]
@@ -85,7 +85,7 @@ class CheckedReads(StoreWrapper):
         if state is None:
             return None  # its sums are on disk
         if state.sums is None and not state.saved:
-            return self.inner.try_read_into(key, buffer, offset_bytes=offset_bytes)
+            return self.engine.try_read_into(key, buffer, offset_bytes=offset_bytes)
         changes = state.changes
         length = len(buffer)
         if not (offset_bytes | length) & INSIDE and length <= SMALL_READ_BYTES_MAX and state.sums is not None:
@@ -95,7 +95,7 @@ class CheckedReads(StoreWrapper):
             if ticket is None or not (cached := native.read_cached(ticket, buffer, offset_bytes)):
                 if ticket is not None and cached is None:
                     return None
-                count = self._try_inner(key, buffer, offset_bytes=offset_bytes)
+                count = self.engine.try_read_into(key, buffer, offset_bytes=offset_bytes)
                 state.reading = self._open_file(key, writing=False)
                 if count is None:
                     return None
@@ -107,7 +107,7 @@ class CheckedReads(StoreWrapper):
                 elif not state.wrong(buffer, offset_bytes, length):
                     return count
         count, reason = self._read(
-            state, buffer, offset_bytes, lambda view, at: self.inner.try_read_into(key, view, offset_bytes=at)
+            state, buffer, offset_bytes, lambda view, at: self.engine.try_read_into(key, view, offset_bytes=at)
         )
         if reason:
             if self._certain(key, state, changes):
@@ -122,7 +122,7 @@ class CheckedReads(StoreWrapper):
         ticket = self._open_file(key, writing=False).ticket
         if ticket is not None:
             return ticket, offset
-        return None if self._packs is None else self._packs.place_of(key, offset, length)
+        return None if self._direct is None else self._direct.place_of(key, offset, length)
 
     def read_into(self, key: ShardKey, buffer: memoryview, *, offset_bytes: int) -> int:
         for _ in range(_ATTEMPTS):
@@ -130,10 +130,10 @@ class CheckedReads(StoreWrapper):
             if state is None:
                 state = self._table.load(key)
             if state.sums is None and not state.saved:
-                return self.inner.read_into(key, buffer, offset_bytes=offset_bytes)
+                return self.engine.read_into(key, buffer, offset_bytes=offset_bytes)
             changes = state.changes
             count, reason = self._read(
-                state, buffer, offset_bytes, lambda view, at: self.inner.read_into(key, view, offset_bytes=at)
+                state, buffer, offset_bytes, lambda view, at: self.engine.read_into(key, view, offset_bytes=at)
             )
             if not reason:
                 assert count is not None, "only try_read_into may give up"
@@ -144,7 +144,7 @@ class CheckedReads(StoreWrapper):
         raise StoreBusy(f"oid={key.oid:016x} keeps changing")
 
     def unread(self, key: ShardKey, offset: int, length: int) -> tuple[FileRange, int] | None:
-        """What ``read_into`` would give, for somebody else to compare, and the summary of its checksums.
+        """What ``read_into`` would give, for another node to compare, and the summary of its checksums.
 
         ``None`` unless these are whole blocks of a file, all with checksums. May wait for the disk.
 
@@ -152,12 +152,10 @@ class CheckedReads(StoreWrapper):
         """
         state = self._table.load(key)
         length = min(length, state.size - offset)
-        if self._file_store is None or state.sums is None or length <= 0 or (offset | length) & INSIDE:
-            return None
-        if self._packs is not None and not self._packs.is_file(key):
+        if self._direct is None or state.sums is None or length <= 0 or (offset | length) & INSIDE:
             return None
         summary = summary_of(state.sums[offset >> 12 : (offset + length) >> 12])
-        found = self._file_store.file_range(key, offset, length) if summary else None
+        found = self._direct.file_range(key, offset, length) if summary else None
         return None if found is None else (found, summary)
 
     def _certain(self, key: ShardKey, state: KnownSums, changes: int) -> bool:
@@ -167,10 +165,10 @@ class CheckedReads(StoreWrapper):
     def read_stale_into(self, key: ShardKey, epoch: int, buffer: memoryview, *, offset_bytes: int) -> int:
         found = self._table.saved(key, epoch)
         if found is None:
-            return self.inner.read_stale_into(key, epoch, buffer, offset_bytes=offset_bytes)
+            return self.engine.read_stale_into(key, epoch, buffer, offset_bytes=offset_bytes)
         state = KnownSums.of(found)
         count, reason = self._read(
-            state, buffer, offset_bytes, lambda view, at: self.inner.read_stale_into(key, epoch, view, offset_bytes=at)
+            state, buffer, offset_bytes, lambda view, at: self.engine.read_stale_into(key, epoch, view, offset_bytes=at)
         )
         if reason and self._files.load(key, epoch) == found:  # otherwise it came back to life meanwhile
             raise ShardCorrupt(key.oid, key.index, reason, epoch=epoch)
@@ -183,10 +181,10 @@ class CheckedReads(StoreWrapper):
             zeros = sums_of_new(memoryview(b""), 0, state.size)
             if any(known and known != zero for known, zero in zip(state.sums, zeros, strict=True)):
                 return False  # whatever the medium says
-        return self.inner.blank(key)
+        return self.engine.blank(key)
 
     def extents(self, key: ShardKey, *, epoch: int | None = None) -> Sequence[tuple[int, int]]:
-        found = self.inner.extents(key, epoch=epoch)
+        found = self.engine.extents(key, epoch=epoch)
         state = self._table.load(key) if epoch is None else self._stale_state(key, epoch)
         return found if state is None or state.sums is None else with_stored(found, state.sums, state.size)
 
@@ -195,7 +193,7 @@ class CheckedReads(StoreWrapper):
     def digest(self, key: ShardKey, *, epoch: int | None = None, cache: bool = False) -> bytes:
         if epoch is not None:
             self._verify_stale(key, epoch)
-            return self.inner.digest(key, epoch=epoch)
+            return self.engine.digest(key, epoch=epoch)
         offset, complete = 0, True
         while True:
             part = self.verify(key, offset_bytes=offset, length_bytes=PART_BYTES)
@@ -204,7 +202,7 @@ class CheckedReads(StoreWrapper):
             if part.count < PART_BYTES:
                 break
         # What was remembered once says nothing about bytes that have no checksum.
-        return self.inner.digest(key, cache=cache and complete)
+        return self.engine.digest(key, cache=cache and complete)
 
     def _verify_stale(self, key: ShardKey, epoch: int) -> None:
         view = memoryview(bytearray(PART_BYTES))
@@ -216,19 +214,19 @@ class CheckedReads(StoreWrapper):
         state = self._table.load(key)
         sums = state.sums
         if sums is None and not state.saved:
-            return self.inner.verify(key, offset_bytes=offset_bytes, length_bytes=length_bytes)
+            return self.engine.verify(key, offset_bytes=offset_bytes, length_bytes=length_bytes)
         count = self.read_into(key, memoryview(bytearray(length_bytes)), offset_bytes=offset_bytes)
         known = sums is not None and all(sums[offset_bytes >> 12 : (offset_bytes + count + INSIDE) >> 12])
         return Verified(count, known)
 
     def accept(self, key: ShardKey, digest: bytes) -> bool:
-        size = self.inner.size(key)
+        size = self.engine.size(key)
         modified_ns = self._table.modified_ns(key)
         sums = array("I", bytes(4 * block_count(size)))
         sha1 = hashlib.sha1(usedforsecurity=False)
         view = memoryview(bytearray(min(PART_BYTES, max(size, 1))))
         offset = 0
-        while count := self.inner.read_into(key, view, offset_bytes=offset):
+        while count := self.engine.read_into(key, view, offset_bytes=offset):
             sha1.update(view[:count])
             for begin in range(0, count, BLOCK_BYTES):
                 sums[(offset + begin) >> 12] = sum_of(view[begin : min(begin + BLOCK_BYTES, count)])
@@ -264,11 +262,6 @@ class CheckedReads(StoreWrapper):
 
     def doubt(self, key: ShardKey) -> None:
         self._table.doubt(key)
-
-
-def checked_reads_of(store: ObjectStore) -> CheckedReads | None:
-    """What compares the reads of ``store``, which may be behind others."""
-    return layer_of(store, CheckedReads)
 
 
 def _no_file(key: ShardKey, *, writing: bool) -> Handle:

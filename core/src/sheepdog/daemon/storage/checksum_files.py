@@ -40,9 +40,9 @@ from xxhash import xxh3_64_intdigest
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.storage.block_sums import with_last_zeros, without_last_zeros
 from sheepdog.daemon.storage.checksum_names import ASIDE, FORMER_ASIDE, FormerNames, name_of
-from sheepdog.daemon.storage.reserve import Reserve
 from sheepdog.errors import ConfigError, StoreBusy, StoreDeviceError, StoreError, StoreFull
 from sheepdog.toolkit.directories import remove_path, replace_file, sync_directory
+from sheepdog.toolkit.reserve import Reserve
 
 logger = logging.getLogger(__name__)
 

@@ -1,4 +1,4 @@
-"""A store that knows what it stored: checksums of every block of 4 KiB, in front of any object store.
+"""The checksums of the local store: one for every block of 4 KiB, with any engine.
 
 The object files stay as they are; checksums are side data. In memory each shard in use has an array of 32-bit sums (the
 low half of XXH3-64), 0 meaning "not known". A write brings the sums of its blocks up to date from the bytes that it
@@ -31,6 +31,7 @@ from xxhash import xxh3_64_intdigest
 
 from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey, Staged
+from sheepdog.contracts.store_interfaces import BlockSharing, OrderedCommits
 from sheepdog.daemon.storage.block_sums import (
     BLOCK_BYTES,
     INSIDE,
@@ -45,8 +46,6 @@ from sheepdog.daemon.storage.block_sums import (
 from sheepdog.daemon.storage.checked_reads import MEMORY_BYTES_MAX, CheckedReads
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles, Saved
 from sheepdog.daemon.storage.known_sums import KnownSums
-from sheepdog.daemon.storage.packs.layout import LIVE, Name
-from sheepdog.daemon.storage.packs.store import PackedStore
 from sheepdog.daemon.storage.recent_sums import RecentSums
 from sheepdog.daemon.storage.summed_incoming import SummedIncoming
 from sheepdog.errors import ObjectNotFound, StoreDeviceError, StoreError
@@ -56,45 +55,48 @@ _NOTHING = memoryview(b"")
 _SUM = Struct("I")
 
 
-class ChecksummedStore(CheckedReads):
-    """``inner`` with checksums. Raises ``ShardCorrupt`` instead of handing out other bytes than were stored."""
+class Checksums(CheckedReads):
+    """Passes changes on to the engine, and keeps the checksums of their blocks up to date."""
 
     def __init__(
         self,
-        inner: ObjectStore,
+        engine: ObjectStore,
         files: ChecksumFiles,
         *,
         memory_bytes_max: int = MEMORY_BYTES_MAX,
         recent: RecentSums | None = None,
     ) -> None:
-        """:param recent: keeps the checksums of busy shards in packs across a crash."""
-        super().__init__(inner, files, memory_bytes_max=memory_bytes_max)
-        self._try_write_inner = inner.try_write
-        self._packs = inner if isinstance(inner, PackedStore) else None
+        """:param recent: keeps the checksums of busy shards across a crash, if the engine has ``OrderedCommits``."""
+        super().__init__(engine, files, memory_bytes_max=memory_bytes_max)
         self._staged: dict[tuple[ShardKey, int], array[int]] = {}  # sums of contents that are not live yet
-        self._recent = recent if self._packs is not None else None
+        self._recent = recent
         self._table.renewed = self._renewed
-        if self._packs is not None:
-            self._packs.sums_of = self._peek
 
-    def _peek(self, name: Name) -> array[int] | None:
-        """See ``relatives.SumsOf``. The caller has a lock of the packs, which comes after that of the table."""
-        epoch = None if name.epoch == LIVE else name.epoch
-        found = (self._states.get(name.key) if epoch is None else None) or self._files.load(name.key, epoch)
+    def use(self, engine: ObjectStore) -> None:
+        if isinstance(engine, BlockSharing):
+            engine.use_checksums(self)
+        super().use(engine)
+        self._commits = engine if isinstance(engine, OrderedCommits) else None
+
+    of_blocks = staticmethod(sums_of)
+
+    def of_version(self, key: ShardKey, epoch: int | None) -> array[int] | None:
+        """See ``BlockChecksums``. The engine may hold a lock of its own, which comes after that of the table."""
+        found = (self._states.get(key) if epoch is None else None) or self._files.load(key, epoch)
         return None if found is None else found.sums
 
     # ---- across a crash
 
     def _renewed(self, key: ShardKey, state: KnownSums) -> None:
-        recent, packs = self._recent, self._packs
-        if recent is None or packs is None or not packs.thin:
+        recent, commits = self._recent, self._commits
+        if recent is None or commits is None:
             return
         recent.begin()
         if not recent.active:
             return
         serial = None
         with suppress(StoreError):
-            serial = packs.serial(key)
+            serial = commits.serial(key)
         if serial is None:
             recent.forget(key)
         else:
@@ -146,11 +148,11 @@ class ChecksummedStore(CheckedReads):
     # ---- changes
 
     def ready(self, key: ShardKey) -> bool:
-        if not self.inner.ready(key):
+        if not self.engine.ready(key):
             return False
         state = self._states.get(key)
         try:
-            if state is None and self.inner.exists(key):
+            if state is None and self.engine.exists(key):
                 return False  # what is known of it is on disk
         except StoreError:
             return False  # whoever waits for the change will hear of it
@@ -175,7 +177,7 @@ class ChecksummedStore(CheckedReads):
             if length == BLOCK_BYTES and not offset_bytes & INSIDE and offset_bytes + length <= state.size:
                 new = array("I", (xxh3_64_intdigest(data) & MASK or 1,))
                 self._announce(key, offset_bytes >> 12, new)
-                self.inner.write(key, data, offset_bytes=offset_bytes, durable=durable)
+                self.engine.write(key, data, offset_bytes=offset_bytes, durable=durable)
                 sums = state.sums
                 if sums is None:
                     sums = self._table.blank(key, state)
@@ -183,7 +185,7 @@ class ChecksummedStore(CheckedReads):
             elif length:
                 self._write_range(key, state, memoryview(data), offset_bytes, durable)
             else:
-                self.inner.write(key, data, offset_bytes=offset_bytes, durable=durable)
+                self.engine.write(key, data, offset_bytes=offset_bytes, durable=durable)
             if durable and self._recent is not None and self._recent.active:
                 self._recent.settled((key,), self._recent.now())
         except BaseException:
@@ -193,7 +195,11 @@ class ChecksummedStore(CheckedReads):
             state.end_change()
 
     def try_write(self, key: ShardKey, data: Buffer, *, offset_bytes: int) -> bool:
-        return self.write_blocks(key, data, offset_bytes) or super().try_write(key, data, offset_bytes=offset_bytes)
+        if not self.write_blocks(key, data, offset_bytes):
+            if not self.ready(key):
+                return False
+            self.write(key, data, offset_bytes=offset_bytes, durable=False)
+        return True
 
     def write_blocks(self, key: ShardKey, data: Buffer, offset: int, look: Look | None = None) -> bool:
         """As ``try_write``, only for what guests write most: whole blocks, of a shard that changed a moment ago."""
@@ -216,12 +222,12 @@ class ChecksummedStore(CheckedReads):
                 recent.change(key, offset >> 12, _SUM.pack(new) if several is None else several.tobytes())
             try:
                 if ticket is None:
-                    if not self._try_write_inner(key, data, offset_bytes=offset):
+                    if not self.engine.try_write(key, data, offset_bytes=offset):
                         self._announce(key, offset >> 12, sums[offset >> 12 : (offset + length) >> 12])
                         return False
                     state.writing = self._open_file(key, writing=True)
                 elif not native.write_cached(ticket, data, offset, look) or handle.ticket is None:
-                    self.inner.write(key, data, offset_bytes=offset, durable=False)  # knows what the matter is
+                    self.engine.write(key, data, offset_bytes=offset, durable=False)  # knows what the matter is
             except BaseException:
                 self._failed(key, state, offset, length)
                 raise
@@ -234,26 +240,26 @@ class ChecksummedStore(CheckedReads):
             state.end_change()
 
     def stage(self, key: ShardKey, data: Buffer, *, durable: bool) -> Staged | None:
-        staged = self.inner.stage(key, data, durable=durable)
+        staged = self.engine.stage(key, data, durable=durable)
         if staged is not None:
             self._staged[key, staged.new] = sums_of_new(memoryview(data), 0, len(data))
         return staged
 
     def unstage(self, staged: Staged) -> None:
         self._staged.pop((staged.key, staged.new), None)
-        self.inner.unstage(staged)
+        self.engine.unstage(staged)
 
     def exchange(self, staged: Staged) -> None:
         sums = self._staged.pop((staged.key, staged.new), None)
 
         def change() -> bool:
-            self.inner.exchange(staged)
+            self.engine.exchange(staged)
             return True
 
         self._replace(staged.key, sums, change)
 
     def put_back(self, key: ShardKey, old: int, *, durable: bool) -> bool:
-        return self._replace(key, None, lambda: self.inner.put_back(key, old, durable=durable))
+        return self._replace(key, None, lambda: self.engine.put_back(key, old, durable=durable))
 
     def _replace(self, key: ShardKey, sums: array[int] | None, change: Callable[[], bool]) -> bool:
         """``change()`` gives the shard another content of the same size, with these sums, and says whether it did."""
@@ -274,7 +280,7 @@ class ChecksummedStore(CheckedReads):
             self._files.drop(staged.key)
         if exchanges and self._files.durable:
             self._files.flush()
-        return self.inner.finish_exchanges(exchanges, kept)
+        return self.engine.finish_exchanges(exchanges, kept)
 
     def discard(self, key: ShardKey, *, offset_bytes: int, length_bytes: int, durable: bool) -> None:
         state = self._table.load(key)
@@ -294,7 +300,7 @@ class ChecksummedStore(CheckedReads):
 
     def _zeros(self, key: ShardKey, block: int) -> bool:
         data = bytearray(BLOCK_BYTES)
-        self.inner.read_into(key, memoryview(data), offset_bytes=block << 12)
+        self.engine.read_into(key, memoryview(data), offset_bytes=block << 12)
         return not any(data)
 
     def _discard_blocks(self, key: ShardKey, state: KnownSums, first: int, last: int, durable: bool) -> None:
@@ -307,7 +313,7 @@ class ChecksummedStore(CheckedReads):
             zeros = sums_of_new(_NOTHING, 0, length)
             self._announce(key, first, zeros)
             try:
-                self.inner.discard(key, offset_bytes=begin, length_bytes=length, durable=durable)
+                self.engine.discard(key, offset_bytes=begin, length_bytes=length, durable=durable)
             except BaseException:
                 self._failed(key, state, begin, length)
                 raise
@@ -320,7 +326,7 @@ class ChecksummedStore(CheckedReads):
         end = offset + len(data)
         if end > state.size:
             # No caller does that. The shard is what it is then, and nothing is known of it.
-            self.inner.write(key, data, offset_bytes=offset, durable=durable)
+            self.engine.write(key, data, offset_bytes=offset, durable=durable)
             self._table.forget(key)
             return
         sums = state.sums if state.sums is not None else self._table.blank(key, state)
@@ -344,7 +350,7 @@ class ChecksummedStore(CheckedReads):
                     old[first - begin : last - begin] = data[first - offset : last - offset]
                     new[block - first_block] = sum_of(old)
         self._announce(key, first_block, new)
-        self.inner.write(key, data, offset_bytes=offset, durable=durable)
+        self.engine.write(key, data, offset_bytes=offset, durable=durable)
         sums[first_block : last_block + 1] = new
 
     def _old_block(self, key: ShardKey, state: KnownSums, block: int) -> bytearray | None:
@@ -359,9 +365,9 @@ class ChecksummedStore(CheckedReads):
             return None
         begin = block << 12
         old = bytearray(min(BLOCK_BYTES, state.size - begin))
-        count = self.inner.try_read_into(key, memoryview(old), offset_bytes=begin)
-        if count is None and self._packs is not None and self._packs.thin:
-            count = self.inner.read_into(key, memoryview(old), offset_bytes=begin)  # the write needs the block anyway
+        count = self.engine.try_read_into(key, memoryview(old), offset_bytes=begin)
+        if count is None and self._commits is not None:
+            count = self.engine.read_into(key, memoryview(old), offset_bytes=begin)  # the write needs the block anyway
         if count != len(old):
             sums[block] = 0
             return None
@@ -371,32 +377,32 @@ class ChecksummedStore(CheckedReads):
         self, key: ShardKey, data: Buffer, *, offset_bytes: int, size_bytes: int, sparse: bool, durable: bool
     ) -> None:
         how = {"offset_bytes": offset_bytes, "size_bytes": size_bytes}
-        make = partial(self.inner.create, key, data, **how, sparse=sparse, durable=durable)
+        make = partial(self.engine.create, key, data, **how, sparse=sparse, durable=durable)
         self._make_anew(key, size_bytes, durable, make, lambda: sums_of_new(memoryview(data), offset_bytes, size_bytes))
 
     def receive(self, key: ShardKey, size_bytes: int, *, sparse: bool) -> Incoming:
-        inner = self.inner.receive(key, size_bytes, sparse=sparse)
+        inner = self.engine.receive(key, size_bytes, sparse=sparse)
         return SummedIncoming(inner, size_bytes, self._table.load, partial(self._make_anew, key, size_bytes))
 
     def try_create(self, key: ShardKey, data: Buffer, offset: int, size: int) -> bool:
-        """As ``PackedStore.try_create``."""
-        packs = self._packs
-        return packs is not None and self._try_anew(
-            key, size, sums_of_new(memoryview(data), offset, size), lambda: packs.try_create(key, data, offset, size)
+        """As ``OrderedCommits.try_create``."""
+        commits = self._commits
+        return commits is not None and self._try_anew(
+            key, size, sums_of_new(memoryview(data), offset, size), lambda: commits.try_create(key, data, offset, size)
         )
 
     def try_share(self, key: ShardKey, source: ShardKey, size: int, summary: int) -> bool:
-        """As ``PackedStore.try_share``, if the source has that size and, unless it is 0, that summary.
+        """As ``OrderedCommits.try_share``, if the source has that size and, unless it is 0, that summary.
 
         No worker may be changing the source.
         """
-        packs, state = self._packs, self._states.get(source)
-        if packs is None or state is None or state.size != size:
+        commits, state = self._commits, self._states.get(source)
+        if commits is None or state is None or state.size != size:
             return False
         sums = None if state.sums is None else state.sums[:]
         if summary and (sums is None or summary_of(sums) != summary):
             return False
-        return self._try_anew(key, size, sums, lambda: packs.try_share(key, source))
+        return self._try_anew(key, size, sums, lambda: commits.try_share(key, source))
 
     def _try_anew(self, key: ShardKey, size: int, sums: array[int] | None, make: Callable[[], bool]) -> bool:
         """As ``_make_anew``, if the table's lock is free, no saved sums have to go first, and ``make()`` agrees."""
@@ -439,14 +445,14 @@ class ChecksummedStore(CheckedReads):
         self._table.hold(key)
         try:
             self._files.drop(key)
-            self.inner.remove(key)
+            self.engine.remove(key)
         finally:
             self._table.forget(key)
 
     def wipe(self) -> None:
         self._table.forget_all()
         self._staged.clear()
-        self.inner.wipe()
+        self.engine.wipe()
 
     def sync(self, keys: Iterable[ShardKey]) -> None:
         self._files.flush()
@@ -456,7 +462,7 @@ class ChecksummedStore(CheckedReads):
             moment = recent.now()  # before the look at ``changes``, so that an earlier change has ended or shows
             complete = [key for key in keys if (state := self._states.get(key)) is not None and not state.changes & 1]
         try:
-            self.inner.sync(keys)
+            self.engine.sync(keys)
             if recent is not None and recent.active:
                 recent.settled(complete, moment)
         except StoreDeviceError:
@@ -468,7 +474,7 @@ class ChecksummedStore(CheckedReads):
     def retire(self, key: ShardKey, epoch: int) -> None:
         replaces = False
         with suppress(ObjectNotFound):
-            replaces = self.inner.stale_size(key, epoch) >= 0
+            replaces = self.engine.stale_size(key, epoch) >= 0
         state = self._table.hold(key)
         try:
             if replaces:  # a power loss may leave either version under that name, so it gets no checksums
@@ -476,7 +482,7 @@ class ChecksummedStore(CheckedReads):
                 self._files.drop(key, epoch)
                 self._files.flush()
                 self._table.flush_data([key])
-                self.inner.retire(key, epoch)
+                self.engine.retire(key, epoch)
                 return
             with self._table.lock:
                 if state is None or state.saved:
@@ -486,7 +492,7 @@ class ChecksummedStore(CheckedReads):
                     self._table.flush_data([key])  # a later flush of the write cache does not find a stale shard
                     if state.sums is not None:
                         self._files.save(key, Saved(state.size, state.sums, self._table.modified_ns(key)), epoch)
-            self.inner.retire(key, epoch)
+            self.engine.retire(key, epoch)
         except StoreError:
             self._files.drop(key, epoch)
             raise
@@ -494,15 +500,15 @@ class ChecksummedStore(CheckedReads):
             self._table.forget(key)
 
     def revive(self, key: ShardKey, epoch: int) -> None:
-        if not self.inner.exists(key):
+        if not self.engine.exists(key):
             with self._table.lock:
                 self._table.forget(key)
                 # The version stays where it is, but changes of the live shard may show in it.
                 self._files.move(key, epoch, None)
-        self.inner.revive(key, epoch)
+        self.engine.revive(key, epoch)
 
     def purge_stale(self) -> None:
-        self.inner.purge_stale()
+        self.engine.purge_stale()
         self._files.drop_stale()
 
     # ---- rest
@@ -510,7 +516,7 @@ class ChecksummedStore(CheckedReads):
     def upkeep(self) -> None:
         try:
             self._table.rest_idle()
-            self.inner.upkeep()
+            self.engine.upkeep()
             if self._recent is not None:
                 self._recent.turn()
         finally:
@@ -519,6 +525,6 @@ class ChecksummedStore(CheckedReads):
     def close(self) -> None:
         self._closed.set()
         self._table.rest_all()
-        self.inner.close()
+        self.engine.close()
         if self._recent is not None:
             self._recent.close()

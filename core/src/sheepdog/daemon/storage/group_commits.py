@@ -7,11 +7,11 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from sheepdog.contracts.services import Clock, Executor
-from sheepdog.contracts.store import ObjectStore, ShardKey
+from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.runtime.spawner import AsyncFunction
 from sheepdog.daemon.storage.gathering import Gathering
-from sheepdog.daemon.storage.small_writes import files_to_flush
+from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.model.ids import TYPE_BITS
 
 FLUSH_THREADS = 4  # for the files of one group commit
@@ -25,7 +25,7 @@ class GroupCommits:
 
     def __init__(
         self,
-        store: Callable[[], ObjectStore],
+        store: Callable[[], LocalStore],
         before: Callable[[bool], None],
         failed: Callable[[Exception], int],
         executor: Executor,
@@ -73,7 +73,7 @@ class GroupCommits:
         created: list[tuple[Exception | None, Any]] = []
         keys, store = tuple(dict.fromkeys(written)), self._store()
         # A few threads: their flushes of different files ride on the same commit of the file system.
-        count = 1 if len(keys) < 3 else max(1, min(FLUSH_THREADS, (files_to_flush(store, keys) + 1) // 2))
+        count = 1 if len(keys) < 3 else max(1, min(FLUSH_THREADS, (store.files_to_flush(keys) + 1) // 2))
         results: list[int] = []
 
         def finished(error: Exception | None, _: object) -> None:

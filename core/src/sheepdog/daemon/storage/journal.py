@@ -1,6 +1,6 @@
 """The write journal (``-j``): what makes small writes durable with one sequential write for all that are waiting.
 
-A ``JournaledStore`` stands in front of the real store. Every change is applied to the page cache and appended to the
+``write_log`` uses the journal for the local store. Every change is applied to the page cache and appended to the
 journal; it is durable when its entry is. Entries of concurrent changes leave in one ``O_DSYNC`` write (group commit):
 the first who wants to be sure writes for all. When one of the two files is full the other one takes over, and a
 thread flushes the shards named in the full one, then empties it; a writer that needs it sooner waits.

@@ -20,17 +20,15 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 
 from sheepdog.contracts.store import ObjectStore, ShardKey, Staged
-from sheepdog.daemon.storage.damage import StoreDamaged
 from sheepdog.daemon.storage.direct_appends import PAGE_BYTES, DirectAppender
 from sheepdog.daemon.storage.log_ends import LogDamaged, LogEnds
-from sheepdog.daemon.storage.packs.store import PackedStore
-from sheepdog.daemon.storage.store_wrapper import layer_of
 from sheepdog.daemon.storage.strip_memory import StripChange, StripMemory
 from sheepdog.errors import (
     ConfigError,
     InvalidParameters,
     ObjectNotFound,
     ProtocolError,
+    StoreDamaged,
     StoreDeviceError,
     StoreError,
     StoreFull,
@@ -252,6 +250,7 @@ def replay(
     name: str = JOURNAL,
     left: Left | None = None,
     ends: LogEnds | None = None,
+    sparse: bool = False,
 ) -> int:
     """The store has, on stable storage, what the journal in ``directory`` says; returns how many entries were applied.
 
@@ -260,6 +259,7 @@ def replay(
 
     :param block_size_shift: of volumes whose inode says none; the original did not note the size of what it created.
     :param left: is filled with what the next journal has to know.
+    :param sparse: all shards are created sparse, as in a thin cluster.
     :raises ConfigError: the journal cannot be read, or the disks have no space for it.
     :raises LogDamaged: as ``read_entries``.
     """
@@ -267,7 +267,7 @@ def replay(
     if not entries:
         return 0
     try:
-        return _replay_entries(entries, store, block_size_shift, left)
+        return _replay_entries(entries, _Replay(store, block_size_shift, sparse), left)
     except (struct.error, InvalidParameters, ProtocolError) as error:
         raise ConfigError(
             f"the journal in {directory} has an invalid entry ({error}); to discard the most recent writes, remove "
@@ -308,7 +308,7 @@ def read_entries(directory: str, name: str, ends: LogEnds | None, left: Left | N
     return [entry for file in files for entry in file[2]]
 
 
-def _replay_entries(entries: list[JournalEntry], store: ObjectStore, block_size_shift: int, left: Left | None) -> int:
+def _replay_entries(entries: list[JournalEntry], replay: _Replay, left: Left | None) -> int:
     if left is not None:
         left.number = max(left.number, *(entry.number for entry in entries), 0)
         for entry in entries:
@@ -317,7 +317,7 @@ def _replay_entries(entries: list[JournalEntry], store: ObjectStore, block_size_
         left.strips.drop_complete_exchanges()  # their files may have got other contents since
     records = left.strips.records.values() if left is not None else ()
     kept = [(record.key, record.exchange.old) for record in records if record.exchange is not None]
-    return _Replay(store, block_size_shift).run(entries, kept)
+    return replay.run(entries, kept)
 
 
 def _contents(fd: int, size: int) -> mmap.mmap:
@@ -350,13 +350,12 @@ _REPLAYED = frozenset({JournalKind.STORE, JournalKind.REMOVE, JournalKind.UNDO, 
 class _Replay:
     """Applies entries to a store."""
 
-    def __init__(self, store: ObjectStore, block_size_shift: int) -> None:
+    def __init__(self, store: ObjectStore, block_size_shift: int, sparse: bool) -> None:
         self._store = store
         self._shift = block_size_shift
         self._strips: dict[int, int] = {}
         self._missing = 0
-        packs = layer_of(store, PackedStore)
-        self._thin = packs is not None and packs.thin
+        self._sparse = sparse
 
     def run(self, entries: Sequence[JournalEntry], kept: Iterable[tuple[ShardKey, int]] = ()) -> int:
         """:param kept: contents that may be put back later."""
@@ -454,7 +453,7 @@ class _Replay:
             store.write(key, entry.data, offset_bytes=entry.offset, durable=False)
         else:
             size = max(self._size(key, entry), entry.offset + len(entry.data))
-            sparse = self._thin or is_sparse(key.oid)
+            sparse = self._sparse or is_sparse(key.oid)
             store.create(key, entry.data, offset_bytes=entry.offset, size_bytes=size, sparse=sparse, durable=False)
 
     def _share(self, key: ShardKey, source: ShardKey) -> None:

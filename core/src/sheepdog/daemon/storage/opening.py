@@ -1,6 +1,6 @@
-"""The stores that a process opens on its disks, each behind checksums and a journal or log.
+"""Opens the local store of a process: its engine, its checksums, and a journal or a log of small writes.
 
-What a crash left is brought into the first one before anybody reads it: the log of small writes, then the journal,
+The first store gets what a crash left before it serves a read: the log of small writes, then the journal,
 which may be of a former run with other options. Only then does a new journal or log begin.
 """
 
@@ -9,29 +9,31 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import partial
 from typing import TypeAlias
 
 from sheepdog.contracts.store import ObjectStore, StoreOptions
+from sheepdog.contracts.store_interfaces import OrderedCommits
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.storage import crash_sums, journal_files
 from sheepdog.daemon.storage.block_sums import IN_C
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.checksums import ChecksummedStore
+from sheepdog.daemon.storage.checksums import Checksums
 from sheepdog.daemon.storage.journal import DEFAULT_SHIFT, Journal
 from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, Left, file_paths, left_journal
-from sheepdog.daemon.storage.journaled_store import JournaledStore
+from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.log_ends import LogDamaged, LogEnds
-from sheepdog.daemon.storage.packs.store import PackedStore
 from sheepdog.daemon.storage.recent_sums import RecentSums
-from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWriteStore
+from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.storedir import StoreDirectory, same_device, usable_disks
 from sheepdog.errors import ConfigError, ShardCorrupt
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 from sheepdog.model.limits import NODE_DISKS_MAX
 from sheepdog.model.node import NodeId, VnodeMode
+from sheepdog.model.stores import CLASSIC_STORES, PACKS_STORE
 from sheepdog.toolkit.directories import remove_path
-from sheepdog.toolkit.filestore.store import FileStore
+from sheepdog.toolkit.filestore.disk import had_packs, has_packs
 
 logger = logging.getLogger(__name__)
 
@@ -39,9 +41,7 @@ OpenPlugin: TypeAlias = Callable[[str, StoreOptions], ObjectStore]
 
 
 class LocalStores:
-    """Of a process that is no gateway."""
-
-    _packs: PackedStore | None = None
+    """Opens the stores of a process that is no gateway: the first one at the start, and another one at a format."""
 
     def __init__(
         self,
@@ -74,47 +74,52 @@ class LocalStores:
         self._open_plugin = open_plugin
         self._reserved_bytes = storedir.reserved_bytes
         self._durable = not config.nosync or config.journal is not None
-        self._thin = disk_config is not None and bool(disk_config.flags & ClusterFlag.THIN)
+        thin = disk_config is not None and bool(disk_config.flags & ClusterFlag.THIN)
         self._checksum_files = files = ChecksumFiles(
             config.base,
             durable=self._durable,
             started_ns=started_ns,
-            used_elsewhere=(lambda: None) if self._thin else small_writes.give_up,  # no other program reads packs
+            used_elsewhere=(lambda: None) if thin else small_writes.give_up,  # no other program reads packs
         )
         storedir.config_follows = files.config_follows
         storedir.config_written = files.config_written
         self._recent = RecentSums(config.base, files.run, files.previous_run)
         self.corrupt: list[ShardCorrupt] = []
         """The shards that have lost acknowledged writes with a damaged log."""
-        inner = self._checksummed(store_name, replacing=disk_config is None or not disk_config.ctime)
+        replacing = disk_config is None or not disk_config.ctime
+        store = self._open(store_name, replacing=replacing)
+        if self._needs_packs(store_name, thin=thin, replacing=replacing):
+            store.convert(self._open_packs(store.engine, replacing=replacing, converting=not thin))
+        checksums, engine = store.checksums, store.commits
+        assert checksums is not None, "every store of a process has checksums"
         self._journal_ends = LogEnds(_journal_directory(config), JOURNAL, self._is_thin)
         small_writes.ends.wanted = lambda: small_writes.synced and self._is_thin()
         shift = disk_config.block_size_shift if disk_config is not None else 0
-        replay = partial(self._replay, config, inner, shift, mark)
-        if self._packs is not None and self._packs.thin:
-            with self._packs.replaying():
-                self._packs.integrity.repairing(partial(self._restore_sums, config, inner, self._packs))
-                self._journal: Journal | None = self._packs.integrity.repairing(replay)
+        replay = partial(self._replay, config, store, shift, mark)
+        if engine is not None:
+            with engine.replaying():
+                engine.integrity.repairing(partial(self._restore_sums, config, checksums, engine))
+                self._journal: Journal | None = engine.integrity.repairing(replay)
         else:
-            inner.distrust = True
+            checksums.distrust = True
             self._journal = replay()
-            inner.distrust = False
+            checksums.distrust = False
         self._recent.remove_left()
         if self._journal is None:
             small_writes.begin()
         else:
             small_writes.remove()
-        self.first = self._in_front(inner)
+        self.first = self._with_log(store)
 
     @property
     def has_lost(self) -> bool:
         """Damage may have cost shards that recovery has not brought back yet."""
-        return self._packs is not None and self._packs.integrity.has_lost
+        return self.first.integrity is not None and self.first.integrity.has_lost
 
     def _is_thin(self) -> bool:
-        return self._packs is not None and self._packs.thin
+        return self._latest.commits is not None
 
-    def _restore_sums(self, config: SheepConfig, store: ChecksummedStore, packs: PackedStore) -> None:
+    def _restore_sums(self, config: SheepConfig, checksums: Checksums, engine: OrderedCommits) -> None:
         """The shards that were busy at a crash have checksums. Those that a damaged log has left outdated fail them."""
         logs = [(config.base, SMALL_WRITES, self._small_writes.ends)]
         if config.journal is None or not config.journal.skip:
@@ -127,44 +132,60 @@ class LocalStores:
                 damaged[directory, name, ends] = str(error)
         left = self._recent.left()
         if not damaged:
-            crash_sums.restore(store, packs, left)
+            crash_sums.restore(checksums, engine, left)
             return
-        self.corrupt = crash_sums.distrust(store, packs, left)
+        self.corrupt = crash_sums.distrust(checksums, engine, left)
         for (directory, name, ends), reason in damaged.items():
             logger.error("%s; the node does not replay this log, and other hosts repair what it had", reason)
-            packs.integrity.keep(reason, file_paths(directory, name))
+            engine.integrity.keep(reason, file_paths(directory, name))
             ends.emptying((0, 1), ends.highest)
             for path in file_paths(directory, name):
                 remove_path(path)
 
     def _replay(
-        self, config: SheepConfig, store: ChecksummedStore, shift: int, mark: Callable[[Iterable[int]], None]
+        self, config: SheepConfig, store: LocalStore, shift: int, mark: Callable[[Iterable[int]], None]
     ) -> Journal | None:
-        small_writes = self._small_writes
-        small_writes.replay(store, block_size_shift=shift)
-        if self._is_thin():
+        small_writes, thin = self._small_writes, self._is_thin()
+        small_writes.replay(store, block_size_shift=shift, sparse=thin)
+        if thin:
             mark(sorted(small_writes.left.tail))
         left, ends = Left(strips=small_writes.left.strips), self._journal_ends
-        return start_journal(config, store, block_size_shift=shift, left=left, leaving=small_writes.begin, ends=ends)
+        return start_journal(
+            config, store, block_size_shift=shift, left=left, leaving=small_writes.begin, ends=ends, sparse=thin
+        )
 
-    def _checksummed(self, name: str, *, replacing: bool) -> ChecksummedStore:
-        options = StoreOptions(self._disks, self._direct_io, replacing, self._node, self._reserved_bytes)
-        store = self._open_plugin(name, options)
-        self._packs = None
-        if type(store) is FileStore:  # a subclass may store other bytes than it is given
-            thin = self._thin and not replacing
-            store = self._packs = PackedStore(store, durable=self._durable, direct=self._direct_io, thin=thin)
-        return ChecksummedStore(store, self._checksum_files, recent=self._recent if self._durable else None)
+    def _needs_packs(self, name: str, *, thin: bool, replacing: bool) -> bool:
+        """Whether the packs take over from the named store at the start.
 
-    def _in_front(self, inner: ObjectStore) -> ObjectStore:
-        if self._journal is None:
-            return SmallWriteStore(inner, self._small_writes)
-        return JournaledStore(inner, self._journal)
+        Release 1.2 kept the shards of every plain ``FileStore`` in packs, so the disks decide for other plugins.
+        """
+        found = any(has_packs(path) or (thin and had_packs(path)) for path in self._disks)
+        return thin or found if name in CLASSIC_STORES else found and not replacing and name != PACKS_STORE
 
-    def make(self, name: str, disks: tuple[str, ...] = ()) -> ObjectStore:
-        """Another store on ``disks``, by default the same ones. The one before is closed by now, or will be."""
+    def _options(self, replacing: bool) -> StoreOptions:
+        return StoreOptions(self._disks, self._direct_io, replacing, self._node, self._reserved_bytes, self._durable)
+
+    def _open(self, name: str, *, replacing: bool) -> LocalStore:
+        engine = self._open_plugin(name, self._options(replacing))
+        recent = self._recent if self._durable else None
+        self._latest = LocalStore(engine, Checksums(engine, self._checksum_files, recent=recent))
+        return self._latest
+
+    def _open_packs(self, former: ObjectStore, *, replacing: bool, converting: bool) -> ObjectStore:
+        return self._open_plugin(PACKS_STORE, replace(self._options(replacing), former=former, converting=converting))
+
+    def _with_log(self, store: LocalStore) -> LocalStore:
+        journal = self._journal
+        return store.with_small_writes(self._small_writes) if journal is None else store.with_journal(journal)
+
+    def make(self, name: str, disks: tuple[str, ...] = ()) -> LocalStore:
+        """Opens another store on ``disks``, by default the same ones. The caller closes the one before."""
         self._disks = disks or self._disks
-        return self._in_front(self._checksummed(name, replacing=True))
+        return self._with_log(self._open(name, replacing=True))
+
+    def open_packs(self, former: ObjectStore) -> ObjectStore:
+        """Opens the engine that takes over from ``former`` when the cluster becomes thin."""
+        return self._open_packs(former, replacing=False, converting=True)
 
     def finish(self, store: ObjectStore) -> None:
         """A clean end: ``store``, which is in use, has everything and is closed."""
@@ -186,6 +207,7 @@ def start_journal(
     left: Left | None = None,
     leaving: Callable[[Left], None] | None = None,
     ends: LogEnds | None = None,
+    sparse: bool = False,
 ) -> Journal | None:
     """What a crash left in the journal is in the store, and an empty journal is ready if ``config`` asks for one.
 
@@ -208,7 +230,7 @@ def start_journal(
             logger.warning("the journal in %s is not replayed", directory)
         else:
             shift = block_size_shift or DEFAULT_SHIFT
-            journal_files.replay(directory, store, block_size_shift=shift, left=left, ends=ends)
+            journal_files.replay(directory, store, block_size_shift=shift, left=left, ends=ends, sparse=sparse)
     if options is not None:
         return Journal(directory, options.size_bytes, left=left, ends=ends)
     if ends is not None and left_journal(directory):

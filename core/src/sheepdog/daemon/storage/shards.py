@@ -15,23 +15,18 @@ from functools import partial
 from typing import Any
 
 from sheepdog.contracts.services import Clock, Executor
-from sheepdog.contracts.store import REPLICA, Buffer, ObjectStore, ShardKey, Staged
+from sheepdog.contracts.store import REPLICA, Buffer, ShardKey, Staged
 from sheepdog.daemon.runtime.executor import ThreadExecutor
 from sheepdog.daemon.runtime.outbox import Outbox
 from sheepdog.daemon.runtime.spawner import AsyncFunction
 from sheepdog.daemon.runtime.unexpected import failure_result
-from sheepdog.daemon.storage.checked_reads import checked_reads_of
-from sheepdog.daemon.storage.damage import StoreDamaged
 from sheepdog.daemon.storage.gathering import Gathering
 from sheepdog.daemon.storage.group_commits import Done as Done
 from sheepdog.daemon.storage.group_commits import GroupCommits, Work
-from sheepdog.daemon.storage.journaled_store import JournaledStore
-from sheepdog.daemon.storage.packs.disks import Lineage
-from sheepdog.daemon.storage.packs.store import PackedStore
-from sheepdog.daemon.storage.small_writes import SmallWriteStore, direct_way
-from sheepdog.daemon.storage.store_wrapper import layer_of
+from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.strip_memory import StripChange
-from sheepdog.errors import RequestError, ShardCorrupt, SheepdogError, StoreDeviceError, StoreError
+from sheepdog.daemon.storage.write_log import StripLog
+from sheepdog.errors import RequestError, ShardCorrupt, SheepdogError, StoreDamaged, StoreDeviceError, StoreError
 from sheepdog.model.ids import is_data
 from sheepdog.toolkit import huge_pages
 from sheepdog.toolkit.filestore.open_files import SMALL_READ_BYTES_MAX, Look
@@ -54,7 +49,7 @@ class Shards:
 
     def __init__(
         self,
-        store: ObjectStore,
+        store: LocalStore,
         executor: Executor,
         outbox: Outbox,
         clock: Clock,
@@ -62,16 +57,15 @@ class Shards:
         *,
         durable: bool,
         direct: bool = False,
-        lineage: Lineage | None = None,
         device_failed: Callable[[StoreDeviceError], bool],
     ) -> None:
         """
         :param durable: answers to writes mean that the bytes survive power loss.
         :param direct: the store writes past the page cache, so that no write to a data object may run inline.
-        :param lineage: for a store that can share blocks.
         :param device_failed: told of each disk error; says whether the sheep still has a disk: a retry can help then.
         """
-        self._lineage = lineage
+        self.replaced: Callable[[], None] = _nothing
+        """Called when the store, or its engine, is another one."""
         self.durable = durable
         self.replace(store)
         self._executor = executor
@@ -105,18 +99,18 @@ class Shards:
         self.in_repair: Callable[[ShardKey], bool] = lambda _: False
         """Whether the shard is corrupt, and another node may still replace it."""
 
-    def replace(self, store: ObjectStore) -> None:
-        """Another store takes over (format). Work under way still ends on the old one."""
+    def replace(self, store: LocalStore) -> None:
+        """Another store or engine takes over (format, conversion). Work under way still ends on the old one."""
         self.store = store
-        self._packs = layer_of(store, PackedStore)
-        if self._lineage is not None and self._packs is not None:
-            self._packs.follow(self._lineage)
-        self._write_copy = direct_way(store)
-        self._checked = checked_reads_of(store)
-        self._journaled = store if isinstance(store, JournaledStore) else None
-        self._logged = store if self.durable and isinstance(store, SmallWriteStore) else None
+        self._engine = store.commits
+        self._checksums = checksums = store.checksums
+        self._journaled = store.log
+        small = store.small_writes
+        self._write_copy = checksums.write_blocks if checksums and small and not small.logs_replicas else None
+        self._logged = small if self.durable else None
         if self._logged is not None:
             self._logged.flush_marks_with(lambda: self.before_flush())
+        self.replaced()
 
     def busy(self, key: ShardKey) -> bool:
         """A worker is changing this shard."""
@@ -189,7 +183,7 @@ class Shards:
         So checksums, names and errors are checked in one place: after a failure, the read goes to a worker thread.
         """
         ring = self._ring
-        checked = self._checked
+        checked = self._checksums
         place = None if ring is None or checked is None else checked.file_to_prefetch(key, offset, len(buffer))
         if ring is None or place is None:
             return False
@@ -300,15 +294,17 @@ class Shards:
             return Result.NETWORK_ERROR
         self.created(key)
         self._commits.hurry()
-        if not sparse or self._logged is None or key in self._lanes or (only_new and not self.lacks(key)):
+        if not sparse or self._logged is None or self._checksums is None:
+            return None
+        if key in self._lanes or (only_new and not self.lacks(key)):
             return None
         try:
-            made = self._logged.try_create(key, data, offset, size)
+            made = self._logged.try_create(self._checksums, key, data, offset, size)
         except Exception as error:
             return self._failed(error)
-        if self._packs is not None and self._packs.reclaim_wanted and not self._reclaiming:
+        if self._engine is not None and self._engine.reclaim_wanted and not self._reclaiming:
             self._reclaiming = True
-            self._submit(self._packs.reclaim, self._reclaimed)
+            self._submit(self._engine.reclaim, self._reclaimed)
         return 0 if made else None
 
     def _reclaimed(self, result: int, _: object) -> None:
@@ -340,17 +336,17 @@ class Shards:
 
         :param summary: that the source must have, or 0.
         """
-        if self._logged is None or key in self._lanes or source in self._lanes:
+        if self._logged is None or self._checksums is None or key in self._lanes or source in self._lanes:
             return False
         self._commits.hurry()
         try:
-            return self._logged.try_share(key, source, size, summary)
+            return self._logged.try_share(self._checksums, key, source, size, summary)
         except StoreError:
             return False  # the worker thread meets it again
 
     def summary(self, key: ShardKey, done: Done) -> None:
         """``done(SUCCESS, summary)``, at once if the shard's checksums are in memory."""
-        found = None if self._checked is None else self._checked.try_summary(key)
+        found = None if self._checksums is None else self._checksums.try_summary(key)
         if found is None:
             self._submit(partial(self.store.summary, key), done)
         else:
@@ -358,7 +354,7 @@ class Shards:
 
     def lacks(self, key: ShardKey) -> bool:
         """True if there is certainly no such shard. Never waits; False proves nothing."""
-        return self._packs is not None and key not in self._lanes and self._packs.lacks(key)
+        return self._engine is not None and key not in self._lanes and self._engine.lacks(key)
 
     def create_from(self, key: ShardKey, content: Callable[[], Buffer], sparse: bool, done: Done) -> None:
         """As ``create``, with all the bytes that ``content()`` returns on a worker thread."""
@@ -378,7 +374,7 @@ class Shards:
     @property
     def creates_in_groups(self) -> bool:
         """Whether ``create_in_group`` may be used: a new shard is atomic even before it is flushed."""
-        return self.durable and self._packs is not None and self._packs.thin
+        return self.durable and self._engine is not None
 
     def create_in_group(self, key: ShardKey, work: Work, done: Done) -> None:
         """``work()`` creates the shard, quickly and without a flush. It shares the next group commit and its thread.
@@ -518,8 +514,8 @@ class Shards:
 
         Nobody need have the shard's lane. Trouble comes up again, and is reported, by whoever writes in place then.
         """
-        store, durable = self._journaled, self.durable
-        if store is None:
+        store, durable = self.store, self.durable
+        if store.log is None:
             done(None)
             return
 
@@ -599,7 +595,7 @@ class Shards:
 
         self._executor.submit(partial(self._write_strips, store, changes), partial(self._strips_written, batch))
 
-    def _write_strips(self, store: JournaledStore, changes: list[StripChange]) -> list[StoreError | None]:
+    def _write_strips(self, store: StripLog, changes: list[StripChange]) -> list[StoreError | None]:
         if self.durable:
             self.before_flush()
         return store.write_strips(changes)

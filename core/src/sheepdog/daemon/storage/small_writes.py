@@ -35,18 +35,15 @@ from functools import partial
 from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import REPLICA, Buffer, ObjectStore, ShardKey
 from sheepdog.daemon.storage import journal_files
-from sheepdog.daemon.storage.checksums import ChecksummedStore
+from sheepdog.daemon.storage.checksums import Checksums
 from sheepdog.daemon.storage.journal import DEFAULT_SHIFT, Journal
 from sheepdog.daemon.storage.journal_files import SMALL_WRITES, Left, file_paths, left_journal
-from sheepdog.daemon.storage.journaled_store import JournaledStore
 from sheepdog.daemon.storage.log_ends import LogEnds
-from sheepdog.daemon.storage.packs.store import PackedStore
-from sheepdog.daemon.storage.store_wrapper import layer_of
 from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemory
 from sheepdog.daemon.storage.summed_incoming import WrappedIncoming
+from sheepdog.daemon.storage.write_log import StripLog
 from sheepdog.errors import ConfigError, StoreError
 from sheepdog.model.journal_entry import JournalKind, entry_bytes
-from sheepdog.toolkit.filestore.open_files import Look
 
 logger = logging.getLogger(__name__)
 
@@ -78,15 +75,16 @@ class SmallWriteLog:
         self.left = Left()
         self.ends = LogEnds(directory, SMALL_WRITES)
 
-    def replay(self, store: ObjectStore, *, block_size_shift: int) -> None:
+    def replay(self, store: ObjectStore, *, block_size_shift: int, sparse: bool = False) -> None:
         """What a crash left is in the store, and in ``left``.
 
         :raises ConfigError: it cannot be read, or there is no space.
         """
         self.left, shift = Left(), block_size_shift or DEFAULT_SHIFT
         journal_files.replay(
-            self._directory, store, block_size_shift=shift, name=SMALL_WRITES, left=self.left, ends=self.ends
-        )
+            self._directory, store, block_size_shift=shift, name=SMALL_WRITES, left=self.left, ends=self.ends,
+            sparse=sparse,
+        )  # fmt: skip
 
     def begin(self, left: Left | None = None) -> None:
         """What was left, here or (``left``) in a journal for everything, is in the new log, if it is anything.
@@ -162,18 +160,24 @@ class SmallWriteLog:
             self._made.finish()
 
 
-class SmallWriteStore(JournaledStore):
-    """A store with a journal of its strips and of small writes to its whole copies."""
+class SmallWrites(StripLog):
+    """Logs the changes of erasure-coded shards, and small changes of replicas."""
 
-    def __init__(self, inner: ObjectStore, log: SmallWriteLog) -> None:
-        super().__init__(inner, log)
-        self.try_read_into = inner.try_read_into  # type: ignore[method-assign]  # saves a call per read
+    def __init__(self, checked: Checksums | ObjectStore, engine: ObjectStore, log: SmallWriteLog) -> None:
+        super().__init__(checked, engine, log)
         self._past_lock = threading.Lock()  # held for moments
         self._past_log: dict[ShardKey, object] = {}
-        """Whole copies changed past the log since they were flushed, with what tells one change from the next."""
+        """The replicas with changes that are neither logged nor flushed, each with a token of its last change."""
         self._log = log
-        self._packs = layer_of(inner, PackedStore)
-        self._checked = inner if isinstance(inner, ChecksummedStore) else None
+
+    @property
+    def logs_replicas(self) -> bool:
+        """Whether writes to replicas are logged. If not, a caller may pass them straight to the checksums."""
+        return self._log.of_copies
+
+    def count_unlogged(self, keys: Sequence[ShardKey]) -> int:
+        """How many of these replicas have changes that only a flush of their own makes durable."""
+        return len(self._past_log.keys() & keys)
 
     def flush_marks_with(self, flush_marks: Callable[[], None]) -> None:
         """``sync`` calls this whenever the log cannot stand in for the marks."""
@@ -184,9 +188,9 @@ class SmallWriteStore(JournaledStore):
         super()._flush(keys)
 
     def _void(self, key: ShardKey, *, gone: bool = False) -> None:
-        """Nothing journaled of the shard is replayed over what comes now.
+        """Makes sure that no earlier entry of the shard is replayed over the next change.
 
-        :param gone: nor is the last change of it taken back.
+        :param gone: its last change cannot be rolled back any more either.
         """
         journal = self._log.made
         if journal is None or journal.failed:
@@ -194,7 +198,7 @@ class SmallWriteStore(JournaledStore):
         number = journal.drop_strip(key) if gone else 0
         if journal.mentions(key):
             if self._log.synced:
-                self.inner.sync([key])
+                self._checked.sync([key])
             journal.forget(key)
         elif not number:
             return
@@ -205,7 +209,7 @@ class SmallWriteStore(JournaledStore):
     def create(
         self, key: ShardKey, data: Buffer, *, offset_bytes: int, size_bytes: int, sparse: bool, durable: bool
     ) -> None:
-        make = partial(self.inner.create, key, data, offset_bytes=offset_bytes, size_bytes=size_bytes, sparse=sparse)
+        make = partial(self._checked.create, key, data, offset_bytes=offset_bytes, size_bytes=size_bytes, sparse=sparse)
         journal = self._journal_for_new(key) if sparse and len(data) <= COPY_BYTES_MAX else None
         if journal is None:
             self._make_anew(key, make, durable=durable)
@@ -230,38 +234,34 @@ class SmallWriteStore(JournaledStore):
             journal.applied(entry)
         self._logged(key, entry, durable=durable)
 
-    def try_create(self, key: ShardKey, data: Buffer, offset: int, size: int) -> bool:
-        """As ``PackedStore.try_create``. The creation is logged."""
+    def try_create(self, checksums: Checksums, key: ShardKey, data: Buffer, offset: int, size: int) -> bool:
+        """As ``Checksums.try_create``. The creation is logged."""
         journal = self._log.made if len(data) <= COPY_BYTES_MAX and self._logs_new(key) else None
         if journal is None or journal.patches(key):
             return False
-        if self._checked is None or not self._checked.try_create(key, data, offset, size):
+        if not checksums.try_create(key, data, offset, size):
             return False
         if not journal.add(JournalKind.STORE, key, bytes(data), offset=offset, create=True, size_bytes=size):
             self._note_past(key)
         return True
 
-    def try_share(self, key: ShardKey, source: ShardKey, size: int, summary: int) -> bool:
-        """As ``ChecksummedStore.try_share``. The creation is logged."""
+    def try_share(self, checksums: Checksums, key: ShardKey, source: ShardKey, size: int, summary: int) -> bool:
+        """As ``Checksums.try_share``. The creation is logged."""
         journal = self._log.made if source not in self._past_log and self._logs_new(key) else None
         if journal is None or journal.mentions(key):
             return False
-        if self._checked is None or not self._checked.try_share(key, source, size, summary):
+        if not checksums.try_share(key, source, size, summary):
             return False
         if not journal.add(JournalKind.SHARE, key, offset=source[0]):
             self._note_past(key)
         return True
 
     def _logs_new(self, key: ShardKey) -> bool:
-        return self._thin and self._log.of_copies and key.index == REPLICA
+        return self._commits is not None and self._log.of_copies and key.index == REPLICA
 
     def _journal_for_new(self, key: ShardKey) -> Journal | None:
         """The log, if it can make the creation of this shard durable."""
         return self._log.get(for_copies=True) if self._logs_new(key) else None
-
-    @property
-    def _thin(self) -> bool:
-        return self._packs is not None and self._packs.thin
 
     def _logged(self, key: ShardKey, entry: int, *, durable: bool) -> None:
         """:param entry: the number of the change in the log, 0 if that has failed."""
@@ -272,20 +272,26 @@ class SmallWriteStore(JournaledStore):
 
     def receive(self, key: ShardKey, size_bytes: int, *, sparse: bool) -> Incoming:
         def finish(*, durable: bool) -> None:
-            source, packs = incoming.source, self._packs
+            source, engine = incoming.source, self._commits
             journal = None if source is None or source in self._past_log else self._journal_for_new(key)
-            if journal is None or source is None or not (packs and packs.can_share(key, source) and packs.is_new(key)):
+            if (
+                journal is None
+                or source is None
+                or not (engine and engine.can_share(key, source) and engine.is_new(key))
+            ):
                 self._make_anew(key, incoming.inner.finish, durable=durable)
                 return
             self._void(key)
             incoming.inner.finish(durable=False)
             self._logged(key, journal.add(JournalKind.SHARE, key, offset=source.oid), durable=durable)
 
-        incoming = WrappedIncoming(self.inner.receive(key, size_bytes, sparse=sparse), finish)
+        incoming = WrappedIncoming(self._checked.receive(key, size_bytes, sparse=sparse), finish)
         return incoming
 
     def _make_anew(self, key: ShardKey, make: Callable[..., None], *, durable: bool) -> None:
-        if key.index != REPLICA or self._thin:  # the commit of another shard can make a thin one durable at any moment
+        if (
+            key.index != REPLICA or self._commits is not None
+        ):  # the commit of another shard can make a thin one durable at any moment
             self._void(key, gone=True)
         make(durable=durable)
         if key.index == REPLICA and not durable:
@@ -293,15 +299,15 @@ class SmallWriteStore(JournaledStore):
         self._forget_copy(key)
 
     def _note_past(self, key: ShardKey) -> None:
-        """The shard was changed past the log. After the change: of a flush meanwhile nobody knows what it found."""
+        """Records a change that is not logged. Called after it, because a flush meanwhile may not include it."""
         if self._log.of_copies:
             with self._past_lock:
                 self._past_log[key] = object()
 
     def _forget_copy(self, key: ShardKey) -> None:
-        """A whole copy has become another one, or is gone: nothing logged of the former one is replayed.
+        """Voids the entries of a replica that has been replaced or removed.
 
-        Not earlier: until then, changes that were acknowledged may be nowhere but in the log.
+        Not earlier: until then, the log may have the only copy of acknowledged changes.
         """
         journal = self._log.made
         if key.index == REPLICA and journal is not None and journal.mentions(key):
@@ -311,22 +317,22 @@ class SmallWriteStore(JournaledStore):
     def write(self, key: ShardKey, data: Buffer, *, offset_bytes: int, durable: bool) -> None:
         if key.index != REPLICA:
             self._void(key)
-            self.inner.write(key, data, offset_bytes=offset_bytes, durable=durable)
+            self._checked.write(key, data, offset_bytes=offset_bytes, durable=durable)
             return
         journal = self._log.get(for_copies=True) if self._log.of_copies else None
         logged = journal is not None and journal.mentions(key)
         if journal is not None and len(data) <= (REDO_BYTES_MAX if logged else COPY_BYTES_MAX):
             # Past the log, what follows logged changes costs a flush of the copy and a note that the log forgets it.
-            self.inner.write(key, data, offset_bytes=offset_bytes, durable=False)
+            self._checked.write(key, data, offset_bytes=offset_bytes, durable=False)
             self._logged(key, journal.add(JournalKind.STORE, key, bytes(data), offset=offset_bytes), durable=durable)
             return
-        self.inner.write(key, data, offset_bytes=offset_bytes, durable=durable and not logged)
+        self._checked.write(key, data, offset_bytes=offset_bytes, durable=durable and not logged)
         self._changed_past(key, logged=logged, durable=durable)
 
     def _changed_past(self, key: ShardKey, *, logged: bool, durable: bool) -> None:
-        """A whole copy was changed past the log, which has older changes of it if it was ``logged``."""
+        """Follows a change of a replica that is not logged. :param logged: the log has older changes of it."""
         if logged:
-            self.inner.sync((key,))  # with what was logged, which is not to be replayed over these bytes
+            self._checked.sync((key,))  # with what was logged, which is not to be replayed over these bytes
             self._forget_copy(key)
         elif not durable:
             self._note_past(key)
@@ -336,17 +342,19 @@ class SmallWriteStore(JournaledStore):
         logged = key.index == REPLICA and journal is not None and journal.mentions(key)
         if key.index != REPLICA:
             self._void(key)
-        self.inner.discard(key, offset_bytes=offset_bytes, length_bytes=length_bytes, durable=durable and not logged)
+        self._checked.discard(key, offset_bytes=offset_bytes, length_bytes=length_bytes, durable=durable and not logged)
         if key.index == REPLICA:
             self._changed_past(key, logged=logged, durable=durable)
 
     def try_write(self, key: ShardKey, data: Buffer, *, offset_bytes: int) -> bool:
         if key[1] != REPLICA:
-            return ObjectStore.try_write(self, key, data, offset_bytes=offset_bytes)
+            if ready := self._checked.ready(key):
+                self.write(key, data, offset_bytes=offset_bytes, durable=False)
+            return ready
         if not self._log.of_copies:
-            return self._try_write_inner(key, data, offset_bytes=offset_bytes)
+            return self._checked.try_write(key, data, offset_bytes=offset_bytes)
         journal = self._log.made
-        if len(data) > REDO_BYTES_MAX or not self._try_write_inner(key, data, offset_bytes=offset_bytes):
+        if len(data) > REDO_BYTES_MAX or not self._checked.try_write(key, data, offset_bytes=offset_bytes):
             return False
         if not (
             journal is not None
@@ -359,27 +367,27 @@ class SmallWriteStore(JournaledStore):
     def remove(self, key: ShardKey) -> None:
         journal = self._log.made
         # A replay takes a missing replica for one that is yet to be shared, but its source may have changed by now.
-        if key.index != REPLICA or (self._thin and journal is not None and journal.patches(key)):
+        if key.index != REPLICA or (self._commits is not None and journal is not None and journal.patches(key)):
             self._void(key, gone=True)
-        self.inner.remove(key)
+        self._checked.remove(key)
         if key.index == REPLICA:
             self._note_past(key)
         self._forget_copy(key)
 
     def retire(self, key: ShardKey, epoch: int) -> None:
         self._void(key)
-        self.inner.retire(key, epoch)
+        self._checked.retire(key, epoch)
 
     def revive(self, key: ShardKey, epoch: int) -> None:
         self._void(key)
-        self.inner.revive(key, epoch)
+        self._checked.revive(key, epoch)
 
     def put_back(self, key: ShardKey, old: int, *, durable: bool) -> bool:
         self._void(key)
-        return self.inner.put_back(key, old, durable=durable)
+        return self._checked.put_back(key, old, durable=durable)
 
     def wipe(self) -> None:
-        self.inner.wipe()
+        self._checked.wipe()
         self._dirty.clear()
         self._past_log.clear()
         if self._log.made is not None:
@@ -389,7 +397,7 @@ class SmallWriteStore(JournaledStore):
         log = self._log
         if not log.of_copies:
             log.flush_marks()
-            self.inner.sync(keys)
+            self._checked.sync(keys)
             return
         changes = {key: self._past_log.get(key) for key in keys}
         past = [key for key, change in changes.items() if change is not None or key.index != REPLICA]
@@ -398,7 +406,7 @@ class SmallWriteStore(JournaledStore):
             past = list(changes)
         if past:
             log.flush_marks()
-            self.inner.sync(past)
+            self._checked.sync(past)
             with self._past_lock:
                 for key in past:
                     # Only what was noted before the flush: another change may have come during it.
@@ -406,9 +414,10 @@ class SmallWriteStore(JournaledStore):
                         del self._past_log[key]
 
     @property
-    def flushes_apart(self) -> bool:
+    def makes_durable(self) -> bool:
+        """Whether one append makes the changes of many shards durable."""
         journal = self._log.made if self._log.of_copies else None
-        return (journal is None or journal.failed) and self.inner.flushes_apart
+        return journal is not None and not journal.failed
 
     # ---- strips
 
@@ -423,7 +432,7 @@ class SmallWriteStore(JournaledStore):
             return False
         length = 0
         for change in changes:
-            if not self.inner.ready(change.record.key):
+            if not self._checked.ready(change.record.key):
                 return False
             length += change.size_bytes
         # Old bytes, and what is around them in an entry.
@@ -431,7 +440,7 @@ class SmallWriteStore(JournaledStore):
 
     def _before_unjournaled(self, key: ShardKey) -> None:
         if self._log.synced and self._journal.mentions(key):
-            self.inner.sync([key])
+            self._checked.sync([key])
             self._journal.add(JournalKind.FORGET, key)  # goes with what undoes the change
 
     def _redo(self, change: StripChange) -> bool:
@@ -442,7 +451,7 @@ class SmallWriteStore(JournaledStore):
         try:
             self._apply(change, durable=self._log.synced and not journaled)
             if journaled and self._journal.failed:
-                self.inner.sync([key])
+                self._checked.sync([key])
         except StoreError as error:
             self._give_up(change)
             return error
@@ -452,7 +461,7 @@ class SmallWriteStore(JournaledStore):
         if self._log.made is not None:
             super()._give_up(change)
         elif change.staged is not None:
-            self.inner.unstage(change.staged)
+            self._checked.unstage(change.staged)
 
     def meet_primary(self, primary: int, low_water: int) -> None:
         if self._log.get() is not None:
@@ -472,27 +481,8 @@ class SmallWriteStore(JournaledStore):
 
     def close(self) -> None:
         if self._log.made is None or self._log.made.gone:
-            self.inner.release()
-        self.inner.close()
-
-
-def direct_way(store: ObjectStore) -> Callable[[ShardKey, Buffer, int, Look | None], bool] | None:
-    """What may be tried instead of ``store.try_write`` for whole copies, where nothing is logged of these."""
-    if isinstance(store, SmallWriteStore) and not store._log.of_copies and isinstance(store.inner, ChecksummedStore):
-        return store.inner.write_blocks
-    return None
-
-
-def files_to_flush(store: ObjectStore, keys: Sequence[ShardKey]) -> int:
-    """How many of these shards ``store.sync`` would flush one by one, as opposed to with one append to a journal."""
-    if store.flushes_apart:
-        return len(keys)
-    return len(store._past_log.keys() & keys) if isinstance(store, SmallWriteStore) and store.inner.flushes_apart else 0
-
-
-def strips_of(store: ObjectStore) -> StripMemory:
-    """What is known of strips by a store that was just opened."""
-    return store.strips_left.copy() if isinstance(store, JournaledStore) else StripMemory()
+            self._engine.release()
+        self._checked.close()
 
 
 def _flush_nothing(_: Iterable[ShardKey]) -> None:

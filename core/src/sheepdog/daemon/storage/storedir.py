@@ -20,13 +20,13 @@ from dataclasses import dataclass
 
 from sheepdog.daemon.storage.identity_files import IDENTITY_FILE
 from sheepdog.daemon.storage.own_space import reserved_bytes
-from sheepdog.daemon.storage.reserve import Reserve
 from sheepdog.daemon.storage.state_logs import read_log, spoil_log, write_log
 from sheepdog.errors import ConfigError, ProtocolError
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig, mode_of_flags, pack_store_name, unpack_store_name
 from sheepdog.model.epochs import EpochRecord, epoch_file_name, parse_epoch_file_name
 from sheepdog.model.node import NodeId, VnodeMode
 from sheepdog.toolkit.directories import open_or_replace, remove_path, sync_directory
+from sheepdog.toolkit.reserve import Reserve
 from sheepdog.toolkit.state_files import (
     COPIES,
     PARSERS,

@@ -26,8 +26,8 @@ _CHANCES = 64  # shards that are passed over for one that rests, whenever room i
 class SumTable:
     """Of one store. Thread-safe."""
 
-    def __init__(self, inner: ObjectStore, files: ChecksumFiles, memory_bytes_max: int) -> None:
-        self._inner = inner
+    def __init__(self, engine: ObjectStore, files: ChecksumFiles, memory_bytes_max: int) -> None:
+        self.engine = engine
         self._files = files
         self._memory_bytes_max = memory_bytes_max
         self.memory_bytes = 0
@@ -110,7 +110,7 @@ class SumTable:
                 if found is not None:
                     state = KnownSums.of(found)
                 else:
-                    state = KnownSums(self._inner.size(key), None, saved=False)
+                    state = KnownSums(self.engine.size(key), None, saved=False)
                 self._put(key, state)
             return state
 
@@ -120,7 +120,7 @@ class SumTable:
         """What lies on disk of the live shard, or of the stale version of ``epoch``, unless that is void."""
         found = self._files.load(key, epoch)
         if found is None:
-            return sums_of_deleted(self._inner, key, epoch)
+            return sums_of_deleted(self.engine, key, epoch)
         if epoch is None and self._needs_no_file(key, found):
             self._files.drop(key)  # a sheep of 0.1.0 has written it
             return found
@@ -136,14 +136,14 @@ class SumTable:
     def modified_ns(self, key: ShardKey, epoch: int | None = None) -> int:
         """0 for a store that does not know, and for a shard or disk that is not there: whoever uses it will notice."""
         try:
-            return self._inner.modified_ns(key, epoch=epoch) or 0
+            return self.engine.modified_ns(key, epoch=epoch) or 0
         except StoreError:
             return 0
 
     def flush_data(self, keys: Sequence[ShardKey]) -> None:
         """What was written of the shards survives power loss, if anything does: checksums of it may be written down."""
         if self._files.durable and keys:
-            self._inner.sync(keys)
+            self.engine.sync(keys)
 
     def doubt(self, key: ShardKey) -> None:
         """Nothing is known of what the shard has."""
@@ -267,7 +267,7 @@ class SumTable:
         """Whoever reads the live shard knows this."""
         if not may_be_deleted(key, what.sums, what.size_bytes):
             return False
-        found = sums_of_deleted(self._inner, key)
+        found = sums_of_deleted(self.engine, key)
         return found is not None and found.sums == what.sums
 
     def keep(self, shards: Iterable[tuple[ShardKey, KnownSums]]) -> None:

@@ -41,7 +41,6 @@ class SummedIncoming(Incoming):
         self._sums[first : first + len(sums)] = sums
 
     def write_summed(self, data: Buffer, sums: array[int]) -> None:
-        """As ``write`` from the beginning, of whole blocks that have these sums."""
         self._inner.write(data, offset_bytes=0)
         assert self._sums is not None and len(sums) << 12 == len(data) <= self._size_bytes, "sums of these blocks"
         self._sums[: len(sums)] = sums
@@ -74,6 +73,9 @@ class WrappedIncoming(Incoming):
     def write(self, data: Buffer, *, offset_bytes: int) -> None:
         self.inner.write(data, offset_bytes=offset_bytes)
 
+    def write_summed(self, data: Buffer, sums: array[int]) -> None:
+        self.inner.write_summed(data, sums)
+
     def take(self, source: ShardKey) -> bool:
         self.source = source if self.inner.take(source) else None
         return self.source is not None
@@ -83,12 +85,3 @@ class WrappedIncoming(Incoming):
 
     def discard(self) -> None:
         self.inner.discard()
-
-
-def write_whole(incoming: Incoming, data: Buffer, sums: array[int] | None) -> None:
-    """``data`` is the one piece. Where its ``sums`` were made already, they are not made again."""
-    summed = incoming.inner if isinstance(incoming, WrappedIncoming) else incoming
-    if sums is not None and isinstance(summed, SummedIncoming):
-        summed.write_summed(data, sums)
-    else:
-        incoming.write(data, offset_bytes=0)

@@ -21,7 +21,6 @@ from struct import Struct
 from typing import Protocol
 
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
-from sheepdog.daemon.storage.journaled_store import JournaledStore
 from sheepdog.daemon.storage.shards import Done, Shards
 from sheepdog.errors import StoreError
 
@@ -89,9 +88,7 @@ class WriteCache:
     def _sync_page_cache(self) -> None:
         """A killed process leaves cached writes in the page cache, where a resync would take them for durable."""
         logger.info("%d objects of write-back volumes may have lost unflushed writes", len(self.crashed))
-        store = self._shards.store
-        while isinstance(store, JournaledStore):  # a new log does not know what its predecessor left unflushed
-            store = store.inner
+        store = self._shards.store.checked  # a new log does not know what its predecessor left unflushed
         try:
             store.sync([ShardKey(oid, REPLICA) for oid in self.crashed])
         except StoreError as error:

@@ -23,13 +23,12 @@ from pathlib import Path
 import pytest
 
 from sheepdog.contracts.store import ObjectStore, ShardKey, StoreOptions
-from sheepdog.daemon.storage.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.checksums import ChecksummedStore
-from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreError
+from sheepdog.errors import ObjectNotFound, StoreError
 from sheepdog.model.ids import data_oid
 from sheepdog.testing.kits.store_disk_checks import DiskChecks
 from sheepdog.testing.kits.store_exchange_checks import ExchangeChecks
 from sheepdog.testing.kits.store_incoming_checks import IncomingChecks
+from sheepdog.testing.kits.store_interface_checks import InterfaceChecks
 from sheepdog.testing.kits.store_sharing_checks import SharingChecks
 from sheepdog.testing.kits.store_tools import (
     ASSORTED,
@@ -49,7 +48,7 @@ from sheepdog.testing.kits.store_tools import (
 __all__ = ["StoreKit", "content", "get", "get_stale", "put"]
 
 
-class StoreKit(DiskChecks, ExchangeChecks, IncomingChecks, SharingChecks):
+class StoreKit(DiskChecks, ExchangeChecks, IncomingChecks, InterfaceChecks, SharingChecks):
     """Subclass it and supply ``store_factory``."""
 
     @pytest.fixture
@@ -381,26 +380,6 @@ class StoreKit(DiskChecks, ExchangeChecks, IncomingChecks, SharingChecks):
         again = store_factory(options)
         assert again.modified_ns(KEY) == modified
         again.close()
-
-    def test_under_checksums(self, store: ObjectStore, tmp_path: Path) -> None:
-        """Core can keep checksums for the store: what is written through them reads back, what is not is noticed."""
-        (tmp_path / "beside").mkdir()
-        checked = ChecksummedStore(store, ChecksumFiles(str(tmp_path / "beside"), durable=True))
-        put(checked, KEY, content(1, 40 * KiB))
-        checked.write(KEY, b"some bytes", offset_bytes=5000, durable=False)
-        checked.upkeep()
-        checked.upkeep()
-        expected = bytearray(content(1, 40 * KiB))
-        expected[5000:5010] = b"some bytes"
-        assert get(checked, KEY) == expected
-
-        store.write(KEY, b"others", offset_bytes=20_000, durable=False)
-
-        with pytest.raises(ShardCorrupt):
-            get(checked, KEY)
-        checked.retire(KEY, 7)
-        with pytest.raises(ShardCorrupt):
-            get_stale(checked, KEY, 7)
 
     def test_digest_of_a_stale_version(self, store: ObjectStore) -> None:
         """Every version has a digest of its own."""

@@ -30,8 +30,10 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, nullcontext, suppress
+from importlib import import_module
 from pathlib import Path
 from types import TracebackType
+from typing import Any
 
 from sheepdog.client import admin
 from sheepdog.client.connection import Connection, open_socket
@@ -39,7 +41,6 @@ from sheepdog.client.tls import secure
 from sheepdog.errors import SheepdogError
 from sheepdog.model.identity import Identity, Role
 from sheepdog.testing.processes.network import Network
-from sheepdog.testing.processes.packs import PackedShard, packed_shards
 from sheepdog.testing.processes.raft_hosts import RaftHosts
 from sheepdog.testing.processes.sheep import HOST as HOST
 from sheepdog.testing.processes.sheep import LOG_TAIL_BYTES as LOG_TAIL_BYTES
@@ -525,7 +526,7 @@ class SheepCluster:
                     found.setdefault(shard.name.key, []).append(sheep.index)
         return found
 
-    def packed(self, index: int, disks: Iterable[Path] | None = None) -> list[PackedShard]:
+    def packed(self, index: int, disks: Iterable[Path] | None = None) -> list[Any]:  # Any: ``PackedShard``
         """What the packs of a sheep hold. If it runs and answers, it commits its index first.
 
         :param disks: by default those that it was started with.
@@ -535,7 +536,7 @@ class SheepCluster:
         if places and sheep.running:
             with suppress(SheepdogError, OSError), self.connect(index, timeout_s=COMMIT_S) as connection:
                 connection.request(THIN, variant=bytes([ThinOrder.STATUS]), data_length=1024)
-        return [shard for place in places for shard in packed_shards(place)]
+        return [shard for place in places for shard in import_module(f"{__package__}.packs").packed_shards(place)]
 
     def logs(self) -> str:
         """The ends of all logs."""

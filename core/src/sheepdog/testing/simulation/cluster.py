@@ -38,13 +38,14 @@ from sheepdog.builtin.copies import sheepdog_redundancy
 from sheepdog.contracts.redundancy import RedundancyFactory
 from sheepdog.contracts.services import Services
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
-from sheepdog.contracts.transport import Accept, Address, Channel, Listener, Transport
+from sheepdog.contracts.transport import Transport
 from sheepdog.daemon.cluster.disk_list import with_disks
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.modules.loading import Hooks
 from sheepdog.daemon.recovery.notes import Notes, Progress
 from sheepdog.daemon.sheep import Sheep, SheepParts
+from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.errors import SheepdogError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus, DiskConfig
 from sheepdog.model.epochs import EpochRecord
@@ -55,6 +56,8 @@ from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.fakes.transport import MemoryNetwork, Timers
 from sheepdog.testing.simulation.bugs import raising_logged_bugs
 from sheepdog.testing.simulation.client import SimulatedClient
+from sheepdog.testing.simulation.networks import TwoNetworks
+from sheepdog.testing.simulation.stores import SimulatedStore
 from sheepdog.wire.header import FLAG_WRITE, Request
 from sheepdog.wire.opcodes import Op
 
@@ -271,28 +274,6 @@ class SimulatedNotes(Notes):
             self.removed = dict(self._safe_removed)
 
 
-class _TwoNetworks(Transport):
-    """What a machine with two interfaces uses: the second for whatever has an address there."""
-
-    def __init__(self, main: Transport, second: Transport, second_host: str) -> None:
-        self._main = main
-        self._second = second
-        self._prefix = second_host[: second_host.index(".", 3) + 1]  # of two numbers
-
-    def _of(self, address: Address) -> Transport:
-        return self._second if address.startswith(self._prefix) else self._main
-
-    async def connect(self, address: Address, make_receiver: Accept) -> Channel:
-        return await self._of(address).connect(address, make_receiver)
-
-    async def listen(self, address: Address, accept: Accept) -> Listener:
-        return await self._of(address).listen(address, accept)
-
-    async def aclose(self) -> None:
-        await self._main.aclose()
-        await self._second.aclose()
-
-
 class SimulatedSheep:
     """One machine: its disk outlives the sheep that runs on it."""
 
@@ -332,7 +313,11 @@ class SimulatedSheep:
 
     def open_store(self) -> MemoryStore:
         """A store on this machine's disk, for the sheep or for a checker."""
-        return MemoryStore(StoreOptions(tuple(self.paths)), self.medium)
+        return SimulatedStore(StoreOptions(tuple(self.paths)), self.medium)
+
+    def open_local_store(self) -> LocalStore:
+        """The store for the sheep. By default it has neither checksums nor a log."""
+        return LocalStore(self.open_store())
 
     async def start(self) -> None:
         """A sheep runs here and listens."""
@@ -343,10 +328,10 @@ class SimulatedSheep:
         transport: Transport = simulation.network.transport(self.host)
         listen: tuple[str, ...] = (self.address,)
         if simulation.second_network:
-            transport = _TwoNetworks(transport, simulation.network.transport(self.io_host), self.io_host)
+            transport = TwoNetworks(transport, simulation.network.transport(self.io_host), self.io_host)
             listen = (self.address, f"{self.io_host}:{PORT}")
         services = Services(self.clock, rng, executor, transport)
-        store = None if self.gateway else self.open_store()
+        store = None if self.gateway else self.open_local_store()
         node = self.node
         if store is not None and simulation.mode is VnodeMode.DISK:
             node = with_disks(node, store.weights())
@@ -357,7 +342,7 @@ class SimulatedSheep:
             store=store,
             store_name="plain",
             store_names=("plain",),
-            make_store=lambda name: self.open_store(),
+            make_store=lambda name: self.open_local_store(),
             redundancies=simulation.redundancies,
             modules=installed_modules() if self.modules is None else self.modules,
             listen=listen,

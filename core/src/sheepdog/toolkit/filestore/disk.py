@@ -15,6 +15,7 @@ import shutil
 import stat
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from struct import Struct
 
 from sheepdog.contracts.store import REPLICA, DiskInfo, ShardKey, Usage
@@ -26,13 +27,15 @@ from sheepdog.toolkit.filestore import io
 logger = logging.getLogger(__name__)
 
 STALE = ".stale"
-PACKS = "packs"  # holds the objects of a thin cluster (daemon.storage.packs)
+PACKS = "packs"  # holds the objects of a thin cluster (the store plugin of that name)
+HAD_PACKS = "user.sheepdog.packs"  # an attribute of the disk's directory, which outlasts the packs
 TEMPORARY = ".tmp"  # anywhere in a name: never finished, removed at start
 SPARE = "spare."  # begins the name of a file in the stale area that is none of a set-aside version (filestore_spares)
 WEIGHT_ATTRIBUTE = "user.md.size"
 LABEL_FILE = "sheepdog.id"  # the daemon's: says which disk this is
 DIRECTORY_MODE = 0o770
-ROOM_BYTES = 64 << 20  # of a disk, or a twentieth of a small one, are for no object that takes its whole space
+ROOM_BYTES = 64 << 20
+"""The space of a disk that new data must leave free for maps and epochs. A small disk keeps a twentieth instead."""
 
 _PROBE_ATTRIBUTE = "user.dummy"
 _WEIGHT = Struct("<Q")
@@ -45,7 +48,7 @@ _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
 def file_name(key: ShardKey) -> str:
-    """``OID`` of a whole copy, ``OID_K`` of strip K."""
+    """``OID`` for a replica, and ``OID_K`` for shard K."""
     return f"{key[0]:016x}" if key[1] < 0 else f"{key[0]:016x}_{key[1]}"
 
 
@@ -88,7 +91,7 @@ class Disk:
     ) -> None:
         """
         :param path: absolute, without trailing slashes.
-        :param empty: whatever is in the directory goes (a disk plugged into a running sheep).
+        :param empty: erases the directory, as for a disk that is plugged into a running node.
         :param reserved_bytes: as in ``StoreOptions``.
         """
         self.path = path
@@ -198,7 +201,7 @@ class Disk:
             raise StoreFull(f"no space on {self.path} for {size_bytes} bytes more")
 
     def _used_bytes(self) -> int:
-        """Space of all object files, set-aside versions included; a version that is also live counts once."""
+        """Space of all object files, stale versions included; a version that is also live counts once."""
         used = 0
         linked: set[int] = set()
         for directory in (*self._layout.directories(), STALE, PACKS):
@@ -244,7 +247,7 @@ class Disk:
                     yield found[0]
 
     def stale(self) -> Iterator[tuple[ShardKey, int]]:
-        """Set-aside versions in no order."""
+        """Stale versions in no order."""
         for name in self._names(STALE):
             found = parse_file_name(name)
             if found is not None and found[1] is not None:
@@ -298,6 +301,8 @@ class Disk:
             raise self.trouble(error, "wiping") from error
 
     def _remove_contents(self) -> None:
+        with suppress(OSError):
+            os.removexattr(self.path, HAD_PACKS)
         with os.scandir(self.path) as entries:
             found = list(entries)
         for entry in found:
@@ -307,6 +312,18 @@ class Disk:
                 shutil.rmtree(entry.path)
             else:
                 io.unlink_if_there(entry.path)  # the daemon's probe of a slow disk removes its own file
+
+
+def has_packs(path: str) -> bool:
+    """Whether the disk has packs, which only their store plugin can read."""
+    return os.path.isdir(os.path.join(path, PACKS))
+
+
+def had_packs(path: str) -> bool:
+    """Whether the disk has had packs since it was last emptied on purpose."""
+    with suppress(OSError):
+        return HAD_PACKS in os.listxattr(path)
+    return False
 
 
 def _is_spare(name: str) -> bool:
@@ -430,6 +447,7 @@ class Paths(dict[ShardKey, str]):
 
 
 def without_slashes(path: str) -> str:
+    """The path of a disk as a store names it."""
     return path.rstrip("/") or "/"
 
 

@@ -33,6 +33,7 @@ class Ticket(bytearray):
     """Stands for an open file. That is closed with the last reference, so never under a thread that uses it."""
 
     fd: int
+    """The file descriptor."""
 
     def __del__(self) -> None:
         os.close(self.fd)
@@ -47,7 +48,7 @@ def new_ticket(path: str, fd: int, *, transfers: bool = True) -> Ticket:
 
 
 class Handle:
-    """What anybody may keep of an open file. ``ticket`` is for one transfer; once it is ``None`` it stays so."""
+    """A revocable reference to an open file. ``ticket`` is for one transfer; once it is ``None`` it stays so."""
 
     __slots__ = ("ticket",)
 
@@ -56,6 +57,7 @@ class Handle:
 
 
 CLOSED: Final = Handle(None)
+"""The handle of a shard that has no open file."""
 
 
 class OpenFiles:

@@ -24,13 +24,14 @@ from contextlib import suppress
 from typing import TypeVar
 
 from sheepdog.contracts.incoming import Incoming
-from sheepdog.contracts.store import Buffer, DiskInfo, ObjectStore, ShardKey, Staged, StoreOptions, Usage
+from sheepdog.contracts.store import Buffer, DiskInfo, ShardKey, Staged, StoreOptions, Usage
 from sheepdog.errors import ConfigError, ObjectNotFound, StoreBusy, StoreDeviceError, StoreError, StoreFull
 from sheepdog.model.ids import SPARSE_BITS, is_data, is_sparse
 from sheepdog.model.ordering import in_order
 from sheepdog.toolkit import linux
 from sheepdog.toolkit.filestore import io, stale
 from sheepdog.toolkit.filestore.digest import digest_file
+from sheepdog.toolkit.filestore.direct import DirectFiles
 from sheepdog.toolkit.filestore.disk import (
     STALE,
     TEMPORARY,
@@ -63,7 +64,7 @@ _WRITE = os.O_WRONLY
 _NO_NOWAIT = frozenset({errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS})
 
 
-class FileStore(ObjectStore):
+class FileStore(DirectFiles):
     """A store with one file per shard, on one or more disk directories.
 
     The constructor opens every usable disk, removes unfinished files, and logs the disks that it had to drop.
@@ -74,6 +75,7 @@ class FileStore(ObjectStore):
     def __init__(self, options: StoreOptions, layout: Layout) -> None:
         self._layout = layout
         self._direct = options.direct_io
+        self._lends_files = type(self) is FileStore and not self._direct  # a subclass may change the bytes
         self._node = options.node
         self._drained = ""
         self._reserved_bytes = options.reserved_bytes
@@ -114,7 +116,7 @@ class FileStore(ObjectStore):
 
     @property
     def paths(self) -> Paths:
-        """The disks in use, and which shard belongs on which. For core only."""
+        """The disks in use, and which shard belongs on which. Provisional."""
         return self._paths
 
     def _say_whether_direct(self, disk: Disk) -> None:
@@ -353,19 +355,14 @@ class FileStore(ObjectStore):
     # ---- open files
 
     def open_file(self, key: ShardKey, *, writing: bool) -> Handle:
-        """Returns a handle for direct transfers, after a successful ``try_write`` or ``try_read_into``. For core only.
-
-        A write is valid if the handle still has its ticket afterwards, because the next flush then reports its loss.
-        """
-        if self._direct or not is_data(key[0]):
+        if not self._lends_files or not is_data(key[0]):
             return CLOSED
         paths = self._paths
         handle = (self._written if writing else self._reading).handle(paths[key])
         return handle if self._paths is paths else CLOSED
 
     def file_range(self, key: ShardKey, offset: int, length: int) -> FileRange | None:
-        """Returns a file range that can replace ``read_into``, unless direct I/O is used. For core only."""
-        return None if self._direct else self._anywhere(key, lambda path: cached_range(path, offset, length))
+        return self._anywhere(key, lambda path: cached_range(path, offset, length)) if self._lends_files else None
 
     def _drop(self, path: str) -> None:
         """Another file has the name now, or none."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from sheepdog.contracts.stopped_disks import Trust
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.storage.offline.content import Trust
 from sheepdog.daemon.storage.offline.node import StoppedNode
 
 PART_BYTES = 16 << 20

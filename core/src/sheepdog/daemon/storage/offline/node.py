@@ -5,10 +5,11 @@ from __future__ import annotations
 import fcntl
 import os
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 
+from sheepdog.contracts.stopped_disks import ShardContent, ShardVersion, StoppedDisk, Trust
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.storage import journal_files
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, block_count, sum_of, sums_of
@@ -16,33 +17,32 @@ from sheepdog.daemon.storage.checksum_files import read_saved, stored_generation
 from sheepdog.daemon.storage.disk_labels import read_label
 from sheepdog.daemon.storage.identity_files import read_identity
 from sheepdog.daemon.storage.log_ends import LogDamaged, LogEnds
-from sheepdog.daemon.storage.offline.content import Content, Trust, Version
-from sheepdog.daemon.storage.offline.packed import PackedDisk, read_blocks
-from sheepdog.daemon.storage.packs.layout import LIVE, Name, spare_name
 from sheepdog.daemon.storage.storedir import StoreDirectory, parse_path
 from sheepdog.daemon.storage.strip_memory import StripChange
 from sheepdog.errors import ConfigError, SheepdogError
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.journal_entry import JournalEntry, JournalKind
-from sheepdog.toolkit.filestore.disk import LABEL_FILE, PACKS, parse_file_name
+from sheepdog.model.stores import PACKS_MISSING
+from sheepdog.toolkit.filestore.disk import LABEL_FILE, PACKS, has_packs, parse_file_name
 from sheepdog.toolkit.state_files import PARSERS, fault_of
 
 
 class StoppedNode:
     """What its directories hold. ``problems`` lists the damage that shows without reading the data."""
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, read_disk: Callable[[str], StoppedDisk | None]) -> None:
         """
         :param text: ``BASE``, ``BASE,DISK,...``, or a disk whose base directory is lost.
-        :raises ConfigError: that is no such directory, or the node runs.
+        :param read_disk: asks the store plugins for what a disk has besides object files.
+        :raises ConfigError: that is no such directory, the node runs, or no plugin can read its packs.
         """
         path = parse_path(text)
         self.base = base = path.base
         self.problems: list[str] = []
-        self.versions: dict[ShardKey, list[Version]] = {}
+        self.versions: dict[ShardKey, list[ShardVersion]] = {}
         """For each shard the live version first, if it has one."""
         self.ctime, self.epoch, self._thin = 0, 0, False
-        self._spares: dict[Name, Version] = {}
+        self._spares: dict[tuple[ShardKey, int], ShardVersion] = {}
         self._log_damaged = False
         for directory in (base, *path.disks) if path.listed else (base,):
             if not os.access(directory, os.R_OK | os.X_OK) or not os.path.isdir(directory):
@@ -60,7 +60,7 @@ class StoppedNode:
         self._generation = stored_generation(base)
         for disk in self.disks:
             try:
-                self._read_disk(disk)
+                self._read_disk(disk, read_disk(disk))
             except OSError as error:
                 self.problems.append(f"{error.filename or disk} cannot be read: {error.strerror}")
         self._read_logs()
@@ -96,27 +96,28 @@ class StoppedNode:
                     self.problems.append(f"the disk {path} is not there; name its directory: {self.base},DISK")
         return tuple(filter(os.path.isdir, disks))
 
-    def _read_disk(self, disk: str) -> None:
-        if os.path.isdir(f"{disk}/{PACKS}"):
-            packed = PackedDisk(f"{disk}/{PACKS}")
-            for name, version in packed.versions():
-                if name.epoch < LIVE:
-                    self._spares[name] = version._replace(stale=None)
+    def _read_disk(self, disk: str, stored: StoppedDisk | None) -> None:
+        if stored is not None:
+            for key, version in stored.versions():
+                if version.staged is not None:
+                    self._spares[key, version.staged] = version
                 else:
-                    self._add(name.key, version)
-            self.problems += packed.problems
+                    self._add(key, version)
+            self.problems += stored.problems
+        elif has_packs(disk):
+            raise ConfigError(f"{disk} has packs. {PACKS_MISSING}")
         for directory, _, names in os.walk(disk):
             for key, epoch in filter(None, map(parse_file_name, names)):
                 index = "" if key.index < 0 else f"_{key.index}"
                 path = f"{directory}/{key.oid:016x}{index}{'' if epoch is None else f'.{epoch}'}"
-                self._add(key, Version(os.path.getsize(path), partial(_read_file, path), epoch))
+                self._add(key, ShardVersion(os.path.getsize(path), partial(_read_file, path), epoch))
 
-    def _add(self, key: ShardKey, version: Version) -> None:
+    def _add(self, key: ShardKey, version: ShardVersion) -> None:
         versions = self.versions.setdefault(key, [])
         versions.append(version)
         versions.sort(key=lambda one: (one.superseded, one.stale is not None, -(one.stale or 0)))
 
-    def live(self, key: ShardKey) -> Version | None:
+    def live(self, key: ShardKey) -> ShardVersion | None:
         return next((one for one in self.versions.get(key, ()) if one.stale is None and not one.superseded), None)
 
     # ---- the write logs
@@ -136,7 +137,7 @@ class StoppedNode:
         forgotten = {keys[at]: at for at, entry in enumerate(entries) if entry.kind is JournalKind.FORGET}
         writes: dict[ShardKey, list[tuple[int, bytes]]] = {}
 
-        def become(key: ShardKey, version: Version | None) -> None:
+        def become(key: ShardKey, version: ShardVersion | None) -> None:
             former = self.live(key)
             self.versions[key] = [one for one in self.versions.get(key, ()) if one is not former]
             if version is not None:
@@ -159,11 +160,11 @@ class StoppedNode:
                 writes.pop(source, None)  # its later writes must not reach the copy
             elif entry.kind is JournalKind.STORE:
                 if entry.create:
-                    become(key, Version(entry.size_bytes, _read_zeros))
+                    become(key, ShardVersion(entry.size_bytes, _read_zeros))
                 write(key, entry.offset, bytes(entry.data))
             elif entry.kind is JournalKind.UNDO:
                 change = StripChange.unpack(key, entry.data)
-                if change.staged is not None and (spare := self._spares.get(spare_name(key, change.staged.new))):
+                if change.staged is not None and (spare := self._spares.get((key, change.staged.new))):
                     become(key, spare)
                 for offset, data in change.pieces:
                     write(key, offset, bytes(data))
@@ -171,8 +172,8 @@ class StoppedNode:
 
     # ---- reads
 
-    def read(self, key: ShardKey, version: Version, offset: int, length: int) -> Content:
-        """As ``Version.read``, compared with the checksums."""
+    def read(self, key: ShardKey, version: ShardVersion, offset: int, length: int) -> ShardContent:
+        """As ``ShardVersion.read``, compared with the checksums."""
         content = version.read(offset, length)
         saved = read_saved(self.base, key, version.stale, self._generation)
         if saved is None or len(saved.sums) != block_count(version.size):
@@ -199,17 +200,17 @@ def _label_id(path: str) -> str:
     return ""
 
 
-def _read_zeros(offset: int, length: int) -> Content:
-    return Content.zeros(length, Trust.UNCHECKED)
+def _read_zeros(offset: int, length: int) -> ShardContent:
+    return ShardContent.zeros(length, Trust.UNCHECKED)
 
 
-def _read_file(path: str, offset: int, length: int) -> Content:
-    content = Content.zeros(length, Trust.UNCHECKED)
-    read_blocks(path, offset, content, 0, len(content.trust))
+def _read_file(path: str, offset: int, length: int) -> ShardContent:
+    content = ShardContent.zeros(length, Trust.UNCHECKED)
+    content.read_file(path, offset, 0, len(content.trust))
     return content
 
 
-def _read_written(version: Version, writes: Sequence[tuple[int, bytes]], offset: int, length: int) -> Content:
+def _read_written(version: ShardVersion, writes: Sequence[tuple[int, bytes]], offset: int, length: int) -> ShardContent:
     content = version.read(offset, length)
     for at, data in writes:
         begin, end = max(at, offset) - offset, min(at + len(data), offset + length) - offset

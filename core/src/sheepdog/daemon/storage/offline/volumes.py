@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import groupby
 from typing import NamedTuple
 
 from sheepdog.contracts.redundancy import RedundancyFactory, RedundancyScheme
+from sheepdog.contracts.stopped_disks import ShardContent, ShardVersion, Trust
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.metadata import log
 from sheepdog.daemon.schemes import Coding, Schemes, codings_of_rows, unpack_record
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE, block_count
-from sheepdog.daemon.storage.offline.content import Content, Trust, Version
 from sheepdog.daemon.storage.offline.node import StoppedNode
-from sheepdog.daemon.storage.packs.layout import layer_runs
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.errors import ConfigError, InvalidParameters, ObjectNotFound, ProtocolError
 from sheepdog.model.anchors import RECORD_END, recorded_scheme
@@ -123,16 +123,16 @@ class Gathered:
 
     # ---- objects
 
-    def _object(self, oid: int, offset: int, length: int, volume: Volume) -> Content:
+    def _object(self, oid: int, offset: int, length: int, volume: Volume) -> ShardContent:
         coded = volume.policy and not is_inode(oid)
         scheme = self._schemes(volume.policy, volume.copies) if coded else None
         if scheme is None or not any(self._ranked(ShardKey(oid, index)) for index in range(scheme.shards)):
             return self._replica(oid, offset, length)
-        content = Content.zeros(length, Trust.UNREADABLE)
+        content = ShardContent.zeros(length, Trust.UNREADABLE)
         self._decode(oid, scheme, offset, content, 0, len(content.trust))
         return content
 
-    def _ranked(self, key: ShardKey) -> list[tuple[int, StoppedNode, Version]]:
+    def _ranked(self, key: ShardKey) -> list[tuple[int, StoppedNode, ShardVersion]]:
         """All versions, the newest first, each with the last epoch in which it was valid."""
         found = [
             (-1 if one.superseded else node.epoch if one.stale is None else one.stale, node, one)
@@ -141,11 +141,11 @@ class Gathered:
         ]
         return sorted(found, key=lambda one: (-one[0], one[2].stale is not None))
 
-    def _replica(self, oid: int, offset: int, length: int) -> Content:
+    def _replica(self, oid: int, offset: int, length: int) -> ShardContent:
         return self._shard(ShardKey(oid), offset, length)
 
-    def _shard(self, key: ShardKey, offset: int, length: int) -> Content:
-        best, ranked = Content.zeros(length, Trust.UNREADABLE), self._ranked(key)
+    def _shard(self, key: ShardKey, offset: int, length: int) -> ShardContent:
+        best, ranked = ShardContent.zeros(length, Trust.UNREADABLE), self._ranked(key)
         for epoch, node, version in ranked:
             inside = max(0, min(length, version.size - offset))
             if min(best.trust, default=Trust.VERIFIED) == Trust.VERIFIED or not inside:
@@ -160,7 +160,9 @@ class Gathered:
                     best.trust[block] = trust
         return best
 
-    def _decode(self, oid: int, scheme: RedundancyScheme, offset: int, content: Content, first: int, end: int) -> None:
+    def _decode(
+        self, oid: int, scheme: RedundancyScheme, offset: int, content: ShardContent, first: int, end: int
+    ) -> None:
         """Fills these blocks from the newest shards that are intact there."""
         epochs = {at: ranked[0][0] for at in range(scheme.shards) if (ranked := self._ranked(ShardKey(oid, at)))}
         usable = sorted(epochs, key=lambda at: -epochs[at])
@@ -182,7 +184,9 @@ class Gathered:
             self._decode(oid, scheme, offset, content, (first + end) // 2, end)
 
 
-def _runs(content: Content, start: int, length: int) -> Iterator[Piece]:
-    for first, end, trust in layer_runs(content.trust):
+def _runs(content: ShardContent, start: int, length: int) -> Iterator[Piece]:
+    end = 0
+    for trust, blocks in groupby(content.trust):
+        first, end = end, end + len(list(blocks))
         begin, stop = first * BLOCK_BYTES, min(end * BLOCK_BYTES, length)
         yield Piece(start + begin, stop - begin, Trust(trust), bytes(content.data[begin:stop]) if trust else b"")

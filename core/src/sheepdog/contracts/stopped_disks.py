@@ -1,0 +1,83 @@
+"""How ``dog store`` reads the disks of a stopped node through a store plugin (since API 1.3)."""
+
+from __future__ import annotations
+
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from enum import IntEnum
+from typing import NamedTuple
+
+from sheepdog.model.ids import ShardKey
+
+
+class Trust(IntEnum):
+    """How far one block of 4 KiB can be trusted."""
+
+    UNREADABLE = 0
+    """It is missing, or fails its checksum."""
+    DOUBTFUL = 1
+    """It may be outdated."""
+    UNCHECKED = 2
+    """It has no checksum, and nothing speaks against it."""
+    VERIFIED = 3
+    """It matches its checksum."""
+
+
+class ShardContent(NamedTuple):
+    """A range of a shard, in whole blocks except at the end of the shard."""
+
+    data: bytearray
+    trust: bytearray
+    """For each block."""
+
+    @classmethod
+    def zeros(cls, length: int, trust: Trust) -> ShardContent:
+        """So many zeros, all with the same trust."""
+        return cls(bytearray(length), bytearray([trust]) * ((length + 4095) >> 12))
+
+    def limit(self, trust: Trust, first: int = 0, end: int | None = None) -> None:
+        """These blocks are trusted no further than that."""
+        self.trust[first:end] = bytes(min(one, trust) for one in self.trust[first:end])
+
+    def read_file(self, path: str, start: int, first: int, end: int) -> None:
+        """Fills these blocks from a file in which block 0 is at ``start``, and marks those that it cannot read."""
+        view = memoryview(self.data)[first << 12 : end << 12]
+        count = -1
+        with suppress(OSError), open(path, "rb", buffering=0) as file:
+            count = os.preadv(file.fileno(), [view], start + (first << 12))
+        if count < 0 and end - first > 1 and os.path.isfile(path):  # a bad sector costs only its own block
+            self.read_file(path, start, first, (first + end) // 2)
+            self.read_file(path, start, (first + end) // 2, end)
+        elif count < len(view):
+            self.limit(Trust.UNREADABLE, first + (max(count, 0) >> 12), end)
+
+
+class ShardVersion(NamedTuple):
+    """One version of a shard on one node."""
+
+    size: int
+    read: Callable[[int, int], ShardContent]
+    """``read(offset, length)``, for a range of whole blocks that lies inside the shard or ends with it."""
+    stale: int | None = None
+    """The epoch of a stale version."""
+    superseded: bool = False
+    """It comes from an index that the node has given up."""
+    staged: int | None = None
+    """For content that is not live and belongs to an exchange, its number as in ``Staged``."""
+
+
+class StoppedDisk(ABC):
+    """The shards that a store has left on one disk. Reading them changes nothing there."""
+
+    problems: list[str]
+    """The damage that shows without reading the data, in sentences. Complete after ``versions``."""
+
+    @abstractmethod
+    def versions(self) -> Iterator[tuple[ShardKey, ShardVersion]]:
+        """Every version of every shard, in any order.
+
+        :raises OSError: the disk cannot be read.
+        :raises ConfigError: it has a newer format.
+        """

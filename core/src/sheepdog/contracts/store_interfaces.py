@@ -1,0 +1,195 @@
+"""Optional interfaces that a store may implement beside ``ObjectStore`` (since API 1.3).
+
+A store inherits from those that it supports. Core asks for an interface and never for a particular store, and does
+without the feature if the store lacks it. The conformance kit checks each interface that the store has.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from array import array
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
+from typing import NamedTuple, Protocol, TypeVar
+
+from sheepdog.contracts.store import Buffer, ObjectStore
+from sheepdog.errors import StoreDamaged
+from sheepdog.model.ids import ShardKey
+
+T = TypeVar("T")
+
+
+class Lineage(Protocol):
+    """How the volumes of a cluster are related. Any thread may ask."""
+
+    def placement_oid(self, oid: int) -> int:
+        """The id by which the object is placed. It is the same for an object and its successors."""
+
+    def relatives(self, vid: int) -> Mapping[int, int]:
+        """The volume and those related to it by snapshots and clones, each with its distance."""
+
+
+class BlockChecksums(Protocol):
+    """The checksums that core keeps for each block of 4 KiB. The value 0 means unknown."""
+
+    def of_version(self, key: ShardKey, epoch: int | None) -> array[int] | None:
+        """Those of the live shard, or of the stale version of ``epoch``. Takes no lock, so they may be outdated."""
+
+    def of_blocks(self, blocks: memoryview) -> array[int]:
+        """Computes the checksums of whole blocks."""
+
+
+class BlockSharing(ObjectStore):
+    """A store whose ``Incoming.take`` shares the blocks of the source instead of copying them.
+
+    In a thin cluster, clones get overlays only with such a store. It also overrides ``unshared`` and ``allocations``.
+    """
+
+    @abstractmethod
+    def can_share(self, key: ShardKey, source: ShardKey) -> bool:
+        """Whether a copy of the live shard ``source`` under ``key`` would share its blocks. False if there is none."""
+
+    def follow(self, lineage: Lineage) -> None:
+        """Tells the store which volumes are related, so that it can keep their shards on one disk."""
+
+    def use_checksums(self, checksums: BlockChecksums) -> None:
+        """Offers core's checksums, with which the store can find equal blocks without reading them all."""
+
+
+class DiskPlacement(ObjectStore):
+    """A store that keeps shards on chosen disks. Only then can a node have disks of several classes."""
+
+    @abstractmethod
+    def choose_disks(self, disks_for: Callable[[int], tuple[str, ...]]) -> None:
+        """From now on a shard belongs on one of ``disks_for(oid)``, or on any disk if none of those is in use.
+
+        The answer may change at any time. A shard that is on another disk counts as ``misplaced``.
+        """
+
+
+class Damage(NamedTuple):
+    """Damage on one disk that is not repaired yet.
+
+    :param lost: how many replicas and shards are known to be lost. A damaged index may have had more.
+    :param kept: the files that the store has kept aside.
+    """
+
+    disk: str
+    reasons: tuple[str, ...]
+    lost: int
+    kept: tuple[str, ...]
+
+
+class Integrity(ABC):
+    """Finds damage in a store's own files, and confines it to the shards that it affects.
+
+    A disk that meets damage raises ``StoreDamaged`` until core has called ``repair``, recorded any loss, and called
+    ``resume``. Core runs one ``repair``, ``resume`` or ``release`` at a time.
+    """
+
+    @property
+    @abstractmethod
+    def alarmed(self) -> bool:
+        """Whether a disk waits for ``repair``."""
+
+    @property
+    @abstractmethod
+    def has_lost(self) -> bool:
+        """Whether shards may be missing, and the cluster has not confirmed yet that it has them."""
+
+    @property
+    @abstractmethod
+    def untidy(self) -> bool:
+        """Whether all damage on a disk has been dealt with, so that ``release([])`` would free what is left."""
+
+    @abstractmethod
+    def verify(self, *, again: bool) -> None:
+        """Reads all metadata, and raises the alarm of each damaged disk.
+
+        :param again: also reads what has been verified since the start.
+        """
+
+    @abstractmethod
+    def repair(self) -> None:
+        """Determines what the alarmed disks have lost, and hides those shards. Deletes nothing.
+
+        :raises StoreDeviceError: a disk has too much damage.
+        """
+
+    @abstractmethod
+    def resume(self) -> None:
+        """Lets the repaired disks serve again."""
+
+    @abstractmethod
+    def keep(self, reason: str, paths: Sequence[str]) -> None:
+        """Takes over the files of a damaged write log, and reports from now on that shards may be missing."""
+
+    @abstractmethod
+    def findings(self) -> list[Damage]:
+        """The damage that is not released yet. Never waits."""
+
+    @abstractmethod
+    def release(self, findings: Iterable[Damage]) -> None:
+        """Frees the lost shards and kept files of these findings, because the cluster needs none of them."""
+
+    def filesystems(self) -> dict[str, str]:
+        """The type of each disk's file system, for health reports. Never waits."""
+        return {}
+
+    def repairing(self, work: Callable[[], T]) -> T:
+        """Returns the result of ``work``, which it repeats after each repair. For a node that does not serve."""
+        while True:
+            self.repair()
+            self.resume()
+            with suppress(StoreDamaged):
+                return work()
+
+
+class SelfChecking(ObjectStore):
+    """A store that verifies its own metadata. The scrub drives it, and health reports show what it finds."""
+
+    @property
+    @abstractmethod
+    def integrity(self) -> Integrity:
+        """The same object for as long as the store is open."""
+
+
+class OrderedCommits(BlockSharing, SelfChecking):
+    """A store whose new shards the write log can make durable, so that a creation needs no flush of its own.
+
+    The store promises two things. A creation is atomic across a power loss even if it is not durable. The creations
+    and removals of shards that share blocks become durable in the order in which they were made.
+    """
+
+    @abstractmethod
+    def serial(self, key: ShardKey) -> int | None:
+        """A number that identifies the live shard from its creation on, also after a restart; ``None`` if unknown."""
+
+    @abstractmethod
+    def is_new(self, key: ShardKey) -> bool:
+        """Whether there is no live shard, and none that a crash could bring back."""
+
+    @abstractmethod
+    def lacks(self, key: ShardKey) -> bool:
+        """True if the shard is certainly new, as in ``is_new``. Never waits; False proves nothing."""
+
+    @abstractmethod
+    def try_create(self, key: ShardKey, data: Buffer, offset: int, size: int) -> bool:
+        """As a sparse ``create`` that is not durable. Changes nothing and returns False if it would have to wait."""
+
+    @abstractmethod
+    def try_share(self, key: ShardKey, source: ShardKey) -> bool:
+        """As ``try_create``, for a shard that the store lacks, and that shares all blocks of ``source``."""
+
+    @property
+    @abstractmethod
+    def reclaim_wanted(self) -> bool:
+        """Whether core should call ``reclaim`` soon. Never waits."""
+
+    @abstractmethod
+    def reclaim(self) -> None:
+        """Frees the space of the shards that ``try_create`` has replaced."""
+
+    @abstractmethod
+    def replaying(self) -> AbstractContextManager[None]:
+        """Core replays its log inside this context. Those writes were acknowledged, so they may use the last space."""

@@ -1,0 +1,325 @@
+"""The write log of the local store. ``journal`` has the rules of order.
+
+``StripLog`` has what both kinds of log do for erasure-coded shards. ``JournaledWrites`` logs all changes (``-j``),
+and ``small_writes`` only those that gain by it. Methods that ``ObjectStore`` has too keep its contract.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Protocol
+
+from sheepdog.contracts.incoming import Incoming
+from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
+from sheepdog.contracts.store_interfaces import OrderedCommits
+from sheepdog.daemon.storage.checksums import Checksums
+from sheepdog.daemon.storage.journal import Journal
+from sheepdog.daemon.storage.strip_memory import Record, StripChange, StripMemory
+from sheepdog.daemon.storage.summed_incoming import WrappedIncoming
+from sheepdog.errors import StoreError
+from sheepdog.model.journal_entry import JournalKind, entry_bytes
+
+PENDING_MAX = 1024  # uncommitted entries for which no request waits
+
+
+class Log(Protocol):
+    """A ``Journal``, or a ``SmallWriteLog`` that creates one when it is first needed."""
+
+    synced: bool
+    """Its entries survive power loss."""
+
+    @property
+    def made(self) -> Journal | None:
+        """The journal, if there is one yet."""
+
+    def strips(self) -> StripMemory:
+        """The records of the last changes of erasure-coded shards."""
+
+    def serve(self, flush_store: Callable[[Iterable[ShardKey]], None]) -> None:
+        """``flush_store`` makes everything durable that was applied to some shards."""
+
+
+class StripLog:
+    """Changes erasure-coded shards so that the change can be rolled back, also after a crash."""
+
+    def __init__(self, checked: Checksums | ObjectStore, engine: ObjectStore, journal: Log) -> None:
+        self.use(checked, engine)
+        self._given = journal
+        # The shards with unflushed changes in place, each with a token of its last change. The token is set after the
+        # change, because a flush that runs meanwhile may or may not include it.
+        self._dirty: dict[ShardKey, object] = {}
+        self.strips_left = journal.strips()  # as the start found them
+        journal.serve(self._flush)
+
+    def use(self, checked: Checksums | ObjectStore, engine: ObjectStore) -> None:
+        """Applies changes to ``checked``: the checksums of this engine, or the engine itself."""
+        self._checked = checked
+        self._engine = engine
+        self._commits = engine if isinstance(engine, OrderedCommits) else None
+
+    @property
+    def _journal(self) -> Journal:
+        journal = self._given.made
+        assert journal is not None, "the journal is used before it is made"
+        return journal
+
+    def _flush(self, keys: Iterable[ShardKey]) -> None:
+        changes = {key: self._dirty.get(key) for key in keys}
+        self._checked.sync(changes)
+        for key, change in changes.items():
+            # Not before the flush: an exchange must not take the old content for durable.
+            if change is not None and self._dirty.get(key) is change:
+                del self._dirty[key]
+
+    def _leave(self, key: ShardKey) -> None:
+        """Tells a replay to skip the earlier entries of the shard."""
+        number = self._journal.add(JournalKind.FORGET, key)
+        if number:
+            self._journal.commit(number)
+
+    # ---- strips
+
+    def write_strips(self, changes: Sequence[StripChange]) -> list[StoreError | None]:
+        """Applies the changes so that they can be rolled back after a crash, and returns the error of each, if any.
+
+        They are as durable as after ``sync``.
+        """
+        assert len({change.record.key for change in changes}) == len(changes), "a batch has one change for a shard"
+        journal = self._journal
+        redos = [change.staged is not None or self._redo(change) for change in changes]
+        for change, redo in zip(changes, redos, strict=True):
+            if not redo:
+                self._before_unjournaled(change.record.key)
+            elif change.staged is not None and self._given.synced and change.record.key in self._dirty:
+                self._flush([change.record.key])  # what is kept is to be whole after a power loss
+        numbers = journal.add_strips(changes, redos)
+        freed = journal.freed()
+        try:
+            try:
+                logged = any(numbers) and journal.commit(max(numbers))
+            except StoreError as error:
+                for change in changes:
+                    self._give_up(change)
+                journal.not_yet(freed)
+                return [error] * len(changes)
+            if freed:
+                self._engine.release(freed)
+            redone = [redo and bool(number) for redo, number in zip(redos, numbers, strict=True)]
+            results = [self._change(change, redo and logged) for change, redo in zip(changes, redone, strict=True)]
+            finished = [
+                journal.finish_strip(change.record)
+                for change, number, redo, result in zip(changes, numbers, redone, results, strict=True)
+                if number and not redo and result is None
+            ]
+            if any(finished):
+                # Only then may the change count as made here, which it must before it is answered.
+                journal.commit(max(finished))
+            return results
+        finally:
+            journal.applied(*numbers)
+
+    def ready_for(self, changes: Sequence[StripChange]) -> bool:
+        """Whether ``write_strips`` would return without waiting for a lock or a disk."""
+        return False
+
+    def _before_unjournaled(self, key: ShardKey) -> None:
+        """A strip is about to be changed outside of the journal, which must not replay older changes over that."""
+
+    def _redo(self, change: StripChange) -> bool:
+        """Whether the new bytes are journaled as well."""
+        return True
+
+    def _change(self, change: StripChange, journaled: bool) -> StoreError | None:
+        key = change.record.key
+        try:
+            self._apply(change, durable=False)
+            if not journaled or self._journal.failed:
+                self._checked.sync([key])
+                self._leave(key)
+        except StoreError as error:
+            self._give_up(change)
+            return error
+        return None
+
+    def _apply(self, change: StripChange, *, durable: bool) -> None:
+        if change.staged is not None:
+            self._checked.exchange(change.staged)
+            if durable:
+                self._checked.sync([change.record.key])
+            return
+        try:
+            for offset, data in change.pieces:
+                if change.discards:
+                    self._checked.discard(
+                        change.record.key, offset_bytes=offset, length_bytes=len(data), durable=durable
+                    )
+                else:
+                    self._checked.write(change.record.key, data, offset_bytes=offset, durable=durable)
+        finally:
+            if not durable:
+                self._dirty[change.record.key] = object()
+
+    def _give_up(self, change: StripChange) -> None:
+        """Makes sure that a replay applies no part of a change that has failed."""
+        key = change.record.key
+        with suppress(StoreError):  # the earlier changes will not be replayed either
+            self._checked.sync([key])
+        self._journal.drop_strip(key)
+        self._journal.add(JournalKind.FORGET, key)
+        if change.staged is not None:
+            self._checked.unstage(change.staged)
+
+    def meet_primary(self, primary: int, low_water: int) -> None:
+        """Records durably that this primary is about to send changes."""
+        self._journal.meet_primary(primary, low_water)
+        self._journal.commit()
+
+    def keep_strip(self, oid: int, number: int) -> None:
+        """Records durably that this change will not be rolled back."""
+        self._journal.keep_strip(oid, number)
+        self._journal.commit()
+
+    def doubt_strip(self, record: Record) -> None:
+        """Records durably that a rollback of the shard has begun."""
+        self._journal.doubt_strip(record)
+        self._journal.commit()
+
+    def drop_strip(self, key: ShardKey) -> None:
+        """Records that the last change of the shard has been rolled back."""
+        self._journal.drop_strip(key)
+
+
+class JournaledWrites(StripLog):
+    """Makes every change durable by an entry in the journal."""
+
+    def _settle(self, number: int, key: ShardKey) -> None:
+        """Makes the change with that entry durable: by the journal, or by a flush if the journal has failed."""
+        if not number or not self._journal.commit(number):
+            self._checked.sync([key])
+
+    @property
+    def makes_durable(self) -> bool:
+        """Whether one append makes the changes of many shards durable."""
+        return not self._journal.failed
+
+    # ---- changes
+
+    def create(
+        self, key: ShardKey, data: Buffer, *, offset_bytes: int, size_bytes: int, sparse: bool, durable: bool
+    ) -> None:
+        checked, journal = self._checked, self._journal
+        number = 0
+        journal.drop_strip(key)
+        if entry_bytes(len(data)) <= journal.entry_bytes_max:
+            number = journal.add(
+                JournalKind.STORE, key, data, offset=offset_bytes, create=True, size_bytes=size_bytes, applying=True
+            )
+        try:
+            journaled = bool(number) and journal.commit(number)
+            try:
+                checked.create(
+                    key, data, offset_bytes=offset_bytes, size_bytes=size_bytes, sparse=sparse, durable=not journaled
+                )
+            except BaseException:
+                # Nothing changed; the entry must not come true later.
+                checked.sync([key])
+                self._leave(key)
+                raise
+        finally:
+            self._dirty[key] = object()
+            journal.applied(number)
+        if not journaled:
+            self._leave(key)
+        elif journal.failed:
+            checked.sync([key])  # the journal went while the file was made
+
+    def receive(self, key: ShardKey, size_bytes: int, *, sparse: bool) -> Incoming:
+        inner = self._checked.receive(key, size_bytes, sparse=sparse)
+        return WrappedIncoming(inner, partial(self._received, key, inner))
+
+    def _received(self, key: ShardKey, incoming: Incoming, *, durable: bool) -> None:
+        """Flushes a shard that has arrived in chunks instead of logging it, and voids its older entries."""
+        self._journal.drop_strip(key)
+        try:
+            incoming.finish(durable=True)
+        finally:
+            self._dirty[key] = object()
+        self._leave(key)
+
+    def write(self, key: ShardKey, data: Buffer, *, offset_bytes: int, durable: bool) -> None:
+        try:
+            self._checked.write(key, data, offset_bytes=offset_bytes, durable=False)
+        finally:
+            self._dirty[key] = object()
+        if entry_bytes(len(data)) > self._journal.entry_bytes_max:
+            self._checked.sync([key])
+            self._leave(key)
+            return
+        # The buffer is lent, so the journal needs a copy unless this call waits for the entry.
+        lent = data if durable else bytes(data)
+        number = self._journal.add(JournalKind.STORE, key, lent, offset=offset_bytes)
+        if durable:
+            self._settle(number, key)
+
+    def discard(self, key: ShardKey, *, offset_bytes: int, length_bytes: int, durable: bool) -> None:
+        try:
+            self._checked.discard(key, offset_bytes=offset_bytes, length_bytes=length_bytes, durable=False)
+        finally:
+            self._dirty[key] = object()
+        self._checked.sync([key])
+        self._leave(key)
+
+    def try_write(self, key: ShardKey, data: Buffer, *, offset_bytes: int) -> bool:
+        journal = self._journal
+        if entry_bytes(len(data)) > journal.entry_bytes_max:
+            return False
+        try:
+            if not self._checked.try_write(key, data, offset_bytes=offset_bytes):
+                return False
+        finally:
+            self._dirty[key] = object()
+        journal.add(JournalKind.STORE, key, bytes(data), offset=offset_bytes)
+        return True
+
+    def remove(self, key: ShardKey) -> None:
+        self._checked.remove(key)
+        self._journal.drop_strip(key)
+        self._journal.add(JournalKind.REMOVE, key)
+
+    def put_back(self, key: ShardKey, old: int, *, durable: bool) -> bool:
+        self._checked.sync([key])
+        self._leave(key)
+        return self._checked.put_back(key, old, durable=True)
+
+    def retire(self, key: ShardKey, epoch: int) -> None:
+        self._set_apart(key, lambda: self._checked.retire(key, epoch))
+
+    def revive(self, key: ShardKey, epoch: int) -> None:
+        self._set_apart(key, lambda: self._checked.revive(key, epoch))
+
+    def _set_apart(self, key: ShardKey, change: Callable[[], None]) -> None:
+        if not self._journal.mentions(key):
+            change()
+            return
+        self._checked.sync([key])
+        change()
+        # This needs no commit: without the entry, a replay only restores what was there before.
+        self._journal.add(JournalKind.FORGET, key)
+        if self._journal.pending > PENDING_MAX:
+            self._journal.commit()
+
+    def wipe(self) -> None:
+        self._checked.wipe()
+        self._dirty.clear()
+        self._journal.reset()
+
+    def sync(self, keys: Iterable[ShardKey]) -> None:
+        if not self._journal.commit():
+            self._checked.sync(keys)
+
+    def close(self) -> None:
+        if self._journal.gone:
+            self._engine.release()  # no rollback is possible without the journal
+        self._checked.close()

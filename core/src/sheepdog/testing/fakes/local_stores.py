@@ -1,0 +1,20 @@
+"""Builds local stores with only some of their parts, for tests of the daemon."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from sheepdog.contracts.store import ObjectStore
+from sheepdog.daemon.storage.checksum_files import ChecksumFiles
+from sheepdog.daemon.storage.checksums import Checksums
+from sheepdog.daemon.storage.local_store import LocalStore
+
+
+def checksummed(engine: ObjectStore, files: ChecksumFiles, **more: Any) -> LocalStore:  # Any: as for ``Checksums``
+    """A store with checksums and without a log."""
+    return LocalStore(engine, Checksums(engine, files, **more))
+
+
+def local(store: ObjectStore) -> LocalStore:
+    """A new store without a log, on an engine or on the engine and checksums of another store."""
+    return LocalStore(store.engine, store.checksums) if isinstance(store, LocalStore) else LocalStore(store)

@@ -1,0 +1,14 @@
+"""The stores of simulated nodes."""
+
+from __future__ import annotations
+
+from sheepdog.contracts.store import ShardKey
+from sheepdog.contracts.store_interfaces import BlockSharing
+from sheepdog.testing.fakes.store import MemoryStore
+
+
+class SimulatedStore(MemoryStore, BlockSharing):
+    """A memory store that passes for one that shares blocks, so that the clones of a thin cluster get overlays."""
+
+    def can_share(self, key: ShardKey, source: ShardKey) -> bool:
+        return False

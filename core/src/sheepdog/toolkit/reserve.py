@@ -1,0 +1,140 @@
+"""Space that a directory keeps in reserve for its own small files.
+
+A sheep on a full disk must still record epochs, serve reads and remove what is deleted. So the directory has a file of
+``RESERVE_BYTES``, and a write that finds no space gets a part of it. The file is filled up again when there is plenty
+of space. Only its size matters, and the original ignores it.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TypeVar
+
+from sheepdog.errors import ConfigError, StoreDeviceError
+from sheepdog.toolkit.directories import open_or_replace
+
+logger = logging.getLogger(__name__)
+
+RESERVE_FILE = "reserve"
+RESERVE_BYTES = 4 << 20
+PART_BYTES = 256 << 10
+FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
+
+T = TypeVar("T")
+
+
+class Reserve:
+    """The reserve of one directory. All instances for that directory share it."""
+
+    def __init__(self, base: str) -> None:
+        self._path = os.path.join(base, RESERVE_FILE)
+
+    def fill(self) -> None:
+        """Restores the full size, unless that would take the last space of the file system."""
+        with suppress(OSError):
+            fd = open_or_replace(self._path, os.O_WRONLY, 0o660)
+            try:
+                missing = RESERVE_BYTES - os.fstat(fd).st_size
+                status = os.fstatvfs(fd)
+                if missing > 0 and status.f_bavail * status.f_frsize >= missing + RESERVE_BYTES:
+                    os.posix_fallocate(fd, 0, RESERVE_BYTES)
+            finally:
+                os.close(fd)
+
+    def give(self) -> bool:
+        """Frees a part of the reserve. Returns False if nothing was left."""
+        try:
+            size = os.stat(self._path).st_size
+            if size:
+                os.truncate(self._path, max(0, size - PART_BYTES))
+        except OSError:
+            return False
+        return size > 0
+
+    def use(self, write: Callable[[], T]) -> T:
+        """The result of ``write()``, which is tried again with space from here when it finds none.
+
+        :raises OSError: what ``write`` raised.
+        """
+        while True:
+            try:
+                return write()
+            except OSError as error:
+                if error.errno not in FULL or not self.give():
+                    raise
+
+
+class NoteFile:
+    """A file of fixed length that is written in place, without waiting for a disk.
+
+    Not a memory map: where one finds no space, the process is killed.
+    """
+
+    def __init__(self, path: str, length: int, *, reserved: int | None = None) -> None:
+        """The file exists, filled with zeros where nothing was.
+
+        :param reserved: so many bytes at its begin have their space already; all by default.
+        :raises ConfigError: there is no such file, and none can be made.
+        """
+        self._path = path
+        self._reserve = Reserve(os.path.dirname(path))
+        self._failing = False
+        self._dirty = False
+        self._flushing = threading.Lock()
+        self._lost: OSError | None = None
+        try:
+            self._fd = self._reserve.use(lambda: open_or_replace(path, os.O_RDWR, 0o660))
+        except OSError as error:
+            raise ConfigError(f"cannot open {path}: {error.strerror}") from error
+        try:
+            if os.fstat(self._fd).st_size != length:
+                os.ftruncate(self._fd, length)
+            self._reserve.use(lambda: os.posix_fallocate(self._fd, 0, length if reserved is None else reserved))
+        except OSError as error:
+            if error.errno not in FULL:
+                os.close(self._fd)
+                raise ConfigError(f"cannot allocate space for {path}: {error.strerror}") from error
+            logger.warning("there is no space for all of %s", path)
+
+    def read(self, offset: int, length: int) -> bytes:
+        """What was written there; zeros where that cannot be read."""
+        found = b""
+        with suppress(OSError):
+            found = os.pread(self._fd, length, offset)
+        return found.ljust(length, b"\0")
+
+    def write(self, offset: int, data: bytes) -> bool:
+        """Says whether the file has it. Trouble is logged once."""
+        try:
+            done = self._reserve.use(lambda: os.pwrite(self._fd, data, offset)) == len(data)
+        except OSError as error:
+            if not self._failing:
+                logger.error("cannot write %s: %s", self._path, error.strerror)
+            self._failing = True
+            return False
+        self._failing = False
+        self._dirty = True
+        return done
+
+    def flush(self) -> None:
+        """What was written survives power loss. Costs nothing if nothing was.
+
+        :raises StoreDeviceError: that cannot be promised, now or ever.
+        """
+        with self._flushing:  # a thread that comes during a flush must not go on before it has ended
+            if self._dirty and self._lost is None:
+                self._dirty = False
+                try:
+                    os.fdatasync(self._fd)
+                except OSError as error:
+                    self._lost = error  # the next flush would succeed, without what this one should have written
+        if self._lost is not None:
+            raise StoreDeviceError(f"flushing {self._path}: {self._lost.strerror}")
+
+    def close(self) -> None:
+        os.close(self._fd)

@@ -1,0 +1,58 @@
+"""The store of thin clusters (``sheep --store packs``), in which a shard takes only the blocks that were written.
+
+Each disk keeps its blocks in a few large sparse files, the *packs*. A shard gets a *slot* there: a range of its own
+size, in which block ``n`` always lies at position ``n``. The file system allocates the space, so this package needs no
+allocator. The shard's *layout* says for each block which slot has it, or that it is a hole. A snapshot's successor
+starts with a copy of the layout, and writes to a slot of its own. The layouts are rows of an SQLite database, the
+*index*. Shards that may share blocks form a *family*.
+
+Three rules keep this safe across a power loss:
+
+1. Data is flushed before the layout that names it is committed (``disk``).
+2. A block is overwritten in place only if its slot is *private*, that is, no other shard refers to it (``transfers``).
+3. A block is freed, or its slot becomes private again, only after the last other reference is durably gone
+   (``reclaim``).
+
+docs/internals/thin-store.md has the design, and docs/reference/on-disk.md the format.
+"""
+
+from __future__ import annotations
+
+import os
+
+from sheepdog.api import ConfigError, FileStore, Layout, ObjectStore, StoppedDisk, StoreOptions, hookimpl
+from sheepdog_store_packs.constants import PACKS
+from sheepdog_store_packs.store import PackedStore
+
+SHEEPDOG_API = (1, 3)
+
+
+class _Flat(Layout):
+    """Object files that a node finds on its disks without a former store are those of ``plain``."""
+
+    def directory(self, oid: int) -> str:
+        return ""
+
+    def directories(self) -> tuple[str, ...]:
+        return ("",)
+
+
+@hookimpl
+def sheepdog_object_store(options: StoreOptions) -> ObjectStore:
+    """Opens the store on ``options.disks``.
+
+    :raises ConfigError: none of the disks is usable, or the former store has no object files to take over.
+    """
+    files = options.former or FileStore(options, _Flat())
+    if not isinstance(files, FileStore):
+        raise ConfigError(f"{', '.join(options.disks)}: a disk has packs; start the sheep with --store packs")
+    return PackedStore(files, options)
+
+
+@hookimpl
+def sheepdog_stopped_disk(path: str) -> StoppedDisk | None:
+    """The packs of a stopped node's disk, if it has any."""
+    from sheepdog_store_packs.offline import PackedDisk
+
+    directory = os.path.join(path, PACKS)
+    return PackedDisk(directory) if os.path.isdir(directory) else None

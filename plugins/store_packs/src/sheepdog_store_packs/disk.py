@@ -1,0 +1,441 @@
+"""The layouts of one disk: a cache of the index, the changes that are not committed yet, and the group commit.
+
+A change takes effect in memory at once. A commit flushes the packs that the pending changes name, and then writes all
+of them in one transaction. Until then a crash returns the shards to their previous layouts, whose blocks are intact.
+
+Everything that looks up or changes a layout holds the lock of its family (``lock_of``). Reads need no lock once the
+layout is cached.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import chain
+from typing import TypeVar
+
+from sheepdog.api import (
+    TYPE_BITS,
+    ConfigError,
+    Disk,
+    Reserve,
+    StoreDamaged,
+    StoreFull,
+    file_io,
+    filesystem_of,
+)
+from sheepdog_store_packs import salvage
+from sheepdog_store_packs.alarm import Alarm
+from sheepdog_store_packs.constants import DIRECTORY_MODE, FULL, PACKS
+from sheepdog_store_packs.files import PackFiles
+from sheepdog_store_packs.index import FILE, Changes, Index
+from sheepdog_store_packs.layout import LIVE, Layout, Name, lock_number
+from sheepdog_store_packs.oid_filter import OidFilter
+from sheepdog_store_packs.records import Pack, Slot, State
+
+CACHE_BYTES = 32 << 20
+"""For the layouts of one disk. That covers about 75 GiB of objects in use."""
+PENDING_MAX = 2048  # changed layouts; with more, the next change commits
+LOCKS = 256
+HAD_PACKS = "user.sheepdog.packs"  # an attribute of the disk's directory, which outlasts the packs
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+def has_packs(disk: Disk) -> bool:
+    return os.path.isdir(os.path.join(disk.path, PACKS))
+
+
+def had_packs(disk: Disk) -> bool:
+    with suppress(OSError):
+        return HAD_PACKS in os.listxattr(disk.path)
+    return False
+
+
+def forget_packs(path: str) -> None:
+    """The disk was emptied on purpose."""
+    with suppress(OSError):
+        os.removexattr(path, HAD_PACKS)
+
+
+class PackDisk:
+    """Thread-safe under the rule in the module's docstring."""
+
+    def __init__(self, disk: Disk, *, durable: bool, direct: bool) -> None:
+        """Opens or creates the packs of the disk. Damage leaves the alarm raised.
+
+        :param durable: a commit survives a power loss. Otherwise it only survives the process, and flushes nothing.
+        :raises StoreError: the disk cannot be used.
+        :raises ConfigError: its index has a newer format, or there is no space to rewrite it.
+        """
+        self.disk = disk
+        self.durable = durable
+        self.directory = os.path.join(disk.path, PACKS)
+        self.alarm = Alarm()
+        self._direct = direct
+        self.cache: dict[tuple[int, int, int], Layout] = {}
+        """By name. A plain tuple is an equal key, and cheaper to make."""
+        self.lost: dict[Name, int] = {}
+        """The versions that have lost blocks, with their families. They have rows, but no lookup finds them."""
+        self.reclaims = 0
+        """Grows before blocks are freed or become writable. Readers check it."""
+        self.refuses_when_full = True
+        self.filesystem = filesystem_of(disk.path)
+        self.punched: dict[int, int] = {}
+        """On btrfs, the bytes that were punched out of each slot since it was rewritten (``rewriting``)."""
+        self._cache_bytes = 0
+        self._family_locks = tuple(threading.Lock() for _ in range(LOCKS))
+        self.lock = threading.RLock()
+        """Held for moments, while a layout changes in memory."""
+        # A value is wrapped in a new tuple by each change, so that a commit can tell whether it has the last one.
+        self._shards: dict[Name, tuple[Layout | None]] = {}
+        self._slots: dict[int, tuple[Slot | None]] = {}
+        self._due: dict[int, tuple[int | None]] = {}
+        self._packs: set[int] = set()  # to be flushed before the next commit
+        self._emptied: set[int] = set()  # packs that may have no slot left
+        self._removed: set[int] = set()  # packs whose rows the next commit deletes
+        self._changed = self._committed = 0
+        self._committing = threading.Lock()
+        self._serial = 0
+        self._next_oids: OidFilter | None = None  # while it is being filled
+        disk.check()
+        try:
+            self._open(verify=False)
+        except StoreDamaged:
+            self.alarm = Alarm()
+            self._open(verify=True)
+        self.index.reserve.fill()
+        with suppress(OSError):
+            os.setxattr(disk.path, HAD_PACKS, b"")
+
+    def _open(self, *, verify: bool) -> None:
+        disk, directory = self.disk, self.directory
+        try:
+            os.makedirs(directory, DIRECTORY_MODE, exist_ok=True)
+            prepare = partial(salvage.prepare, directory, expected=had_packs(disk), verify=verify)
+            self.verified = Reserve(directory).use(prepare)
+            """The whole index has been verified since the start."""
+            file_io.sync_directory(directory)
+            file_io.sync_directory(disk.path)
+        except OSError as error:
+            if error.errno in FULL and os.path.exists(path := os.path.join(directory, FILE)):
+                raise ConfigError(f"no space to rewrite {path}; free as much space as that file takes") from error
+            raise disk.trouble(error, f"opening {directory}") from error
+        self.index = Index(disk, directory, self.alarm, durable=self.durable)
+        try:
+            self._load()
+        except BaseException:
+            self.index.close()
+            raise
+
+    def _load(self) -> None:
+        state = self.index.state()
+        self._commits = state.commits
+        self.frozen = self.index.frozen()
+        """The families whose blocks must not be freed, because the index has lost rows of them."""
+        self.files = PackFiles(self.disk, self.directory, self.alarm, state, self.index.packs(), direct=self._direct)
+        self._remove_if_empty(set(self.files.packs))
+        self.files.check()
+        self.files.remove_uncommitted(state)
+        self._oids = OidFilter(0) if self.index.is_empty() else None
+
+    def lock_of(self, number: int) -> threading.Lock:
+        """:param number: from ``lock_number``."""
+        return self._family_locks[number % LOCKS]
+
+    def close(self) -> None:
+        """Drops what is not committed."""
+        with self._committing:
+            self.files.close()
+            self.index.close()
+            self.cache.clear()
+
+    # ---- damage (see ``integrity``)
+
+    @contextmanager
+    def without_commits(self) -> Iterator[None]:
+        with self._committing:
+            yield
+
+    @contextmanager
+    def stopped(self) -> Iterator[None]:
+        """Inside, no layout is cached, in use or being committed. The alarm must be raised."""
+        for _ in range(2):  # a change that was under way may have cached its layout again
+            with self.lock:
+                self.cache.clear()
+                self._cache_bytes = 0
+                self.reclaims += 1
+            for lock in self._family_locks:
+                with lock:
+                    pass
+        with self._committing:
+            yield
+
+    def rewrite_index(self) -> None:
+        """The index is a new database with the rows that can be trusted. The disk is ``stopped``."""
+        self.disk.check()
+        with self.index.inspected() as found:
+            state = None if found is None else found.state()
+            source = found if state is not None and state.commits == self._commits else None
+            try:
+                os.makedirs(self.directory, DIRECTORY_MODE, exist_ok=True)
+                trusted = self.index.reserve.use(
+                    lambda: salvage.rewrite(self.directory, source, self.alarm.about_index)
+                )
+            except OSError as error:
+                raise self.disk.lose(error, f"rewriting the index in {self.directory}") from error
+        self.index.close()
+        self.index = Index(self.disk, self.directory, self.alarm, durable=self.durable)
+        self.alarm.about_index = ""
+        self.frozen = self.index.frozen()
+        with self.lock:
+            if trusted:
+                self._packs |= self.files.packs.keys()  # their rows are written again
+                self._changed += 1
+                return
+            for pending in (self._shards, self._slots, self._due, self._packs, self._emptied, self._removed, self.lost):
+                pending.clear()
+            self._committed = self._changed
+        self.files.close()
+        self._load()
+
+    # ---- lookups
+
+    def find(self, name: Name) -> Layout | None:
+        """With the family's lock."""
+        self.alarm.check()
+        layout = self.cache.get(name)
+        if layout is None and name not in self.lost:
+            pending = self._shards.get(name)
+            if pending is not None:
+                layout = pending[0]
+            elif not self.lacks(name.oid) and (row := self.index.row(name)) is not None:
+                layout = Layout.of(row)
+            if layout is not None:
+                with self.lock:
+                    self._remember(name, layout)
+        return layout
+
+    def lacks(self, oid: int) -> bool:
+        """True if the disk has no version of the object, committed or pending. Never waits; False proves nothing."""
+        return self._oids is not None and oid not in self._oids
+
+    def renew_filter(self) -> None:
+        """Reads all names if ``lacks`` has no filter yet, or a crowded one. One call at a time."""
+        if self._oids is not None and not self._oids.crowded:
+            return
+        self._next_oids = oids = OidFilter(self.index.count())
+        try:
+            for name in chain(self.pending(), self.index.names()):
+                with self.lock:
+                    oids.add(name.oid)
+            with self.lock:
+                self._oids = oids
+        finally:
+            self._next_oids = None
+
+    def _remember(self, name: Name, layout: Layout | None) -> None:
+        if self.cache.get(name) is layout:
+            return
+        if layout is None:
+            del self.cache[name]
+            return
+        self.cache[name] = layout
+        self._cache_bytes += layout.memory_bytes
+        if self._cache_bytes > CACHE_BYTES:
+            # The oldest quarter goes at once, which keeps the cost for each layout constant.
+            self._cache_bytes = sum(kept.memory_bytes for kept in self.cache.values())
+            for oldest in list(self.cache)[:-1]:
+                if self._cache_bytes <= CACHE_BYTES * 3 // 4:
+                    break
+                self._cache_bytes -= self.cache.pop(oldest).memory_bytes
+
+    def pending(self) -> dict[Name, Layout | None]:
+        """The changes that are not committed. Call it before a query of the index, so that none is missed."""
+        with self.lock:
+            return {name: layout for name, (layout,) in self._shards.items()}
+
+    def pending_slots(self, family: int) -> dict[int, Slot | None]:
+        with self.lock:
+            return {at: slot for at, (slot,) in self._slots.items() if slot is None or slot.family == family}
+
+    def families_with_new_slots(self) -> set[int]:
+        """Those of which a slot is not committed as it is now."""
+        with self.lock:
+            return {slot.family for (slot,) in self._slots.values() if slot is not None}
+
+    def names(self, *, live: bool) -> Iterator[Name]:
+        """The live shards, or all other versions."""
+        self.alarm.check()
+        pending = self.pending() | dict.fromkeys(self.lost.copy())
+        for name in self.index.names() if live else self.index.names_not_live():
+            if name not in pending and (name.epoch == LIVE) == live:
+                yield name
+        yield from (name for name, layout in pending.items() if layout is not None and (name.epoch == LIVE) == live)
+
+    # ---- changes, each with the family's lock
+
+    def new_serial(self) -> int:
+        with self.lock:
+            self._serial = max(self._serial + 1, time.time_ns())
+            return self._serial
+
+    def new_slot(self, layout: Layout) -> int:
+        """Adds a private layer to the layout, and returns its number."""
+        with self.lock:  # a commit must know every slot below the end that it records
+            slot = self.files.allocate(layout.size)
+            self.note_slot(slot, Slot(layout.family, len(layout.layers) << 12, layout.reserved))
+            layer = layout.add_layer(slot)
+            layout.private |= {layer}
+        return layer
+
+    def check_room(self, name: Name, length: int) -> None:
+        """:raises StoreFull: the disk is too full for so many new bytes of a guest's data."""
+        if self.refuses_when_full and not name.oid & TYPE_BITS and not self.files.has_room(length):
+            raise StoreFull(f"no space on {self.disk.path} for {length} bytes more")
+
+    def put(self, name: Name, layout: Layout | None, flush: Iterable[int] = ()) -> None:
+        """The name has this layout, or none, which may have been changed in place.
+
+        :param flush: slots whose data must be durable before the layout is.
+        """
+        with self.lock:
+            if layout is not None:
+                layout.changes += 1
+            if self.lost and name in self.lost:
+                self.set_due(self.lost.pop(name), lock_number(name.oid))
+            if name not in self._shards:
+                for oids in (self._oids, self._next_oids):
+                    if oids is not None:
+                        oids.add(name.oid)
+            self._shards[name] = (layout,)
+            self._remember(name, layout)
+            for slot in flush:
+                self._packs.add(slot >> 32)
+            self._changed += 1
+
+    def punch(self, slot: int, first: int, end: int) -> None:
+        """Frees a run of blocks in a slot that stays in use."""
+        self.files.punch(slot + (first << 12), (end - first) << 12)
+        if self.filesystem == "btrfs":
+            self.punched[slot] = self.punched.get(slot, 0) + ((end - first) << 12)
+
+    def note_slot(self, at: int, slot: Slot | None) -> None:
+        with self.lock:
+            if slot is None:
+                self.punched.pop(at, None)
+            self._slots[at] = (slot,)
+            self._packs.add(at >> 32)
+            self._changed += 1
+
+    def set_due(self, family: int, lock: int | None) -> None:
+        """The family needs a reclaim pass under the lock with that number; with ``None`` it has had one."""
+        with self.lock:
+            self._due[family] = (lock,)
+            self._changed += 1
+
+    # ---- commits
+
+    @property
+    def backlog(self) -> bool:
+        """A commit is due, whether or not anybody waits for one, or the disk waits for its repair."""
+        return len(self._shards) >= PENDING_MAX or bool(self.alarm.reason)
+
+    def is_pending(self, name: Name) -> bool:
+        return name in self._shards
+
+    def sync(self, shards: Mapping[Name, Layout | None]) -> None:
+        """The data and the layouts of these shards are durable."""
+        self.alarm.check()
+        with self.lock:
+            packs = {one.slots[layer] >> 32 for one in shards.values() if one is not None for layer in one.private}
+            pending = any(name in self._shards for name in shards)
+            if pending:
+                self._packs |= packs
+                self._changed += 1
+        if pending:
+            self.commit()
+        else:
+            self.files.flush(packs)
+
+    def seal(self) -> None:
+        """Everything written so far is durable, also with ``-n``, and the index knows the version of every pack."""
+        with self.lock:
+            changed = self.files.changed()
+            self._packs |= changed
+            self._changed += bool(changed or self._removed or self.files.commits < self._commits)
+        self.commit(durable=True)
+
+    def commit(self, *, durable: bool = False) -> None:
+        """All changes so far are committed. Callers that come during a commit share the next one.
+
+        :param durable: flush also if the disk is not durable.
+        """
+        wanted, durable = self._changed, durable or self.durable
+        self.alarm.check()
+        if self._committed >= wanted:
+            return
+        with self._committing:
+            self.alarm.check()
+            if self._committed >= wanted:
+                return
+            files, number = self.files, self._commits + 1
+            with self.lock:
+                changed, end = self._changed, files.end
+                shards, slots, due = dict(self._shards), dict(self._slots), dict(self._due)
+                rows = {name: None if layout is None else layout.row() for name, (layout,) in shards.items()}
+                packs = {pack: files.packs[pack] for pack in self._packs if pack in files.packs}
+                self._packs = set()
+            try:
+                self.disk.check()
+                stamped = [pack for pack in packs if files.stamp(pack, number) and durable]
+                if durable:
+                    files.flush(packs)
+                records: dict[int, Pack | None] = dict.fromkeys(self._removed) | packs
+                records |= {pack: packs[pack]._replace(version=number) for pack in stamped}
+                self.index.commit(Changes(rows, _unwrapped(slots), _unwrapped(due), records, State(end, number)))
+            except BaseException:
+                with self.lock:
+                    self._packs |= packs.keys()
+                raise
+            with self.lock:
+                _drop_committed(self._shards, shards)
+                _drop_committed(self._slots, slots)
+                _drop_committed(self._due, due)
+                self._committed, self._commits = changed, number
+                for pack in stamped:
+                    files.stamped(pack, number)
+            self._removed = set()
+            freed = {at >> 32 for at, (slot,) in slots.items() if slot is None} | self._emptied
+            self._emptied = freed & {end >> 32} - files.losses.keys()
+            self._remove_if_empty(freed - self._emptied)
+            if durable and not self.durable:
+                self.index.flush()
+            if durable:
+                files.stamp_commits(number)
+
+    def _remove_if_empty(self, packs: set[int]) -> None:
+        """:param packs: that get no more slots."""
+        for pack in sorted(packs & self.files.packs.keys()):
+            if not self.index.pack_in_use(pack):
+                with self.lock:
+                    if any(at >> 32 == pack for at in self._slots):
+                        continue
+                    self.files.retire(pack)
+                self.files.remove(pack)
+                self._removed.add(pack)
+
+
+def _unwrapped(changes: Mapping[K, tuple[V]]) -> dict[K, V]:
+    return {key: value for key, (value,) in changes.items()}
+
+
+def _drop_committed(pending: dict[K, V], committed: Mapping[K, V]) -> None:
+    for key, value in committed.items():
+        if pending.get(key) is value:
+            del pending[key]

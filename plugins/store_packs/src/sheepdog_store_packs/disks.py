@@ -1,0 +1,196 @@
+"""The packs on all disks of a node: which disk has a shard, and which one should."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from sheepdog.api import ConfigError, Disk, FileStore, Lineage, ShardKey, StoreBusy, StoreError
+from sheepdog_store_packs import building
+from sheepdog_store_packs.disk import PackDisk, had_packs, has_packs
+from sheepdog_store_packs.layout import Layout, Name, lock_number
+from sheepdog_store_packs.reclaim import Reclaimer
+
+logger = logging.getLogger(__name__)
+
+
+class NoLineage:
+    """Stands in until the node knows its cluster: no volume is related to another."""
+
+    def placement_oid(self, oid: int) -> int:
+        return oid
+
+    def relatives(self, vid: int) -> Mapping[int, int]:
+        return {vid: 0}
+
+
+class Found(NamedTuple):
+    """A version of a shard."""
+
+    disk: PackDisk
+    layout: Layout
+
+
+class PackDisks:
+    """Thread-safe. The file store owns the disks, and this class follows it."""
+
+    def __init__(self, files: FileStore, *, durable: bool, direct: bool, used_before: bool) -> None:
+        """Opens the packs that exist. A disk with unusable packs is dropped from the file store.
+
+        :param used_before: the node has used this store, so a disk that has had packs must still have them.
+        :raises ConfigError: no disk is left.
+        """
+        self._files = files
+        self._durable = durable
+        self._direct = direct
+        self._lock = threading.Lock()
+        self._reclaimers: dict[PackDisk, Reclaimer] = {}
+        self.lineage: Lineage = NoLineage()
+        self.disks_for: Callable[[int], tuple[str, ...]] = lambda _: ()
+        self.open = tuple[PackDisk, ...]()
+        self.moves = 0
+        """Grows before a shard disappears from one place after it has appeared in another."""
+        for disk in files.paths.disks:
+            try:
+                if has_packs(disk) or (used_before and had_packs(disk)):
+                    self._add(PackDisk(disk, durable=durable, direct=direct))
+            except StoreError as error:
+                if len(files.paths.disks) == 1:
+                    raise ConfigError(str(error)) from error
+                logger.error("%s", error)
+                files.remove_disk(disk.path)
+
+    def _add(self, disk: PackDisk) -> PackDisk:
+        self._reclaimers[disk] = Reclaimer(disk)
+        self.open += (disk,)
+        return disk
+
+    def drop_doubles(self) -> None:
+        """A crash during a move leaves a shard on two disks, and so does a disk that returns. The newer one stays."""
+        if len(self.open) < 2:
+            return
+        seen: set[Name] = set()
+        doubles: set[Name] = set()
+        for disk in self.open:
+            for name in disk.names(live=True):
+                (doubles if name in seen else seen).add(name)
+        for name in sorted(doubles):
+            serials = {
+                disk: row.serial for disk in self.open if name not in disk.lost and (row := disk.index.row(name))
+            }
+            logger.warning("oid=%016x is on several disks; keeping the newest", name.oid)
+            self.remove(name, keep=max(serials, key=serials.__getitem__))
+
+    def close(self, path: str | None = None) -> None:
+        """Closes one disk, or all, without a commit."""
+        with self._lock:
+            closing = [disk for disk in self.open if path in (None, disk.disk.path)]
+            self.open = tuple(disk for disk in self.open if disk not in closing)
+        for disk in closing:
+            self._reclaimers.pop(disk, None)
+            disk.close()
+
+    def reclaimer(self, disk: PackDisk) -> Reclaimer:
+        found = self._reclaimers.get(disk)
+        if found is None:
+            raise StoreBusy(f"{disk.disk.path} is no longer in use")
+        return found
+
+    def reclaimers(self) -> list[Reclaimer]:
+        return list(self._reclaimers.values())
+
+    # ---- where a shard belongs
+
+    def home_disk(self, oid: int) -> Disk:
+        return self._files.paths.disk_of(ShardKey(self.lineage.placement_oid(oid)), self.disks_for(oid))
+
+    def home_path(self, oid: int) -> str:
+        return self.home_disk(oid).path
+
+    def home(self, oid: int) -> PackDisk:
+        """The disk for a new shard. Its packs are created when they are first needed."""
+        disk = self.home_disk(oid)
+        for opened in self.open:
+            if opened.disk is disk:
+                return opened
+        with self._lock:
+            if disk not in self._files.paths.disks:
+                raise StoreBusy(f"{disk.path} is no longer in use")
+            found = next((opened for opened in self.open if opened.disk is disk), None)
+            return found or self._add(PackDisk(disk, durable=self._durable, direct=self._direct))
+
+    def ready_home(self, oid: int) -> PackDisk | None:
+        """The disk for a new shard, if no other one has the object and a change there has to wait for nothing."""
+        if self._direct or not self._durable:
+            return None
+        home, found = self.home_disk(oid), None
+        for disk in self.open:
+            if disk.disk is home:
+                found = disk
+            elif not disk.lacks(oid):
+                return None
+        return None if found is None or found.backlog or found.files.punching else found
+
+    # ---- where it is
+
+    def lack(self, oid: int) -> bool:
+        """As ``PackDisk.lacks``, for all disks."""
+        return all(disk.lacks(oid) for disk in self.open)
+
+    def cached(self, name: tuple[int, int, int]) -> tuple[PackDisk, Layout] | None:
+        """Never waits. ``None`` proves nothing."""
+        for disk in self.open:
+            layout = disk.cache.get(name)
+            if layout is not None:
+                return disk, layout
+        return None
+
+    @contextmanager
+    def locked(self, name: Name) -> Iterator[Found | None]:
+        """The version, if there is one, with the lock of its family."""
+        while True:
+            moves, cached = self.moves, self.cached(name)
+            for disk in self.open if cached is None else (cached[0], *self.open):
+                with disk.lock_of(lock_number(name.oid)):
+                    layout = disk.find(name)
+                    if layout is not None:
+                        yield Found(disk, layout)
+                        return
+            if moves == self.moves:
+                yield None
+                return
+
+    def find(self, name: Name) -> Found | None:
+        if (cached := self.cached(name)) is not None:
+            return Found(*cached)
+        with self.locked(name) as found:
+            return found
+
+    def remove(self, name: Name, *, keep: PackDisk | None = None) -> bool:
+        """The version is durably gone from all disks but one, and its space is free. Returns whether there was any."""
+        removed = False
+        for disk in self.open:
+            if disk is not keep and (family := self.drop(disk, name, before=keep)) is not None:
+                self.reclaimer(disk).run([family])
+                removed = True
+        return removed
+
+    def drop(self, disk: PackDisk, name: Name, *, before: PackDisk | None = None) -> tuple[int, int] | None:
+        """Removes the version from one disk, without a commit. Returns its family and lock number, if it was there.
+
+        :param before: has the successor of this version, and commits it first.
+        """
+        number = lock_number(name.oid)
+        with disk.lock_of(number):
+            layout = disk.find(name)
+            family = disk.lost.get(name) if layout is None else layout.family
+            if family is None:
+                return None
+            if before is not None:
+                before.commit()
+                self.moves += 1
+            building.replace(disk, name, None, layout)
+            return family, number

@@ -1,0 +1,469 @@
+"""The pack files of one disk: transfers by address, holes and flushes.
+
+An address is the number of a pack, shifted left by 32 bits, plus an offset in it. Addresses are never reused. As in the
+file store, every transfer first checks that the pack's name still leads to the open file, and a pack stays open from a
+write until its flush, so that the flush reports a failed writeback (``filestore.written``).
+
+A pack that is missing, too short, unreadable or outdated is recorded as a *loss*, and raises the disk's alarm. No write
+extends a short pack, because the gap would then read as zeros.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import threading
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import NamedTuple
+
+from sheepdog.api import (
+    ROOM_BYTES,
+    Disk,
+    StoreBusy,
+    StoreDamaged,
+    StoreError,
+    StoreFull,
+    Ticket,
+    file_io,
+    native_io,
+    new_ticket,
+    read_cached,
+    remove_path,
+)
+from sheepdog_store_packs.alarm import Alarm
+from sheepdog_store_packs.constants import BUSY, FILE_MODE, INSIDE
+from sheepdog_store_packs.records import Pack, State
+from sheepdog_store_packs.stamps import STAMP_BYTES, Stamp, pack_numbers, pack_path, read_block, read_stamp
+
+PACK_BYTES = 1 << 30  # a larger slot has a pack of its own
+GROWTH_BYTES = 64 << 20
+OPEN_MAX = 512  # packs without unflushed writes
+READ_ERRORS_MAX = 16  # with more, the disk counts as failed
+OFFSET_MASK = (1 << 32) - 1
+_NO_NOWAIT = frozenset({errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS})
+
+
+class Loss(NamedTuple):
+    """A range of offsets in one pack whose content is gone."""
+
+    begin: int
+    end: int
+    reason: str
+
+
+class PackFiles:
+    """Thread-safe. Methods raise the errors of the store contract, and ``StoreDamaged`` when they record a loss."""
+
+    def __init__(
+        self, disk: Disk, directory: str, alarm: Alarm, state: State, packs: dict[int, Pack], *, direct: bool
+    ) -> None:
+        """:param packs: as the index has them, which is current and has this state."""
+        self._disk = disk
+        self._directory = directory
+        self._alarm = alarm
+        self._direct = direct
+        self._nowait = not direct
+        self._open: dict[int, Ticket] = {}
+        self._dirty: dict[int, Ticket] = {}
+        self._flushed: set[int] = set()  # of the others, an earlier process may have left writes in the page cache
+        self._unstamped: set[int] = set()  # changed and flushed since their stamp
+        self._seen: dict[int, tuple[int, int]] = {}  # the inode and the time of each pack at its last check
+        self._flush_locks = tuple(threading.Lock() for _ in range(16))
+        self._names_lock = threading.Lock()
+        self._named = self._names_flushed = 0  # the last pack that was created, and the last one with a durable name
+        self._grown = 0  # size of the pack that is being filled
+        self._read_errors = 0
+        self._closed = False
+        self.punching: list[int] = []
+        """The packs in which a hole is being punched. Writes to them would wait."""
+        self.packs = packs
+        """Those in use."""
+        self.losses: dict[int, list[Loss]] = {}
+        self.commits = state.commits
+        """How many the index has durably had."""
+        with self._errors("opening the packs"):
+            self.end = max([0, state.end - 1 >> 32, *pack_numbers(directory)]) + 1 << 32
+            """The next slot begins here, or in the next pack."""
+
+    def path(self, pack: int) -> str:
+        return pack_path(self._directory, pack)
+
+    @contextmanager
+    def _errors(self, what: str) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise self._disk.trouble(error, what) from error
+
+    # ---- damage
+
+    def _lose(self, pack: int, why: str, begin: int = 0, end: int = OFFSET_MASK) -> StoreError:
+        """Records a loss, unless the whole disk has failed or the pack was removed."""
+        self._disk.check()
+        reason = f"{self.path(pack)} {why}"
+        if pack not in self.packs:
+            return StoreBusy(reason)
+        losses = self.losses.setdefault(pack, [])
+        if not any(loss.begin <= begin and end <= loss.end for loss in losses):
+            losses.append(Loss(begin, end, reason))
+        return self._alarm.ring(reason)
+
+    def _unusable(self, pack: int, error: OSError) -> StoreError:
+        """The pack cannot be opened."""
+        if error.errno in BUSY or error.errno == errno.EROFS:
+            return self._disk.trouble(error, f"opening {self.path(pack)}")
+        return self._lose(pack, "is missing" if error.errno == errno.ENOENT else f"cannot be used: {error.strerror}")
+
+    def is_gone(self, pack: int) -> bool:
+        """Whether nothing in the pack can be trusted. Such a pack stays as it is until its last slot is freed."""
+        return any(loss[:2] == (0, OFFSET_MASK) for loss in self.losses.get(pack, ()))
+
+    def check(self) -> None:
+        """Records the losses of all packs that are missing, too short or outdated. No commit may be running."""
+        for pack in list(self.packs):
+            if not self.is_gone(pack):
+                with suppress(StoreDamaged):
+                    self._check(pack)
+
+    def _check(self, pack: int) -> None:
+        known = self.packs[pack]  # before the file's size, which grows first
+        try:
+            status, ticket = os.stat(self.path(pack)), self._open.get(pack)
+            if ticket is not None and not os.path.samestat(status, os.fstat(ticket.fd)):
+                raise self._lose(pack, "was replaced")
+            if self._seen.get(pack) != (status.st_ino, status.st_mtime_ns):
+                self._check_stamp(pack, read_block(self._directory, pack, known.stamp_at))
+        except OSError as error:
+            raise self._unusable(pack, error) from error
+        cut = min((loss.begin for loss in self.losses.get(pack, ()) if loss.end == OFFSET_MASK), default=known.length)
+        if status.st_size < cut:
+            raise self._lose(pack, "is too short", status.st_size & ~INSIDE)
+        self._seen[pack] = status.st_ino, status.st_mtime_ns
+
+    def _check_stamp(self, pack: int, block: bytes) -> None:
+        stamp, version = Stamp.unpack(block, pack), self.packs[pack].version
+        if version and (stamp is None or stamp.version < version):
+            raise self._lose(pack, "has lost its stamp" if stamp is None else "is an older copy")
+
+    def forget_losses(self) -> None:
+        """No layout names a lost block any more, so a pack that is lost in part can be used as a whole again."""
+        for pack in [pack for pack in self.losses if not self.is_gone(pack)]:
+            with self._errors("extending a pack"):
+                ticket = self._checked(pack)
+                if os.fstat(ticket.fd).st_size < self.packs[pack].length:
+                    os.ftruncate(ticket.fd, self.packs[pack].length)
+                    self._dirty.setdefault(pack, ticket)
+            del self.losses[pack]
+
+    def unexplained(self) -> list[str]:
+        """The packs that the index does not account for."""
+        with self._errors("listing the packs"):
+            below = self.end >> 32  # a pack that is being created has no record yet
+            numbers = pack_numbers(self._directory)
+        return [self.path(pack) for pack in numbers if pack not in self.packs and pack < below]
+
+    def remove_uncommitted(self, state: State) -> None:
+        """At the start, removes what a crash has left behind the last committed slot. The stamps must prove that."""
+        with self._errors("opening the packs"):
+            last, length = state.end >> 32, state.end & OFFSET_MASK
+            known = self.packs.get(last)
+            if known is not None and (known.length, known.stamp_at) == (length, 0) and last not in self.losses:
+                stamp = read_stamp(self._directory, last, 0)
+                if stamp is not None and stamp.version <= state.commits + 1:
+                    os.truncate(self.path(last), length)
+            for pack in pack_numbers(self._directory):
+                if pack << 32 >= state.end and pack not in self.packs and self._is_uncommitted(pack, state):
+                    os.unlink(self.path(pack))
+
+    def _is_uncommitted(self, pack: int, state: State) -> bool:
+        stamp = read_stamp(self._directory, pack, 0)
+        if stamp is not None:
+            return stamp.version == 0 or stamp.version == state.commits + 1
+        with suppress(OSError):
+            return os.path.isfile(self.path(pack)) and not file_io.extents(self.path(pack))
+        return False
+
+    # ---- stamps
+
+    def changed(self) -> set[int]:
+        """The packs that have changed since their stamp."""
+        never = (pack for pack, known in list(self.packs.items()) if not known.version)
+        return {pack for pack in (*self._unstamped.copy(), *self._dirty.copy(), *never) if not self.is_gone(pack)}
+
+    def stamp(self, pack: int, version: int) -> bool:
+        """The pack has this version once it is flushed. False if it is gone, or has no space for its first stamp."""
+        if pack not in self.packs or self.is_gone(pack):
+            return False
+        try:
+            ticket = self._write_stamp(pack, version)
+        except StoreFull:
+            return False
+        self._dirty.setdefault(pack, ticket)
+        return True
+
+    def stamped(self, pack: int, version: int) -> None:
+        """The index has recorded that version. No ``allocate`` may be running."""
+        self.packs[pack] = self.packs[pack]._replace(version=version)
+        self._unstamped.discard(pack)
+
+    def stamp_commits(self, commits: int) -> None:
+        """The newest pack says that the index has durably had so many commits. Its next flush takes that along."""
+        self.commits = commits
+        newest = max((pack for pack in list(self.packs) if not self.is_gone(pack)), default=0)
+        if newest:
+            with suppress(StoreFull, StoreDamaged):
+                self._write_stamp(newest, 0)
+
+    def _write_stamp(self, pack: int, version: int) -> Ticket:
+        at, ticket = self.packs[pack].stamp_at, self._checked(pack)
+        with self._errors(f"stamping {self.path(pack)}"):
+            if os.fstat(ticket.fd).st_size < self.packs[pack].length:
+                self._check(pack)  # the write would hide that
+                if at:
+                    raise StoreFull(f"{self.path(pack)} is too short for its stamp")
+            self._check_stamp(pack, os.pread(ticket.fd, STAMP_BYTES, at))
+            stamp = Stamp(version or self.packs[pack].version, self.commits)
+            file_io.write_all(ticket.fd, memoryview(stamp.pack(pack)), at)
+        return ticket
+
+    # ---- open files
+
+    def ticket(self, pack: int) -> Ticket:
+        """The open pack. Nobody has checked its name."""
+        ticket = self._open.get(pack)
+        if ticket is None:
+            if self._closed:
+                raise StoreBusy(f"{self._disk.path} is no longer in use")
+            path = self.path(pack)
+            try:
+                ticket = new_ticket(path, os.open(path, os.O_RDWR))
+            except OSError as error:
+                raise self._unusable(pack, error) from error
+            if len(self._open) >= OPEN_MAX:
+                with suppress(StopIteration, RuntimeError):  # another thread changes the table
+                    self._open.pop(next(iter(self._open)), None)
+            ticket = self._open.setdefault(pack, ticket)
+        return ticket
+
+    def _checked(self, pack: int, end: int = 0) -> Ticket:
+        """The name still leads to the open pack, and that has at least ``end`` bytes."""
+        ticket = self.ticket(pack)
+        try:
+            status = os.stat(self.path(pack))
+            same = os.path.samestat(status, os.fstat(ticket.fd))
+        except OSError as error:
+            raise self._unusable(pack, error) from error
+        if not same:
+            raise self._lose(pack, "was replaced")
+        if status.st_size < end:
+            raise self._lose(pack, "is too short", status.st_size & ~INSIDE)
+        return ticket
+
+    def close_idle(self) -> None:
+        self._open.clear()
+
+    def close(self) -> None:
+        self._closed = True
+        self._open.clear()
+        self._dirty.clear()
+
+    # ---- space
+
+    def allocate(self, size: int) -> int:
+        """The address of a new slot, which reads as zeros and takes no space. One call at a time."""
+        size = (size + INSIDE) & ~INSIDE
+        if self._closed:
+            raise StoreBusy(f"{self._disk.path} is no longer in use")
+        filled = self.end & OFFSET_MASK
+        if filled and (filled + size > PACK_BYTES + STAMP_BYTES or self.end >> 32 in self.losses):
+            self.end, filled = ((self.end >> 32) + 1) << 32, 0
+        while not filled and os.path.lexists(self.path(self.end >> 32)):
+            self.end += 1 << 32
+        pack, filled = self.end >> 32, filled or self._create(self.end >> 32)
+        self.end = pack << 32 | filled
+        if filled + size > self._grown:
+            self._grow(pack, filled + size)
+        self.end += size
+        self.packs[pack] = Pack(filled + size, 0, self.packs[pack].version)
+        return self.end - size
+
+    def _create(self, pack: int) -> int:
+        """Returns the offset of its first slot."""
+        with self._errors("creating a pack"):
+            self._disk.check()
+            fd = os.open(self.path(pack), os.O_WRONLY | os.O_CREAT | os.O_EXCL, FILE_MODE)
+            try:
+                file_io.write_all(fd, memoryview(Stamp(0, self.commits).pack(pack)), 0)
+            except OSError:
+                os.unlink(self.path(pack))
+                raise
+            finally:
+                os.close(fd)
+        self._named, self._grown = pack, STAMP_BYTES
+        self.packs[pack] = Pack(STAMP_BYTES)
+        return STAMP_BYTES
+
+    def _grow(self, pack: int, needed: int) -> None:
+        with self._errors("creating a pack"):
+            ticket = self._checked(pack, self.end & OFFSET_MASK)
+            grown = -(-(needed - STAMP_BYTES) // GROWTH_BYTES) * GROWTH_BYTES + STAMP_BYTES
+            os.ftruncate(ticket.fd, grown)
+        self._grown = grown
+        self._dirty.setdefault(pack, ticket)
+
+    def has_room(self, length: int) -> bool:
+        """Whether so many new bytes leave room for what cannot be refused: the index, epochs and block maps."""
+        try:
+            status = os.statvfs(self._directory)
+        except OSError as error:
+            raise self._disk.trouble(error, "measuring") from error
+        room = min(ROOM_BYTES, status.f_blocks * status.f_frsize // 20)
+        return status.f_bavail * status.f_frsize >= length + room
+
+    def reserve(self, address: int, length: int) -> None:
+        """The range has its space, where the file system can do that."""
+        with self._errors("reserving space"):
+            ticket = self._checked(address >> 32, (address & OFFSET_MASK) + length)
+            file_io.reserve_range(ticket.fd, address & OFFSET_MASK, length)
+        self._dirty.setdefault(address >> 32, ticket)
+
+    def punch(self, address: int, length: int) -> None:
+        """The range takes no space, where the file system can do that. Its content is undefined."""
+        pack = address >> 32
+        if self.is_gone(pack):
+            return
+        self.punching.append(pack)
+        try:
+            with suppress(StoreDamaged), self._errors("freeing space"):
+                ticket = self._checked(pack)
+                file_io.punch_hole(ticket.fd, address & OFFSET_MASK, length)
+                self._dirty.setdefault(pack, ticket)
+        finally:
+            self.punching.remove(pack)
+
+    def stored(self, address: int, length: int) -> list[tuple[int, int]]:
+        """The ranges (begin, end), relative to ``address``, that may hold data."""
+        start = address & OFFSET_MASK
+        if self.is_gone(address >> 32):
+            return []
+        with self._errors("looking for data"):
+            ticket = self._checked(address >> 32)
+            return [
+                (begin - start, end - start) for begin, end in file_io.data_ranges(ticket.fd, start, start + length)
+            ]
+
+    def retire(self, pack: int) -> None:
+        """The pack gets no more slots. No ``allocate`` may be running."""
+        if self.end >> 32 == pack:
+            self.end = pack + 1 << 32
+
+    def remove(self, pack: int) -> None:
+        for table in (self.packs, self.losses, self._seen, self._open, self._dirty):
+            table.pop(pack, None)
+        self._flushed.discard(pack)
+        self._unstamped.discard(pack)
+        with self._errors("removing a pack"):
+            remove_path(self.path(pack))
+
+    # ---- transfers
+
+    def write(self, address: int, data: memoryview) -> None:
+        pack, offset = address >> 32, address & OFFSET_MASK
+        ticket = self._open.get(pack)
+        try:
+            quick = ticket and not self._direct and len(data) <= file_io.FOLIO_BYTES_MAX
+            if ticket is None or not (quick and native_io.write_cached(ticket, data, offset, None)):
+                ticket = self._checked(pack, offset + len(data))
+                direct = self._direct and file_io.direct_possible(offset, len(data))
+                if not (direct and file_io.write_direct(self.path(pack), data, offset, durable=False)):
+                    file_io.write_all(ticket.fd, data, offset)
+        except OSError as error:
+            raise self._disk.trouble(error, f"writing {self.path(pack)}") from error
+        self._dirty.setdefault(pack, ticket)
+
+    def read(self, address: int, buffer: memoryview) -> None:
+        pack, offset = address >> 32, address & OFFSET_MASK
+        try:
+            ticket = self._checked(pack, offset + len(buffer))
+            direct = self._direct and file_io.direct_possible(offset, len(buffer))
+            count = file_io.read_direct(self.path(pack), buffer, offset) if direct else None
+            if count is None:
+                count = file_io.read_all(ticket.fd, buffer, offset)
+        except OSError as error:
+            self._read_errors += error.errno not in BUSY
+            if error.errno in BUSY or self._read_errors > READ_ERRORS_MAX:
+                raise self._disk.trouble(error, f"reading {self.path(pack)}") from error
+            raise self._lose(pack, f"cannot be read: {error.strerror}", offset, offset + len(buffer)) from error
+        if count < len(buffer):
+            raise self._lose(pack, "is too short", offset + count & ~INSIDE)
+
+    def read_cached(self, address: int, buffer: memoryview) -> bool:
+        """Whether the page cache has filled the buffer. If not, the kernel may have begun to read ahead."""
+        if not self._nowait:
+            return False
+        pack, offset = address >> 32, address & OFFSET_MASK
+        ticket = self._open.get(pack) or self.ticket(pack)
+        if ticket and (cached := native_io.read_cached(ticket, buffer, offset)) is not False:
+            return bool(cached)
+        try:
+            return read_cached(self._checked(pack).fd, buffer, offset) == len(buffer)
+        except OSError as error:  # a read that may wait reports it
+            if error.errno in _NO_NOWAIT:
+                self._nowait = False
+            return False
+
+    def read_parts(self, parts: Sequence[tuple[int, int, int]], buffer: memoryview, *, wait: bool) -> bool:
+        """Fills ranges of the buffer, in order. Returns false only without ``wait``, if the page cache lacks something.
+
+        :param parts: an address, and the begin and end of its range.
+        """
+        opened = self._open.get
+        native_parts = tuple(
+            [(opened(at >> 32) or self.ticket(at >> 32), at & OFFSET_MASK, begin, end) for at, begin, end in parts]
+        )
+        if self._nowait and all(part[0] for part in native_parts):
+            if native_io.read_parts(native_parts, buffer, wait):
+                return True
+            if not wait:
+                return False
+        elif not wait:
+            return all(self.read_cached(at, buffer[begin:end]) for at, begin, end in parts)
+        for at, begin, end in parts:
+            self.read(at, buffer[begin:end])
+        return True
+
+    # ---- flushes
+
+    def flush(self, packs: Iterable[int]) -> None:
+        """What was written to these packs so far survives a power loss, and so do their names."""
+        for pack in sorted(packs):
+            # A caller that finds the pack clean must not return before the flush that cleaned it has.
+            with self._flush_locks[pack % len(self._flush_locks)]:
+                if pack not in self.packs or self.is_gone(pack):
+                    self._dirty.pop(pack, None)
+                elif pack in self._dirty or pack not in self._flushed:
+                    self._flush(pack)
+        with self._names_lock:
+            if self._names_flushed < (named := self._named):
+                with self._errors("flushing the names of the packs"):
+                    file_io.sync_directory(self._directory)
+                self._names_flushed = named
+        self._disk.refuse_if_lost()
+
+    def _flush(self, pack: int) -> None:
+        with self._errors(f"flushing {self.path(pack)}"):
+            checked = self._checked(pack)
+            if pack in self._dirty:
+                self._unstamped.add(pack)
+            ticket = self._dirty.pop(pack, checked)
+            try:
+                os.fdatasync(ticket.fd)
+            except OSError as error:
+                if error.errno in BUSY:
+                    self._dirty.setdefault(pack, ticket)
+                    raise
+                with suppress(OSError):  # the page cache must not serve what the disk has lost
+                    os.posix_fadvise(ticket.fd, 0, 0, os.POSIX_FADV_DONTNEED)
+                raise self._disk.lose(error, f"flushing {self.path(pack)}") from error
+        self._flushed.add(pack)

@@ -1,0 +1,93 @@
+"""A shard that arrives in pieces. It is compared with its relatives when it is complete, so the pieces wait here."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import threading
+from collections.abc import Callable, Iterator
+from typing import IO, TypeAlias
+
+from sheepdog.api import Buffer, Disk, Incoming, ObjectStore, ShardKey, file_io, held
+from sheepdog_store_packs.building import PART_BYTES
+
+MEMORY_BYTES_MAX = 16 << 20  # of a shard whose pieces wait in memory; those of a larger one wait in a file
+
+Pieces: TypeAlias = Callable[[], Iterator[tuple[int, memoryview]]]
+
+
+class IncomingShard(Incoming):
+    """See the contract."""
+
+    def __init__(
+        self,
+        store: ObjectStore,
+        disk: Disk,
+        size_bytes: int,
+        *,
+        can_share: Callable[[ShardKey], bool],
+        create: Callable[[ShardKey | Pieces, bool], None],
+    ) -> None:
+        """
+        :param disk: for the file of a large shard.
+        :param create: makes the shard, durably or not, from the blocks of another one or from pieces.
+        """
+        self._store = store
+        self._disk = disk
+        self._size_bytes = size_bytes
+        self._can_share = can_share
+        self._create = create
+        self._source: ShardKey | None = None
+        self._pieces: dict[int, bytes | int] = {}  # by offset: the data, or its length in the file
+        self._file: IO[bytes] | None = None
+        self._lock = threading.Lock()
+
+    def write(self, data: Buffer, *, offset_bytes: int) -> None:
+        if self._size_bytes <= MEMORY_BYTES_MAX:
+            self._pieces[offset_bytes] = bytes(data)
+            return
+        try:
+            with self._lock:
+                if self._file is None:
+                    self._file = tempfile.TemporaryFile(dir=self._disk.path, suffix=".tmp")  # noqa: SIM115  see discard
+            file_io.write_all(self._file.fileno(), memoryview(data), offset_bytes)
+        except OSError as error:
+            raise self._disk.trouble(error, "receiving a shard") from error
+        self._pieces[offset_bytes] = len(data)
+
+    def take(self, source: ShardKey) -> bool:
+        if self._store.size(source) != self._size_bytes:
+            return False
+        if self._can_share(source):
+            self._source = source
+        else:
+            self.copy(source)
+        return True
+
+    def copy(self, source: ShardKey) -> None:
+        """The pieces are what another live shard holds besides zeros."""
+        for offset, data in held(self._store, source):
+            self.write(data, offset_bytes=offset)
+
+    def _read_pieces(self) -> Iterator[tuple[int, memoryview]]:
+        for offset, piece in sorted(self._pieces.items()):
+            if isinstance(piece, bytes):
+                yield offset, memoryview(piece)
+                continue
+            assert self._file is not None, "a length stands for bytes in the file"
+            for at in range(offset, offset + piece, PART_BYTES):
+                try:
+                    yield at, memoryview(os.pread(self._file.fileno(), min(PART_BYTES, offset + piece - at), at))
+                except OSError as error:
+                    raise self._disk.trouble(error, "receiving a shard") from error
+
+    def finish(self, *, durable: bool) -> None:
+        try:
+            self._create(self._source or self._read_pieces, durable)
+        finally:
+            self.discard()
+
+    def discard(self) -> None:
+        self._pieces = {}
+        if self._file is not None:
+            self._file.close()

@@ -1,0 +1,367 @@
+"""The SQLite database of one disk, which holds the layouts of its shards.
+
+Python releases the interpreter lock for each row that SQLite takes or returns, and a busy event loop is slow to give it
+back. A commit therefore writes many rows with each statement. Lookups have their own connection, so that they do not
+wait for a commit.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sqlite3
+import threading
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any, NamedTuple
+
+from sheepdog.api import (
+    INDEX_MASK,
+    OWNER_MASK,
+    VID_MASK,
+    Disk,
+    Reserve,
+    StoreBusy,
+    StoreDamaged,
+    StoreDeviceError,
+    StoreError,
+    remove_path,
+)
+from sheepdog_store_packs import records
+from sheepdog_store_packs.alarm import Alarm
+from sheepdog_store_packs.inspection import ERRORS, Inspection
+from sheepdog_store_packs.layout import LIVE, Name, Row
+from sheepdog_store_packs.records import NAME, ROW, Pack, Slot, State, columns, name_of, numbers_record
+
+FILE = "index.db"
+LOG, SHARED_MEMORY = "-wal", "-shm"  # SQLite's files beside it
+ROWS_AT_ONCE = 64  # of one statement
+PAGE_ROWS = 4096  # of one query in a long listing
+
+_UPDATE = ", ".join(f"{field} = excluded.{field}" for field in (*Row._fields, "checksum"))
+_UNREADABLE = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, sqlite3.SQLITE_IOERR_CORRUPTFS)
+
+
+class Changes(NamedTuple):
+    """One transaction. ``None`` deletes a row."""
+
+    shards: Mapping[Name, Row | None]
+    slots: Mapping[int, Slot | None]
+    due: Mapping[int, int | None]
+    packs: Mapping[int, Pack | None]
+    state: State
+
+
+class Index:
+    """Lookups are thread-safe. The caller runs one ``commit`` or ``check_files`` at a time.
+
+    Every method raises ``StoreDamaged`` when it meets damage, and the errors of the store contract.
+    """
+
+    def __init__(self, disk: Disk, directory: str, alarm: Alarm, *, durable: bool) -> None:
+        """Opens the database that ``salvage.prepare`` has left. What an earlier process committed is durable then.
+
+        :param durable: commits survive a power loss, otherwise only the end of the process.
+        """
+        self._disk = disk
+        self._path = os.path.join(directory, FILE)
+        self._alarm = alarm
+        self.reserve = Reserve(directory)
+        self._reading = threading.Lock()
+        self._inspecting = threading.Lock()
+        self._closed = False
+        with self._errors():
+            self._writer, self._reader, self._inspector = self.reserve.use(lambda: self._open(durable))
+            # SQLite has mapped this file, so the process would die of SIGBUS if somebody truncated it.
+            remove_path(self._path + SHARED_MEMORY)
+        self._signature = self._sign()
+
+    def _open(self, durable: bool) -> list[sqlite3.Connection]:
+        with ExitStack() as opened, full_as_oserror():
+            connections = []
+            for _ in range(3):
+                one = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False, cached_statements=512)
+                opened.callback(one.close)
+                one.execute("PRAGMA user_version").fetchall()  # opens the log and the shared memory
+                connections.append(one)
+            connections[0].execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
+            connections[0].execute("PRAGMA wal_checkpoint").fetchall()
+            opened.pop_all()
+        return connections
+
+    @contextmanager
+    def _errors(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise self._disk.trouble(error, f"writing {self._path}") from error
+        except ERRORS as error:
+            raise self._trouble(error) from error
+
+    def _trouble(self, error: Exception) -> StoreError:
+        code = getattr(error, "sqlite_errorcode", 0)
+        if self._closed or code & 0xFF == sqlite3.SQLITE_BUSY:
+            return StoreBusy(f"{self._path}: {error}")
+        if code & 0xFF == sqlite3.SQLITE_IOERR and code not in _UNREADABLE:
+            return StoreDeviceError(f"disk {self._disk.path} failed: {self._path}: {error}", path=self._disk.path)
+        return self.damaged(str(error) or "a length in it is absurd")
+
+    def damaged(self, why: str) -> StoreDamaged:
+        return self._alarm.ring(f"{self._path} is damaged: {why}", index=True)
+
+    def _query(self, sql: str, *values: int) -> list[Any]:  # Any: rows as the statement selects them
+        with self._reading:
+            try:
+                return self._reader.execute(sql, values).fetchall()
+            except ERRORS as error:
+                raise self._trouble(error) from error
+
+    def _integers(self, sql: str, *values: int) -> list[int]:
+        """:param sql: returns the numbers as one text, for the reason in the module's docstring."""
+        try:
+            return list(map(int, (self._query(sql, *values)[0][0] or "").split()))
+        except ValueError:
+            raise self.damaged("a number is none") from None
+
+    def close(self) -> None:
+        """No commit may be running."""
+        with self._reading, self._inspecting:
+            self._closed = True
+            for connection in (self._inspector, self._reader, self._writer):
+                connection.close()
+
+    # ---- damage
+
+    def _sign(self) -> list[tuple[int, int, int]]:
+        found = []
+        for path in (self._path, self._path + LOG):
+            with suppress(OSError):
+                status = os.stat(path)
+                found.append((status.st_ino, status.st_size, status.st_mtime_ns))
+        return found
+
+    def check_files(self) -> None:
+        """SQLite would go on with a file that was deleted, and mix its cached pages with those of an older copy."""
+        if self._sign() != self._signature:
+            self._disk.check()
+            raise self.damaged("something else has changed or removed its files")
+
+    @contextmanager
+    def inspected(self) -> Iterator[Inspection | None]:
+        """The last commit as the disk has it, also if the files have lost their names; ``None`` if it is unreadable."""
+        with self._inspecting:
+            found = None
+            with suppress(*ERRORS):
+                self._inspector.executescript("PRAGMA shrink_memory; BEGIN")
+                found = Inspection(self._inspector)
+            try:
+                yield found
+            finally:
+                with suppress(*ERRORS):
+                    self._inspector.execute("ROLLBACK")
+
+    def verify(self) -> None:
+        """Reads the whole database. Commits go on meanwhile."""
+        with self.inspected() as found:
+            if not self._closed and (fault := "it cannot be read" if found is None else found.fault()):
+                raise self.damaged(fault)
+
+    # ---- lookups
+
+    def _checked(self, sql: str, *values: int) -> list[Any]:  # Any: integers
+        """Rows of numbers, without their checksums."""
+        rows = self._query(sql, *values)
+        if not all(map(records.is_intact, rows)):
+            raise self.damaged("a row does not match its checksum")
+        return [row[:-1] for row in rows]
+
+    def state(self) -> State:
+        rows = self._checked("SELECT end, commits, checksum FROM state")
+        if len(rows) != 1:
+            raise self.damaged("its state is missing")
+        return State(*rows[0])
+
+    def packs(self) -> dict[int, Pack]:
+        rows = self._checked("SELECT pack, length, stamp_at, version, checksum FROM packs")
+        return {row[0]: Pack(*row[1:]) for row in rows}
+
+    def frozen(self) -> set[int]:
+        """The families that have lost rows (see ``salvage``)."""
+        return set(self._integers("SELECT group_concat(family, ' ') FROM frozen"))
+
+    def is_empty(self) -> bool:
+        return not self._query("SELECT 1 FROM shards LIMIT 1")
+
+    def count(self) -> int:
+        return int(self._query("SELECT count(*) FROM shards")[0][0])
+
+    def _shard(self, record: Sequence[Any]) -> tuple[Name, Row]:  # Any: as SQLite returns them
+        found = records.read_shard(record)
+        if found is None:
+            raise self.damaged("a layout does not match its checksum")
+        return found
+
+    def row(self, name: Name) -> Row | None:
+        sql = f"SELECT {NAME}, {ROW}, checksum FROM shards WHERE low = ? AND shard = ? AND high = ? AND epoch = ?"
+        return next((self._shard(record)[1] for record in self._query(sql, *columns(name))), None)
+
+    def _names(self, selection: str, *values: int) -> list[Name]:
+        sql = f"SELECT group_concat(low || ' ' || shard || ' ' || high || ' ' || epoch, ' ') FROM ({selection})"
+        numbers = iter(self._integers(sql, *values))
+        names = list(map(name_of, numbers, numbers, numbers, numbers))
+        if names and not 0 <= min(names).oid <= max(names).oid < 1 << 64:
+            raise self.damaged("an object id is out of range")
+        return names
+
+    def names(self) -> Iterator[Name]:
+        """All versions, in no particular order."""
+        after = (-1, 0, 0, 0)
+        sql = f"SELECT {NAME} FROM shards WHERE ({NAME}) > (?, ?, ?, ?) ORDER BY {NAME} LIMIT {PAGE_ROWS}"
+        while page := self._names(sql, *after):
+            yield from page
+            before, after = after, max(map(columns, page))
+            if after <= before:
+                raise self.damaged("its names are out of order")
+
+    def names_not_live(self) -> list[Name]:
+        return self._names(f"SELECT {NAME} FROM shards INDEXED BY not_live WHERE epoch != {LIVE}")
+
+    def like(self, name: Name, first_vid: int, last_vid: int) -> dict[Name, tuple[int, int]]:
+        """The versions of the same shard and index in a range of volumes, with their overlays.
+
+        Each has its number of shared blocks and its serial.
+        """
+        fields = "group_concat(high || ' ' || epoch || ' ' || shared || ' ' || serial, ' ')"
+        sql = f"SELECT {fields} FROM shards WHERE low = ? AND shard = ? AND high BETWEEN ? AND ?"
+        low, shard = where = name.oid & INDEX_MASK, name.shard
+        overlays = f"{sql} AND (high & {VID_MASK}) BETWEEN ? AND ?"
+        numbers = self._integers(sql, *where, first_vid, last_vid)
+        numbers += self._integers(overlays, *where, VID_MASK + 1, OWNER_MASK, first_vid, last_vid)
+        rows = zip(*[iter(numbers)] * 4, strict=False)
+        return {name_of(low, shard, high, epoch): (shared, serial) for high, epoch, shared, serial in rows}
+
+    def sizes(self) -> Iterator[tuple[Name, int, int]]:
+        """The used and the shared blocks of each live shard."""
+        fields = " || ' ' || ".join(("rowid", "low", "shard", "high", "used", "shared"))
+        page = f"SELECT rowid, * FROM shards WHERE rowid > ? AND epoch = {LIVE} ORDER BY rowid LIMIT {PAGE_ROWS}"
+        after = 0
+        while numbers := self._integers(f"SELECT group_concat({fields}, ' ') FROM ({page})", after):
+            if max(numbers[::6]) <= after:
+                raise self.damaged("its rows are out of order")
+            after = max(numbers[::6])
+            for _, low, shard, high, used, shared in zip(*[iter(numbers)] * 6, strict=False):
+                yield name_of(low, shard, high, LIVE), used, shared
+
+    def members(self, family: int) -> list[tuple[Name, Row]]:
+        """Certainly all of them, because a member that is overlooked would lose its blocks."""
+        digest = "SELECT digest FROM families WHERE family = ?1"
+        rows = self._query(  # one statement, so that no commit comes between
+            f"SELECT {NAME}, {ROW}, checksum FROM shards WHERE family = ?1 "
+            f"UNION ALL SELECT {'0, ' * 12} ifnull(({digest}), 0)",
+            family,
+        )
+        found = list(map(self._shard, rows[:-1]))
+        if sum(row[-1] for row in rows[:-1]) != rows[-1][-1]:
+            raise self.damaged("a layout is missing or outdated")
+        return found
+
+    def slots(self, families: Collection[int]) -> dict[int, Slot]:
+        """By address."""
+        fields = " || ' ' || ".join(("slot", "family", "size", "reserved", "held", "checksum"))
+        numbers = self._integers(f"SELECT group_concat({fields}, ' ') FROM slots {_among(families)}", *families)
+        rows = list(zip(*[iter(numbers)] * 6, strict=False))
+        if not all(map(records.is_intact, rows)):
+            raise self.damaged("a slot does not match its checksum")
+        return {at: Slot(family, size, bool(reserved), held) for at, family, size, reserved, held, _ in rows}
+
+    def families_with_members(self, among: Collection[int]) -> set[int]:
+        """By two tables, so that one damaged page cannot make a family look extinct."""
+        found = (f"SELECT family FROM {table} {_among(among)}" for table in ("shards", "families"))
+        return set(self._integers(f"SELECT group_concat(family, ' ') FROM ({' UNION '.join(found)})", *among, *among))
+
+    def families_in(self, pack: int) -> set[int]:
+        """Those that have a slot there."""
+        sql = "SELECT group_concat(family, ' ') FROM slots WHERE slot >= ? AND slot < ?"
+        return set(self._integers(sql, pack << 32, pack + 1 << 32))
+
+    def pack_in_use(self, pack: int) -> bool:
+        return bool(self._query("SELECT 1 FROM slots WHERE slot >= ? AND slot < ? LIMIT 1", pack << 32, pack + 1 << 32))
+
+    def due(self, after: int) -> list[tuple[int, int]]:
+        """Some families that wait for a reclaim pass, in order, each with the number of its lock."""
+        page = f"SELECT * FROM due WHERE family > ? ORDER BY family LIMIT {PAGE_ROWS}"
+        numbers = iter(self._integers(f"SELECT group_concat(family || ' ' || lock, ' ') FROM ({page})", after))
+        return sorted(zip(numbers, numbers, strict=False))
+
+    # ---- changes
+
+    def commit(self, changes: Changes) -> None:
+        """All or nothing. On a full disk it uses the reserve, because removals must still be possible."""
+        with self._changing():
+            self.reserve.use(lambda: self._commit(changes))
+
+    def flush(self) -> None:
+        """The commits so far survive a power loss, also if the index is not durable."""
+        with self._changing(), full_as_oserror():
+            self._writer.execute("PRAGMA wal_checkpoint").fetchall()
+
+    def thaw(self) -> None:
+        """No family is frozen."""
+        with self._changing(), full_as_oserror():
+            self._writer.execute("DELETE FROM frozen")
+
+    @contextmanager
+    def _changing(self) -> Iterator[None]:
+        self.check_files()
+        try:
+            with self._errors():
+                yield
+        finally:
+            self._signature = self._sign()
+
+    def _commit(self, changes: Changes) -> None:
+        shards, slots, due, packs, state = changes
+        try:
+            with full_as_oserror():
+                self._writer.execute("BEGIN")
+                self._write(
+                    f"INSERT INTO shards VALUES {{}} ON CONFLICT ({NAME}) DO UPDATE SET {_UPDATE}",
+                    [records.shard_record(name, row) for name, row in shards.items() if row is not None],
+                )
+                self._writer.executemany(
+                    "DELETE FROM shards WHERE low = ? AND shard = ? AND high = ? AND epoch = ?",
+                    [columns(name) for name, row in shards.items() if row is None],
+                )
+                for table, key, rows in (("slots", "slot", slots), ("packs", "pack", packs)):
+                    kept = [numbers_record(at, *row) for at, row in rows.items() if row]
+                    self._write(f"REPLACE INTO {table} VALUES {{}}", kept)
+                    self._write(f"DELETE FROM {table} WHERE {key} IN ({{}})", [(at,) for at in rows if not rows[at]])
+                self._write("REPLACE INTO due VALUES {}", [item for item in due.items() if item[1] is not None])
+                self._write("DELETE FROM due WHERE family IN ({})", [(f,) for f, lock in due.items() if lock is None])
+                self._writer.execute("UPDATE state SET end = ?, commits = ?, checksum = ?", numbers_record(*state))
+                self._writer.execute("COMMIT")
+        except BaseException:
+            with suppress(*ERRORS):  # SQLite has rolled back after most errors
+                self._writer.execute("ROLLBACK")
+            raise
+
+    def _write(self, sql: str, rows: Sequence[tuple[object, ...]]) -> None:
+        for first in range(0, len(rows), ROWS_AT_ONCE):
+            some = rows[first : first + ROWS_AT_ONCE]
+            marks = ",".join([f"({','.join('?' * len(some[0]))})"] * len(some))
+            self._writer.execute(sql.format(marks), [value for row in some for value in row])
+
+
+def _among(families: Collection[int]) -> str:
+    return f"WHERE family IN ({','.join('?' * len(families))})"
+
+
+@contextmanager
+def full_as_oserror() -> Iterator[None]:
+    """SQLite's report of a full disk becomes that of the operating system."""
+    try:
+        yield
+    except sqlite3.OperationalError as error:
+        if getattr(error, "sqlite_errorcode", 0) in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)) from error
+        raise

@@ -1,0 +1,219 @@
+"""Frees the blocks that no shard refers to any more.
+
+There are no reference counts, which a crash could leave wrong. A *pass* reads all layouts of one family and derives
+from them which blocks are in use. It counts both the committed layouts and those in memory, so that it frees nothing
+that a crash could bring back into use. The same pass finds the slots that have become private again, and counts each
+shard's shared blocks.
+
+A family without members needs no such pass: all its slots are freed, together with those of others like it.
+
+A removal is followed by its pass at once. The passes after small replacements share a commit (``run_soon``). A family
+whose shards have only dropped single blocks waits for ``run_due``, which also merges long chains (``merging``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+
+from sheepdog_store_packs.constants import block_count
+from sheepdog_store_packs.disk import PackDisk
+from sheepdog_store_packs.layout import HOLE, Layout, Name, lock_number, marked_runs
+from sheepdog_store_packs.merging import is_long, merge
+from sheepdog_store_packs.records import Slot
+from sheepdog_store_packs.rewriting import rewrite_punched
+
+WORK_MAX = 200_000  # layers for each call of ``run_due``, which is about a second of CPU time
+FAMILY_WORK = 50  # what a pass costs besides, in the same unit
+BLOCK_WORK = 3  # of a block that a merge moves, so that a call moves about 256 MiB at most
+SOON_MAX = 64  # families that wait for a shared commit
+
+
+@dataclass(slots=True)
+class _Use:
+    """Of one slot. The masks are those of ``Layout.mask``."""
+
+    once: int = 0
+    twice: int = 0
+    names: set[Name] = field(default_factory=set)
+
+
+class Reclaimer:
+    """Of one disk. Thread-safe."""
+
+    def __init__(self, disk: PackDisk) -> None:
+        self._disk = disk
+        self._after = 0  # the last family that ``run_due`` reached
+        self._soon: list[tuple[int, int]] = []
+
+    def run(self, families: Iterable[tuple[int, int]]) -> None:
+        """Commits, and then makes a pass over each family, which is given with the number of its lock."""
+        self._disk.commit()
+        locks = dict(families)
+        extinct = self._free_extinct(set(locks))
+        for family, lock in locks.items():
+            if family not in extinct:
+                self._pass(family, lock)
+
+    def _free_extinct(self, families: set[int]) -> set[int]:
+        """Frees the slots of those that have no member left, and returns them.
+
+        That needs no lock, because only a member can give a family another one.
+        """
+        disk = self._disk
+        extinct = families - {layout.family for layout in disk.pending().values() if layout is not None}
+        extinct -= disk.families_with_new_slots() | disk.frozen
+        extinct -= disk.index.families_with_members(extinct)
+        slots = disk.index.slots(extinct)
+        ranges: dict[int, int] = {}  # the begin by the end, so that neighbours are freed together
+        for at, slot in sorted(slots.items()):
+            ranges[at + slot.size] = ranges.pop(at, at)
+        disk.reclaims += 1
+        for end, begin in ranges.items():
+            disk.files.punch(begin, end - begin)
+        with disk.lock:
+            for at in slots:
+                disk.note_slot(at, None)
+            for family in extinct:
+                disk.set_due(family, None)
+        return extinct
+
+    def try_defer(self, family: int, lock: int) -> bool:
+        """As ``run_soon``, but leaves the run to ``run_collected``. False if that has fallen too far behind."""
+        with self._disk.lock:
+            if room := len(self._soon) < 4 * SOON_MAX:
+                self._soon.append((family, lock))
+            return room
+
+    def run_soon(self, family: int, lock: int) -> None:
+        """As ``run``, when enough families have collected. The family is due, so ``run_due`` may reach it first."""
+        with self._disk.lock:
+            self._soon.append((family, lock))
+        self.run_collected()
+
+    @property
+    def enough_collected(self) -> bool:
+        return len(self._soon) >= SOON_MAX
+
+    def run_collected(self) -> None:
+        """Runs the families that have collected, if they are enough."""
+        with self._disk.lock:
+            if not self.enough_collected:
+                return
+            families, self._soon = self._soon, []
+        self.run(families)
+
+    def run_due(self, placement_oid: Callable[[int], int]) -> None:
+        """Goes on with the families that wait for a pass, for a bounded time.
+
+        :param placement_oid: as in ``Lineage``.
+        """
+        disk, work = self._disk, 0
+        disk.commit()
+        for family, lock in dict(disk.index.due(self._after) + disk.index.due(0)).items():
+            work += FAMILY_WORK + self._pass(family, lock, placement_oid)
+            self._after = family
+            if work >= WORK_MAX:
+                break
+        disk.commit()
+
+    def _pass(self, family: int, lock: int, placement_oid: Callable[[int], int] | None = None) -> int:
+        """Returns its work. With ``placement_oid``, a merge may come first. Without it, a long chain stays due."""
+        disk = self._disk
+        with disk.lock_of(lock):
+            disk.alarm.check()
+            pending = disk.pending()
+            committed = {name: Layout.of(row) for name, row in disk.index.members(family)}
+            if any(lock_number(name.oid) != lock for name in committed):
+                raise disk.index.damaged("a family is due under the wrong lock")
+            changed = {name: layout for name, layout in pending.items() if layout and layout.family == family}
+            members = {name: layout for name, layout in committed.items() if name not in pending} | changed
+            if family in disk.frozen or not disk.lost.keys().isdisjoint(members):
+                return 0  # it stays due, and its blocks stay, until the cluster has what it has lost
+            long = is_long(members)
+            moved = merge(disk, members, placement_oid) if placement_oid and long else 0
+            if not moved:
+                settled = not changed and pending.keys().isdisjoint(committed)
+                work = self._free(family, committed, changed, settled)
+                slots = disk.index.slots([family]) if disk.punched else {}
+                punched = {at: slot for at, slot in slots.items() if at in disk.punched}
+                if placement_oid:
+                    work += BLOCK_WORK * rewrite_punched(disk, punched)
+                if settled and (placement_oid or not (long or punched)):
+                    disk.set_due(family, None)
+                return work
+        disk.commit()
+        return moved * BLOCK_WORK + self._pass(family, lock)
+
+    def _free(self, family: int, committed: dict[Name, Layout], changed: dict[Name, Layout], settled: bool) -> int:
+        """Returns the number of layers that it has looked at.
+
+        :param settled: no member has a change that is not committed.
+        """
+        disk = self._disk
+        pending_slots = disk.pending_slots(family)  # before the query, so that none is missed
+        slots = disk.index.slots([family]) | pending_slots
+        # A name in both maps counts once: the blocks of its two layouts are joined.
+        masks: dict[Name, dict[int, int]] = {}
+        listed: set[int] = set()
+        for name, layout in (*committed.items(), *changed.items()):
+            own = masks.setdefault(name, {})
+            for layer in set(layout.layers) - {HOLE}:
+                own[layout.slots[layer]] = own.get(layout.slots[layer], 0) | layout.mask(layer)
+            listed.update(layout.slots[layer] for layer in layout.private)
+        uses = _uses(masks)
+        disk.reclaims += 1
+        for at, slot in slots.items():
+            if slot is not None and at not in listed:
+                self._trim(at, slot, uses.get(at))
+        if settled:
+            for name, layout in committed.items():
+                self._update(name, layout, masks[name], uses)
+        return sum(map(len, masks.values()))
+
+    def _trim(self, at: int, slot: Slot, use: _Use | None) -> None:
+        """Frees what is unused of a slot that is nobody's private one."""
+        disk = self._disk
+        if use is None:
+            disk.files.punch(at, slot.size)
+            disk.note_slot(at, None)
+            return
+        held = use.once.bit_count()
+        if held != slot.held:
+            blocks = slot.size >> 12
+            unused = (use.once ^ int.from_bytes(b"\1" * blocks, "little")).to_bytes(blocks, "little")
+            stored = bytearray(blocks)
+            for begin, end in disk.files.stored(at, slot.size):
+                stored[begin >> 12 : block_count(end)] = b"\1" * (block_count(end) - (begin >> 12))
+            for first, end in marked_runs(unused):
+                if slot.reserved or any(stored[first:end]):  # a file system shows reserved space as a hole
+                    disk.punch(at, first, end)
+        # A slot that is about to become private will gain blocks, and its count would mislead a later pass.
+        held = -1 if len(use.names) == 1 else held
+        if held != slot.held:
+            disk.note_slot(at, slot._replace(held=held))
+
+    def _update(self, name: Name, stored: Layout, masks: dict[int, int], uses: dict[int, _Use]) -> None:
+        """The layout knows its shared blocks, and owns the slots that no other shard uses."""
+        shared = sum((mask & uses[slot].twice).bit_count() for slot, mask in masks.items())
+        private = stored.private | {
+            layer for layer, slot in enumerate(stored.slots) if slot in masks and len(uses[slot].names) == 1
+        }
+        if (shared, private) != (stored.shared, stored.private):
+            layout = self._disk.cache.get(name, stored)
+            with self._disk.lock:
+                layout.shared, layout.private = shared, private
+                self._disk.put(name, layout)
+
+
+def _uses(masks: dict[Name, dict[int, int]]) -> dict[int, _Use]:
+    uses: dict[int, _Use] = {}
+    for name, own in masks.items():
+        for slot, mask in own.items():
+            use = uses.get(slot)
+            if use is None:
+                use = uses[slot] = _Use()
+            use.twice |= use.once & mask
+            use.once |= mask
+            use.names.add(name)
+    return uses

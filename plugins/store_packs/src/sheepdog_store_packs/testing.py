@@ -1,0 +1,56 @@
+"""Looks into the packs of a sheep from outside, as tests of a classic cluster look at object files."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from typing import NamedTuple
+
+from sheepdog_store_packs import files, index, records, stamps
+from sheepdog_store_packs.constants import PACKS
+from sheepdog_store_packs.layout import HOLE, LIVE, Layout, Name, Row, layer_runs
+
+
+class PackedShard(NamedTuple):
+    """One version of a shard, as it was last committed."""
+
+    directory: Path
+    name: Name
+    layout: Layout
+
+    @property
+    def live(self) -> bool:
+        return self.name.epoch == LIVE
+
+    def place(self, offset: int) -> tuple[Path, int]:
+        """The file and the offset that hold a byte of the shard, which must not be in a hole."""
+        layer = self.layout.layers[offset >> 12]
+        assert layer != HOLE, f"byte {offset} of {self.name} is in a hole"
+        slot = self.layout.slots[layer]
+        return self.directory / f"{slot >> 32:08x}{stamps.SUFFIX}", (slot & files.OFFSET_MASK) + offset
+
+    def read_bytes(self, length: int | None = None) -> bytes:
+        """The content, or its beginning."""
+        content = bytearray(self.layout.size if length is None else min(length, self.layout.size))
+        for first, end, layer in layer_runs(self.layout.layers[: (len(content) + 4095) >> 12]):
+            if layer != HOLE:
+                path, offset = self.place(first << 12)
+                with path.open("rb") as file:
+                    os.preadv(file.fileno(), [memoryview(content)[first << 12 : end << 12]], offset)
+        return bytes(content)
+
+
+def packed_shards(disk: Path) -> list[PackedShard]:
+    """All versions in the index of a disk. A running sheep may have more in its log; see ``SheepCluster.packed``."""
+    directory = disk / PACKS
+    try:
+        with closing(sqlite3.connect(f"{(directory / index.FILE).as_uri()}?mode=ro", uri=True)) as connection:
+            rows = connection.execute(f"SELECT {records.NAME}, {records.ROW} FROM shards").fetchall()
+    except sqlite3.DatabaseError:
+        return []  # there is no index, or it is just being created or wiped
+    return [
+        PackedShard(directory, Name(high << 32 | low, shard, epoch), Layout.of(Row(*row)))
+        for low, shard, high, epoch, *row in rows
+    ]

@@ -1,0 +1,23 @@
+"""The thin store keeps the store contract, in each of its modes."""
+
+from dataclasses import replace
+
+import pytest
+
+from sheepdog.testing.kits.store import StoreKit
+
+from .helpers import thin_store
+
+
+class TestThin(StoreKit):
+    several_disks = True
+
+    @pytest.fixture
+    def store_factory(self):
+        return thin_store
+
+
+class TestWithoutFlushesAndWithDirectIo(StoreKit):
+    @pytest.fixture
+    def store_factory(self):
+        return lambda options: thin_store(replace(options, direct_io=True), durable=False)

@@ -1,0 +1,237 @@
+"""Replicas that are created on the event loop, and the marks for which their log entries stand in."""
+
+import random
+import shutil
+from array import array
+from types import SimpleNamespace
+
+import pytest
+
+from sheepdog.daemon.config import SheepConfig
+from sheepdog.daemon.recovery.notes import FileNotes
+from sheepdog.daemon.runtime.clock import SystemClock
+from sheepdog.daemon.runtime.outbox import Outbox
+from sheepdog.daemon.storage.checksum_files import ChecksumFiles, Saved
+from sheepdog.daemon.storage.journal_files import TAIL_ENTRIES, JournalFile
+from sheepdog.daemon.storage.opening import LocalStores
+from sheepdog.daemon.storage.shards import Shards
+from sheepdog.daemon.storage.small_writes import SmallWriteLog
+from sheepdog.daemon.storage.storedir import StoreDirectory
+from sheepdog.errors import StoreDeviceError, StoreFull
+from sheepdog.model.clusterinfo import DiskConfig
+from sheepdog.model.node import NodeId
+from sheepdog.testing.fakes.local_stores import checksummed, local
+from sheepdog.testing.kits.store import get
+from sheepdog.wire.results import Result
+from sheepdog_store_packs import oid_filter
+from sheepdog_store_packs.files import PackFiles
+from sheepdog_store_packs.index import Index
+from sheepdog_store_packs.reclaim import SOON_MAX
+
+from .helpers import BLOCK, create, key, open_plugin, stored_blocks, thin_store
+
+SIZE = 16 * BLOCK
+DATA = b"d" * BLOCK
+
+
+class Node:
+    """The stores of a node, with a replica that has brought the packs and the log into use."""
+
+    def __init__(self, root, log_bytes=2 << 20):
+        self.base, self.disk = root / "base", root / "disk"
+        self.base.mkdir(parents=True, exist_ok=True)
+        fresh = not self.disk.exists()
+        self.packs = thin_store(self.disk)
+        if fresh:
+            self.packs.wipe()  # as a format does
+        self.files = ChecksumFiles(str(self.base), durable=True)
+        checked = checksummed(self.packs, self.files)
+        self.log = SmallWriteLog(str(self.base), synced=True, size_bytes=log_bytes)
+        self.log.replay(checked, block_size_shift=22, sparse=True)
+        self.log.begin()
+        self.store = local(checked).with_small_writes(self.log)
+        create(self.store, key(999), DATA, SIZE, durable=True)
+
+    def close(self):
+        self.log.finish()
+        self.store.close()
+
+
+@pytest.fixture
+def node(tmp_path):
+    node = Node(tmp_path / "node")
+    yield node
+    node.close()
+
+
+def test_only_new(node):
+    """A creation with that condition replaces no replica, although the event loop could replace a small one."""
+    workers, outbox, results = [], Outbox(), []
+    executor = SimpleNamespace(submit=lambda work, done: workers.append(lambda: done(None, work())))
+    shards = Shards(node.store, executor, outbox, SystemClock(), None, durable=True, device_failed=lambda _: False)
+    with outbox:
+        for number in (999, 1):
+            shards.create(key(number), 0, b"n" * BLOCK, SIZE, True, lambda got, _: results.append(got), only_new=True)
+    workers.pop()()
+
+    assert results == [0, Result.AGAIN]
+    assert [get(node.store, key(number))[:BLOCK] for number in (999, 1)] == [DATA, b"n" * BLOCK]
+
+
+def test_a_new_replica_needs_no_query_and_no_flush(node, monkeypatch):
+    """Neither a creation nor a copy-on-write calls anything that waits for the disk."""
+    with monkeypatch.context() as patch:
+        for owner, name in ((Index, "_query"), (Index, "commit"), (PackFiles, "flush"), (JournalFile, "append")):
+            patch.setattr(owner, name, lambda *_, name=name: pytest.fail(f"{name} was called"))
+        assert node.store.log.try_create(node.store.checksums, key(1), b"abc", BLOCK + 5, SIZE)
+        assert node.store.log.try_share(node.store.checksums, key(2), key(1), SIZE, node.store.summary(key(1)))
+
+    assert get(node.store, key(1)) == get(node.store, key(2)) == (bytes(BLOCK + 5) + b"abc").ljust(SIZE, b"\0")
+
+
+def test_replacements_are_freed_in_batches(node):
+    """Small replicas are replaced inline, and ask for a reclaim. Without one, the inline way closes."""
+    assert all(node.store.log.try_create(node.store.checksums, key(1), DATA, 0, SIZE) for _ in range(4 * SOON_MAX + 1))
+    assert node.packs.reclaim_wanted and not node.store.log.try_create(node.store.checksums, key(1), DATA, 0, SIZE)
+
+    node.packs.reclaim()
+
+    assert stored_blocks(node.disk) == 2 and not node.packs.reclaim_wanted
+
+
+def test_a_replica_with_logged_writes_is_not_replaced_inline(node):
+    """A replay could otherwise apply those writes to its successor."""
+    assert node.store.log.try_create(node.store.checksums, key(1), DATA, 0, SIZE)
+    node.store.write(key(1), b"x", offset_bytes=0, durable=True)
+
+    assert not node.store.log.try_create(node.store.checksums, key(1), DATA, 0, SIZE)
+
+
+def test_what_exists_is_not_new_after_a_restart(tmp_path):
+    """A replica that only the index knows is never replaced inline, before or after the filter has been built."""
+    first = Node(tmp_path)
+    create(first.store, key(1), DATA, SIZE, durable=True)
+    first.close()
+    shutil.rmtree(first.base)
+    node = Node(tmp_path)
+
+    assert not node.store.log.try_create(node.store.checksums, key(1), b"x", 0, SIZE)
+    node.store.upkeep()
+    assert not node.store.log.try_create(node.store.checksums, key(1), b"x", 0, SIZE)
+    assert node.store.log.try_create(node.store.checksums, key(2), b"x", 0, SIZE)
+    node.close()
+
+
+def test_leftover_checksums_need_a_worker(node):
+    """The checksums of a replica that went with its disk must be removed durably before it is created again."""
+    node.files.save(key(1), Saved(SIZE, array("I", [7] * 16)))
+
+    assert not node.store.log.try_create(node.store.checksums, key(1), DATA, 0, SIZE)
+
+
+def test_a_source_with_another_summary_is_not_shared(node):
+    """A replica that differs from the primary's does not become the start of a new one."""
+    assert not node.store.log.try_share(
+        node.store.checksums, key(1000), key(999), SIZE, node.store.summary(key(999)) ^ 1
+    )
+    assert not node.store.exists(key(1000))
+
+
+def test_a_failed_creation_leaves_nothing(node, monkeypatch):
+    """When the pack refuses the data, there is no replica, and the slot is freed."""
+
+    def refuse(*_):
+        raise StoreFull("no space")
+
+    with monkeypatch.context() as patch, pytest.raises(StoreFull):
+        patch.setattr(PackFiles, "write", refuse)
+        node.store.log.try_create(node.store.checksums, key(1), DATA, 0, SIZE)
+    node.store.upkeep()
+
+    assert not node.store.exists(key(1)) and stored_blocks(node.disk) == 1
+    assert node.store.log.try_create(node.store.checksums, key(1), DATA, 0, SIZE)
+
+
+def test_a_crowded_filter_is_replaced(monkeypatch, tmp_path):
+    """The filter grows with the disk, and forgets no object."""
+    monkeypatch.setattr(oid_filter, "ORDER_MIN", 8)
+    store = thin_store(tmp_path)
+    store.wipe()
+    for index in range(400):
+        create(store, key(1, index), b"", SIZE)
+    before = sum(store.lacks(key(2, index)) for index in range(400))
+    store.upkeep()
+
+    assert before < 200 and sum(store.lacks(key(2, index)) for index in range(400)) > 360
+    assert not any(store.lacks(key(1, index)) for index in range(400))
+
+
+def test_every_durable_change_has_a_durable_mark(tmp_path):
+    """After each commit, its objects' marks have been flushed, or a replay finds the objects at the end of the log."""
+    node, chance = Node(tmp_path / "node", log_bytes=1 << 20), random.Random(0)
+    unflushed, flushes = set(), []
+    node.store.log.flush_marks_with(lambda: (flushes.append(1), unflushed.clear()))
+    for step in range(60):
+        keys = [key(step + 1, index) for index in range(chance.choice([1, 2, 8, 8, 40]))]
+        unflushed.update(one.oid for one in keys)
+        for one in keys:
+            create(node.store, one, DATA if chance.random() < 0.3 else b"x", SIZE)
+        if step % 20 == 19:
+            node.log.made.empty()
+        node.store.sync(keys)
+
+        assert unflushed <= tail_after_a_crash(node, tmp_path / f"replay{step}")
+    node.close()
+    assert len(flushes) < 30
+
+
+def tail_after_a_crash(node, directory):
+    log, store = SmallWriteLog(str(node.base), synced=True), thin_store(directory, durable=False)
+    log.replay(store, block_size_shift=22, sparse=True)
+    store.close()
+    return log.left.tail
+
+
+def test_the_start_marks_the_end_of_the_log(tmp_path):
+    """A node whose newest marks were lost with the power has them again before the log is discarded."""
+    node = Node(tmp_path)
+    create(node.store, key(1), DATA, SIZE, durable=True)
+    node.log.made.close(remove=False)
+    node.store.close()
+    config, notes = SheepConfig(base=str(node.base), disks=(str(node.disk),)), FileNotes(str(node.base))
+
+    stores = LocalStores(
+        config, StoreDirectory(config.base, config.vnode_mode), DiskConfig(ctime=1), "flat", NodeId.of("127.0.0.1", 1),
+        0, open_plugin, notes.mark_durably,
+    )  # fmt: skip
+    stores.finish(stores.first)
+
+    assert FileNotes(str(node.base)).recall() == [key(1).oid, key(999).oid]
+
+
+def test_a_change_past_the_log_flushes_the_marks(node):
+    """A large write has no entry that could stand in for its mark."""
+    create(node.store, key(1), b"", SIZE, sparse=False)
+    flushes = []
+    node.store.log.flush_marks_with(lambda: flushes.append(1))
+    node.store.sync([key(1)])
+
+    assert flushes
+
+
+def test_entries_wait_while_the_marks_cannot_be_flushed(node, tmp_path):
+    """The commit fails, and a later one writes its entries."""
+
+    def fail():
+        raise StoreDeviceError("flushing the marks")
+
+    keys = [key(1, index) for index in range(TAIL_ENTRIES + 1)]
+    for one in keys:
+        create(node.store, one, b"x", SIZE)
+    node.store.log.flush_marks_with(fail)
+    with pytest.raises(StoreDeviceError):
+        node.store.sync(keys)
+    node.store.log.flush_marks_with(lambda: None)
+    node.store.sync(keys)
+
+    assert tail_after_a_crash(node, tmp_path / "replay") == {one.oid for one in keys[1:]}

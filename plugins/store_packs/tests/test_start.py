@@ -1,0 +1,134 @@
+"""What the start of a thin node makes of data and of a write log that were damaged after ``kill -9``."""
+
+import os
+import shutil
+from contextlib import suppress
+
+import pytest
+
+from sheepdog.daemon.config import SheepConfig
+from sheepdog.daemon.storage import opening
+from sheepdog.daemon.storage.opening import LocalStores
+from sheepdog.daemon.storage.recent_sums import RecentSums
+from sheepdog.daemon.storage.storedir import StoreDirectory
+from sheepdog.errors import ObjectNotFound, ShardCorrupt
+from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
+from sheepdog.model.node import NodeId
+from sheepdog.testing.kits.store import get
+
+from .helpers import BLOCK, OneLine, create, key, open_plugin, packs
+
+BUSY, IDLE = key(1, 0), key(1, 1)
+BEFORE = b"a" * BLOCK + b"b" * BLOCK + b"c" * BLOCK
+AFTER = b"a" * BLOCK + b"B" * BLOCK + b"C" * BLOCK
+
+
+class Node:
+    def __init__(self, root, monkeypatch):
+        self.root, self.base, self.memory = root, root / "base", root / "base/shm"
+        self.memory.mkdir(parents=True)
+        (self.base / "obj").mkdir()
+        monkeypatch.setattr(opening, "RecentSums", lambda *words: RecentSums(*words, root=str(self.memory)))
+        self._config = DiskConfig(ctime=7 << 32, copies=3, flags=ClusterFlag.THIN)
+        StoreDirectory(str(self.base)).write_config(self._config)
+        self.start()
+
+    def start(self):
+        config, me = SheepConfig(str(self.base), (f"{self.base}/obj",)), NodeId.of("10.0.0.1", 7000)
+        directory = StoreDirectory(str(self.base))
+        self.stores = LocalStores(config, directory, self._config, "plain", me, 0, open_plugin)
+        self.store = self.stores.first
+        self.store.engine.follow(OneLine())
+
+    def stop(self):
+        self.stores.finish(self.store)
+
+    def kill(self):
+        shutil.copytree(self.base, self.root / "killed", symlinks=True, ignore=shutil.ignore_patterns("reserve"))
+        self.stop()
+        (self.base / "config").replace(self.root / "killed/config")  # with another file, no checksum would count
+        shutil.rmtree(self.base)
+        (self.root / "killed").rename(self.base)
+
+    def logs(self):
+        return [path for path in self.base.glob("strip_log[01]") if b"B" * BLOCK in path.read_bytes()]
+
+
+@pytest.fixture
+def node(tmp_path, monkeypatch):
+    """It was killed after two acknowledged writes to one of its two shards."""
+    node = Node(tmp_path, monkeypatch)
+    for one in (IDLE, BUSY):
+        create(node.store, one, BEFORE if one == BUSY else b"idle", durable=True)
+    node.stop()
+    node.start()
+    for block in (1, 2):
+        node.store.write(BUSY, AFTER[block * BLOCK :][:BLOCK], offset_bytes=block * BLOCK, durable=True)
+    node.kill()
+    yield node
+    with suppress(OSError):
+        node.stop()
+
+
+def replace_block(node, old, new):
+    (path,) = [path for path in packs(node.base / "obj") if old in path.read_bytes()[: 1 << 20]]
+    with open(path, "r+b") as file:
+        os.pwrite(file.fileno(), new, file.read(1 << 20).index(old))
+
+
+def test_a_crash_alone_is_no_damage(node):
+    """The log is replayed, also if the pack has lost a write that was not flushed."""
+    replace_block(node, b"C" * BLOCK, b"c" * BLOCK)
+    node.start()
+
+    assert get(node.store, BUSY) == AFTER and not node.stores.has_lost and not node.stores.corrupt
+
+
+def test_a_busy_shard_keeps_its_checksums(node):
+    """It had no checksum file at the crash, and a wrong block must not get a new checksum."""
+    replace_block(node, b"a" * BLOCK, b"a" * 9 + b"x")
+    node.start()
+
+    with pytest.raises(ShardCorrupt):
+        get(node.store, BUSY)
+
+
+def flip_first_write(path):
+    with open(path, "r+b") as file:
+        os.pwrite(file.fileno(), b"x", file.read().index(b"B" * BLOCK))
+
+
+@pytest.mark.parametrize("power_loss", [False, True])
+@pytest.mark.parametrize(
+    "damage",
+    [os.unlink, flip_first_write, lambda path: os.truncate(path, 600), lambda path: (path.unlink(), path.mkdir())],
+)
+def test_a_damaged_log_gives_no_old_data(node, damage, power_loss):
+    """The shard that has lost an acknowledged write fails its checksums, also after another restart."""
+    replace_block(node, b"C" * BLOCK, b"c" * BLOCK)
+    damage(*node.logs())
+    for path in node.memory.iterdir() if power_loss else ():
+        shutil.rmtree(path)
+
+    node.start()
+    assert node.stores.has_lost and [error.oid for error in node.stores.corrupt] == [BUSY.oid]
+    node.stop()
+    node.start()
+
+    assert get(node.store, IDLE) == b"idle"
+    with pytest.raises((ShardCorrupt, ObjectNotFound)):
+        get(node.store, BUSY)
+
+
+def test_an_older_copy_of_the_log_is_not_replayed(node, tmp_path):
+    """It would undo later writes."""
+    (path,) = node.logs()
+    shutil.copy(path, tmp_path / "older")
+    node.start()
+    node.store.write(BUSY, b"z" * BLOCK, offset_bytes=BLOCK, durable=True)
+    node.stop()
+    shutil.copy(tmp_path / "older", path)
+
+    node.start()
+
+    assert get(node.store, BUSY)[BLOCK : 2 * BLOCK] == b"z" * BLOCK
