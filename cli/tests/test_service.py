@@ -22,6 +22,7 @@ def test_unit(user: bool) -> None:
     assert {"Type=notify", "Restart=always", "TimeoutStartSec=infinity", "LimitNOFILE=1048576"} <= set(lines)
     assert ("WantedBy=default.target" if user else "WantedBy=multi-user.target") in lines
     assert ("Wants=network-online.target" in lines) is not user
+    assert any(line.startswith("Before=") and "pve-guests.service" in line for line in lines) is not user
     assert not any("@" in line for line in lines)
 
 

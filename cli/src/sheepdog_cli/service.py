@@ -22,7 +22,7 @@ CONFIG = "/etc/sheepdog/sheep.toml"
 READ_ONLY = ("/usr/", "/etc/", "/boot/", "/efi/")  # under ProtectSystem=full
 HOMES = ("/home/", "/root/", "/run/user/")
 # The manager of a user knows none of these targets, and may not protect its processes from the kernel.
-SYSTEM_ONLY = ("Wants=", "After=", "OOMScoreAdjust=")
+SYSTEM_ONLY = ("Wants=", "After=", "# Guests", "Before=", "OOMScoreAdjust=")
 
 
 def unit_text(program: str, config: str, *, user: bool, account: str | None = None) -> str:

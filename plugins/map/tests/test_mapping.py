@@ -231,7 +231,7 @@ def test_units(records, tmp_path, persistent):
     base = tmp_path / "root" / ("etc" if persistent else "run")
 
     assert (
-        "After=network-online.target sheepdog.service\n"
+        "After=network-online.target sheepdog.service\nBefore=pve-guests.service pve-ha-lrm.service"
         in (base / "systemd/system/sheepdog-map@data.service").read_text()
     )
     assert '=="sheepdog:c1:v1:token", SYMLINK+="sheepdog/data"' in next(base.glob("udev/rules.d/*")).read_text()

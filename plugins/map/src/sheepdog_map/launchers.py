@@ -35,6 +35,7 @@ Documentation=man:dog(8)
 # Units stop in the reverse order, so the sheep and the network serve the device until it is unmounted.
 Wants=network-online.target
 After=network-online.target {sheep}
+Before=pve-guests.service pve-ha-lrm.service libvirt-guests.service
 StartLimitIntervalSec=0
 
 [Service]
@@ -145,7 +146,8 @@ class Systemd:
 
     def stop(self, mapping: Mapping) -> None:
         # Both fail if the unit is already gone. A mapper that survives them is killed below.
-        self.run(["systemctl", "stop", unit_name(mapping.name)])
+        # At shutdown the guests' unit unmaps their devices, and an ordered stop would wait for that unit.
+        self.run(["systemctl", "stop", "--job-mode=ignore-dependencies", unit_name(mapping.name)])
         if mapping.persistent:
             self.run(["systemctl", "disable", "--no-reload", unit_name(mapping.name)])
         for path in (*self._paths(mapping, True), *self._paths(mapping, False)):
