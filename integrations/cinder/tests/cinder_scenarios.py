@@ -218,6 +218,32 @@ def types_and_retype(cloud):
     assert cloud.cluster.list_volumes(prefix=refused.name) == []
 
 
+def a_copy_has_the_redundancy_of_its_type(cloud):
+    """The image cache clones across types. The default type must not inherit one replica."""
+    source = cloud.create(volume_type=cloud.new_type(**{"sheepdog:redundancy": "1"}))
+    cloud.write(source, b"cached")
+    copy = cloud.create()
+    cloud.cluster.delete_volume(copy.name)
+
+    cloud.driver.create_cloned_volume(copy, source)
+
+    assert (cloud.cluster.get_volume(copy.name).redundancy, cloud.read(copy, 6)) == ("2", b"cached")
+    assert all("move" not in job.what for job in cloud.cluster.list_jobs())
+
+
+def more_than_4_tib(cloud):
+    """Such a volume gets larger objects."""
+    volume = cloud.create()
+    cloud.cluster.delete_volume(volume.name)
+    volume.size = 5000
+
+    cloud.driver.create_volume(volume)
+
+    found = cloud.cluster.get_volume(volume.name)
+    cloud.cluster.delete_volume(found)
+    assert (found.size_bytes, found.object_bytes) == (5000 * GiB, 8 * MiB)
+
+
 def groups(cloud):
     """A group is snapshotted and cloned as a whole, and deleted with its volumes."""
     api, context, kind = cloud.groups, cloud.context, cloud.new_type()

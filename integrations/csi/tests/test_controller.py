@@ -128,6 +128,12 @@ def test_sizes(driver, admin):
             driver.ControllerExpandVolume(volume_id=made, capacity_range=wanted)
 
 
+def test_more_than_4_tib(driver, admin):
+    """Such a claim gets larger objects, and can be repeated."""
+    assert driver.create("large", 5 << 40) == driver.create("large", 5 << 40)
+    assert admin.get_volume("large").object_bytes == 8 * MiB
+
+
 def test_calls_can_be_repeated(driver, admin):
     """The same request has the same answer, another one for the name is refused, and deleting twice succeeds."""
     made = driver.create("again")

@@ -45,3 +45,9 @@ PORT_DEFAULT: Final = 7000
 def flat_bytes_max(block_size_shift: int) -> int:
     """The largest size of a VDI with a flat map, in bytes."""
     return FLAT_OBJECTS_MAX << block_size_shift
+
+
+def object_bytes_for(size_bytes: int) -> int:
+    """The smallest object size with which a volume can have that size; 0 if the usual 4 MiB are enough."""
+    needed = 1 << (max(size_bytes - 1, 0) // flat_bytes_max(0)).bit_length()
+    return needed if needed > 4 << 20 else 0

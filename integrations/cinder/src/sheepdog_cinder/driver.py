@@ -21,8 +21,8 @@ from cinder.objects import fields
 from cinder.volume import configuration, driver, volume_utils
 from oslo_config import cfg
 
-from sheepdog.api import SheepdogError, VdiLocked, VdiNotFound
-from sheepdog.client.management import ById, Client, SnapshotRef, Unrestricted, Volume
+from sheepdog.api import InvalidParameters, SheepdogError, VdiLocked, VdiNotFound
+from sheepdog.client.management import ById, Client, SnapshotRef, Unrestricted, Volume, object_bytes_for
 from sheepdog_cinder import images
 from sheepdog_cinder.specs import REDUNDANCY, WRITE_BACK, Specs, specs_of
 
@@ -116,9 +116,13 @@ class SheepdogDriver(driver.ManageableVD, driver.BaseVD):  # type: ignore[misc] 
 
     @_translated()
     def create_volume(self, volume: Object) -> None:
-        specs = specs_of(volume.volume_type_id)
+        specs, size = specs_of(volume.volume_type_id), volume.size * GiB
         made = self._cluster.create_volume(
-            volume.name, volume.size * GiB, redundancy=specs.redundancy, write_back=specs.write_back
+            volume.name,
+            size,
+            redundancy=specs.redundancy,
+            write_back=specs.write_back,
+            object_bytes=object_bytes_for(size),
         )
         self._apply(made, specs)
 
@@ -201,11 +205,18 @@ class SheepdogDriver(driver.ManageableVD, driver.BaseVD):  # type: ignore[misc] 
 
     def _clone(self, snapshot: SnapshotRef, volume: Object) -> None:
         specs, source = specs_of(volume.volume_type_id), self._cluster.get_snapshot(snapshot)
-        if specs.redundancy not in ("", source.redundancy):
-            raise exception.InvalidVolumeType(
-                reason=f"a clone has the redundancy {source.redundancy} of its source; retype it afterwards"
-            )
-        self._apply(self._cluster.clone_snapshot(source, volume.name, size_bytes=volume.size * GiB), specs)
+        wanted = specs.redundancy or self._cluster.health().redundancy
+        made = self._cluster.clone_snapshot(source, volume.name, size_bytes=volume.size * GiB)
+        if wanted != source.redundancy:  # as when the image cache has a volume of another type
+            try:
+                self._cluster.wait(self._cluster.move_volume(made, redundancy=wanted))
+            except SheepdogError as error:
+                # A classic cluster cannot move volumes. There the default type accepts a source that is no weaker.
+                good_enough = not specs.redundancy and _failures(source.redundancy) >= _failures(wanted)
+                if not (isinstance(error, InvalidParameters) and good_enough):
+                    self._cluster.delete_volume(made, permanent=True)
+                    raise
+        self._apply(made, specs)
 
     def _clone_volumes(self, sources: Sequence[Object], volumes: Sequence[Object], tag: str) -> None:
         """Clones the sources as they are at one moment. The clones outlive the snapshots that this takes for them."""
@@ -398,6 +409,12 @@ def _named(snapshot: Object) -> tuple[str, str]:
     """The volume and the tag of a Cinder snapshot."""
     group = snapshot.group_snapshot_id
     return snapshot.volume_name, f"group-{group}" if group else snapshot.name
+
+
+def _failures(redundancy: str) -> int:
+    """How many zones a volume with that redundancy can lose."""
+    replicas, _, parity = redundancy.partition(":")
+    return int(parity) if parity else int(replicas) - 1
 
 
 def _gibibytes(volume: Volume) -> int:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from sheepdog.client.management import Client, Snapshot, Volume
+from sheepdog.client.management import Client, Snapshot, Volume, object_bytes_for
 from sheepdog.errors import InvalidParameters, TagNotFound, VdiExists, VdiNotFound
 from sheepdog_csi.access import access_of
 from sheepdog_csi.calls import by_id, checked_name
@@ -73,11 +73,12 @@ class Provisioning:
         """For an existing volume, this checks the passphrase."""
         wanted = self._wanted
         least_bytes = XFS_BYTES_MIN if any(one.file_system == "xfs" for one in self._accesses) else 0
+        size = existing.size_bytes if existing else size_in(self._request.capacity_range, least_bytes=least_bytes)
         return self._cluster.create_volume(
             self._name,
-            existing.size_bytes if existing else size_in(self._request.capacity_range, least_bytes=least_bytes),
+            size,
             redundancy=wanted.redundancy,
-            object_bytes=wanted.object_bytes,
+            object_bytes=existing.object_bytes if existing else wanted.object_bytes or object_bytes_for(size),
             write_back=existing.write_back if existing else bool(wanted.write_back),
             disk_class=existing.disk_class if existing else wanted.disk_class or "",
             labels=self._labels,

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 
-from sheepdog.client.management import Client, Volume
+from sheepdog.client.management import Client, Volume, object_bytes_for
 from sheepdog.errors import InvalidParameters, VdiLocked, VdiNotFound
 from sheepdog_map.host import Mappings
 from sheepdog_map.records import Endpoint, MappingError, NotMapped, default_name
@@ -17,8 +17,6 @@ from sheepdog_proxmox.qemu import Guest
 BASE_TAG = "__base__"  # the snapshot from which a template is cloned; no snapshot of Proxmox VE starts with "_"
 CLOSE_S = 5.0  # a node notices a little later that a client has ended
 GROW_S = 60.0
-MAP_ENTRIES = 1 << 20  # the objects of a volume
-OBJECT_BYTES = 4 << 20  # the default
 
 
 class Storage:
@@ -66,8 +64,7 @@ class Storage:
 
     def create(self, name: str, size_bytes: int, redundancy: str, disk_class: str) -> None:
         """Creates a volume, with larger objects if its size needs them. An existing volume is an error."""
-        needed = 1 << ((size_bytes - 1) // MAP_ENTRIES).bit_length()
-        object_bytes = needed if needed > OBJECT_BYTES else 0
+        object_bytes = object_bytes_for(size_bytes)
         self._cluster.create_volume(
             name, size_bytes, redundancy=redundancy, disk_class=disk_class, object_bytes=object_bytes, exclusive=True
         )
