@@ -37,5 +37,5 @@ def test_everything_is_there():
     """The page has an entry for each name of the API and for each hook."""
     lines = reference.PAGE.read_text(encoding="utf-8").splitlines()
 
-    for name in (*api.__all__, *hookspecs.MAKERS, *hookspecs.ANNOUNCEMENTS):
+    for name in (*api.__all__, *hookspecs.MAKERS, *hookspecs.READERS, *hookspecs.ANNOUNCEMENTS):
         assert lines.count(f"### {name}") == 1, name

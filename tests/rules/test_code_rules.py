@@ -299,7 +299,7 @@ def test_hooks_are_in_the_guide():
     from sheepdog.contracts import hookspecs
 
     guide = (CHECKOUT / "docs" / "reference" / "plugins.md").read_text()
-    for hook in hookspecs.MAKERS + hookspecs.ANNOUNCEMENTS:
+    for hook in hookspecs.MAKERS + hookspecs.READERS + hookspecs.ANNOUNCEMENTS:
         assert f"`{hook}(" in guide, hook
     for kind in plugins.KINDS.values():
         assert f"`{kind.group}`" in guide, kind

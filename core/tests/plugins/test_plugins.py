@@ -275,10 +275,10 @@ def test_split_spec():
 
 
 def test_hook_specifications_are_documented():
-    """Every specification says what it is for and is listed as a maker or an announcement."""
+    """Every specification says what it is for and is listed as a maker, a reader or an announcement."""
     specs = [name for name, value in vars(hookspecs).items() if hasattr(value, "sheepdog_spec")]
 
-    assert sorted(specs) == sorted(hookspecs.MAKERS + hookspecs.ANNOUNCEMENTS)
+    assert sorted(specs) == sorted(hookspecs.MAKERS + hookspecs.READERS + hookspecs.ANNOUNCEMENTS)
     for name in specs:
         assert (getattr(hookspecs, name).__doc__ or "").strip(), name
 

@@ -148,11 +148,12 @@ def sheepdog_object_corrupt(oid: int, index: int, reason: str) -> None:
 MAKERS = (
     "sheepdog_cluster_driver",
     "sheepdog_object_store",
-    "sheepdog_stopped_disk",
     "sheepdog_redundancy",
     "sheepdog_transport",
     "sheepdog_frontend",
+    "sheepdog_module",
 )
+READERS = ("sheepdog_stopped_disk",)  # optional, and called on every plugin that has them
 ANNOUNCEMENTS = (
     "sheepdog_started",
     "sheepdog_stopped",
