@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from sheepdog.api import StoreError
+from sheepdog.api import StoreError, is_sparse
 from sheepdog_store_packs.constants import BLOCK_BYTES, INSIDE, block_count
 from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.layout import (
@@ -19,6 +19,7 @@ from sheepdog_store_packs.layout import (
 )
 
 _ZEROS = memoryview(bytes(1 << 20))
+_ZERO_BLOCK = bytes(BLOCK_BYTES)
 
 
 def read(disk: PackDisk, layout: Layout, buffer: memoryview, offset: int, *, wait: bool = True) -> int | None:
@@ -98,11 +99,21 @@ def write(disk: PackDisk, name: Name, layout: Layout, data: memoryview, offset: 
     target = min(layout.private)
     others = bytes(set(range(len(layout.slots))) - layout.private)
     new = layout.layers[first:end].translate(bytes.maketrans(others, bytes([target]) * len(others)))
+    if moving and is_sparse(name.oid):  # a snapshot rewrites megabytes of an inode's tables, nearly all of them zeros
+        for block in range(first, end):
+            if layout.layers[block] == HOLE and _is_zero(data, (block << 12) - offset):
+                new[block - first] = HOLE
     for begin, stop, layer in layer_runs(new):
         at = max((first + begin) << 12, offset)
-        disk.files.write(layout.slots[layer] + at, data[at - offset : ((first + stop) << 12) - offset])
+        if layer != HOLE:
+            disk.files.write(layout.slots[layer] + at, data[at - offset : ((first + stop) << 12) - offset])
     if moving:
         _set_layers(disk, name, layout, first, new, flush=layout.slots[target])
+
+
+def _is_zero(data: memoryview, at: int) -> bool:
+    """Whether the block that begins at ``at`` has only zeros."""
+    return _ZERO_BLOCK.startswith(data[at : at + BLOCK_BYTES])
 
 
 def _set_layers(disk: PackDisk, name: Name, layout: Layout, first: int, new: bytearray, *, flush: int = 0) -> None:
