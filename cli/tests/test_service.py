@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from sheepdog.testing.processes.server import missing_service
 from sheepdog_cli.service import unit_text
 
 
@@ -47,9 +48,10 @@ def test_printed(tmp_path: Path) -> None:
     assert printed == unit_text(str(Path(sys.executable).parent / "sheep"), f"{tmp_path}/sheep.toml", user=True)
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze (Debian: systemd)")
 def test_systemd_understands_it(tmp_path: Path) -> None:
     """systemd finds nothing to complain about, and the program where it is."""
+    if shutil.which("systemd-analyze") is None:
+        missing_service("needs systemd-analyze (Debian: systemd)")
     program = tmp_path / "a b%i" / "sheep"
     program.parent.mkdir()
     program.write_text("#!/bin/sh\n")
@@ -75,9 +77,10 @@ def test_unit_waits_for_mounts(tmp_path: Path) -> None:
     assert "StartLimitIntervalSec=0" in lines[: lines.index("[Service]")]
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze (Debian: systemd)")
 def test_confined_unit(tmp_path: Path) -> None:
     """With a user of its own the unit scores below 4, and can still renew certificates and hand over its socket."""
+    if shutil.which("systemd-analyze") is None:
+        missing_service("needs systemd-analyze (Debian: systemd)")
     config, unit = tmp_path / "sheep.toml", tmp_path / "sheepdog.service"
     config.write_text('directory = "/srv/base"\nnbd = "unix:/run/sheepdog/nbd.sock,group=kvm"\n')
     unit.write_text(unit_text("/bin/true", str(config), user=False, account="sheepdog"))

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from sheepdog.testing.processes.server import missing_service
+
 pytestmark = [pytest.mark.processes]
 
 PROGRAMS = Path(sys.executable).parent
@@ -29,6 +31,6 @@ def test_released_stores_open(archive: str) -> None:
         capture_output=True, text=True, check=False,
     )  # fmt: skip
     if done.returncode == NEEDS_ROOT:
-        pytest.skip("only root makes the network namespaces that these clusters need")
+        missing_service("only root makes the network namespaces that these clusters need")
 
     assert (done.returncode, done.stdout) == (0, f"{archive}: whole\n"), done.stdout + done.stderr

@@ -1,7 +1,6 @@
 """Encrypted volumes on real sheep, judged by QEMU's tools, fio and cryptsetup."""
 
 import json
-import os
 import random
 import shutil
 import subprocess
@@ -11,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from sheepdog.client.nbd import NbdClient
+from sheepdog.testing.processes.server import missing_service
 
 pytestmark = [pytest.mark.processes]
 
@@ -34,7 +34,7 @@ def keys(tmp_path_factory):
 def cluster(start_cluster, keys):
     for program, package in PROGRAMS.items():
         if shutil.which(program) is None:
-            (pytest.fail if os.environ.get("CI") else pytest.skip)(f"no {program} here (Debian: {package})")
+            missing_service(f"no {program} here (Debian: {package})")
     cluster = start_cluster(2, nbd=True, options=("--volume-keys", str(keys)))
     cluster.format()
     return cluster

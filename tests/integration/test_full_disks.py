@@ -17,6 +17,7 @@ from scenes import MiB, pattern, write
 from sheepdog.client.volume import ObjectWriteError
 from sheepdog.model.ids import is_data
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.server import missing_service
 from sheepdog.wire.results import Result
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -35,7 +36,7 @@ def small_disks(tmp_path: Path) -> Iterator[Path]:
             ["mount", "-t", "tmpfs", "-o", "size=72M", "tmpfs", str(place)], capture_output=True, check=False
         )
         if done.returncode:
-            pytest.skip("file systems cannot be mounted here")
+            missing_service("file systems cannot be mounted here")
     yield base
     for place in places:
         subprocess.run(["umount", "-l", str(place)], check=False)
@@ -140,7 +141,7 @@ def thin_disk(tmp_path: Path) -> Iterator[ThinDisk]:
     """That of the first sheep."""
     reason = why_not()
     if reason is not None:
-        pytest.skip(reason)
+        missing_service(reason)
     with ThinDisk(tmp_path / "cluster" / "sheep0", 256 * MiB) as disk:
         yield disk
 

@@ -16,6 +16,7 @@ import pytest
 
 from sheepdog.client.nbd import NbdClient
 from sheepdog.testing.processes.cluster import ClusterFailure, Sheep, SheepCluster, reserve_port, wait_until
+from sheepdog.testing.processes.server import missing_service
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes]
 
@@ -95,7 +96,7 @@ def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
     for program in ("libvirtd", "virsh", "qemu-system-x86_64"):
         if shutil.which(program) is None:
             reason = f"no {program} here (Debian: libvirt-daemon libvirt-clients libvirt-daemon-driver-qemu)"
-            (pytest.fail if os.environ.get("CI") else pytest.skip)(reason)
+            missing_service(reason)
     cluster = start_cluster(2, nbd=True)
     cluster.format()
     return cluster

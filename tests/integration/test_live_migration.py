@@ -4,7 +4,6 @@ Each QEMU uses a sheep of its own, as on two hosts. The destination has the disk
 the source, so its sheep has known the volume in a state that is long out of date when the guest arrives.
 """
 
-import os
 import secrets
 import shutil
 import subprocess
@@ -13,6 +12,7 @@ import pytest
 
 from sheepdog.client.nbd import NbdClient
 from sheepdog.testing.processes.boot_image import IMAGE_BYTES, NoBootImage, build_boot_image, fresh_slot, written_slot
+from sheepdog.testing.processes.server import missing_service
 from sheepdog.testing.processes.virtual_machine import SOCKET, VirtualMachine, find_qemu
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes]
@@ -24,24 +24,18 @@ SLOTS = 192
 DISK_BYTES = IMAGE_BYTES + SLOTS * MiB
 
 
-def missing(reason):
-    if os.environ.get("CI"):
-        pytest.fail(reason)
-    pytest.skip(reason)
-
-
 @pytest.fixture(scope="module")
 def booted(tmp_path_factory):
     """(disk, state) of a guest that has booted: each test lets it go on from there."""
     if find_qemu() is None or shutil.which("qemu-img") is None:
-        missing("no qemu here (Debian: apt-get install qemu-system-x86 qemu-utils)")
+        missing_service("no qemu here (Debian: apt-get install qemu-system-x86 qemu-utils)")
     directory = tmp_path_factory.mktemp("boot")
     work = directory / "work"
     work.mkdir()
     try:
         build_boot_image(directory / "disk.img", work, secret=secrets.token_hex(8))
     except NoBootImage as error:
-        missing(f"no boot image: {error}")
+        missing_service(f"no boot image: {error}")
     shutil.rmtree(work)
     image, state = directory / "disk.img", directory / "state"
     with image.open("r+b") as disk:

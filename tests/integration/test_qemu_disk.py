@@ -2,7 +2,6 @@
 
 import fcntl
 import json
-import os
 import re
 import subprocess
 import threading
@@ -14,6 +13,7 @@ import pytest
 
 from sheepdog.client.nbd import NbdClient
 from sheepdog.testing.processes.cluster import wait_until
+from sheepdog.testing.processes.server import missing_service
 from sheepdog.testing.processes.virtual_machine import MachineFailure, VirtualMachine, find_qemu
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes]
@@ -27,9 +27,7 @@ RESIZE, READ = 1, 2  # the numbers of the page's QMP commands
 @pytest.fixture(scope="module")
 def cluster(start_cluster):
     if find_qemu() is None:
-        if os.environ.get("CI"):
-            pytest.fail("no qemu-system-x86_64 here")
-        pytest.skip("no qemu-system-x86_64 here (Debian: apt-get install qemu-system-x86)")
+        missing_service("no qemu-system-x86_64 here (Debian: apt-get install qemu-system-x86)")
     cluster = start_cluster(1, nbd=True)
     cluster.format()
     return cluster

@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 from loop_disk import BtrfsDisk, LoopDisk
@@ -12,6 +13,7 @@ from scenes import KiB, MiB, pattern, read_all, rows, write
 
 from sheepdog.client.nbd import NbdClient
 from sheepdog.testing.processes.cluster import wait_until
+from sheepdog.testing.processes.server import missing_service
 
 pytestmark = pytest.mark.processes
 
@@ -131,7 +133,9 @@ def test_a_rebuilt_host_shares_the_blocks_of_clones(fresh_cluster):
 def test_btrfs(fresh_cluster, loop_devices, tmp_path):
     """A trim of parts of its extents frees them, and health says what the operator must know."""
     if shutil.which("mkfs.btrfs") is None:
-        pytest.skip("no program mkfs.btrfs here (Debian: apt-get install btrfs-progs)")
+        missing_service("no program mkfs.btrfs here (Debian: apt-get install btrfs-progs)")
+    if "btrfs" not in Path("/proc/filesystems").read_text():
+        pytest.skip("this kernel has not loaded btrfs")
     with BtrfsDisk(tmp_path / "cluster/sheep0", 1024 * MiB, image=tmp_path / "image") as disk:
         cluster = fresh_cluster(1, redundancy="1", thin=True, base=tmp_path / "cluster")
         cluster.format()

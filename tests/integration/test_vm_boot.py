@@ -1,6 +1,5 @@
 """A virtual machine lives on a Sheepdog volume: it boots from it, works on it, and does not notice a dead sheep."""
 
-import os
 import secrets
 import shutil
 import subprocess
@@ -10,17 +9,12 @@ import pytest
 
 from sheepdog.testing.processes.boot_image import IMAGE_BYTES, NoBootImage, build_boot_image
 from sheepdog.testing.processes.cluster import wait_until
+from sheepdog.testing.processes.server import missing_service
 from sheepdog.testing.processes.virtual_machine import MachineFailure, VirtualMachine, find_qemu
 
 pytestmark = [pytest.mark.vm]
 
 BOOT_S = 120  # five seconds here; an emulated processor on a loaded machine may need a minute
-
-
-def missing(reason):
-    if os.environ.get("CI"):
-        pytest.fail(reason)
-    pytest.skip(reason)
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +26,7 @@ def secret():
 def boot_image(tmp_path_factory, secret):
     """A bootable raw disk with a secret on it."""
     if find_qemu() is None:
-        missing("no qemu-system-x86_64 here (Debian: apt-get install qemu-system-x86)")
+        missing_service("no qemu-system-x86_64 here (Debian: apt-get install qemu-system-x86)")
     directory = tmp_path_factory.mktemp("boot")
     image = directory / "disk.img"
     work = directory / "work"
@@ -40,7 +34,7 @@ def boot_image(tmp_path_factory, secret):
     try:
         build_boot_image(image, work, secret=secret)
     except NoBootImage as error:
-        missing(f"no boot image: {error}")
+        missing_service(f"no boot image: {error}")
     shutil.rmtree(work)
     return image
 
@@ -49,7 +43,7 @@ def test_image_boots(boot_image, secret, tmp_path):
     """The image itself is good: qemu boots it from a plain NBD server and the guest does its rounds."""
     nbdkit = shutil.which("nbdkit")
     if nbdkit is None:
-        missing("no nbdkit here (Debian: apt-get install nbdkit)")
+        missing_service("no nbdkit here (Debian: apt-get install nbdkit)")
     path = tmp_path / "nbd.sock"
     # nothing that the guest writes reaches the file: the other test uses it as well
     server = subprocess.Popen([nbdkit, "-f", "-U", str(path), "--filter=cow", "file", str(boot_image)])
@@ -99,7 +93,7 @@ def test_vm_survives_a_dead_sheep(boot_image, secret, sheep_cluster, tmp_path):
     """Booted from a volume by NBD, the guest goes on working when one of three sheep is killed, and nothing is lost."""
     qemu_img = shutil.which("qemu-img")
     if qemu_img is None:
-        missing("no qemu-img here (Debian: apt-get install qemu-utils)")
+        missing_service("no qemu-img here (Debian: apt-get install qemu-utils)")
     cluster = sheep_cluster(3, nbd=True)
     cluster.format()
     cluster.dog("vdi", "create", "boot", str(IMAGE_BYTES))

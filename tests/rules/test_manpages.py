@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from sheepdog.testing.processes.server import missing_service
 from sheepdog_cli.dog.commands import all_commands
 from sheepdog_cli.sheep.options import ALL_OPTIONS
 
@@ -50,10 +51,11 @@ def test_every_command_of_dog():
             assert re.search(rf"^(-\w, )?--{option.name}( |$)", page, re.MULTILINE), option.name
 
 
-@pytest.mark.skipif(shutil.which("groff") is None, reason="needs groff (Debian: groff)")
 @pytest.mark.parametrize("name", PAGES)
 def test_groff_is_content(name):
     """The formatter behind man(1) has nothing to warn of."""
+    if shutil.which("groff") is None:
+        missing_service("needs groff (Debian: groff)")
     command = ["groff", "-man", "-ww", "-z", "-Tutf8", str(manpages.PAGES / name)]
     done = subprocess.run(
         command, capture_output=True, text=True, check=False, timeout=60, env={**os.environ, "LC_ALL": "C.UTF-8"}

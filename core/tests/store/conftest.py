@@ -7,6 +7,7 @@ import pytest
 
 from sheepdog.contracts.store import StoreOptions
 from sheepdog.model.ids import vid_of
+from sheepdog.testing.processes.server import missing_service
 from sheepdog.toolkit.filestore.store import FileStore, Layout
 
 
@@ -51,7 +52,7 @@ def make(layout):
 def mounted(tmp_path):
     """``mounted(name, mebibytes)``: a small file system of its own, and ``mounted.unmount(path)``."""
     if os.geteuid() != 0:
-        pytest.skip("mounting needs root")
+        missing_service("mounting needs root")
     mounts = []
 
     def mount(name, mebibytes):
@@ -59,7 +60,7 @@ def mounted(tmp_path):
         path.mkdir()
         command = ["mount", "-t", "tmpfs", "-o", f"size={mebibytes}m", "none", str(path)]
         if subprocess.run(command, capture_output=True).returncode != 0:
-            pytest.skip("this environment does not allow mounts")
+            missing_service("this environment does not allow mounts")
         mounts.append(path)
         try:
             os.setxattr(path, "user.probe", b"")

@@ -12,6 +12,7 @@ from dataclasses import replace
 import pytest
 
 from sheepdog.testing.processes.cluster import wait_until
+from sheepdog.testing.processes.server import missing_service
 from sheepdog.testing.processes.services import hold_ports
 from sheepdog_cluster_raft import files
 from sheepdog_cluster_raft.asking import ask
@@ -77,7 +78,7 @@ def disk(request, tmp_path):
         for command in commands:
             subprocess.run(command, capture_output=True, check=True)
     except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"{request.param} cannot be mounted here")
+        missing_service(f"{request.param} cannot be mounted here")
     disk = Disk(path, pytest.MonkeyPatch())
     yield disk
     disk.close()

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from sheepdog.client.nbd import NbdClient
+from sheepdog.testing.processes.server import missing_service
 
 pytestmark = pytest.mark.processes
 MiB = 1024 * 1024
@@ -36,7 +37,7 @@ def why_not():
 def _fuse():
     reason = why_not()
     if reason:
-        (pytest.fail if os.environ.get("CI") else pytest.skip)(reason)
+        missing_service(reason)
 
 
 @pytest.fixture(scope="module")
@@ -258,7 +259,7 @@ def test_fstab(cluster, places):
 def test_an_ordinary_user(cluster, places):
     """Mounts on his own directory, and what he sees is his."""
     if shutil.which("unshare") is None or shutil.which("setpriv") is None:
-        pytest.skip("no unshare or setpriv here (Debian: apt-get install util-linux)")
+        missing_service("no unshare or setpriv here (Debian: apt-get install util-linux)")
     place = places / "user"
     place.mkdir()
     os.chown(place, USER, USER)

@@ -18,6 +18,7 @@ import pytest
 
 from sheepdog.model.ids import is_btree
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.server import missing_service
 
 pytestmark = pytest.mark.processes
 
@@ -28,9 +29,7 @@ def run(program, *arguments, environment, ok=True):
     """The program ran and (if ``ok``) succeeded; returns what it printed."""
     path = shutil.which(program)
     if path is None:
-        if os.environ.get("CI"):
-            pytest.fail(f"{program} is not installed")
-        pytest.skip(f"{program} is not installed")
+        missing_service(f"{program} is not installed")
     result = subprocess.run(
         [path, *map(str, arguments)], capture_output=True, text=True, timeout=100, check=False, env=environment
     )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import http.client
-import os
 import random
 import shutil
 import socket
@@ -18,6 +17,7 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.server import missing_service
 
 from .test_clients import Service
 
@@ -51,7 +51,7 @@ def nginx(upstream, parameters):
     """``(status, headers, body) = ask(method, path, body, headers)`` through a private nginx on a Unix socket."""
     program = shutil.which("nginx")
     if program is None:
-        (pytest.fail if os.environ.get("CI") else pytest.skip)("nginx is not installed")
+        missing_service("nginx is not installed")
     with tempfile.TemporaryDirectory(prefix="nginx-") as directory:  # short, for the path of the socket
         root = Path(directory)
         temporary = "".join(

@@ -15,6 +15,7 @@ import pytest
 from sheepdog.client.nbd import NbdClient, NbdError
 from sheepdog.errors import TransportError
 from sheepdog.testing.fakes.volumes import MemoryVolumes
+from sheepdog.testing.processes.server import missing_service
 
 MiB = 1024 * 1024
 KiB = 1024
@@ -23,9 +24,7 @@ KiB = 1024
 def run(program, *arguments, ok=True):
     """The program ran and (if ``ok``) succeeded; returns what it printed."""
     if shutil.which(program) is None:
-        if os.environ.get("CI"):
-            pytest.fail(f"{program} is not installed")
-        pytest.skip(f"{program} is not installed")
+        missing_service(f"{program} is not installed")
     result = subprocess.run([program, *arguments], capture_output=True, text=True, timeout=90, check=False)
     if ok:
         assert result.returncode == 0, result.stderr + result.stdout
@@ -163,7 +162,7 @@ def test_fio_verifies_what_it_wrote(address, tmp_path):
     )
     output = run("fio", "--enghelp")
     if "nbd" not in output.split():
-        pytest.skip("this fio has no nbd engine")
+        missing_service("this fio has no nbd engine")
     run("fio", str(job))
 
 

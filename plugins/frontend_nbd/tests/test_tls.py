@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import socket
 import ssl
@@ -15,6 +14,7 @@ from sheepdog import api
 from sheepdog.client.nbd import NbdClient, NbdError
 from sheepdog.errors import TransportError
 from sheepdog.model.identity import Identity, Role
+from sheepdog.testing.processes.server import missing_service
 from sheepdog.toolkit.net.tls import TlsChannel
 from sheepdog.toolkit.pki.authority import Authority
 from sheepdog_frontend_nbd import sheepdog_frontend
@@ -31,9 +31,7 @@ def _tls(monkeypatch):
 def certificates(tmp_path_factory):
     """A directory with a CA, a server certificate for 127.0.0.1 and a client certificate, named as QEMU wants them."""
     if shutil.which("openssl") is None:
-        if os.environ.get("CI"):
-            pytest.fail("openssl is not installed")
-        pytest.skip("openssl is not installed")
+        missing_service("openssl is not installed")
     path = tmp_path_factory.mktemp("pki")
 
     def openssl(*arguments):
@@ -192,9 +190,7 @@ def test_garbage_instead_of_a_handshake(serve, volumes, certificates):
 def test_qemu_over_tls(serve, volumes, certificates):
     """QEMU verifies the server and shows its own certificate."""
     if shutil.which("qemu-io") is None:
-        if os.environ.get("CI"):
-            pytest.fail("qemu-io is not installed")
-        pytest.skip("qemu-io is not installed")
+        missing_service("qemu-io is not installed")
     address = serve(volumes, options(certificates, f"tls-ca={certificates}/ca-cert.pem"))
     host, _, port = address.rpartition(":")
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shutil
 from urllib.parse import quote
@@ -11,6 +10,7 @@ from urllib.parse import quote
 import pytest
 
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.server import missing_service
 
 pytestmark = [pytest.mark.processes]
 TOKEN = "correct horse battery staple"
@@ -23,9 +23,7 @@ WAIT_MS = 30_000
 def browser():
     """Debian's Chromium; it reaches nothing but this host."""
     if CHROMIUM is None:
-        if os.environ.get("CI"):
-            pytest.fail("no chromium here (Debian: apt-get install chromium)")
-        pytest.skip("no chromium here (Debian: apt-get install chromium)")
+        missing_service("no chromium here (Debian: apt-get install chromium)")
     playwright = pytest.importorskip("playwright.sync_api")
     with playwright.sync_playwright() as driver:
         rules = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
