@@ -4,8 +4,7 @@ A cluster is shared by the tests of a module, which keep out of each other's way
 a test does, no sheep may answer it with a traceback in its log: that is checked after every test.
 
 Clusters are set up as ``sheep init`` and ``sheep join`` do it, unless a test or SHEEPDOG_TEST_SETUP says ``classic``.
-They are thin, except in modules that set ``OBJECT_FILES``: these look at the object files of a classic cluster, or
-damage them. ``test_thin`` does the same with packs.
+They are thin, unless a test or SHEEPDOG_TEST_KIND says otherwise. ``on_disk`` inspects and damages both kinds.
 """
 
 from __future__ import annotations
@@ -58,12 +57,10 @@ def _stop_all(cluster: SheepCluster) -> dict[int, int]:
 
 
 @pytest.fixture(scope="module", autouse=True)
-def default_setup(request: pytest.FixtureRequest) -> Iterator[None]:
+def default_setup() -> Iterator[None]:
     """The tests of this directory run what users run. ``SheepCluster`` itself defaults to the classic setup."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("SHEEPDOG_TEST_SETUP", SETUP)
-        if getattr(request.module, "OBJECT_FILES", False):
-            patch.setenv("SHEEPDOG_TEST_KIND", "classic")
         yield
 
 

@@ -8,7 +8,8 @@ from dataclasses import dataclass
 
 from faults import Fault, Scene
 from loop_disk import LoopDisk
-from recovery_scenes import exited, in_place, shards
+from on_disk import shards
+from recovery_scenes import exited, in_place
 from scenes import MiB, pattern, vid_of_name
 
 from sheepdog.model.ids import is_data, vid_of

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import random
 import shutil
 import signal
@@ -18,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from load import SECTOR, Load
-from recovery_scenes import shards
+from on_disk import Shard, shards
 from scenes import LiveClient, pattern, read_object, vid_of_name, wait_serving, write
 
 from sheepdog.client.connection import Connection
@@ -211,15 +210,15 @@ def bytes_flipped(scene: Scene) -> None:
     cluster = scene.cluster
     cluster.wait_recovered()
     _scrub(scene)
-    copies: dict[tuple[int, int], list[str]] = {}
+    copies: dict[tuple[int, int], list[Shard]] = {}
     for sheep in cluster.live:
-        for shard, path in shards(cluster, sheep.index).items():
-            if is_data(shard[0]):
-                copies.setdefault(shard, []).append(path)
+        for key, shard in shards(cluster, sheep.index).items():
+            if is_data(key[0]):
+                copies.setdefault(key, []).append(shard)
     hit: dict[int, int] = {}
-    for (oid, _), paths in sorted(copies.items()):
+    for (oid, _), found in sorted(copies.items()):
         if oid not in hit:  # of strips one only
-            hit[oid] = _flip(scene.chance.choice(sorted(paths)), scene.chance)
+            hit[oid] = _flip(scene.chance.choice(found), scene.chance)
     assert sum(hit.values()) > 3, "there is something to be damaged"
     scene.busy()
     if scene.copies > 2:
@@ -230,15 +229,13 @@ def bytes_flipped(scene: Scene) -> None:
     _scrub(scene)
 
 
-def _flip(path: str, chance: random.Random) -> int:
-    """One bit of the file is another one; returns how many are: nobody minds if the file has just gone."""
-    with contextlib.suppress(FileNotFoundError), open(path, "r+b") as file:
-        at = chance.randrange(os.fstat(file.fileno()).st_size)
-        file.seek(at)
-        old = file.read(1)[0]
-        file.seek(at)
-        file.write(bytes((old ^ 1 << chance.randrange(8),)))
-        return 1
+def _flip(shard: Shard, chance: random.Random) -> int:
+    """Changes one bit of a block that is not all zeros. Returns 0 if there is none, or the shard has just gone."""
+    content = shard.read_bytes()
+    if blocks := [at for at in range(0, len(content), 4096) if any(content[at : at + 4096])]:
+        with contextlib.suppress(FileNotFoundError):
+            shard.flip(chance.choice(blocks) + chance.randrange(4096))
+            return 1
     return 0
 
 

@@ -8,7 +8,8 @@ from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 
-from recovery_scenes import content_of, in_place, shards
+from on_disk import shards
+from recovery_scenes import in_place
 from scenes import live_inodes
 
 from sheepdog.client import admin
@@ -25,8 +26,8 @@ def identical(cluster: SheepCluster) -> None:
     """
     versions: dict[tuple[int, int], dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
     for sheep in cluster.live:
-        for key, path in shards(cluster, sheep.index).items():
-            versions[key][hashlib.blake2b(content_of(path)).hexdigest()].append(f"sheep {sheep.index}")
+        for key, shard in shards(cluster, sheep.index).items():
+            versions[key][hashlib.blake2b(shard.read_bytes()).hexdigest()].append(f"sheep {sheep.index}")
     different = {f"{oid:016x}": sorted(found.values()) for (oid, _), found in versions.items() if len(found) > 1}
     assert versions, "nothing is stored"
     assert not different, f"copies differ: {different}"

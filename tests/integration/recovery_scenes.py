@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 from collections.abc import Iterable
-from pathlib import Path
 
+from on_disk import shards, stale
 from scenes import KiB, MiB, pattern, read_all, wait_stored, write
 
 from sheepdog.client import admin
@@ -19,10 +18,8 @@ from sheepdog.model.node import Node
 from sheepdog.model.placement import Placing
 from sheepdog.model.ring import Ring
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
-from sheepdog_store_packs.testing import PackedShard
 
 __all__ = ["KiB", "MiB", "wait_stored"]
-_SHARD = re.compile(r"([0-9a-f]{16})(_\d+)?")
 
 
 def fill(cluster: SheepCluster, name: str, seed: int, *, size: int = 12 * MiB, node: int | None = None) -> bytes:
@@ -69,43 +66,6 @@ def all_agree(cluster: SheepCluster) -> None:
     wait_until(lambda: len({info(cluster, index) for index in live}) == 1, "all to agree")
 
 
-def _bases(cluster: SheepCluster, index: int) -> tuple[Path, ...]:
-    return cluster.sheep[index].directory, *cluster.base.glob(f"disk{index}*")
-
-
-def _packed(cluster: SheepCluster, index: int) -> list[PackedShard]:
-    return cluster.packed(index, [path.parent for base in _bases(cluster, index) for path in base.rglob("packs")])
-
-
-def shards(cluster: SheepCluster, index: int) -> dict[tuple[int, int], str | PackedShard]:
-    """(oid, strip or -1) -> path or place in the packs, of everything live on the sheep's disks, plugged ones too."""
-    found: dict[tuple[int, int], str | PackedShard] = {one.name.key: one for one in _packed(cluster, index) if one.live}
-    for base in _bases(cluster, index):
-        for path in base.rglob("*"):
-            match = _SHARD.fullmatch(path.name)
-            if match and ".stale" not in path.parts and path.is_file():
-                found[int(match[1], 16), int(match[2][1:]) if match[2] else -1] = str(path)
-    return found
-
-
-def content_of(shard: str | PackedShard, length: int | None = None) -> bytes:
-    """The bytes on the disk, or the first ones. Empty if the shard has gone meanwhile."""
-    try:
-        if isinstance(shard, PackedShard):
-            return shard.read_bytes(length)
-        with open(shard, "rb") as file:
-            return file.read(length)
-    except FileNotFoundError:
-        return b""
-
-
-def stale(cluster: SheepCluster, index: int) -> list[str]:
-    """Names of everything set aside on one sheep, but for files that wait beside it to become strips."""
-    files = [path.name for base in _bases(cluster, index) for path in base.rglob(".stale/*")]
-    packed = [f"{one.name.oid:016x}.{one.name.epoch}" for one in _packed(cluster, index) if one.name.epoch >= 0]
-    return packed + [name for name in files if not name.startswith("spare.")]
-
-
 def in_place(cluster: SheepCluster, copies: int) -> None:
     """Every object has exactly min(copies, zones) copies, where the ring wants them, or its strips in the order of the
     ring, and nothing set aside is left.
@@ -124,10 +84,10 @@ def in_place(cluster: SheepCluster, copies: int) -> None:
         inodes: dict[int, InodeHeader] = {}
         placing = Placing()
         for index in live:
-            for (oid, strip), path in shards(cluster, index).items():
+            for (oid, strip), shard in shards(cluster, index).items():
                 if is_data(oid) or is_inode(oid):
                     have.setdefault(oid, []).append((strip, index))
-                if is_inode(oid) and (header := content_of(path, HEADER_BYTES)):
+                if is_inode(oid) and (header := shard.read_bytes(HEADER_BYTES)):
                     inodes[vid_of(oid)] = InodeHeader.unpack(header)
                     if anchor := recorded_anchor(header, ctime, vid_of(oid)):
                         placing.anchors[vid_of(oid)] = anchor

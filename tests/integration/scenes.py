@@ -25,6 +25,7 @@ KiB = 1024
 MiB = 1024 * KiB
 
 SETUP = os.environ.get("SHEEPDOG_TEST_SETUP", "init")
+THIN = os.environ.get("SHEEPDOG_TEST_KIND", "thin" if SETUP == "init" else "classic") == "thin"
 DRIVER = os.environ.get("SHEEPDOG_TEST_CLUSTER", SETUPS[SETUP][0])
 
 

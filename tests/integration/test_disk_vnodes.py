@@ -11,7 +11,8 @@ from typing import TypeVar
 
 import pytest
 from builders import stores
-from recovery_scenes import MiB, all_agree, exited, fill, in_place, nodes, same_everywhere, shards
+from on_disk import shards
+from recovery_scenes import MiB, all_agree, exited, fill, in_place, nodes, same_everywhere
 from scenes import SETUP, pattern, wait_serving
 
 from sheepdog.model.ids import data_oid, inode_oid, is_data
@@ -19,8 +20,7 @@ from sheepdog.model.ring import Ring
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog.wire.opcodes import Op
 
-OBJECT_FILES = True
-pytestmark = [pytest.mark.processes, pytest.mark.matrix]
+pytestmark = [pytest.mark.processes, pytest.mark.on_disk, pytest.mark.matrix]
 
 Start = Callable[..., SheepCluster]
 T = TypeVar("T")
@@ -79,9 +79,9 @@ def on_own_disks(cluster: SheepCluster) -> None:
         for disk in sheep.disks:
             size = int.from_bytes(os.getxattr(disk, "user.md.size"), "little")
             owners |= dict.fromkeys(stores.disk_positions(sheep.port, str(disk), size), disk)
-        for (oid, _), path in shards(cluster, sheep.index).items():
+        for (oid, _), shard in shards(cluster, sheep.index).items():
             if is_data(oid):
-                assert following(owners, oid) in Path(path).parents, f"{oid:016x} is at {path}"
+                assert shard.is_on(following(owners, oid)), f"{oid:016x} is at {shard.path}"
 
 
 def following(owners: dict[int, T], oid: int) -> T:
@@ -128,7 +128,7 @@ def test_disks_come_and_go(fresh_cluster: Start, tmp_path: Path) -> None:
     cluster.dog("node", "md", "plug", str(more), input=b"yes\n", node=0)
     cluster.sheep[0].disks += (more,)
     changed(cluster, FULL + 1, (VNODES[0] + 200, *VNODES[1:]))
-    assert [path for (oid, _), path in shards(cluster, 0).items() if is_data(oid) and path.startswith(str(more))]
+    assert [oid for (oid, _), shard in shards(cluster, 0).items() if is_data(oid) and shard.is_on(more)]
     same_everywhere(cluster, contents)
     on_own_disks(cluster)
 
@@ -215,7 +215,14 @@ def test_built_store(tmp_path: Path) -> None:
     sizes = ((40, 12), (4, 61))
     disks = [[tmp_path / f"disk{index}{letter}" for letter in "ab"] for index in range(2)]
     cluster = SheepCluster(
-        2, setup="classic", base=tmp_path, store="plain", redundancy="1", disks=disks, options=("--disk-vnodes",)
+        2,
+        setup="classic",
+        thin=False,
+        base=tmp_path,
+        store="plain",
+        redundancy="1",
+        disks=disks,
+        options=("--disk-vnodes",),
     )
     try:
         builders, records, owners = [], [], {}
@@ -242,7 +249,7 @@ def test_built_store(tmp_path: Path) -> None:
             builder.config(stores.config_file(ctime=1795339442 << 32, flags=0x06, clean=True, shift=20, space=space))
             builder.epoch(1, stores.epoch_file([record for _, record in sorted(records)], 1795339442))
         placed = [shards(cluster, index) for index in range(2)]
-        assert len({Path(path).parent for found in placed for path in found.values()}) > 1, "the ring spreads them"
+        assert len({shard.path.parent for found in placed for shard in found.values()}) > 1, "the ring spreads them"
         cluster.start()
         for index in range(2):
             wait_serving(cluster, index)

@@ -10,16 +10,16 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from recovery_scenes import MiB, exited, fill, same_everywhere, shards
+from on_disk import shards
+from recovery_scenes import MiB, exited, fill, same_everywhere
 from scenes import pattern, write
 
 from sheepdog.model.ids import is_data
 from sheepdog.model.ring import DiskRing
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
-from sheepdog.toolkit.filestore.disk import parse_file_name
+from sheepdog.testing.processes.server import missing_service
 
-OBJECT_FILES = True
-pytestmark = [pytest.mark.processes, pytest.mark.matrix]
+pytestmark = [pytest.mark.processes, pytest.mark.on_disk, pytest.mark.matrix]
 
 Start = Callable[..., SheepCluster]
 
@@ -72,8 +72,8 @@ def spread(cluster: SheepCluster, prefix: str, index: int, disks: list[str]) -> 
         name = f"{prefix}-{number}"
         contents[name] = fill(cluster, name, number, size=24 * MiB)
         cluster.wait_recovered()
-        held = [path for key, path in shards(cluster, index).items() if is_data(key[0]) and key not in before]
-        if all(any(path.startswith(f"{disk}/") for path in held) for disk in disks):
+        held = [shard for key, shard in shards(cluster, index).items() if is_data(key[0]) and key not in before]
+        if all(any(shard.is_on(disk) for shard in held) for disk in disks):
             return contents
     raise AssertionError(f"there are disks without data of 40 volumes: {disks}")
 
@@ -100,8 +100,7 @@ def test_plug_and_unplug(cluster: SheepCluster) -> None:
     complete(cluster, contents)
     contents |= spread(cluster, "md10", 0, [one, two])
     length = 4 * MiB // cluster.needed
-    whole = [os.stat(path) for (oid, _), path in shards(cluster, 0).items() if is_data(oid)]
-    assert all(status.st_size == length and status.st_blocks * 512 >= length for status in whole)
+    assert {shard.size for (oid, _), shard in shards(cluster, 0).items() if is_data(oid)} == {length}
 
     assert cluster.dog("node", "md", "plug", one, input=b"yes\n", node=0, check=False).returncode != 0
     assert (
@@ -123,13 +122,9 @@ def out_of_place(cluster: SheepCluster, index: int) -> list[str]:
     weights = {path: int.from_bytes(os.getxattr(path, "user.md.size"), "little") for path in paths(cluster, index)}
     ring = DiskRing(weights.items())
     return [
-        str(path)
-        for disk in weights
-        for path in Path(disk).rglob("*")
-        if (found := parse_file_name(path.name)) is not None
-        and found[1] is None
-        and ".stale" not in path.parts
-        and ring.disk_of(found[0].oid) != disk
+        f"{oid:016x}"
+        for (oid, _), shard in shards(cluster, index, weights).items()
+        if not shard.is_on(ring.disk_of(oid))
     ]
 
 
@@ -173,9 +168,10 @@ def test_failing_disks(cluster: SheepCluster) -> None:
     assert cluster.epoch(0) == epoch
 
 
+@pytest.mark.slow
 def test_disk_that_fails_unnoticed(cluster: SheepCluster) -> None:
     """A disk that vanishes while nobody touches it holds no recovery of others up: it is taken out when they ask what
-    is there."""
+    is there, or by the periodic check of the packs."""
     idle = disk(cluster, "disk1idle")
     cluster.dog("node", "md", "plug", idle, input=b"yes\n", node=1)
     cluster.wait_recovered()
@@ -183,7 +179,7 @@ def test_disk_that_fails_unnoticed(cluster: SheepCluster) -> None:
     other = disk(cluster, "disk2other")
     cluster.dog("node", "md", "plug", other, input=b"yes\n", node=2)
     cluster.wait_recovered()
-    assert idle not in paths(cluster, 1)
+    wait_until(lambda: idle not in paths(cluster, 1), "the disk to be taken out", timeout_s=90 if cluster.thin else 0)
     cluster.dog("node", "md", "unplug", other, input=b"yes\n", node=2)
     cluster.wait_recovered()
 
@@ -223,15 +219,15 @@ def test_last_disk(cluster: SheepCluster) -> None:
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system with 64 MiB of space, besides what the journals of two sheep take."""
-    size = "192m" if os.environ.get("SHEEPDOG_TEST_JOURNAL") else "64m"
+    """A file system with 96 MiB of space, besides what the journals of two sheep take."""
+    size = "224m" if os.environ.get("SHEEPDOG_TEST_JOURNAL") else "96m"
     place = tmp_path / "small"
     place.mkdir()
     done = subprocess.run(
         ["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", str(place)], capture_output=True, check=False
     )
     if done.returncode:
-        pytest.skip("file systems cannot be mounted here")
+        missing_service("file systems cannot be mounted here")
     try:
         os.setxattr(place, "user.probe", b"")
     except OSError:
@@ -262,7 +258,7 @@ def test_full_disk(fresh_cluster: Start, small_disk: Path) -> None:
 
     wait_until(creatable, "space to be free")
     fresh = pattern(3, 4 * MiB)
-    write(cluster, "c", 0, fresh)
+    wait_until(lambda: not cluster.dog("vdi", "write", "c", input=fresh, check=False).returncode, "room for data")
     same_everywhere(cluster, {**contents, "c": fresh})
 
 
@@ -274,14 +270,14 @@ def weigh(directory: Path, size: int) -> None:
 
 @pytest.mark.slow
 def test_no_recovery_that_would_overfill(fresh_cluster: Start) -> None:
-    """Formatted with -F, the cluster does not rebuild what the nodes that are left have no space for; everything can be
-    read and written, and when a node joins again all copies are made."""
+    """Formatted with -F, a classic cluster does not rebuild what the remaining nodes have no space for; everything can
+    be read and written, and when a node joins again all copies are made."""
 
     def prepare(cluster: SheepCluster) -> None:
         for sheep in cluster.sheep:
             weigh(sheep.directory / "obj", 29 * MiB)
 
-    cluster = fresh_cluster(3, redundancy="2", disks=(), prepare=prepare)
+    cluster = fresh_cluster(3, redundancy="2", disks=(), prepare=prepare, thin=False)
     cluster.format("-z", "20", "-F")
     content = bytearray(fill(cluster, "f", 14, size=30 * MiB))
     before = copies_by_object(cluster, (0, 1))
@@ -322,13 +318,13 @@ def test_bigger_disk_lost_with_strips(fresh_cluster: Start) -> None:
     content = fill(cluster, "md8", 8, size=24 * MiB)
     cluster.wait_recovered()
     own, lost = str(cluster.sheep[1].directory), str(big)
-    assert [path for path in shards(cluster, 1).values() if path.startswith(lost)]
+    assert [shard for shard in shards(cluster, 1).values() if shard.is_on(lost)]
 
     shutil.rmtree(big)
     same_everywhere(cluster, {"md8": content})
     complete(cluster, {"md8": content})
     assert paths(cluster, 1) == [f"{own}/obj"]
-    assert [path for (oid, _), path in shards(cluster, 1).items() if is_data(oid)]
+    assert [oid for oid, _ in shards(cluster, 1) if is_data(oid)]
 
 
 @pytest.mark.slow

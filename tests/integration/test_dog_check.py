@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import Path
 
 import pytest
+from on_disk import replicas
 from scenes import Background, KiB, MiB, pattern, read, read_all, rows, vid_of_name, volume, wait_serving, write
 
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.testing.processes.cluster import SheepCluster
 
-OBJECT_FILES = True
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.on_disk, pytest.mark.slow]
 
 NODES = 7
 
@@ -25,12 +23,6 @@ def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
     cluster = start_cluster(NODES, store="plain", redundancy="3", options=("--scrub", "interval=0"))
     cluster.format("-z", "20")
     return cluster
-
-
-def files_of(cluster: SheepCluster, oid: int, strip: int = -1) -> list[tuple[int, Path]]:
-    """(sheep, file) of every copy or of one strip."""
-    name = f"{oid:016x}" + (f"_{strip}" if strip >= 0 else "")
-    return [(index, cluster.sheep[index].directory / "obj" / name) for index in cluster.census()[oid, strip]]
 
 
 def rest(cluster: SheepCluster, damage: Callable[[], None]) -> None:
@@ -47,12 +39,6 @@ def rest(cluster: SheepCluster, damage: Callable[[], None]) -> None:
         wait_serving(cluster, sheep.index)
 
 
-def overwrite(path: Path, data: bytes, at: int = 0) -> None:
-    with path.open("r+b") as file:
-        file.seek(at)
-        file.write(data)
-
-
 OTHER = b"\x55" * MiB
 THIRD = b"\xaa" * MiB
 GOOD = pattern(1, MiB)
@@ -60,7 +46,7 @@ GOOD = pattern(1, MiB)
 
 @dataclass(frozen=True)
 class Case:
-    """What the files of the copies have after the damage (None: no file), and what is said then.
+    """What the copies have after the damage (None: it is missing), and what is said then.
 
     ``lost``: how many copies check -e misses; ``lines``: what check says of the object, on either stream; ``after``:
     what all copies have afterwards, None when nothing changed.
@@ -100,11 +86,11 @@ def damaged(cluster: SheepCluster) -> SheepCluster:
 
     def damage() -> None:
         for name, case in CASES.items():
-            for (_, path), content in zip(files_of(cluster, oids[name]), case.copies, strict=True):
+            for shard, content in zip(replicas(cluster, oids[name]), case.copies, strict=True):
                 if content is None:
-                    path.unlink()
+                    shard.remove()
                 elif content is not GOOD:
-                    overwrite(path, content)
+                    shard.edit(content)
 
     rest(cluster, damage)
     return cluster
@@ -125,28 +111,29 @@ def test_damage(damaged: SheepCluster, name: str) -> None:
     assert exist.stderr == b""
     if case.lost:
         assert (exist.returncode, verdict) == (1, f"{name} lost {case.lost} object(s).")
-        found = {index for index, _ in files_of(cluster, oid)} if case.lost < len(case.copies) else set()
+        found = {shard.node for shard in replicas(cluster, oid)} if case.lost < len(case.copies) else set()
         assert not {line.split("]")[0][1:] for line in missing} & {cluster.address(index) for index in found}
     else:
         assert (exist.returncode, verdict) == (0, f"{name} is fine, no object is missing.")
 
-    before = sorted(path.read_bytes() for _, path in files_of(cluster, oid)) if case.lost < len(case.copies) else []
-    done = cluster.dog("vdi", "check", name, node=3)
+    before = sorted(shard.read_bytes() for shard in replicas(cluster, oid)) if case.lost < len(case.copies) else []
+    done = cluster.dog("vdi", "check", name, node=3, check=False)
+    assert done.returncode == int(cluster.thin and bool(case.err)), "a classic cluster ends as the original does"
     assert done.stdout.decode().splitlines() == [line.format(**shown) for line in case.out] + [
         f"finish check&repair {name}"
     ]
     assert done.stderr.decode().splitlines() == [line.format(**shown) for line in case.err]
 
     if case.after is None:
-        after = sorted(path.read_bytes() for _, path in files_of(cluster, oid)) if before else []
+        after = sorted(shard.read_bytes() for shard in replicas(cluster, oid)) if before else []
         assert after == before
     else:
-        assert [path.read_bytes() for _, path in files_of(cluster, oid)] == [case.after] * len(case.copies)
+        assert [shard.read_bytes() for shard in replicas(cluster, oid)] == [case.after] * len(case.copies)
         for node in range(NODES):
             assert read_all(cluster, name, node=node) == case.after
-    again = cluster.dog("vdi", "check", name)
+    again = cluster.dog("vdi", "check", name, check=False)
     assert again.stdout.decode() == f"finish check&repair {name}\n"
-    assert again.stderr == done.stderr
+    assert (again.stderr, again.returncode) == (done.stderr, done.returncode)
 
 
 def test_reading_what_nobody_has(damaged: SheepCluster) -> None:
@@ -160,7 +147,7 @@ def test_reading_what_nobody_has(damaged: SheepCluster) -> None:
 
 def test_inode_and_snapshot(cluster: SheepCluster) -> None:
     """An inode's copies are compared, too; and a snapshot's object whose digest was kept from an earlier check
-    is read again when the file has changed since, if only by a bit."""
+    is read again when it has changed since, if only by a bit."""
     cluster.dog("vdi", "create", "kept", "2M")
     write(cluster, "kept", 0, pattern(7, 2 * MiB))
     cluster.dog("vdi", "snapshot", "-s", "old", "kept")
@@ -169,11 +156,10 @@ def test_inode_and_snapshot(cluster: SheepCluster) -> None:
     first, second = data_oid(vid, 0), data_oid(vid, 1)
 
     def damage() -> None:
-        overwrite(files_of(cluster, first)[1][1], b"\0" * 4096, 8192)
-        path = files_of(cluster, second)[2][1]
-        byte = path.read_bytes()[500_000]
-        overwrite(path, bytes([byte ^ 1]), 500_000)
-        overwrite(files_of(cluster, inode_oid(vid))[0][1], b"broken", 600)
+        replicas(cluster, first)[1].edit(b"\0" * 4096, 8192)
+        shard = replicas(cluster, second)[2]
+        shard.edit(bytes([shard.read_bytes()[500_000] ^ 1]), 500_000)
+        replicas(cluster, inode_oid(vid))[0].edit(b"broken", 600)
 
     rest(cluster, damage)
     done = cluster.dog("vdi", "check", "-s", "old", "kept")
@@ -183,7 +169,7 @@ def test_inode_and_snapshot(cluster: SheepCluster) -> None:
     assert lines[-1] == "finish check&repair kept"
     for oid in (first, second):
         want = pattern(7, 2 * MiB)[(oid & 1) * MiB :][:MiB]
-        assert [path.read_bytes() for _, path in files_of(cluster, oid)] == [want] * 3
+        assert [shard.read_bytes() for shard in replicas(cluster, oid)] == [want] * 3
     assert read_all(cluster, "kept", tag="old") == pattern(7, 2 * MiB)
     assert cluster.dog("vdi", "check", "-s", "old", "kept").stdout == b"finish check&repair kept\n"
 
@@ -208,13 +194,13 @@ def test_strips(cluster: SheepCluster) -> None:
     content = pattern(8, 4 * MiB)
     write(cluster, "strips", 0, content)
     oids = [data_oid(vid_of_name(cluster, "strips"), index) for index in range(4)]
-    before = {(oid, strip): files_of(cluster, oid, strip)[0][1].read_bytes() for oid in oids for strip in range(6)}
+    before = {(oid, strip): replicas(cluster, oid, strip)[0].read_bytes() for oid in oids for strip in range(6)}
 
     def damage() -> None:
         gone = [(0, 1), (1, 0), (1, 5), (2, 0), (2, 2), (2, 4)]
         for index, strip in gone:
-            files_of(cluster, oids[index], strip)[0][1].unlink()
-        overwrite(files_of(cluster, oids[3], 3)[0][1], b"\x01\x02\x03", 77)
+            replicas(cluster, oids[index], strip)[0].remove()
+        replicas(cluster, oids[3], 3)[0].edit(b"\x01\x02\x03", 77)
 
     rest(cluster, damage)
     exist = cluster.dog("vdi", "check", "-e", "strips", check=False)
@@ -232,14 +218,14 @@ def test_strips(cluster: SheepCluster) -> None:
         f"failed to rebuild object {oids[2]:016x}. 3 copies get lost, more than 2",
         f"object {oids[3]:016x} is inconsistent",
     ]
-    assert done.returncode == 0
+    assert done.returncode == int(cluster.thin)
     for index, strip in ((0, 1), (1, 0), (1, 5)):
-        assert files_of(cluster, oids[index], strip)[0][1].read_bytes() == before[oids[index], strip]
+        assert replicas(cluster, oids[index], strip)[0].read_bytes() == before[oids[index], strip]
     assert read(cluster, "strips", 0, 2 * MiB) == content[: 2 * MiB]
 
 
 def test_strips_while_clients_write(cluster: SheepCluster) -> None:
-    """Strips that go missing while clients write are made anew without mixing old and new: whatever
+    """Strips that go missing or bad while clients write are made anew without mixing old and new: whatever
     was answered is read back at once and afterwards."""
     cluster.dog("vdi", "create", "-c", "2:1", "busy strips", "1M")
     write(cluster, "busy strips", 0, bytes(MiB))
@@ -252,8 +238,13 @@ def test_strips_while_clients_write(cluster: SheepCluster) -> None:
             assert opened.read(number % 16 * 64 * KiB, 64 * KiB) == data, f"write {number} is gone"
 
         with Background(step) as writer:
+            writer.wait(16)
             for number in range(9):
-                files_of(cluster, oid, number % 3)[0][1].unlink()
+                (shard,) = replicas(cluster, oid, number % 3)
+                if shard.packed:
+                    shard.overwrite(b"rot", number * 40 * KiB)
+                else:
+                    shard.remove()
                 done = cluster.dog("vdi", "check", "busy strips", node=5)
                 assert done.stderr == b""
                 writer.wait(2)
@@ -273,19 +264,18 @@ def test_dry_run(cluster: SheepCluster) -> None:
     write(cluster, "tree", 0, b"x")
     first, second = (data_oid(vid_of_name(cluster, "dry"), index) for index in (0, 1))
     tree = inode_oid(vid_of_name(cluster, "tree"))
-    (gone, missing), (changed, differing) = files_of(cluster, first)[1], files_of(cluster, second)[2]
-    broken, node = files_of(cluster, tree)[0]
+    missing, differing, broken = replicas(cluster, first)[1], replicas(cluster, second)[2], replicas(cluster, tree)[0]
 
     def damage() -> None:
-        missing.unlink()
-        overwrite(differing, b"rot", 4096)
-        overwrite(node, b"rot", 600)
+        missing.remove()
+        differing.edit(b"rot", 4096)
+        broken.edit(b"rot", 600)
 
     rest(cluster, damage)
     expected = {
-        "dry": [f"differing {second:016x} on {cluster.address(changed)}",
-                f"missing {first:016x} on {cluster.address(gone)}"],
-        "tree": [f"differing {tree:016x} on {cluster.address(broken)}"],
+        "dry": [f"differing {second:016x} on {cluster.address(differing.node)}",
+                f"missing {first:016x} on {cluster.address(missing.node)}"],
+        "tree": [f"differing {tree:016x} on {cluster.address(broken.node)}"],
     }  # fmt: skip
     for _ in range(2):
         for name, lines in expected.items():
@@ -294,7 +284,7 @@ def test_dry_run(cluster: SheepCluster) -> None:
             assert (sorted(found), end, done.stderr, done.returncode) == (lines, f"finish check {name}", b"", 1)
     every = cluster.dog("cluster", "check", "--dry-run", check=False)
     assert every.returncode == 1 and set(expected["dry"] + expected["tree"]) <= set(every.stdout.decode().splitlines())
-    assert not missing.exists()
+    assert missing.now() is None
     for name in expected:
         assert b"fixed" in cluster.dog("vdi", "check", name).stdout
         clean = cluster.dog("vdi", "check", "--dry-run", name)
@@ -320,9 +310,9 @@ def test_whole_cluster(cluster: SheepCluster) -> None:
     }
 
     def damage() -> None:
-        files_of(cluster, data_oid(old, 0))[0][1].unlink()
-        overwrite(files_of(cluster, data_oid(new, 0))[1][1], b"x")
-        os.truncate(files_of(cluster, data_oid(other, 0))[2][1], MiB // 2)
+        replicas(cluster, data_oid(old, 0))[0].remove()
+        replicas(cluster, data_oid(new, 0))[1].edit(b"x")
+        replicas(cluster, data_oid(other, 0))[2].cut_short(MiB // 2)
 
     rest(cluster, damage)
     done = cluster.dog("cluster", "check")
@@ -361,6 +351,6 @@ def test_while_clients_write(cluster: SheepCluster) -> None:
     assert content[MiB - 32 * KiB : MiB + 32 * KiB] == done.to_bytes(8, "little") * (64 * KiB // 8)
     vid = vid_of_name(cluster, "busy")
     for index in range(2):
-        copies = [path.read_bytes() for _, path in files_of(cluster, data_oid(vid, index))]
+        copies = [shard.read_bytes() for shard in replicas(cluster, data_oid(vid, index))]
         assert copies == [content[index * MiB : (index + 1) * MiB]] * 3
     assert cluster.dog("vdi", "check", "busy").stdout == b"finish check&repair busy\n"

@@ -15,13 +15,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from scenes import MiB, out, pattern, read, rows, vid_of_name, write
+from scenes import THIN, MiB, out, pattern, read, rows, vid_of_name, write
 
 from sheepdog.client.volume import create_vdi
 from sheepdog.testing.processes.cluster import SheepCluster, run_python, wait_until
 
-OBJECT_FILES = True
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.on_disk]
 
 SIZE = r"\d+(?:\.\d)? [MGTP]B"
 
@@ -29,7 +28,7 @@ SIZE = r"\d+(?:\.\d)? [MGTP]B"
 @pytest.fixture(scope="module")
 def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
     """Three nodes, the last one a gateway, 2 copies, one volume of 3 MiB with a snapshot and a clone."""
-    cluster = start_cluster(3, setup="classic", gateways=1, store="plain", redundancy="2")
+    cluster = start_cluster(3, setup="classic", thin=THIN, gateways=1, store="plain", redundancy="2")
     cluster.format("-z", "20")
     cluster.dog("vdi", "create", "vol", "3M")
     write(cluster, "vol", 0, pattern(1, 2 * MiB))
@@ -187,7 +186,7 @@ def test_node_vnodes(cluster: SheepCluster, start_cluster: Callable[..., SheepCl
     """Refused in an automatic cluster; in a fixed one the number changes with a new epoch."""
     refused = cluster.dog("node", "vnodes", "set", "10", check=False)
     assert (refused.returncode, refused.stderr.splitlines()[-1]) == (255, b"Failed to execute request")
-    fixed = start_cluster(2, setup="classic", store="plain", redundancy="1", options=("-V", "60"))
+    fixed = start_cluster(2, setup="classic", thin=THIN, store="plain", redundancy="1", options=("-V", "60"))
     without = fixed.dog("cluster", "format", "-c", "1", check=False)
     assert (without.returncode, without.stderr) == (
         1, b"Need to specify the option of '-V', because there are vnode strategy of sheep is fixed in the cluster\n",
@@ -318,7 +317,7 @@ def test_unknown_store(cluster: SheepCluster) -> None:
 def test_a_waiting_cluster(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """While nodes are missing after a shutdown every command says so, with its own words and code, and force
     recovery makes the cluster run."""
-    cluster = fresh_cluster(2, setup="classic", store="plain", redundancy="2")
+    cluster = fresh_cluster(2, setup="classic", thin=THIN, store="plain", redundancy="2")
     cluster.format("-z", "20")
     cluster.dog("vdi", "create", "v", "1M")
     vid = vid_of_name(cluster, "v")
@@ -366,7 +365,7 @@ def test_a_waiting_cluster(fresh_cluster: Callable[..., SheepCluster]) -> None:
 def test_a_halted_cluster(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """In strict mode with a zone too few, what writes is refused, each command in its own words, and changes
     nothing; what reads works. When the node is back all of it works again."""
-    cluster = fresh_cluster(2, setup="classic", store="plain", redundancy="2")
+    cluster = fresh_cluster(2, setup="classic", thin=THIN, store="plain", redundancy="2")
     cluster.format("-t", "-z", "20")
     cluster.dog("vdi", "create", "v", "3M")
     write(cluster, "v", 0, pattern(1, MiB))
@@ -457,7 +456,7 @@ def test_progress_on_a_terminal(cluster: SheepCluster) -> None:
 @pytest.mark.slow
 def test_node_kill_and_death(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """Kill by id and -l end the right node; dog says that its sheep is dead."""
-    cluster = fresh_cluster(3, setup="classic", store="plain", redundancy="1")
+    cluster = fresh_cluster(3, setup="classic", thin=THIN, store="plain", redundancy="1")
     cluster.format("-z", "20")
     order = in_order(cluster)
     for words in ((), ("x",), ("3",), ("-l", "1")):

@@ -7,7 +7,9 @@ import re
 from collections.abc import Callable
 
 import pytest
+from on_disk import replicas
 from scenes import (
+    THIN,
     MiB,
     only,
     pattern,
@@ -27,8 +29,7 @@ from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.ids import data_oid, inode_oid, is_btree, is_inode, is_ledger
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
-OBJECT_FILES = True
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.on_disk, pytest.mark.slow]
 
 PiB = 1 << 50
 
@@ -220,7 +221,7 @@ def test_object_sizes(cluster: SheepCluster) -> None:
 
 def test_tracking(start_cluster: Callable[..., SheepCluster]) -> None:
     """Location, track, listings and the disks agree after the oldest node left and three others came."""
-    cluster = start_cluster(5, setup="classic", store="plain", redundancy="2")
+    cluster = start_cluster(5, setup="classic", thin=THIN, store="plain", redundancy="2")
     for index in (3, 4):
         cluster.stop(index)
     cluster.wait_members()
@@ -396,9 +397,9 @@ def test_vm_state(cluster: SheepCluster) -> None:
         old = vid_of_name(cluster, "vm", tag="saved")
         assert old == vid
         assert read_object(connection.request, vmstate_oid(old, 0), len(state)) == state
-    holder = cluster.sheep[cluster.census()[vmstate_oid(old, 0), -1][0]]
-    (holder.directory / "obj" / f"{vmstate_oid(old, 0):016x}").unlink()
-    assert f"missing {vmstate_oid(old, 0):016x} on {holder.address}\n" in (
+    lost = replicas(cluster, vmstate_oid(old, 0))[0]
+    lost.remove()
+    assert f"missing {vmstate_oid(old, 0):016x} on {cluster.address(lost.node)}\n" in (
         cluster.dog("vdi", "check", "--dry-run", "-s", "saved", "vm", check=False).stdout.decode()
     )
     assert cluster.dog("vdi", "check", "-s", "saved", "vm").stdout.decode() == (

@@ -9,9 +9,9 @@ import subprocess
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
+from on_disk import Shard, replicas, spares
 from scenes import KiB, MiB, most_may_die, pattern, read, read_all, rows, vid_of_name, volume, write
 
 from sheepdog.client.volume import read_object, write_object
@@ -19,8 +19,7 @@ from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid, is_attribute, is_data, is_inode, is_vmstate, vmstate_oid
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
-OBJECT_FILES = True
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.on_disk]
 
 
 @pytest.fixture(scope="module")
@@ -40,12 +39,9 @@ def strips(cluster: SheepCluster, vid: int, kind: Callable[[int], bool] = is_dat
     return {oid: sorted(indexes) for oid, indexes in found.items()}
 
 
-def strip_file(cluster: SheepCluster, oid: int, index: int) -> Path:
-    for sheep in cluster.sheep:
-        path = sheep.directory / "obj" / f"{oid:016x}_{index}"
-        if path.exists():
-            return path
-    raise AssertionError(f"no strip {index} of {oid:016x}")
+def strip(cluster: SheepCluster, oid: int, index: int) -> Shard:
+    (found,) = replicas(cluster, oid, index)
+    return found
 
 
 def kill(cluster: SheepCluster, *indexes: int) -> None:
@@ -71,7 +67,7 @@ def test_strips_on_disk(cluster, policy):
     assert strips(cluster, vid, is_inode) == {inode_oid(vid): [-1]}
     assert len(cluster.census()[inode_oid(vid), -1]) == total
     data_strips = int(policy.split(":")[0])
-    assert strip_file(cluster, data_oid(vid, 0), total - 1).stat().st_size == 4 * MiB // data_strips
+    assert strip(cluster, data_oid(vid, 0), total - 1).size == 4 * MiB // data_strips
     for node in range(6):
         assert read(cluster, name, 100, 5 * MiB, node=node) == pattern(1, 5 * MiB)
 
@@ -128,14 +124,14 @@ def test_check_rebuilds(cluster):
     write(cluster, "lost", 0, pattern(3, 4 * MiB))
     oid = data_oid(vid_of_name(cluster, "lost"), 0)
     for index in (1, 5):
-        path = strip_file(cluster, oid, index)
-        before = path.read_bytes()
-        path.unlink()
+        shard = strip(cluster, oid, index)
+        before = shard.read_bytes()
+        shard.remove()
 
         checked = cluster.dog("vdi", "check", "lost")
 
         assert f"fixed missing {oid:016x}, copy index {index}".encode() in checked.stdout + checked.stderr
-        assert path.read_bytes() == before
+        assert shard.content() == before
 
 
 @pytest.mark.slow
@@ -147,17 +143,14 @@ def test_check_reports(cluster):
     cluster.dog("vdi", "create", "rotten", "8M")
     write(cluster, "rotten", 0, pattern(4, 8 * MiB))
     vid = vid_of_name(cluster, "rotten")
-    path = strip_file(cluster, data_oid(vid, 0), 2)
-    content = bytearray(path.read_bytes())
-    before = bytes(content)
-    content[1000] ^= 0x40
-    path.write_bytes(content)
+    shard = strip(cluster, data_oid(vid, 0), 2)
+    before = shard.flip(1000)
     flipped = cluster.dog("vdi", "check", "rotten")
     assert f"fixed corrupt {data_oid(vid, 0):016x}, copy index 2".encode() in flipped.stdout
-    assert path.read_bytes() == before
+    assert shard.content() == before
 
     for index in (0, 1, 2):
-        strip_file(cluster, data_oid(vid, 1), index).unlink()
+        strip(cluster, data_oid(vid, 1), index).remove()
     failed = cluster.dog("vdi", "check", "rotten", check=False)
     text = (failed.stdout + failed.stderr).decode()
     assert "failed" in text.lower(), text
@@ -401,7 +394,7 @@ def test_killed_at_once(fresh_cluster):
 def test_killed_at_once_and_a_disk_lost(fresh_cluster):
     """All nodes are killed in the middle of writes and one disk is lost: every stripe has its old or its new content.
 
-    So has an object that is written as a whole, into files beside. The log of strips and these files are there after
+    So has an object that is written as a whole, into spares. The log of strips and these spares are there after
     the kill and gone after an orderly end.
     """
     cluster = fresh_cluster(3, store="plain", redundancy="2:1")
@@ -433,7 +426,7 @@ def test_killed_at_once_and_a_disk_lost(fresh_cluster):
     for thread in (*threads, another):
         thread.join()
     assert (cluster.sheep[0].directory / "strip_log0").exists()
-    assert list((cluster.sheep[0].directory / "obj" / ".stale").glob("spare.*.tmp"))
+    assert spares(cluster, 0)
     shutil.rmtree(cluster.sheep[1].directory / "obj")
     for index in range(3):
         cluster.restart(index, wait=False)
@@ -450,4 +443,4 @@ def test_killed_at_once_and_a_disk_lost(fresh_cluster):
     for index in range(3):
         wait_until(lambda index=index: not cluster.sheep[index].running, "the sheep to end")
         assert not (cluster.sheep[index].directory / "strip_log0").exists()
-        assert not list((cluster.sheep[index].directory / "obj" / ".stale").glob("spare.*"))
+        assert cluster.thin or not spares(cluster, index)  # packs leave those of the crash to their periodic upkeep

@@ -26,8 +26,7 @@ from sheepdog.testing.processes import network
 from sheepdog.testing.processes.cluster import SheepCluster
 from sheepdog.testing.processes.services import missing_service
 
-OBJECT_FILES = True
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.on_disk, pytest.mark.slow]
 
 SEED = os.environ.get("SHEEPDOG_FAULTS_SEED", "1")
 STRIPS = os.environ.get("SHEEPDOG_TEST_REDUNDANCY", "copies") != "copies"

@@ -15,9 +15,9 @@ from scenes import DRIVER, MiB
 from system_faults import HANG, SystemFaults
 
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
+from sheepdog.testing.processes.server import missing_service
 
-OBJECT_FILES = True
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.on_disk, pytest.mark.slow]
 
 Start = Callable[..., SheepCluster]
 VICTIM = 2
@@ -66,7 +66,7 @@ def frozen(tmp_path: Path) -> Iterator[LoopDisk]:
     """A file system that can be frozen."""
     reason = why_not()
     if reason is not None:
-        pytest.skip(reason)
+        missing_service(reason)
     (tmp_path / "cluster").mkdir()
     with LoopDisk(tmp_path / "cluster" / f"sheep{VICTIM}", 256 * MiB) as disk:
         yield disk

@@ -10,18 +10,19 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from on_disk import Shard, replicas, shards
 from scenes import MiB, pattern, read, read_all, write
 
 from sheepdog.client import admin
 from sheepdog.client.volume import Volume
 from sheepdog.daemon.storage.storedir import StoreDirectory
-from sheepdog.model.ids import data_oid, inode_oid
+from sheepdog.model.ids import data_oid, inode_oid, is_data
 from sheepdog.model.node import NodeId
 from sheepdog.testing.processes.cluster import SheepCluster, reserve_port, run_python, wait_until
+from sheepdog.testing.processes.server import missing_service
 from sheepdog.testing.vectors import store_facts, unpack_store
 
-OBJECT_FILES = True
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.on_disk, pytest.mark.slow]
 
 JOURNAL = ("-j", "size=64M")
 
@@ -41,7 +42,7 @@ def small_device(tmp_path):
     place.mkdir()
     command = ["mount", "-t", "tmpfs", "-o", "size=100m", "tmpfs", str(place)]
     if subprocess.run(command, capture_output=True, check=False).returncode:
-        pytest.skip("file systems cannot be mounted here")
+        missing_service("file systems cannot be mounted here")
     yield place
     subprocess.run(["umount", "-l", str(place)], check=True)
 
@@ -50,8 +51,8 @@ def journal_files(directory: Path) -> list[Path]:
     return sorted(directory.glob("journal_file?"))
 
 
-def object_file(cluster: SheepCluster, oid: int) -> Path:
-    (found,) = (cluster.sheep[0].directory / "obj").rglob(f"{oid:016x}")
+def stored(cluster: SheepCluster, oid: int) -> Shard:
+    (found,) = replicas(cluster, oid)
     return found
 
 
@@ -60,17 +61,18 @@ def vid(cluster: SheepCluster, name: str) -> int:
         return Volume.open(connection.request, name.encode()).inode.vid
 
 
-def test_lost_files(one):
-    """Two objects and an inode whose files are gone after a kill come back from the journal, content right."""
+def test_lost_objects(one):
+    """Two objects and an inode that are gone after a kill come back from the journal, content right."""
     one.dog("vdi", "create", "alpha", "16M")
     write(one, "alpha", 0, pattern(1, 4 * MiB))
     write(one, "alpha", 5 * MiB, pattern(2, 100_000))
     write(one, "alpha", 1000, pattern(3, 5000))
     number = vid(one, "alpha")
     before = read_all(one, "alpha")
+    lost = [stored(one, oid) for oid in (data_oid(number, 0), data_oid(number, 1), inode_oid(number))]
     one.kill(0)
-    for oid in (data_oid(number, 0), data_oid(number, 1), inode_oid(number)):
-        object_file(one, oid).unlink()
+    for shard in lost:
+        shard.remove()
 
     one.restart(0)
 
@@ -90,29 +92,28 @@ def test_clean_stop_and_skip(one):
     assert read(one, "alpha", 0, 100_000) == pattern(1, 100_000)
 
     write(one, "alpha", 0, pattern(2, 5000))
-    path = object_file(one, data_oid(vid(one, "alpha"), 0))
+    shard = stored(one, data_oid(vid(one, "alpha"), 0))
     one.kill(0)
-    with path.open("r+b") as file:
-        file.write(bytes(5000))
+    shard.overwrite(pattern(1, 5000))
     one.options = ("-j", "size=64M,skip")
     one.restart(0)
-    assert read(one, "alpha", 0, 5000) == bytes(5000)
+    assert read(one, "alpha", 0, 5000) == pattern(1, 5000)
 
 
 @pytest.mark.parametrize("one", [()], indirect=True)
 def test_small_writes_without_a_journal(one):
-    """Without ``-j`` a small write is in a log, and comes back when the object's file has lost it.
+    """Without ``-j`` a small write is in a log, and comes back when the object has lost it.
 
     A clean stop leaves no log, and the objects have all of it.
     """
     one.dog("vdi", "create", "alpha", "8M")
     write(one, "alpha", 0, pattern(1, 4 * MiB))
-    path = object_file(one, data_oid(vid(one, "alpha"), 0))
-    without = path.read_bytes()
+    shard = stored(one, data_oid(vid(one, "alpha"), 0))
+    without = shard.read_bytes()
     write(one, "alpha", 5000, pattern(2, 4096))
     write(one, "alpha", 7000, pattern(3, 4096))
     one.kill(0)
-    path.write_bytes(without)  # as if the power had been lost: nobody flushed the file
+    shard.overwrite(without)  # as if the power had been lost: nobody flushed the object
 
     one.restart(0)
 
@@ -121,19 +122,20 @@ def test_small_writes_without_a_journal(one):
     write(one, "alpha", 8000, pattern(4, 4096))
     assert one.stop(0) == 0
     assert not list(one.sheep[0].directory.glob("strip_log?"))
-    assert path.read_bytes()[8000:12096] == pattern(4, 4096)
+    assert shard.content()[8000:12096] == pattern(4, 4096)
 
 
-@pytest.mark.parametrize("one", [()], indirect=True)
-def test_another_program_after_a_crash(one):
+def test_another_program_after_a_crash(fresh_cluster):
     """What an original sheep, which ignores our log, stored after a crash is not undone: the log is kept aside."""
+    one = fresh_cluster(1, sync=True, thin=False)
+    one.format()
     one.dog("vdi", "create", "alpha", "8M")
     write(one, "alpha", 0, pattern(1, 4 * MiB))
     write(one, "alpha", 5000, pattern(2, 4096))
     directory = one.sheep[0].directory
-    path = object_file(one, data_oid(vid(one, "alpha"), 0))
+    shard = stored(one, data_oid(vid(one, "alpha"), 0))
     one.kill(0)
-    path.write_bytes(pattern(3, 4 * MiB))
+    shard.overwrite(pattern(3, 4 * MiB))
     config, new = directory / "config", directory / "config.new"
     new.write_bytes(config.read_bytes())
     os.utime(new, (config.stat().st_mtime + 10,) * 2)
@@ -155,12 +157,9 @@ def test_switches(one):
             opened.write(index * 4 * MiB, pattern(index, 4 * MiB))
         for index in range(16):
             opened.write(index * 4 * MiB, pattern(100 + index, 3 * MiB))
-    number = vid(one, "alpha")
+    last = stored(one, data_oid(vid(one, "alpha"), 15))
     one.kill(0)
-    object_file(one, data_oid(number, 15)).write_bytes(bytes(4 * MiB))  # the last write was in the page cache only
-    with object_file(one, data_oid(number, 15)).open("r+b") as file:
-        file.seek(3 * MiB)
-        file.write(pattern(15, 4 * MiB)[3 * MiB :])
+    last.overwrite(bytes(3 * MiB))  # the last write was in the page cache only
 
     one.restart(0)
 
@@ -238,15 +237,18 @@ def test_torn_record(one):
     """The last record, torn by the crash, is ignored; those before it are replayed."""
     one.dog("vdi", "create", "alpha", "16M")
     write(one, "alpha", 0, pattern(1, 65536))
+    # A thin node records the journal's end after each append, so a crash within an append leaves the former end.
+    ends = {path: path.read_bytes() for path in one.sheep[0].directory.glob("journal_file.end")}
     write(one, "alpha", 0, pattern(2, 4096))
-    path = object_file(one, data_oid(vid(one, "alpha"), 0))
+    shard = stored(one, data_oid(vid(one, "alpha"), 0))
     one.kill(0)
-    content = path.read_bytes()
     journal = journal_files(one.sheep[0].directory)[0]
     raw = journal.read_bytes()
     end = raw.rindex(pattern(2, 4096)[-100:])
     os.truncate(journal, end + 50)
-    path.write_bytes(bytes(len(content)))
+    for path, former in ends.items():
+        path.write_bytes(former)
+    shard.overwrite(bytes(65536))
 
     one.restart(0)
 
@@ -268,12 +270,12 @@ def test_three_nodes(fresh_cluster, store, redundancy):
         for index in range(40):
             opened.write(index * 8192, pattern(index, 8192))
             acknowledged += 1
+    (unflushed,) = [shard for (oid, _), shard in shards(cluster, 1).items() if is_data(oid)]
     for index in range(3):
         cluster.sheep[index].signal(signal.SIGKILL)
     for index in range(3):
         cluster.sheep[index].end(signal.SIGKILL)
-    for path in (cluster.sheep[1].directory / "obj").rglob("00*00000000*"):
-        path.write_bytes(bytes(path.stat().st_size))
+    unflushed.overwrite(bytes(acknowledged * 8192 // cluster.needed))
     for index in range(3):
         cluster.restart(index, wait=False)
     cluster.wait_recovered()
@@ -290,7 +292,9 @@ def test_store_of_the_original(fresh_cluster, tmp_path, name):
     facts = store_facts(name)
     base = tmp_path / "cluster"
     unpack_store(name, base)
-    cluster = SheepCluster(1, setup="classic", base=base, options=("-j", "size=256M"), store="plain", redundancy="1")
+    cluster = SheepCluster(
+        1, setup="classic", thin=False, base=base, options=("-j", "size=256M"), store="plain", redundancy="1"
+    )
     directory = cluster.sheep[0].directory
     next(path for path in base.iterdir() if (path / "config").exists()).rename(directory)
     # The sheep runs on another port here than the one recorded in its epochs.

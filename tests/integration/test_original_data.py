@@ -28,7 +28,6 @@ from sheepdog.testing.vectors import (
 )
 from sheepdog.testing.vectors import pattern as recorded_pattern
 
-OBJECT_FILES = True
 pytestmark = [pytest.mark.processes]
 
 ARCHIVES = (
@@ -80,7 +79,8 @@ def test_recorded_store(fresh_cluster: Callable[..., SheepCluster], tmp_path: Pa
     unpack_store(name, tmp_path)
     try:
         cluster = SheepCluster(
-            len(members), setup="classic", driver="local", base=tmp_path / "run", store=facts["store"], redundancy="1",
+            len(members), setup="classic", thin=False, driver="local", base=tmp_path / "run", store=facts["store"],
+            redundancy="1",
             zones=[one["zone"] for one in members], ports=[one["port"] for one in members],
         )  # fmt: skip
     except OSError as error:
@@ -124,7 +124,7 @@ def test_recorded_store(fresh_cluster: Callable[..., SheepCluster], tmp_path: Pa
 @pytest.fixture(scope="module")
 def target(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
     """Where recorded states and streams are loaded: three nodes, while they were made with one and two."""
-    return start_cluster(3, setup="classic", driver="local", store="plain", redundancy="1")
+    return start_cluster(3, setup="classic", thin=False, driver="local", store="plain", redundancy="1")
 
 
 @pytest.mark.slow
@@ -182,7 +182,7 @@ def files_of(cluster: SheepCluster) -> dict[str, bytes]:
 def test_built_store(fresh_cluster: Callable[..., SheepCluster], tmp_path: Path) -> None:
     """A store of the format's description alone: a snapshot with a clone, of whose objects one has a ledger, a
     hypervolume of two leaves, a deleted volume. It lists, reads, checks and deletes as the numbers in it say."""
-    cluster = SheepCluster(1, setup="classic", driver="local", base=tmp_path, store="plain", redundancy="1")
+    cluster = SheepCluster(1, setup="classic", thin=False, driver="local", base=tmp_path, store="plain", redundancy="1")
     try:
         builder = stores.StoreBuilder(cluster.sheep[0].directory)
         # Names are found from their hash on, unless numbers are recycled, as here (0x10).
@@ -248,7 +248,7 @@ def test_built_store(fresh_cluster: Callable[..., SheepCluster], tmp_path: Path)
 def test_our_files_are_those_of_the_description(fresh_cluster: Callable[..., SheepCluster]) -> None:
     """What our sheep store of volumes, a snapshot, a clone, a hypervolume and a ledger is, byte for byte, what the
     description says; so the original reads it."""
-    cluster = fresh_cluster(1, setup="classic", driver="local", store="plain", redundancy="1")
+    cluster = fresh_cluster(1, setup="classic", thin=False, driver="local", store="plain", redundancy="1")
     cluster.format("-z", "20")
     cluster.dog("vdi", "create", "v", "3M")
     write_volume(cluster, "v", 0, pattern(1, 2 * MiB))
@@ -303,7 +303,7 @@ def test_full_index_nodes_split(fresh_cluster: Callable[..., SheepCluster], tmp_
     """An object written into a hypervolume whose root is full, or whose leaf is full, splits it into halves. All
     objects are found through the new nodes, and an inner entry names the last index of its leaf, not one beyond."""
     full = 524_287
-    cluster = SheepCluster(1, setup="classic", driver="local", base=tmp_path, store="plain", redundancy="1")
+    cluster = SheepCluster(1, setup="classic", thin=False, driver="local", base=tmp_path, store="plain", redundancy="1")
     try:
         builder = stores.StoreBuilder(cluster.sheep[0].directory)
         builder.config(stores.config_file(ctime=1795339442 << 32, flags=0x14, clean=True, space=64 << 30))

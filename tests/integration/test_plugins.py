@@ -19,7 +19,6 @@ import pytest
 
 from sheepdog.testing.processes.cluster import HOST, SheepCluster, reserve_port, run_python, wait_until
 
-OBJECT_FILES = True
 RELEASED = Path(__file__).parents[1] / "compat" / "plugins_0_1_0"  # one of each kind, and a store in a database
 EMPTY = "SHEEPDOG_API = (1, 0)\n"
 BOMB = "raise SystemExit('imported')\n"
@@ -222,7 +221,7 @@ def test_plugins_of_each_kind(acme: Site, tmp_path: Path, start: Callable[..., s
 def test_released_store(acme: Site, sheep_cluster: Callable[..., SheepCluster]) -> None:
     """The example store of release 0.1.0 has everything again after a restart."""
     with patch.dict(os.environ, acme.environment):
-        cluster = sheep_cluster(1, store="database")
+        cluster = sheep_cluster(1, store="database", thin=False)
         cluster.format()
         cluster.dog("vdi", "create", "disk", "8M")
         cluster.dog("vdi", "write", "disk", "0", "4", input=b"acme")

@@ -2,32 +2,20 @@
 
 from __future__ import annotations
 
-import os
 import re
 import time
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
-from recovery_scenes import (
-    KiB,
-    MiB,
-    fill,
-    in_place,
-    nodes,
-    same_everywhere,
-    shards,
-    stale,
-    status,
-)
+from on_disk import shards, stale
+from recovery_scenes import KiB, MiB, fill, in_place, nodes, same_everywhere, status
 from scenes import DRIVER, Background, LiveClient, most_may_die, pattern, read_all, write
 
 from sheepdog.client import admin
 from sheepdog.model.ids import index_of, is_data
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
-OBJECT_FILES = True
-pytestmark = [pytest.mark.processes, pytest.mark.matrix]
+pytestmark = [pytest.mark.processes, pytest.mark.on_disk, pytest.mark.matrix]
 
 Start = Callable[..., SheepCluster]
 
@@ -260,10 +248,10 @@ def test_short_absence(fresh_cluster: Start) -> None:
     cluster.format("-z", "20")
     content = fill(cluster, "short", 8, size=16 * MiB)
 
-    def files(index: int) -> dict[int, int]:
-        return {oid: os.stat(path).st_ino for (oid, _), path in shards(cluster, index).items() if is_data(oid)}
+    def versions(index: int) -> dict[int, object]:
+        return {oid: shard.version for (oid, _), shard in shards(cluster, index).items() if is_data(oid)}
 
-    before = [files(index) for index in range(3)]
+    before = [versions(index) for index in range(3)]
     written = min(before[2])
     cluster.kill(2)
     cluster.wait_members()
@@ -279,7 +267,9 @@ def test_short_absence(fresh_cluster: Start) -> None:
         return {int(oid, 16) for log in logs for oid in re.findall(r"oid=([0-9a-f]{16}) was resynced", log)}
 
     def moved() -> set[int]:
-        return {oid for index in (0, 1) for oid, ino in files(index).items() if before[index].get(oid) != ino}
+        return {
+            oid for index in (0, 1) for oid, version in versions(index).items() if before[index].get(oid) != version
+        }
 
     wait_until(lambda: moved() <= settled() | {written}, "nothing to be moved that was not written")
     assert len(settled()) < len(before[2]) - 1, "something stayed where it was"
@@ -287,7 +277,7 @@ def test_short_absence(fresh_cluster: Start) -> None:
     in_place(cluster, 2)
 
     if "-j" not in cluster.options:  # the replay of a journal makes the files anew
-        assert {oid for oid, ino in files(2).items() if before[2].get(oid) != ino} <= {written}
+        assert {oid for oid, version in versions(2).items() if before[2].get(oid) != version} <= {written}
     at = index_of(written) * MiB
     same_everywhere(cluster, {"short": content[:at] + fresh + content[at + MiB :]})
 
@@ -314,20 +304,20 @@ def test_strips_through_a_restart_of_a_node(fresh_cluster: Start) -> None:
 @pytest.mark.slow
 def test_object_only_set_aside(fresh_cluster: Start) -> None:
     """An object that exists only in a stale directory, under whatever epoch and at whatever node, is found by recovery
-    after a crash."""
-    cluster = fresh_cluster(2, redundancy="1")
+    after a crash. The original leaves such directories."""
+    cluster = fresh_cluster(2, redundancy="1", thin=False)
     cluster.format()
     contents = {"a": fill(cluster, "a", 12, size=48 * MiB)}
     for index in (0, 1):
         cluster.pause(index)  # else the second may see the first one die, and serve alone in an epoch of its own
     for index in (0, 1):
         cluster.kill(index)
-    places = [path for index in (0, 1) for (oid, _), path in shards(cluster, index).items() if is_data(oid)]
+    places = [shard for index in (0, 1) for (oid, _), shard in shards(cluster, index).items() if is_data(oid)]
     stale_area = cluster.sheep[0].object_directories[0] / ".stale"
-    assert any("sheep0" in path for path in places) and any("sheep1" in path for path in places)
-    for path in places:
-        name = path.rsplit("/", 1)[1]
-        Path(path).rename(stale_area / f"{name}.{1 + len(name) % 2 * 8}")
+    assert {shard.node for shard in places} == {0, 1}
+    for shard in places:
+        name = shard.path.name
+        shard.path.rename(stale_area / f"{name}.{1 + len(name) % 2 * 8}")
     for index in (0, 1):
         cluster.restart(index, wait=False)
     cluster.wait_recovered()

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
-from recovery_scenes import fill, shards, wipe
+from on_disk import shards
+from recovery_scenes import fill, wipe
 from scenes import MiB, vid_of_name
 
 from sheepdog.model.ids import data_oid
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
-OBJECT_FILES = True
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.on_disk, pytest.mark.slow]
 COUNT = 20  # so that the first sheep is the first holder of some
 
 
@@ -22,7 +20,7 @@ COUNT = 20  # so that the first sheep is the first holder of some
 def test_spoilt_sources(start_cluster: Callable[..., SheepCluster], transport: str, shift: int) -> None:
     """Every copy of one source has a wrong byte or is cut off, and one object is wrong at both: it alone is missing.
 
-    Through a cipher the source compares.
+    Through a cipher, and from packs, the source compares.
     """
     cluster = start_cluster(3, redundancy="3", transport=transport)
     cluster.format("-z", str(shift))
@@ -37,11 +35,9 @@ def test_spoilt_sources(start_cluster: Callable[..., SheepCluster], transport: s
     cluster.restart(2)
     cluster.wait_members()
     first, second = shards(cluster, 0), shards(cluster, 1)
-    os.truncate(first[oids[0], -1], MiB)
-    for path in [*(first[oid, -1] for oid in oids[1:]), second[oids[-1], -1]]:
-        with open(path, "r+b") as file:
-            file.seek(size - 5000)
-            file.write(b"spoilt")
+    first[oids[0], -1].cut_short(MiB)
+    for shard in [*(first[oid, -1] for oid in oids[1:]), second[oids[-1], -1]]:
+        shard.overwrite(b"spoilt", size - 5000)
 
     cluster.dog("cluster", "recover", "enable")
 
@@ -52,5 +48,5 @@ def test_spoilt_sources(start_cluster: Callable[..., SheepCluster], transport: s
     here = shards(cluster, 2)
     assert (oids[-1], -1) not in here
     for index, oid in enumerate(oids[:-1]):
-        assert Path(here[oid, -1]).read_bytes() == content[index * size : (index + 1) * size], f"object {index}"
-    assert ("does not match its checksums" in log()) == (transport == "tcp")
+        assert here[oid, -1].read_bytes() == content[index * size : (index + 1) * size], f"object {index}"
+    assert ("does not match its checksums" in log()) == (transport == "tcp" and not cluster.thin)

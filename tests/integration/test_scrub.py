@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
-from collections.abc import Callable
-from pathlib import Path
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import pytest
+from on_disk import Shard, replicas
 from scenes import KiB, MiB, pattern, read, vid_of_name, wait_serving, write
 
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
-OBJECT_FILES = True
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.on_disk]
 
 
 @pytest.fixture(scope="module")
@@ -28,24 +26,8 @@ def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
     return cluster
 
 
-def files_of(cluster: SheepCluster, oid: int, strip: int = -1) -> dict[int, Path]:
-    """The file at each holder of the object, or of one of its strips."""
-    name = f"{oid:016x}" + (f"_{strip}" if strip >= 0 else "")
-    return {index: cluster.sheep[index].directory / "obj" / name for index in cluster.census()[oid, strip]}
-
-
-def flip(path: Path, at: int, *, rot: bool = False) -> bytes:
-    """One byte of the file changes; returns what it was as a whole.
-
-    :param rot: as a disk does it, which leaves the time of the last change alone.
-    """
-    before, status = path.read_bytes(), path.stat()
-    with path.open("r+b") as file:
-        file.seek(at)
-        file.write(bytes([before[at] ^ 0x40]))
-    if rot:
-        os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
-    return before
+def contents(found: Iterable[Shard]) -> list[bytes | None]:
+    return [shard.content() for shard in found]
 
 
 def status(cluster: SheepCluster, node: int) -> dict[str, Any]:  # Any: a JSON document
@@ -84,27 +66,26 @@ def test_read_of_a_flipped_byte(cluster: SheepCluster) -> None:
     """Whoever is asked, a client gets the right bytes, and the wrong ones are replaced at once."""
     content, oids = disk(cluster, "flipped", 1)
     for oid, index in zip(oids, (0, 1, 2), strict=True):
-        holder, path = list(files_of(cluster, oid).items())[index]
-        before = flip(path, 70_000)
+        shard = replicas(cluster, oid)[index]
+        holder, before = shard.node, shard.flip(70_000)
         found = status(cluster, holder)["found"]
 
         for node in range(4):
             assert read(cluster, "flipped", 0, len(content), node=node) == content
 
-        wait_until(lambda path=path, before=before: path.read_bytes() == before, "the copy is repaired")
+        wait_until(lambda shard=shard, before=before: shard.content() == before, "the copy is repaired")
         wait_until(lambda holder=holder: not status(cluster, holder)["repairing"], "the repair ends")
         assert status(cluster, holder)["found"] == found + 1
         assert f"oid={oid:016x} is corrupt" in cluster.sheep[holder].log_tail(1 << 20)
 
 
 def test_small_reads_and_truncation(cluster: SheepCluster) -> None:
-    """A few bytes are compared as well, and a file that was cut short is not read as zeros."""
+    """A few bytes are compared as well, and a copy that was cut short is not read as zeros."""
     content, oids = disk(cluster, "short", 2)
-    for path in list(files_of(cluster, oids[0]).values())[:2]:
-        flip(path, 5000)
-    for path in list(files_of(cluster, oids[1]).values())[:2]:
-        with path.open("r+b") as file:
-            file.truncate(100 * KiB)
+    for shard in replicas(cluster, oids[0])[:2]:
+        shard.flip(5000)
+    for shard in replicas(cluster, oids[1])[:2]:
+        shard.cut_short(100 * KiB)
 
     for node in range(4):
         assert read(cluster, "short", 4999, 3, node=node) == content[4999:5002]
@@ -114,13 +95,13 @@ def test_small_reads_and_truncation(cluster: SheepCluster) -> None:
 def test_scrub_repairs(cluster: SheepCluster) -> None:
     """What no client reads is found and repaired by the scrub, in inodes too, and said by status."""
     _, oids = disk(cluster, "rotten", 3)
-    paths = [next(iter(files_of(cluster, oid).values())) for oid in oids]
-    paths.append(list(files_of(cluster, inode_oid(vid_of_name(cluster, "rotten"))).values())[1])
-    before = [flip(path, 4664 + 1000) for path in paths]
+    copies = [replicas(cluster, oid)[0] for oid in oids]
+    copies.append(replicas(cluster, inode_oid(vid_of_name(cluster, "rotten")))[1])
+    before = [shard.flip(4664 + 1000) for shard in copies]
 
     after = scrub(cluster)
 
-    assert [path.read_bytes() for path in paths] == before
+    assert contents(copies) == before
     assert sum(entry["found"] for entry in after) >= 4
     assert sum(entry["repaired"] for entry in after) >= 4
     assert not any(entry["unrepairable"] for entry in after)
@@ -134,9 +115,9 @@ def test_scrub_repairs(cluster: SheepCluster) -> None:
 def test_all_copies_corrupt(cluster: SheepCluster) -> None:
     """Where no good copy is left that is said, clients get an error, and everything is kept for whoever can do more."""
     content, oids = disk(cluster, "lost", 4)
-    files = files_of(cluster, oids[1])
-    before = [flip(path, 123_456) for path in files.values()]
-    flipped = [path.read_bytes() for path in files.values()]
+    copies = replicas(cluster, oids[1])
+    before = [shard.flip(123_456) for shard in copies]
+    flipped = contents(copies)
 
     with pytest.raises(SheepdogError):
         read(cluster, "lost", MiB, MiB)
@@ -147,32 +128,32 @@ def test_all_copies_corrupt(cluster: SheepCluster) -> None:
     assert all(
         rows == [[f"{oids[1]:016x}", -1, "the block at 122880 differs from its checksum"]] for rows in bad.values()
     )
-    assert f"  {oids[1]:016x}: the block" in cluster.dog("node", "scrub", node=next(iter(files))).stdout.decode()
-    assert [path.read_bytes() for path in files.values()] == flipped
+    assert f"  {oids[1]:016x}: the block" in cluster.dog("node", "scrub", node=copies[0].node).stdout.decode()
+    assert contents(copies) == flipped
     assert read(cluster, "lost", 0, MiB) == content[:MiB]
     checked = cluster.dog("vdi", "check", "lost", check=False)
     assert f"no good copy of {oids[1]:016x}".encode() in checked.stderr
-    assert [path.read_bytes() for path in files.values()] == flipped
+    assert contents(copies) == flipped
 
     # One good copy from somewhere mends all.
-    next(iter(files.values())).write_bytes(before[0])
+    copies[0].overwrite(before[0])
     after = scrub(cluster)
 
     assert not any(entry["unrepairable"] for entry in after)
-    assert [path.read_bytes() for path in files.values()] == before
+    assert contents(copies) == before
     assert read(cluster, "lost", 0, len(content)) == content
 
 
 def test_check_repairs(cluster: SheepCluster) -> None:
     """``vdi check`` repairs two corrupt copies from one good one, though they are the majority."""
     content, oids = disk(cluster, "checked", 5)
-    files = list(files_of(cluster, oids[0]).values())
-    before = [flip(path, 999) for path in files[:2]]
+    copies = replicas(cluster, oids[0])
+    before = [shard.flip(999) for shard in copies[:2]]
 
     checked = cluster.dog("vdi", "check", "checked")
 
     assert f"fixed replica {oids[0]:016x}" in checked.stdout.decode()  # the other one perhaps by the scrub already
-    assert [path.read_bytes() for path in files[:2]] == before
+    assert contents(copies[:2]) == before
     assert read(cluster, "checked", 0, len(content)) == content
 
 
@@ -202,9 +183,9 @@ def test_rate_and_stop(cluster: SheepCluster) -> None:
 def test_recovery_takes_the_good_copy(cluster: SheepCluster) -> None:
     """A corrupt copy is no source: a node that gets the object anew gets the right bytes, whoever leads."""
     content, oids = disk(cluster, "moved", 7)
-    spoilt = {oid: next(iter(files_of(cluster, oid).values())) for oid in oids}
-    for path in spoilt.values():
-        flip(path, 300_000)
+    spoilt = {oid: replicas(cluster, oid)[0] for oid in oids}
+    for shard in spoilt.values():
+        shard.flip(300_000)
     gone = 3
 
     cluster.stop(gone)
@@ -212,16 +193,14 @@ def test_recovery_takes_the_good_copy(cluster: SheepCluster) -> None:
     cluster.wait_recovered()
 
     for number, oid in enumerate(oids):
-        files = files_of(cluster, oid)
-        files.pop(gone, None)  # its disk still has what was there when it stopped
+        copies = [shard for shard in replicas(cluster, oid) if shard.node != gone]  # which keeps what it had
         good = content[number * MiB :][:MiB]
-        assert len(files) == 3
-        assert all(path.read_bytes() == good for path in files.values() if path != spoilt[oid])
+        assert len(copies) == 3
+        assert all(shard.read_bytes() == good for shard in copies if shard.node != spoilt[oid].node)
     scrub(cluster)
     for number, oid in enumerate(oids):
-        files = files_of(cluster, oid)
-        files.pop(gone, None)
-        assert all(path.read_bytes() == content[number * MiB :][:MiB] for path in files.values())
+        copies = [shard for shard in replicas(cluster, oid) if shard.node != gone]
+        assert all(shard.read_bytes() == content[number * MiB :][:MiB] for shard in copies)
     cluster.restart(gone)
     cluster.wait_members()
     cluster.wait_recovered()
@@ -233,28 +212,28 @@ def test_damage_while_down(cluster: SheepCluster) -> None:
     """Checksums outlast a shutdown. What was edited meanwhile is taken as it is, and a store without any checksums, as
     the original leaves it, is compared, and gets them."""
     content, oids = disk(cluster, "down", 8)
-    files = [list(files_of(cluster, oid).values()) for oid in oids]
+    copies = [replicas(cluster, oid) for oid in oids]
     cluster.dog("cluster", "shutdown")
     for sheep in cluster.sheep:
         assert sheep.process is not None
         sheep.process.wait(30)
-    before = [flip(files[0][0], 10, rot=True), flip(files[0][1], 10, rot=True)]
-    for path in files[2]:
-        flip(path, 20)
-    edited = files[2][0].read_bytes()
+    before = [copies[0][0].flip(10), copies[0][1].flip(10)]
+    for shard in copies[2]:
+        shard.edit(b"edited", 20)
+    edited = copies[2][0].read_bytes()
     content = content[: 2 * MiB] + edited
     cluster_start(cluster)
 
     for node in range(4):
         assert read(cluster, "down", 0, len(content), node=node) == content
-    wait_until(lambda: [path.read_bytes() for path in files[0][:2]] == before, "both copies are repaired")
+    wait_until(lambda: contents(copies[0][:2]) == before, "both copies are repaired")
     scrub(cluster)
-    assert [path.read_bytes() for path in files[2]] == [edited] * 3
+    assert contents(copies[2]) == [edited] * 3
     found = [status(cluster, node)["found"] for node in range(4)]
-    flip(files[2][1], 30)
+    copies[2][1].flip(30)
     for node in range(4):
         assert read(cluster, "down", 0, len(content), node=node) == content
-    wait_until(lambda: files[2][1].read_bytes() == edited, "what was edited has checksums of its own by now")
+    wait_until(lambda: copies[2][1].content() == edited, "what was edited has checksums of its own by now")
     assert [status(cluster, node)["found"] for node in range(4)] != found
 
     cluster.dog("cluster", "shutdown")
@@ -262,12 +241,12 @@ def test_damage_while_down(cluster: SheepCluster) -> None:
         assert sheep.process is not None
         sheep.process.wait(30)
         shutil.rmtree(sheep.directory / "sums")
-    unknown = flip(files[1][0], 10)
+    unknown = copies[1][0].now().flip(10)
     cluster_start(cluster)
     scrub(cluster)
 
-    assert files[1][0].read_bytes() == unknown
-    flip(files[2][0], 10)
+    assert copies[1][0].content() == unknown
+    copies[2][0].now().flip(10)
     for node in range(4):
         assert read(cluster, "down", 0, len(content), node=node) == content
 
@@ -287,14 +266,8 @@ def test_strips(start_cluster: Callable[..., SheepCluster]) -> None:
     cluster = start_cluster(3, store="tree", redundancy="2:1")
     cluster.format("-z", "20")
     content, oids = disk(cluster, "strips", 9)
-    paths = {
-        (oid, strip): next(
-            path for sheep in cluster.sheep for path in (sheep.directory / "obj").glob(f"??/{oid:016x}_{strip}")
-        )
-        for oid in oids
-        for strip in range(3)
-    }
-    before = {(oids[at], at): flip(paths[oids[at], at], 50_000) for at in range(3)}
+    copies = {(oid, strip): replicas(cluster, oid, strip)[0] for oid in oids for strip in range(3)}
+    before = {(oids[at], at): copies[oids[at], at].flip(50_000) for at in range(3)}
 
     for node in range(3):
         assert read(cluster, "strips", 0, len(content), node=node) == content
@@ -303,19 +276,19 @@ def test_strips(start_cluster: Callable[..., SheepCluster]) -> None:
     after = scrub(cluster)
 
     assert not any(entry["unrepairable"] for entry in after)
-    assert all(paths[at].read_bytes() == before[at] for at in before if at[0] != oids[0])
+    assert all(copies[at].content() == before[at] for at in before if at[0] != oids[0])
     assert cluster.dog("vdi", "check", "strips").returncode == 0
     for node in range(3):
         assert read(cluster, "strips", 0, len(content), node=node) == content
-    lost = {strip: flip(paths[oids[2], strip], 7) for strip in (0, 1)}
+    lost = {strip: copies[oids[2], strip].now().flip(7) for strip in (0, 1)}
     after = scrub(cluster)
     bad = [row for entry in after for row in entry["unrepairable"]]
     assert sorted((row[0], row[1]) for row in bad) == [(f"{oids[2]:016x}", 0), (f"{oids[2]:016x}", 1)]
     with pytest.raises(SheepdogError):
         read(cluster, "strips", 2 * MiB, MiB)
-    paths[oids[2], 0].write_bytes(lost[0])
+    copies[oids[2], 0].now().overwrite(lost[0])
     scrub(cluster)
-    assert paths[oids[2], 1].read_bytes() == lost[1]
+    assert copies[oids[2], 1].content() == lost[1]
     assert read(cluster, "strips", 0, len(content)) == content
 
 
@@ -328,8 +301,8 @@ def test_all_killed(fresh_cluster: Callable[..., SheepCluster]) -> None:
     content, oids = disk(cluster, "killed", 10)
     for sheep in cluster.sheep:
         cluster.kill(sheep.index)
-    first, second = (files_of(cluster, oid)[0] for oid in oids[:2])
-    before = flip(first, 40_000)
+    first, second = (replicas(cluster, oid)[0] for oid in oids[:2])
+    before = first.flip(40_000)
     logged = [sheep.log_bytes() for sheep in cluster.sheep]
     cluster_start(cluster)
 
@@ -338,9 +311,9 @@ def test_all_killed(fresh_cluster: Callable[..., SheepCluster]) -> None:
             lambda s=sheep: b"objects without checksums" in s.log_since(logged[s.index]), "it looks for unknown copies"
         )
         wait_until(lambda sheep=sheep: not status(cluster, sheep.index)["unknown"], "they were compared")
-    assert first.read_bytes() == before
+    assert first.content() == before
     assert [status(cluster, node)["started"] for node in range(3)] == [0, 0, 0], "no pass has begun"
-    before = flip(second, 7)
+    before = second.now().flip(7)
     for node in range(3):
         assert read(cluster, "killed", 0, len(content), node=node) == content
-    wait_until(lambda: second.read_bytes() == before, "the copy is repaired")
+    wait_until(lambda: second.content() == before, "the copy is repaired")

@@ -26,7 +26,6 @@ from soak import Soak
 from sheepdog.client.volume import create_vdi
 from sheepdog.testing.processes.cluster import Sheep, SheepCluster
 
-OBJECT_FILES = True
 MINUTES = float(os.environ.get("SHEEPDOG_SOAK_MINUTES", "30"))
 SEED = int(os.environ.get("SHEEPDOG_SOAK_SEED", "0")) or random.SystemRandom().randrange(1, 1 << 31)
 OPTIONS = tuple(shlex.split(os.environ.get("SHEEPDOG_SOAK_OPTIONS", "")))
@@ -36,7 +35,7 @@ MANY_NODES = 50
 MANY_VDIS = 10_000
 SHEEP_BYTES_MAX = 300 << 20
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.on_disk, pytest.mark.slow]
 
 Start = Callable[..., SheepCluster]
 

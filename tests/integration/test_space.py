@@ -12,24 +12,15 @@ from pathlib import Path
 
 import pytest
 from loop_disk import SharingDisk, why_not
+from on_disk import allocated_bytes
 from scenes import KiB, MiB, pattern, read_all, rows, wait_serving, write
 
 from sheepdog.client.nbd import NbdClient
 from sheepdog.model.ids import is_data
 from sheepdog.testing.processes.cluster import SheepCluster, run_python, wait_until
+from sheepdog.testing.processes.server import missing_service
 
-OBJECT_FILES = True
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
-
-
-def used(path: Path) -> int:
-    """Bytes of disk below the directory, as ``du`` counts them."""
-    return sum(file.lstat().st_blocks * 512 for file in path.rglob("*") if file.is_file())
-
-
-def stored_bytes(cluster: SheepCluster) -> int:
-    """Of all object files of all sheep."""
-    return sum(used(sheep.directory / "obj") for sheep in cluster.sheep)
+pytestmark = [pytest.mark.processes, pytest.mark.on_disk, pytest.mark.slow]
 
 
 @contextmanager
@@ -60,17 +51,17 @@ def test_deleted_snapshots_are_small(start_cluster: Callable[..., SheepCluster])
     cluster.dog("vdi", "create", "v", "1T")
     for offset in (0, (1 << 40) - MiB):
         write(cluster, "v", offset, b"data")
-    before = stored_bytes(cluster)
+    before = allocated_bytes(cluster)
     for number in range(5):
         cluster.dog("vdi", "snapshot", "-s", f"day{number}", "v")
-    assert stored_bytes(cluster) - before < 5 * 64 * KiB
+    assert allocated_bytes(cluster) - before < 5 * 64 * KiB
 
     for number in range(5):
         cluster.dog("vdi", "delete", "-s", f"day{number}", "v")
     cluster.dog("vdi", "delete", "v")
 
     assert not rows(cluster)
-    assert stored_bytes(cluster) <= 6 * 16 * KiB
+    assert allocated_bytes(cluster) <= 6 * 32 * KiB
     cluster.restart(0)
     assert not rows(cluster)
     cluster.dog("vdi", "create", "v", "1M")
@@ -91,14 +82,14 @@ def test_discards_in_pieces(
     random.Random(2).shuffle(pieces)
     kept = pieces.pop()
     half = len(pieces) // 2
-    empty = stored_bytes(cluster)
+    empty = allocated_bytes(cluster)
 
     with nbd(cluster, 0) as one, nbd(cluster, 1) as other:
         one.write(0, data)
-        full = stored_bytes(cluster) - empty
+        full = allocated_bytes(cluster) - empty
         for number, at in enumerate(pieces[:half]):
             (one, other)[number % 2].trim(at, 64 * KiB)
-        assert stored_bytes(cluster) - empty < full * 2 // 3
+        assert allocated_bytes(cluster) - empty < full * 2 // 3
     restart_all(cluster)
     with nbd(cluster, 2) as disk:
         for at in pieces[half:]:
@@ -106,7 +97,7 @@ def test_discards_in_pieces(
 
         assert disk.read(kept, 64 * KiB) == data[kept : kept + 64 * KiB]
         assert [row[4] for row in rows(cluster)] == [str(MiB)]
-        assert stored_bytes(cluster) - empty < 512 * KiB
+        assert allocated_bytes(cluster) - empty < 512 * KiB
         disk.trim(kept, 64 * KiB)
         assert [row[4] for row in rows(cluster)] == ["0"]
         assert not [oid for oid, _ in cluster.census() if is_data(oid)]
@@ -128,16 +119,16 @@ def test_discards_and_snapshots(start_cluster: Callable[..., SheepCluster]) -> N
             disk.trim(at, 64 * KiB)
         kept = disk.read(0, 8 * MiB)
         cluster.dog("vdi", "snapshot", "-s", "s", "vm")
-        before = stored_bytes(cluster)
+        before = allocated_bytes(cluster)
         for at in pieces[64:]:
             disk.trim(at, 64 * KiB)
-            assert stored_bytes(cluster) - before < 64 * KiB
+            assert allocated_bytes(cluster) - before < 64 * KiB
 
     assert {(row[9], row[4], row[5]) for row in rows(cluster)} == {("s", str(8 * MiB), "0"), ("", "0", "0")}
     assert read_all(cluster, "vm", tag="s") == kept
     assert read_all(cluster, "vm") == bytes(8 * MiB)
     cluster.dog("vdi", "delete", "-s", "s", "vm")
-    wait_until(lambda: stored_bytes(cluster) < 128 * KiB, "the snapshot's objects to go")
+    wait_until(lambda: allocated_bytes(cluster) < 128 * KiB, "the snapshot's objects to go")
 
 
 def test_a_thin_copy(start_cluster: Callable[..., SheepCluster]) -> None:
@@ -165,12 +156,13 @@ def test_a_thin_copy(start_cluster: Callable[..., SheepCluster]) -> None:
 
 def test_snapshots_share_blocks(start_cluster: Callable[..., SheepCluster], tmp_path: Path) -> None:
     """Where files can share blocks, the first write to an object after a snapshot takes the space of what it wrote."""
-    # No failure in CI: what is special here is the file system alone, and the store's tests have all of its answers.
     lacking = why_not() or (None if shutil.which("mkfs.xfs") else "no program mkfs.xfs here (Debian: xfsprogs)")
     if lacking is not None:
-        pytest.skip(lacking)
+        missing_service(lacking)
     with SharingDisk(tmp_path / "xfs", 1 << 30) as disk:
-        cluster = start_cluster(1, store="plain", redundancy="1", disks=(), base=disk.place / "base", nbd=True)
+        cluster = start_cluster(
+            1, store="plain", redundancy="1", disks=(), base=disk.place / "base", nbd=True, thin=False
+        )
         cluster.format("-z", "26")
         cluster.dog("vdi", "create", "vm", "64M")
         whole = random.Random(1).randbytes(64 * MiB)

@@ -1,4 +1,4 @@
-"""The tree store, formats that change the store, and wrong store names, with real processes."""
+"""The layouts of object files in a classic cluster: the tree store, formats that change it, and wrong store names."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from scenes import MiB, kinds, pattern, read, read_all, vid_of_name, write
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
-OBJECT_FILES = True
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
@@ -58,7 +57,7 @@ def test_tree_does_what_plain_does(fresh_cluster: Callable[..., SheepCluster]) -
     """
     census = {}
     for store in ("plain", "tree"):
-        cluster = fresh_cluster(3, store=store, redundancy="2")
+        cluster = fresh_cluster(3, store=store, redundancy="2", thin=False)
         cluster.format()
         scene(cluster)
         census[store] = kinds(cluster)
@@ -95,7 +94,7 @@ def test_tree_does_what_plain_does(fresh_cluster: Callable[..., SheepCluster]) -
 @pytest.fixture(scope="module")
 def two(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
     """Two nodes."""
-    cluster = start_cluster(2, store="plain", redundancy="2")
+    cluster = start_cluster(2, store="plain", redundancy="2", thin=False)
     cluster.format()
     return cluster
 

@@ -1,12 +1,12 @@
 """Thin clusters: space and traffic follow what was written, through snapshots, failures and the conversion."""
 
 import json
-import os
 import random
 
 import pytest
 from load import Load
-from recovery_scenes import fill, in_place, same_everywhere, shards, wipe
+from on_disk import shards
+from recovery_scenes import fill, in_place, same_everywhere, wipe
 from scenes import KiB, MiB, pattern, read_all, refused, vid_of_name, volume
 
 from sheepdog.client import admin
@@ -159,9 +159,7 @@ def test_the_scrub_repairs_a_shared_block(cluster):
     key = (data_oid(vid_of_name(cluster, "rotten"), 0), -1)
     holder = cluster.census()[key][0]
     at = next(at for at in range(0, 4 * MiB, BLOCK) if contents[""][at] == contents["s0"][at])
-    path, offset = shards(cluster, holder)[key].place(at)
-    with path.open("r+b") as file:
-        os.pwrite(file.fileno(), bytes([contents[""][at] ^ 0x40]), offset)
+    shards(cluster, holder)[key].flip(at)
     space, traffic = taken(cluster, holder), sent(cluster)
 
     cluster.dog("node", "scrub", "start", "-R", "1000", node=holder)
@@ -267,7 +265,7 @@ def test_conversion(fresh_cluster, redundancy):
     status = json.loads(cluster.dog("cluster", "thin", "--json", node=3).stdout)
     assert status == {"thin": True, "objects_left": {sheep.address: 0 for sheep in cluster.sheep}}
     in_place(cluster, cluster.shards)
-    assert not [one for index in range(4) for one in shards(cluster, index).values() if isinstance(one, str)]
+    assert not [one for index in range(4) for one in shards(cluster, index).values() if not one.packed]
     check(cluster, "old", contents, node=3)
     for guest in load.guests:
         guest.close()

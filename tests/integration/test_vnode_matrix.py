@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 from recovery_scenes import MiB, exited, fill, nodes, same_everywhere, wait_status
+from scenes import THIN
 
 from sheepdog.testing.processes.cluster import SheepCluster
 
-OBJECT_FILES = True
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.on_disk, pytest.mark.slow]
 
 Start = Callable[..., SheepCluster]
 UNFORMATTED = "Waiting for cluster to be formatted"
@@ -25,7 +25,7 @@ def store(directory: Path) -> dict[str, str]:
     return {
         str(path.relative_to(directory)): hashlib.sha256(path.read_bytes()).hexdigest()
         for path in sorted(directory.rglob("[0-9a-f]*"))
-        if path.is_file() and (path.name == "config" or path.parent.name in ("epoch", "obj"))
+        if path.is_file() and (path.name == "config" or path.parent.name in ("epoch", "obj", "packs"))
     }
 
 
@@ -51,7 +51,7 @@ def test_format_and_restart_matrix(fresh_cluster: Start) -> None:
     cluster.options = ("-V", "120")
     cluster.restart(1, wait=False)
     cluster.wait_members()
-    cluster.dog("cluster", "format", "-V", "-c", "2")
+    cluster.dog("cluster", "format", "-V", "-c", "2", *(["--thin"] if THIN else []))
     assert counts(cluster) == [60, 120]
     contents = {"a": fill(cluster, "a", 1, size=4 * MiB)}
     refused = cluster.dog("cluster", "format", "-c", "2", "-f", check=False)

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import loop_disk
 import pytest
-from recovery_scenes import MiB, all_agree, exited, fill, in_place, nodes, same_everywhere, shards, wait_status
+from on_disk import shards
+from recovery_scenes import MiB, all_agree, exited, fill, in_place, nodes, same_everywhere, wait_status
 
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog.testing.processes.services import missing_service

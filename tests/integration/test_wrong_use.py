@@ -8,11 +8,12 @@ import random
 import socket
 import struct
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from scenes import KiB, MiB, pattern, read, read_all, rows, vid_of_name, write
+from on_disk import replicas
+from scenes import THIN, KiB, MiB, pattern, read, read_all, rows, vid_of_name, write
 
 from sheepdog.client import admin
 from sheepdog.client.volume import name_and_tag, pack_vdi_variant
@@ -22,8 +23,7 @@ from sheepdog.wire.extensions import CENSUS, OWN_OPCODES
 from sheepdog.wire.opcodes import OP_TABLE, Op
 from sheepdog.wire.results import Result
 
-OBJECT_FILES = True
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.on_disk]
 
 CONTENT = pattern(1, MiB)
 WRITE = 0x01
@@ -32,10 +32,10 @@ WRITE = 0x01
 # ---- starting a sheep
 
 
-def run_sheep(*arguments: str) -> tuple[int, str]:
+def run_sheep(*arguments: str, through: Sequence[str] = ()) -> tuple[int, str]:
     """Exit code and everything it said, its log included: the directory is the last argument."""
     done = subprocess.run(
-        run_python("sheepdog_cli.sheep", "-f", *arguments), capture_output=True, timeout=60, check=False
+        [*through, *run_python("sheepdog_cli.sheep", "-f", *arguments)], capture_output=True, timeout=60, check=False
     )
     text = (done.stdout + done.stderr).decode(errors="replace")
     log = Path(arguments[-1]) / "sheep.log"
@@ -108,12 +108,12 @@ def test_unusable_directories(tmp_path: Path, port: str) -> None:
     assert (tmp_path / "file").read_text() == "a file"
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="root may write everywhere")
 def test_directory_without_permission(tmp_path: Path, port: str) -> None:
     """A directory that may not be written: exit 1 with the path in the message."""
     base = tmp_path / "readonly"
     base.mkdir(mode=0o500)
-    code, text = run_sheep("-c", f"local:{tmp_path / 'c'}", "-p", port, str(base))
+    unprivileged = ["setpriv", "--bounding-set=-dac_override", "--inh-caps=-dac_override"] if os.geteuid() == 0 else []
+    code, text = run_sheep("-c", f"local:{tmp_path / 'c'}", "-p", port, str(base), through=unprivileged)
     assert code == 1
     assert str(base) in text
 
@@ -135,7 +135,7 @@ def test_foreign_directory(tmp_path: Path, port: str) -> None:
 @pytest.fixture(scope="module")
 def cluster(start_cluster: Callable[..., SheepCluster]) -> SheepCluster:
     """Two nodes with a volume and a tagged snapshot of it."""
-    cluster = start_cluster(2, setup="classic", store="plain", redundancy="2")
+    cluster = start_cluster(2, setup="classic", thin=THIN, store="plain", redundancy="2")
     cluster.format()
     cluster.dog("vdi", "create", "kept", "8M")
     write(cluster, "kept", 0, CONTENT)
@@ -168,7 +168,7 @@ def test_second_sheep_on_a_directory(cluster: SheepCluster, port: str) -> None:
 @pytest.mark.slow
 def test_store_of_another_cluster(cluster: SheepCluster, fresh_cluster: Callable[..., SheepCluster]) -> None:
     """A store of one cluster is refused by another: it ends with 1, members and epoch stay."""
-    other = fresh_cluster(1, setup="classic", store="plain", redundancy="1")
+    other = fresh_cluster(1, setup="classic", thin=THIN, store="plain", redundancy="1")
     other.format()
     other.dog("vdi", "create", "foreign", "4M")
     store = other.sheep[0].directory
@@ -288,7 +288,7 @@ def test_versions_and_ids(cluster: SheepCluster) -> None:
 
 def test_peer_operations_without_an_object(cluster: SheepCluster) -> None:
     """The epoch of a peer operation counts only for an object: without one the answer is NO_OBJ, whatever the epoch; an
-    older one is refused otherwise. No file is made of an object id that a start would overlook."""
+    older one is refused otherwise. Nothing is stored under an object id that a start would overlook."""
     with cluster.connect(0) as connection:
         for opcode in (Op.READ_PEER, Op.WRITE_PEER, Op.CREATE_AND_WRITE_PEER):
             for epoch in (0, 1, 7):
@@ -298,7 +298,7 @@ def test_peer_operations_without_an_object(cluster: SheepCluster) -> None:
         for oid in (0, (1 << 64) - 1):
             answer = connection.request(Op.CREATE_AND_WRITE_OBJ, oid=oid, body=b"x")
             assert answer.result == Result.INVALID_PARMS
-    assert not [path for name in ("0" * 16, "f" * 16) for path in cluster.base.rglob(name)]
+    assert not replicas(cluster, 0) and not replicas(cluster, (1 << 64) - 1)
 
 
 def test_writes_without_their_flag(cluster: SheepCluster) -> None:
@@ -355,7 +355,7 @@ def test_offsets_outside_the_object(cluster: SheepCluster) -> None:
             assert connection.request(Op.WRITE_OBJ, oid=oid, offset=offset, body=b"ab").result != Result.SUCCESS
             answer = connection.request(Op.READ_OBJ, oid=oid, offset=offset, data_length=2)
             assert answer.result != Result.SUCCESS or answer.body == bytes(2)
-    assert sorted({path.stat().st_size for path in cluster.base.rglob(f"{oid:016x}")}) == [4 * MiB]
+    assert {shard.size for shard in replicas(cluster, oid)} == {4 * MiB}
 
 
 @pytest.mark.parametrize("opcode", [Op.GET_VDI_INFO, Op.LOCK_VDI, Op.DEL_VDI])

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 
 import pytest
-from recovery_scenes import MiB, exited, fill, in_place, nodes, same_everywhere, shards
+from on_disk import shards
+from recovery_scenes import MiB, exited, fill, in_place, nodes, same_everywhere
 from scenes import most_may_die, read_all, write
 
 from sheepdog.model.ids import is_data
 from sheepdog.testing.processes.cluster import SheepCluster
 
-OBJECT_FILES = True
-pytestmark = [pytest.mark.processes, pytest.mark.matrix, pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.on_disk, pytest.mark.matrix, pytest.mark.slow]
 
 Start = Callable[..., SheepCluster]
 
@@ -80,8 +79,8 @@ def test_one_copy_per_zone(fresh_cluster: Start) -> None:
     assert not everything[0] & everything[1]
     assert everything[3]
     assert cluster.dog("vdi", "check", "b").stdout == b"finish check&repair b\n"
-    victim = next(path for (oid, _), path in shards(cluster, 3).items() if is_data(oid) and oid not in data[2])
-    os.unlink(victim)
+    victim = next(shard for (oid, _), shard in shards(cluster, 3).items() if is_data(oid) and oid not in data[2])
+    victim.remove()
     assert b"fixed missing" in cluster.dog("vdi", "check", "b").stdout
     in_place_of_a = {oid: sum(oid in held for held in everything) for oid in data[2]}
     assert set(in_place_of_a.values()) == {2}
@@ -93,7 +92,7 @@ def test_nodes_of_one_zone(fresh_cluster: Start) -> None:
     cluster.grow()
     declined = cluster.dog("cluster", "format", "-c", "2", input=b"no\n", check=False)
     assert b"zone" in (declined.stdout + declined.stderr).lower()
-    cluster.dog("cluster", "format", "-c", "2", input=b"yes\n")
+    cluster.dog("cluster", "format", "-c", "2", *(["--thin"] if cluster.thin else []), input=b"yes\n")
 
     fill(cluster, "a", 1, size=8 * MiB)
 

@@ -250,6 +250,19 @@ def test_forbidden_words():
     assert found == []
 
 
+def test_ci_skips_nothing_that_it_can_provide():
+    """A test that lacks a program or cannot mount calls ``missing_service``, which fails in CI."""
+    skip = re.compile(r"pytest\.(?:mark\.)?skip(?:if)?\(.*(?:mount|installed\"|Debian|which\(|\b(?:reason|lacking)\))")
+    found = [
+        f"{path.relative_to(CHECKOUT)}: {match[0]}"
+        for path in files(".py")
+        if "tests" in path.relative_to(CHECKOUT).parts
+        for match in skip.finditer(path.read_text(encoding="utf-8"))
+    ]
+
+    assert found == []
+
+
 def test_files_are_short():
     """A Python file that grows beyond this has probably found a second purpose."""
     long = {

@@ -41,6 +41,20 @@ class PackedShard(NamedTuple):
                     os.preadv(file.fileno(), [memoryview(content)[first << 12 : end << 12]], offset)
         return bytes(content)
 
+    def overwrite(self, data: bytes, offset: int) -> None:
+        """Changes bytes in the packs, for every shard that shares them. None of them may be in a hole."""
+        while data:
+            length = min(len(data), 4096 - offset % 4096)
+            path, at = self.place(offset)
+            with path.open("r+b") as file:
+                os.pwrite(file.fileno(), data[:length], at)
+            data, offset = data[length:], offset + length
+
+    def remove(self) -> None:
+        """Deletes the row from the index of a stopped sheep. The index stays valid, so the sheep notices nothing."""
+        with closing(sqlite3.connect(self.directory / index.FILE)) as connection, connection:
+            connection.execute(f"DELETE FROM shards WHERE ({records.NAME}) = (?, ?, ?, ?)", records.columns(self.name))
+
 
 def packed_shards(disk: Path) -> list[PackedShard]:
     """All versions in the index of a disk. A running sheep may have more in its log; see ``SheepCluster.packed``."""
