@@ -6,11 +6,13 @@ from contextlib import suppress
 
 import pytest
 
+from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.storage import opening
 from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.recent_sums import RecentSums
 from sheepdog.daemon.storage.storedir import StoreDirectory
+from sheepdog.daemon.storage.strip_memory import Record, StripChange
 from sheepdog.errors import ObjectNotFound, ShardCorrupt
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 from sheepdog.model.node import NodeId
@@ -91,6 +93,25 @@ def test_a_busy_shard_keeps_its_checksums(node):
 
     with pytest.raises(ShardCorrupt):
         get(node.store, BUSY)
+
+
+@pytest.mark.parametrize("committed", [False, True])
+def test_a_replayed_exchange_is_no_damage(node, committed):
+    """The log names the new content of a whole shard, and the index may still have the old one, with its checksums."""
+    node.start()
+    shard = ShardKey(key(1, 2).oid, 0)
+    create(node.store, shard, BEFORE, durable=True)
+    staged = node.store.stage(shard, AFTER, durable=True)
+    record = Record(1 << 63 | 1, 1, 1, shard, (), (NodeId.of("10.0.0.1", 7000),), exchange=staged)
+    assert node.store.log.write_strips([StripChange(record, 0, (), staged)]) == [None]
+    if committed:
+        node.store.engine.sync([shard])
+    node.kill()
+
+    node.start()
+
+    assert get(node.store, shard) == AFTER
+    assert node.store.checked.known(shard) == committed
 
 
 def flip_first_write(path):

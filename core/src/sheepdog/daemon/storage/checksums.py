@@ -278,6 +278,8 @@ class Checksums(CheckedReads):
     def finish_exchanges(self, exchanges: Sequence[Staged], kept: Iterable[tuple[ShardKey, int]]) -> list[ShardKey]:
         for staged in exchanges:
             self._files.drop(staged.key)
+            if self._commits is not None and self._commits.serial(staged.key) != staged.new:
+                self.doubt(staged.key)  # ``crash_sums`` has restored the checksums of the content that is replaced now
         if exchanges and self._files.durable:
             self._files.flush()
         return self.engine.finish_exchanges(exchanges, kept)
