@@ -108,6 +108,7 @@ _REQUESTS = {
     "PUT /v1/hosts/10.0.0.1/maintenance?duration_s=5": None,
     "GET /v1/jobs/free-1-2": None,
     "POST /v1/jobs/move-1/cancel": None,
+    "POST /v1/jobs/free-1/resume": None,
 }
 REQUESTS = [
     f"{who}{line}\n{'' if body is None else json.dumps(body)}".encode()

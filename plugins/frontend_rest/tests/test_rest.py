@@ -71,7 +71,8 @@ def test_a_job_keeps_its_outcome(admin):
 
     assert admin("POST", f"{path}/cancel")[1]["state"] == "done"
     assert "flattening of flat" in [job["what"] for job in admin("GET", "/jobs?finished=true")[1]["items"]]
-    assert admin("POST", "/jobs/move-1/cancel")[0] == 404
+    assert admin("POST", "/jobs/move-1/cancel")[0] == admin("POST", "/jobs/move-1/resume")[0] == 404
+    assert admin("POST", f"{path}/resume")[1]["state"] == "done"
 
 
 def test_trash(site, admin):

@@ -43,6 +43,7 @@ def test_every_operation_has_a_route():
         "list_volumes", "list_snapshots", "changed_blocks",  # the routes return pages
         "take_snapshot", "list_attachments",  # special cases of other routes
         "wait", "check_token",
+        "send_command",  # a module's command has no schema here
     }  # fmt: skip
     from sheepdog_frontend_rest import application  # noqa: F401  imports all routes
 

@@ -68,3 +68,9 @@ async def get_job(api: Api, job: str) -> Job:
 async def cancel_job(api: Api, job: str) -> Job:
     """Cancels a job, or dismisses one that has failed. A move goes back in a new job."""
     return await api.cancel_job(job)
+
+
+@routes("POST", "/jobs/{job}/resume")
+async def resume_job(api: Api, job: str) -> Job:
+    """Continues a cancelled deletion, conversion or expiry of the trash at once."""
+    return await api.resume_job(job)
