@@ -40,7 +40,7 @@ class TestReleasedRedundancy(RedundancyKit):
         return released("acme_redundancy").sheepdog_redundancy()
 
 
-@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "command"])  # commands became plugins later
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind not in ("command", "module")])  # these came later
 def test_released_plugins_fit(kind):
     """Their API version is served, and their hooks fit the specifications."""
     host = PluginHost()

@@ -18,6 +18,7 @@ import pytest
 from scenes import THIN, MiB, out, pattern, read, rows, vid_of_name, write
 
 from sheepdog.client.volume import create_vdi
+from sheepdog.plugins import KINDS
 from sheepdog.testing.processes.cluster import SheepCluster, run_python, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.on_disk]
@@ -272,7 +273,7 @@ def test_vdi_listings(cluster: SheepCluster) -> None:
 def test_plugins(cluster: SheepCluster) -> None:
     """The installed plugins, in three forms."""
     listed = document(cluster, "plugin", "list")
-    assert {"cluster", "store", "redundancy", "transport", "frontend", "command"} >= {one["kind"] for one in listed}
+    assert {one["kind"] for one in listed} <= KINDS.keys()
     assert ("store", "plain") in {(one["kind"], one["name"]) for one in listed}
     assert len(out(cluster, "plugin", "list", "-r").splitlines()) == len(listed)
     assert out(cluster, "plugin", "list").splitlines()[0].split() == [

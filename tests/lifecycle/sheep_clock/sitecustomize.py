@@ -4,7 +4,7 @@ import os
 from pathlib import Path
 from types import SimpleNamespace
 
-from sheepdog.daemon.admin import schedules
+from sheepdog_module_schedules import schedules
 
 WANTED = Path(os.environ["SCHEDULE_CLOCK"])
 SEEN = WANTED.with_suffix(".seen")
