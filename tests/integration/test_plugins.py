@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -17,6 +18,7 @@ from unittest.mock import patch
 
 import pytest
 
+from sheepdog.client.orders import order
 from sheepdog.testing.processes.cluster import HOST, SheepCluster, reserve_port, run_python, wait_until
 
 RELEASED = Path(__file__).parents[1] / "compat" / "plugins_0_1_0"  # one of each kind, and a store in a database
@@ -338,3 +340,59 @@ def test_a_new_command_passes_its_test(site: Site, tmp_path: Path) -> None:
     )
 
     assert "1 passed" in tested.stdout, tested.stdout
+
+
+NOTING = """
+from dataclasses import dataclass
+
+from sheepdog.api import hookimpl
+from sheepdog.modules import Command
+
+SHEEPDOG_API = (1, 3)
+
+
+class Note(Command):
+    do = "note"
+    text: str = ""
+
+
+@dataclass
+class Row:
+    text: str = ""
+
+
+@hookimpl
+def sheepdog_module(context):
+    table = context.table("notes", Row)
+
+    async def note(command):
+        await context.tables.change([table.change("only", Row(command.text))])
+        return {"stored": table.records["only"].text}
+
+    context.add_command(Note, note)
+"""
+
+
+@pytest.mark.slow
+def test_an_uninstalled_module(site: Site, sheep_cluster) -> None:
+    """Its rows make the cluster degraded, until the operator deletes them."""
+    site.install("acme-notes", ("module", "notes", "acme_notes"), source=NOTING)
+    with patch.dict(os.environ, site.environment):
+        cluster = sheep_cluster(1)
+        cluster.format()
+        with cluster.connect(0) as connection:
+            assert order(connection.request, "note", text="kept") == {"stored": "kept"}
+        cluster.stop(0)
+        shutil.rmtree(site.path / "acme_notes-0.9.dist-info")
+        cluster.restart(0)
+        cluster.wait_members()
+
+    def health() -> bytes:
+        return cluster.dog("cluster", "health", check=False).stdout
+
+    wait_until(lambda: b"dog plugin forget notes" in health(), "the finding")
+    cluster.dog("plugin", "forget", "notes", input=b"no\n")
+    assert b"has no state" in cluster.dog("plugin", "forget", "other", check=False).stderr
+    cluster.dog("plugin", "forget", "-f", "Notes")
+
+    wait_until(lambda: b"module" not in health(), "the end of the finding")
