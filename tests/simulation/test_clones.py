@@ -406,7 +406,7 @@ def test_a_planted_bug_is_found(plant, monkeypatch):
     plant(monkeypatch)
 
     with pytest.raises(AssertionError, match="stale data"):
-        for seed in range(1, 7):
+        for seed in range(10, 30):  # about every third seed finds the first bug
             under_load(seed, "3", ())
 
 
