@@ -32,5 +32,6 @@ def test_new_plugins() -> None:
         listed = run(installation.programs / "dog", "plugin", "list", "-r", cwd=place)
         assert [f"{kind} mine sheepdog-{kind}-mine 0.1.0 ok" in listed for kind in KINDS] == [True] * len(KINDS)
         pytest_here = (installation.python, "-m", "pytest", "-q", "--import-mode=importlib", "--basetemp=tmp")
-        tested = run(*pytest_here, *KINDS, cwd=place)
-        assert " passed" in tested and "skipped" not in tested
+        tested = run(*pytest_here, "-rs", *KINDS, cwd=place)
+        skipped = [line for line in tested.splitlines() if line.startswith("SKIPPED")]
+        assert " passed" in tested and all("the store does not implement" in line for line in skipped), skipped
