@@ -29,7 +29,7 @@ _WORDS = {int: "an unsigned integer", float: "a number", bytes: "a byte string",
 
 @dataclass_transform(kw_only_default=True)
 class _Fields:
-    """Holds only the fields that were given. Sixty dataclasses would add 40 ms to each start of ``dog``."""
+    """Holds only the fields that were given. It is no dataclass, because each of those slows the start of ``dog``."""
 
     def __init__(self, **fields: Any) -> None:
         assert all(hasattr(self, name) for name in fields), f"{type(self).__name__} lacks one of {sorted(fields)}"

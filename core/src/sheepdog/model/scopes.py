@@ -79,9 +79,9 @@ class Scope:
 
     def pack(self) -> list[Any]:  # Any: what CBOR carries
         """Returns the form for a management command. A node that could not enforce all of it refuses it."""
-        names = None if self.names is None else sorted(map(_encoded, self.names))
+        names = None if self.names is None else sorted(map(encode_text, self.names))
         terms = [self.iops_max, self.bandwidth_max, list(self.redundancies), list(self.disk_classes)]
-        return [_encoded(self.prefix), dict(self.labels), names, self.quota_bytes, *(terms if any(terms) else ())]
+        return [encode_text(self.prefix), dict(self.labels), names, self.quota_bytes, *(terms if any(terms) else ())]
 
     @classmethod
     def unpack(cls, value: object) -> Scope:
@@ -112,7 +112,8 @@ class Scope:
 _WHOLE = Scope()
 
 
-def _encoded(name: str) -> bytes:
+def encode_text(name: str) -> bytes:
+    """The bytes of a name or path that need not be UTF-8. Unlike ``encode_name``, it has no limits."""
     return name.encode("utf-8", "surrogateescape")
 
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 import anyio
 
+from sheepdog.contracts.modules.jobs import Kind, Work
 from sheepdog.daemon.admin.overview import ClusterOverview
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.cluster.messages import Fields
@@ -33,7 +34,7 @@ class JobCommands:
         await anyio.sleep(wait_s(command.wait))
         await self._vdis.settings.complete()
         found, only = await self._unfinished(), command.job
-        if not command.outcomes:  # a client of release 1.2 refuses other command
+        if not command.outcomes:  # a client of release 1.2 refuses other fields
             return {
                 "jobs": fitting([{key: job[key] for key in ("id", *RELEASED_JOB_FIELDS)} for job in found.values()])
             }
@@ -65,7 +66,7 @@ class JobCommands:
             state, reason = await runner.outcome(number, record)
             return _row(number, replace(record, state=state, reason=reason))
         what, _, node = number.partition("-")
-        if any(runner.is_postponed(work.id) for kind in runner.kinds.values() for work in kind.parts(number)):
+        if any(runner.is_postponed(work.id) for _, work in self._parts(number)):
             return _row(number, JobRecord(what=what, who=node, state=CANCELLED, reason=POSTPONED))
         if number.startswith(OF_A_NODE) and await self._overview.answers(node):
             return _row(number, JobRecord(what=what, who=node, state=DONE))
@@ -77,7 +78,7 @@ class JobCommands:
         wanted, job = runner.find(number), (await self._unfinished()).get(number)
         kind = wanted[0] if wanted is not None else runner.kinds.get(job["kind"]) if job else None
         record = runner.records.all.get(number)
-        parts = [(one, work) for one in runner.kinds.values() if one.postponable for work in one.parts(number)]
+        parts = self._parts(number)
         if parts:
             outcome = Outcome(CANCELLED, POSTPONED)
             await self._change(runner.records.ended(one.name, work, outcome) for one, work in parts)
@@ -96,7 +97,7 @@ class JobCommands:
     async def resume(self, command: commands.ResumeJob) -> Fields:
         await self._vdis.settings.complete()
         number, runner = command.job, self._runner
-        parts = {work.id for kind in runner.kinds.values() if kind.postponable for work in kind.parts(number)}
+        parts = {work.id for _, work in self._parts(number)}
         record = runner.records.all.get(number)
         if not parts and record is None:
             raise RequestError(f"there is no job {number!r:.60}", result=Result.NO_OBJ)
@@ -106,6 +107,10 @@ class JobCommands:
         await self._change(runner.records.change(one, runner.resumed(one)) for one in postponed)
         await self._vdis.barrier.wait()
         return {}
+
+    def _parts(self, number: str) -> Sequence[tuple[Kind, Work]]:
+        """The jobs behind an operator's id that can be postponed."""
+        return [(kind, work) for kind in self._runner.kinds.values() if kind.postponable for work in kind.parts(number)]
 
     async def _change(self, changes: Iterable[Change]) -> None:
         for batch in [*batches(changes)]:

@@ -25,7 +25,7 @@ from sheepdog.errors import InvalidParameters, RequestError, SheepdogError, TagN
 from sheepdog.model import labels, trash
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.name_index import sort_key
-from sheepdog.model.scopes import Scope
+from sheepdog.model.scopes import Scope, encode_text
 from sheepdog.model.setting_texts import check_requested
 from sheepdog.model.settings import ATTACHED, CACHE, IDENTITY, INCOMPLETE, LABELS, LIMIT, TRASHED, Change, batches
 from sheepdog.model.stable_ids import stable_id, vid_in
@@ -168,9 +168,9 @@ class Listing:
         """In the order of their keys, the complete ones that the names of the scope allow. Do not await meanwhile."""
         table = self._state.vdis
         allowed = (
-            [_as_stored(scope.prefix)]
+            [encode_text(scope.prefix)]
             if scope.names is None
-            else sorted(_as_stored(name) + b"\0" for name in scope.names)
+            else sorted(encode_text(name) + b"\0" for name in scope.names)
         )
         for begin in allowed:
             if begin.startswith(prefix) or prefix.startswith(begin):
@@ -315,11 +315,6 @@ class Listing:
             "encrypted": luks is not None, "locked": luks is not None and not self._keys.can_open(luks.mark, info.name),
             "settings": {subject: text for subject, text in texts.items() if text is not None},
         }  # fmt: skip
-
-
-def _as_stored(text: str) -> bytes:
-    """As ``encode_name``, without its limits: a scope may have a prefix that no name can have."""
-    return text.encode("utf-8", "surrogateescape")
 
 
 def requested_labels(text: str) -> dict[str, str]:

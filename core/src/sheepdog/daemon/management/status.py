@@ -17,6 +17,7 @@ from sheepdog.daemon.interfaces import PeerCaller
 from sheepdog.daemon.requests.member_commands import ask_member
 from sheepdog.errors import SheepdogError
 from sheepdog.model.jobs import POSTPONED
+from sheepdog.model.scopes import encode_text
 from sheepdog.wire import commands
 
 WAIT_MS_MAX = 1000
@@ -34,7 +35,7 @@ class Status:
     async def health(self, command: commands.Health) -> Fields:
         state = await self._overview.look()
         disks = [disk for member in state.members for disk in member.disks if not disk.failure]
-        problems = [[one.severity, one.about, _bytes(one.text), _bytes(one.advice)] for one in state.problems]
+        problems = [[one.severity, one.about, encode_text(one.text), encode_text(one.advice)] for one in state.problems]
         return {
             "state": state.health, "problems": fitting(problems), "serving": state.serving, "epoch": state.epoch,
             "redundancy": state.copies, "size_bytes": sum(disk.size_bytes for disk in disks),
@@ -79,14 +80,9 @@ def _node(member: MemberState) -> Fields:
     return {
         "name": member.name, "state": "serving" if member.serving else "waiting" if member.answers else "silent",
         "zone": member.zone, "gateway": member.gateway, "version": member.version,
-        "disks": [[_bytes(disk.path), disk.size_bytes, disk.free_bytes, disk.failure] for disk in member.disks],
+        "disks": [[encode_text(disk.path), disk.size_bytes, disk.free_bytes, disk.failure] for disk in member.disks],
         "recovering": member.recovery.active, "absent_since": 0.0,
     }  # fmt: skip
-
-
-def _bytes(text: str) -> bytes:
-    """Text that may contain names or paths that are not UTF-8."""
-    return text.encode("utf-8", "surrogateescape")
 
 
 def fitting(rows: Sequence[object]) -> Sequence[object]:
