@@ -97,6 +97,21 @@ def test_second_sheep_is_refused(tmp_path: Path) -> None:
         first.unlock()
 
 
+def test_failure_long_after_a_warning(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    """A start in the background that warns, and fails five seconds later, has the exit code 1."""
+    events = [(0, b"a warning\n"), (5, b"the reason\n"), (0, b"")]  # the delay in seconds, and what the sheep says
+
+    def select(readers: list[int], _: object, __: object, timeout_s: float) -> tuple[list[int]]:
+        delay_s, _ = events[0]
+        return (readers if delay_s <= timeout_s else [],)
+
+    monkeypatch.setattr(sheep_start, "select", SimpleNamespace(select=select))
+    monkeypatch.setattr(sheep_start, "os", SimpleNamespace(read=lambda *_: events.pop(0)[1]))
+
+    assert sheep_start._wait_for_start(-1, SheepConfig("/base", ()), terminal=False) == 1
+    assert capsys.readouterr().err == "a warning\nthe reason\n"
+
+
 def test_server_format() -> None:
     """Date, level in six columns, thread, function and line, message."""
     line = sheep_log.ServerFormatter().format(record("sheepdog daemon started"))

@@ -179,7 +179,7 @@ def test_one_that_cannot_start(tmp_path: Path) -> None:
             assert started.returncode == 0
             assert "cannot create the directory" in started.stderr
             assert f"({family.paths[0]}) cannot start (exit code 1); restarting it in" in started.stderr
-            family.wait_members(COUNT - 1)  # the command has ended a second after that message
+            family.wait_members(COUNT - 1)
             family.paths[0].parent.mkdir()
             wait_until(lambda: family.members() == COUNT, "the last one")
         finally:
@@ -194,8 +194,6 @@ def test_none_can_start(tmp_path: Path) -> None:
         for path in family.paths:
             path.mkdir()
             (path / "config").write_bytes(b"no configuration")
-        # The command would end with 0 if the last sheep failed more than a second after the first one.
-        family.command[: len(run_python("sheepdog_cli.sheep"))] = sheep_with("start", "TROUBLE_S", 30)
         begin = time.monotonic()
         started = family.start()
 

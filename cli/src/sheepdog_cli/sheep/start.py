@@ -31,7 +31,6 @@ logger = logging.getLogger(__name__)
 LOG_NAME = "sheep.log"
 OBJECTS_NAME = "obj"
 JOIN_S = 12.0  # whoever started the sheep waits no longer for it to become a member: drivers give a reason after 10
-TROUBLE_S = 1.0  # nor longer than this after a warning
 
 
 class StartError(Exception):
@@ -135,12 +134,10 @@ def _wait_for_start(reader: int, config: SheepConfig, *, terminal: bool) -> int:
     while select.select([reader], [], [], max(0.0, end_s - time.monotonic()))[0]:
         said = os.read(reader, 1 << 16)
         words, ready, _ = said.partition(Starter.READY)
-        if words:
-            if terminal:
-                _show(words)
-            else:
-                withheld += words
-            end_s = min(end_s, time.monotonic() + TROUBLE_S)
+        if terminal:
+            _show(words)
+        else:
+            withheld += words
         if ready:
             return 0
         if not said:

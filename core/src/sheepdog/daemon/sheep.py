@@ -384,7 +384,7 @@ class Sheep:
         if not state.joining and not self._ready_told:
             self._ready_told = True
             self.parts.supervisor.ready(awaited)
-            if self.access.mode == LOOPBACK:  # after ``ready``: a start in the background stops waiting at a warning
+            if self.access.mode == LOOPBACK:  # after ``ready``, so that a start in the background does not show it
                 logger.warning("%s; %s", *LOOPBACK_NOTICE)
         standing = self._standing(awaited)
         if standing != self._standing_told:
