@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from sheepdog.client.management import Client, Retention
+from sheepdog.client.management import Client, NotPermitted, Retention, Scope
 from sheepdog.model.attachments import Attachments
 
 pytestmark = [pytest.mark.processes]
@@ -83,6 +83,39 @@ def test_save_and_restore(cluster, api, tmp_path):
     assert (api.check_token(token), api.list_attachments()["one"]) == (None, Attachments())
 
 
+def test_tenants_keep_their_attachments(cluster, api, tmp_path):
+    """After a restore, a tenant can undo what it had done itself, and nothing that the operator had done."""
+    file, names, other = tmp_path / "settings.json", ("t-own", "t-mixed", "t-fenced", "t-barred"), f"{NQN}b"
+    with cluster.connect(timeout_s=120) as connection:
+        tenant = Client(connection.request, scope=Scope(prefix="t-"))
+        for name in names:
+            api.create_volume(name, 1 << 20)
+        api.attach("t-mixed", other, shared=True)
+        api.attach("t-fenced", other)
+        api.detach("t-fenced", other)
+        for name in names:
+            tenant.attach(name, NQN, shared=True)
+        tenant.attach("t-barred", other, shared=True)
+        api.detach("t-barred", other)
+        attached = api.list_attachments()
+        assert settings(cluster, "save", file)[0] == 0
+        for name in names:
+            api.detach(name, None)
+            api.delete_volume(name)
+            api.create_volume(name, 1 << 20)
+
+        assert [restore(cluster, file)[0] for _ in range(2)] == [0, 0]
+        assert api.list_attachments() == attached
+        for name in names[:3]:
+            tenant.detach(name, NQN)
+        tenant.unrestrict("t-own")
+        for name, host in (("t-mixed", other), ("t-barred", NQN)):
+            with pytest.raises(NotPermitted):
+                tenant.detach(name, host)
+        with pytest.raises(NotPermitted):
+            tenant.unrestrict("t-fenced")
+
+
 def test_bad_files(cluster, api, tmp_path):
     """Nothing is restored from a file with a fault, and a save destroys nothing."""
     file, fields = tmp_path / "file", {"role": "client", "prefix": "", "labels": {}, "quota_bytes": None, "created": 1}
@@ -97,6 +130,7 @@ def test_bad_files(cluster, api, tmp_path):
         (json.dumps(good | {"tokens": {"new": {"digest": "ab" * 32}}}), "is damaged at 'new' in tokens"),
         (json.dumps(good | {"command_schedules": {"c": command}}), "is damaged at 'c' in command_schedules"),
         (json.dumps(good | {"attachments": {"v": {"hosts": ["?"], "shared": False}}}), "at 'v' in attachments"),
+        (json.dumps(good | {"tenants": {"v": {"hosts": [], "restricted": True}}}), "at 'v' in tenants"),
     ):
         file.write_text(content)
         code, text = settings(cluster, "restore", file)

@@ -20,10 +20,11 @@ from typer import Argument, Option, Typer
 from sheepdog.client import admin
 from sheepdog.client.management import Client
 from sheepdog.errors import ConfigError, ProtocolError, SheepdogError, TransportError, VdiNotFound
-from sheepdog.model.attachments import Attachments
+from sheepdog.model.attachments import Attachments, TenantHosts
 from sheepdog.model.plural import plural
 from sheepdog.model.schedule import is_pattern, unpack_schedule
-from sheepdog.model.settings import SCHEDULE, TASK, TOKEN, Change
+from sheepdog.model.scopes import Scope
+from sheepdog.model.settings import IDENTITY, SCHEDULE, TASK, TENANT_HOSTS, TOKEN, Change
 from sheepdog.model.tokens import REVOKED_TEXT
 from sheepdog.toolkit.volume_info import decode_name, encode_name
 from sheepdog_cli.dog.cluster import settings_file
@@ -79,7 +80,8 @@ def save(session: Session, path: File, force: Force = False, as_json: Json = Fal
         attachments = cluster(session).list_attachments()  # an older sheep refuses this, and ``settings`` hides that
         texts = {subject: _texts(session, subject) for subject in SECTIONS}
         texts[TOKEN] = {name: text for name, text in texts[TOKEN].items() if text != REVOKED_TEXT}
-        saved = Saved(f"{admin.cluster_info(session.call).ctime:x}", time.time(), texts, attachments)
+        tenants = dict(_tenants(session, attachments))
+        saved = Saved(f"{admin.cluster_info(session.call).ctime:x}", time.time(), texts, attachments, tenants)
     if os.path.isfile(path) and os.path.getsize(path) and not force and _cluster_of(path) != saved.cluster:
         fail(f"{path} exists, and is not from this cluster; name another file, or replace it with -f", EXIT_EXISTS)
     try:
@@ -97,6 +99,19 @@ def save(session: Session, path: File, force: Force = False, as_json: Json = Fal
 
 def _texts(session: Session, subject: str) -> dict[str, str]:
     return {decode_name(name): text for name, (_, text) in settings(session.call, subject).items()}
+
+
+def _tenants(session: Session, attachments: dict[str, Attachments]) -> Iterator[tuple[str, TenantHosts]]:
+    """What tenants have attached, by volume.
+
+    A volume is left to the operator if the operator has detached a tenant's host from it. A restore could record
+    that only by attaching the host, which would let it write for a moment.
+    """
+    identities, records = _texts(session, IDENTITY), _texts(session, TENANT_HOSTS)
+    for name, its in attachments.items():
+        own = TenantHosts.unpack(records.get(identities.get(name, "")))
+        if own != TenantHosts() and set(own.hosts) <= set(its.hosts):
+            yield name, own
 
 
 def _cluster_of(path: str) -> str | None:
@@ -121,7 +136,7 @@ def restore(
     if not force and settings_file.is_open_to_all(path):
         fail(f"Every user can write to {path}, and could have added a token. Check it with --dry-run -f, then use -f")
     with failing("restore all settings (repeat the command to continue)"):
-        outcomes = [*_restore_attachments(cluster(session), saved, dry_run=dry_run, quiet=as_json)]
+        outcomes = [*_restore_attachments(session, saved, dry_run=dry_run, quiet=as_json)]
         outcomes += _restore_texts(session, saved, dry_run=dry_run)
     results = Counter(outcome.result for outcome in outcomes)
     if as_json:
@@ -135,12 +150,12 @@ def restore(
     return next((code for result, code in EXIT_CODES.items() if results[result]), 0)
 
 
-def _restore_attachments(api: Client, saved: Saved, *, dry_run: bool, quiet: bool) -> Iterator[Outcome]:
+def _restore_attachments(session: Session, saved: Saved, *, dry_run: bool, quiet: bool) -> Iterator[Outcome]:
     """A refusal concerns only its volume, so the others are still restored."""
     with Progress(0 if quiet else len(saved.attachments), count=True) as progress:
-        for name, wanted in saved.attachments.items():
+        for name in saved.attachments:
             try:
-                yield Outcome("attachments", name, _attach(api, name, wanted, dry_run=dry_run))
+                yield Outcome("attachments", name, _attach(session, saved, name, dry_run=dry_run))
             except VdiNotFound:
                 yield Outcome("attachments", name, NO_VOLUME)
             except (TransportError, ProtocolError):
@@ -150,17 +165,27 @@ def _restore_attachments(api: Client, saved: Saved, *, dry_run: bool, quiet: boo
             progress.advance(1)
 
 
-def _attach(api: Client, name: str, wanted: Attachments, *, dry_run: bool) -> str:
-    """Those that are there are made again, because an interrupted restore may have left their fencing incomplete."""
-    volume = api.get_volume(name)
+def _attach(session: Session, saved: Saved, name: str, *, dry_run: bool) -> str:
+    """Those that are there are made again, because an interrupted restore may have left their fencing incomplete.
+
+    The cluster records an attachment as a tenant's if a client with a scope makes it. Whoever makes the first one has
+    restricted the volume.
+    """
+    operator, tenant = cluster(session), Client(session.call, scope=Scope(names=frozenset({name})))
+    volume, wanted = operator.get_volume(name), saved.attachments[name]
     lacks = volume.attachments in (None, Attachments((PLACEHOLDER,)))
     if not (lacks or _same_hosts(volume.attachments, wanted)):
         return DIFFERS
     if not dry_run:
-        for host in wanted.hosts or (PLACEHOLDER,) * lacks:
-            api.attach(volume, host, shared=wanted.shared)
-        if not wanted.hosts:
-            api.detach(volume, PLACEHOLDER)
+        own = saved.tenants.get(name, TenantHosts()) if lacks else TenantHosts()
+        first = tenant if own.restricted else operator
+        makers = [tenant if host in own.hosts else operator for host in wanted.hosts]
+        if not makers or makers[0] is not first:
+            if lacks:
+                first.attach(volume, PLACEHOLDER)
+            first.detach(volume, PLACEHOLDER)
+        for maker, host in zip(makers, wanted.hosts, strict=True):
+            maker.attach(volume, host, shared=wanted.shared)
     return RESTORED if lacks else PRESENT
 
 

@@ -6,12 +6,12 @@ import json
 import os
 import stat
 import time
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from sheepdog.errors import ConfigError, InvalidParameters, SheepdogError
 from sheepdog.management.base import volume_name
-from sheepdog.model.attachments import Attachments, canonical_host
+from sheepdog.model.attachments import Attachments, TenantHosts, canonical_host
 from sheepdog.model.schedule import refusal, unpack_schedule
 from sheepdog.model.setting_texts import check_requested
 from sheepdog.model.settings import SCHEDULE, TASK, TOKEN, TOTAL_BYTES_MAX, Change
@@ -30,12 +30,14 @@ class Saved:
     :param cluster: the time at which the cluster was formatted, in hexadecimal, which tells clusters apart.
     :param texts: by a subject of ``SECTIONS`` and a name, the text of the setting. A token has only its digest.
     :param attachments: by the name of the volume.
+    :param tenants: by the name of the volume, the part of its attachments that a tenant has made.
     """
 
     cluster: str
     time: float
     texts: dict[str, dict[str, str]]
     attachments: dict[str, Attachments]
+    tenants: dict[str, TenantHosts]
 
 
 def write(path: str, saved: Saved) -> None:
@@ -54,6 +56,7 @@ def write(path: str, saved: Saved) -> None:
     document["attachments"] = {
         name: {"hosts": its.hosts, "shared": its.shared} for name, its in saved.attachments.items()
     }
+    document["tenants"] = {name: asdict(its) for name, its in saved.tenants.items()}
     write_text(target, json.dumps(document, indent=2) + "\n", mode=PRIVATE)
 
 
@@ -82,7 +85,7 @@ def read(path: str) -> Saved:
         raise ConfigError(f"{path} has the format version {document.get('version')!r:.20}; use a newer dog")
     place = "its header"
     try:
-        saved = Saved(str(document["cluster"]), float(document["time"]), {subject: {} for subject in SECTIONS}, {})
+        saved = Saved(str(document["cluster"]), float(document["time"]), {one: {} for one in SECTIONS}, {}, {})
         time.localtime(saved.time)  # raises unless it is a date
         for subject, section in SECTIONS.items():
             place = section
@@ -93,6 +96,10 @@ def read(path: str) -> Saved:
         for name, fields in document[place].items():
             place = f"{name!r:.80} in attachments"
             saved.attachments[name] = _checked_attachments(name, fields)
+        place = "tenants"
+        for name, fields in document.get(place, {}).items():
+            place = f"{name!r:.80} in tenants"
+            saved.tenants[name] = _checked_tenant(saved.attachments[name], fields)
     except (SheepdogError, ValueError, TypeError, LookupError, AttributeError, OverflowError, OSError):
         raise ConfigError(f"{path} is damaged at {place}; correct that, or use an earlier copy") from None
     return saved
@@ -114,3 +121,10 @@ def _checked_attachments(name: str, fields: Any) -> Attachments:  # Any: what JS
     for host in fields["hosts"]:
         found = found.with_host(canonical_host(host), shared=fields["shared"])
     return found
+
+
+def _checked_tenant(attachments: Attachments, fields: Any) -> TenantHosts:  # Any: what JSON can say
+    hosts = tuple(map(canonical_host, fields["hosts"]))
+    if not isinstance(fields["restricted"], bool) or not set(hosts) <= set(attachments.hosts):
+        raise ValueError
+    return TenantHosts(fields["restricted"], hosts)
