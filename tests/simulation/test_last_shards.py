@@ -29,7 +29,7 @@ async def volume(simulation, redundancy):
 async def drain_recklessly(simulation, numbers, zones):
     """Sets what the command sets after its checks; ``None`` cancels."""
     sheep = simulation.nodes[0].sheep
-    await sheep.state.require(Feature.DRAIN)
+    await sheep.control.features.require(Feature.DRAIN)
     await sheep.control.settings.change(
         [Change(DRAINING, simulation.nodes[n].address.encode(), zones) for n in numbers]
     )

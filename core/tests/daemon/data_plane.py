@@ -11,8 +11,10 @@ from sheepdog.builtin.copies import CopiesFactory
 from sheepdog.daemon.objects.client_requests import ClientRequests
 from sheepdog.daemon.objects.data_path import DataPath
 from sheepdog.daemon.objects.placement import Placer
+from sheepdog.daemon.recovery.notes import Notes
 from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.requests.dispatch import Dispatcher
+from sheepdog.daemon.requests.fencing import hello_request
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.server import Server
 from sheepdog.daemon.requests.stats import Stats
@@ -40,7 +42,9 @@ class Plane:
         self.stats = Stats()
         self.clock = clock = SystemClock()
         self.dispatcher = Dispatcher(self.state, self.batcher, spawn, clock.monotonic)
-        self.peers = PeerPool(transport, self.batcher, clock, spawn, ring=lambda: self.state.ring)
+        self.peers = PeerPool(
+            transport, self.batcher, clock, spawn, ring=lambda: self.state.ring, hello=lambda: hello_request(self.state)
+        )
         self.placer = Placer(
             self.state,
             Schemes({"copies": CopiesFactory(), **{str(factory): factory for factory in factories}}, {}),
@@ -48,17 +52,21 @@ class Plane:
         )
         self.store = store
         store = store if isinstance(store, LocalStore) else LocalStore(store)
-        shards = Shards(store, executor, self.batcher, clock, spawn, durable=durable, device_failed=lambda error: False)
+        notes = Notes()
+        shards = Shards(
+            store, executor, self.batcher, clock, spawn, durable=durable, device_failed=lambda error: False,
+            before_flush=notes.flush, before_log=notes.flush_but_marks,
+        )  # fmt: skip
         self.shards = shards
         self.recovery = Recovery(
             self.state, shards, self.placer, self.peers, executor, clock, self.batcher, spawn, lambda: self.gateway,
-            ring_of=lambda epoch: self.ring_of(epoch), announce=lambda epoch: self.announce(epoch),
+            ring_of=lambda epoch: self.ring_of(epoch), announce=lambda epoch: self.announce(epoch), notes=notes,
         )  # fmt: skip
         self.unsettled = self.recovery.standing.unsettled
         self.server = Server(self.dispatcher, self.batcher, self.unsettled.abandon, None)
         self.path = path = DataPath(
             self.dispatcher, self.placer, self.peers, shards, self.recovery, self.unsettled, self.stats, clock,
-            self.recovery.standing.notes, start=start, logs=tuple,
+            notes, start=start, logs=tuple,
         )  # fmt: skip
         self.gateway, self.primary, self.fences = path.gateway, path.primary, path.fences
         self.settler, self.objects = path.settler, path.objects

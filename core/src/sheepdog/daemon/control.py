@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
 
 from sheepdog.contracts.cluster import ClusterDriver
 from sheepdog.contracts.orders import Orders
@@ -13,7 +12,7 @@ from sheepdog.daemon.admin.classic_requests import register_classic
 from sheepdog.daemon.admin.conversion import Conversion
 from sheepdog.daemon.admin.disks import DiskOperations
 from sheepdog.daemon.admin.headers import VolumeHeaders
-from sheepdog.daemon.admin.health import Health, HealthSources
+from sheepdog.daemon.admin.health import Health, Source
 from sheepdog.daemon.admin.hosts.capacity import ClusterCapacity
 from sheepdog.daemon.admin.hosts.class_maps import ClassMaps
 from sheepdog.daemon.admin.hosts.classes import DiskClasses
@@ -46,6 +45,7 @@ from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.disk_list import DiskList
 from sheepdog.daemon.cluster.features import Features
 from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sequencer import Sequencer
 from sheepdog.daemon.cluster.transfer import BARRIER, FETCH_STATE
 from sheepdog.daemon.interfaces import Backend, Gateway, Lifecycle, Objects, PeerCaller, Spawn
@@ -73,9 +73,8 @@ from sheepdog.daemon.schemes import Schemes
 from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.state import SheepState
 from sheepdog.management.api import Management
-from sheepdog.model.health import Member
+from sheepdog.model.health_details import Detail
 from sheepdog.model.ids import is_attribute, is_data
-from sheepdog.model.node import Node
 from sheepdog.model.schedule import Schedule
 from sheepdog.wire import commands
 from sheepdog.wire.extensions import (
@@ -118,10 +117,9 @@ class Control:
         hostname: str = "",
         witness: bool = False,
         repairs: Repairs | None = None,
-        health: HealthSources | None = None,
+        facts: Sequence[Source] = (),
         before_shutdown: Callable[[], Awaitable[None]] | None = None,
         contents: Callable[[], VolumeContents] = VolumeContents,
-        revoked: Callable[[str], None] = lambda host: None,
         staging: Staging | None = None,
         inventory: Inventory | None = None,
         modules: Hooks | None = None,
@@ -133,12 +131,12 @@ class Control:
         self.sequencer = Sequencer(state.me.id)
         self.membership = Membership(
             state, driver, backend, peers, self.sequencer, lifecycle, services, auto_vnodes=auto_vnodes,
-            witness=witness, coders=schemes.installed, objection=lambda joiner: removed.objection(joiner),
-            tell=lambda states: self.vdis.steps.make_known(states),
-            merge_unfinished=lambda entries: self.vdis.half_done.merge_unfinished(entries),
+            witness=witness, coders=schemes.installed,
         )  # fmt: skip
         self.barrier = Barrier(self.membership, peers, gateway, clock)
-        self.features = Features(state, self.membership, self.barrier, backend, self._ask_all, spawn)
+        self.health = Health(state, self.membership, backend, clock, version, services.transport, peers, [*facts])
+        ask_all = self.health.ask_all
+        self.features = Features(state, self.membership, self.barrier, backend, ask_all, spawn)
         self.settings = Settings(state, self.membership, self.barrier, backend, spawn, modules or {})
         self.codings = Codings(state, schemes, self.membership, self.settings, backend, spawn)
         VidRows(state, self.membership, self.settings)
@@ -154,7 +152,7 @@ class Control:
             self.vdis, ObjectSearch(commands.Objects, is_data, self.membership, backend, peers), spawn
         )
         programs = ProgramJobs(self.jobs, self.settings, clock)
-        self.attachments = VolumeAttachments(self.vdis, peers, gateway, revoked)
+        self.attachments = VolumeAttachments(self.vdis, peers, gateway, self.features)
         self.commands = Commands(
             self.vdis, self.codings, self.renames, unmapped, keys, self.attachments, programs.order,
             lambda command, handler: tenants.serve(command, handler),
@@ -177,13 +175,13 @@ class Control:
         self.space = Space(state, backend, objects, peers, clock, spawn)
         self.censuses = Censuses(state, self.membership, self.settings, backend, inventory, peers, services, spawn)
         self.commands.add(commands.Census, self.censuses.command)
-        surveyor = Surveyor(state, self.membership, self._ask_all, self.censuses, backend.executor)
+        surveyor = Surveyor(state, self.membership, ask_all, self.censuses, backend.executor)
         rows = HostRows(state, self.membership, self.settings, hostname, services.random, spawn)
-        removed: RemovedHosts = RemovedHosts(state, self.membership, self.settings, lifecycle, spawn)
+        removed = RemovedHosts(state, self.membership, self.settings, lifecycle, spawn)
         capacity = ClusterCapacity(state, self.membership, surveyor, self.volumes.list_vdis, backend.executor, spawn)
         maps = ClassMaps(state, self.membership, self.settings, backend, spawn)
         room = Room(state, surveyor, self.space.figures, self.headers, self.vdis.header, backend.executor, clock)
-        self.classes: DiskClasses = DiskClasses(self.vdis, maps, surveyor, backend, room)
+        self.classes: DiskClasses = DiskClasses(self.vdis, maps, surveyor, backend, room, self.features)
         add = self.commands.add
         add(commands.Capacity, capacity.serve)
         add(commands.Balance, capacity.serve)
@@ -197,24 +195,15 @@ class Control:
         quorum = Quorum(state, self.membership, driver, backend)
         add(commands.Quorum, quorum.describe)
         add(commands.RestoreQuorum, quorum.restore)
-        sources = replace(
-            health or HealthSources(),
-            freed=self.vdis.deletions.freed,
-            jobs=lambda: programs.told() + self.jobs.told(),
-            job_troubles=self.jobs.troubles,
-            removed=removed.names,
-            hostnames=rows.hostnames,
-            modules=lambda: self.modules.facts(),
-            classes=self.classes.facts,
-        )
-        self.health = Health(state, self.membership, backend, clock, version, services.transport, sources)
-        self.overview: ClusterOverview = ClusterOverview(
-            state, self.membership, peers, clock, self.health, self.headers, self.vdis, self.absence,
-            self.space, self.censuses,
+        self.overview = ClusterOverview(
+            state, self.membership, clock, self.health, rows, self.headers, self.vdis, self.absence, self.space,
+            self.censuses,
         )  # fmt: skip
         listing = Listing(self.vdis, self.headers, keys, contents)
         holdings, self.terms = Holdings(self.vdis, listing), Terms(self.vdis, listing, clock)
-        tenants: Tenants = Tenants(self.vdis, self.commands, self.attachments, listing, holdings, self.terms, clock)
+        tenants: Tenants = Tenants(
+            self.vdis, self.commands, self.attachments, listing, holdings, self.terms, self.features, clock
+        )
         creation = Creation(
             self.vdis, self.commands, self.header_writes, listing, holdings, self.terms, contents, services.random
         )
@@ -246,17 +235,29 @@ class Control:
             services=services, state=state, tables=self.settings, jobs=self.jobs, hosts=surveyor,
             catalog=NodeCatalog(self.vdis, listing, self.commands, self.volumes.list_vdis, self._orders),
             placement=NodePlacement(room, switch, self.classes, self.codings, contents),
-            member=NodeMember(self.membership, backend, rows, self._ask_all, clock),
-            _commands=self.commands, _sequencer=self.sequencer, _barrier=self.barrier, _spawn=spawn, _dog=run_dog,
+            member=NodeMember(self.membership, backend, rows, ask_all, clock),
+            _commands=self.commands, _sequencer=self.sequencer, _barrier=self.barrier, _features=self.features,
+            _spawn=spawn, _dog=run_dog,
         )  # fmt: skip
-        self.modules: Modules = Modules(modules or {}, context, self.settings, self.commands)
+        self.modules = Modules(modules or {}, context, self.settings, self.commands)
         self.disks = DiskOperations(backend)
         self.tracers = Tracers(dispatcher, clock)
         register_classic(dispatcher, self.vdis, self.locks, self.attributes, self.admin, self.info, self.disks)
         self._register(dispatcher)
 
-    async def _ask_all(self, nodes: Sequence[Node]) -> list[Member]:
-        return await self.overview.ask_all(nodes)  # which is made after those that need it
+        async def own_facts(details: Detail) -> Fields:
+            own = {
+                **self.classes.facts(),
+                "jobs": programs.told() + self.jobs.told(),
+                "job_troubles": self.jobs.troubles(),
+                "removed": removed.names(),
+                "freed": self.vdis.deletions.freed(),
+            }
+            if Detail.HOSTNAMES in details:
+                own["hostnames"] = rows.hostnames()
+            return await self.modules.facts() | own
+
+        self.health.sources.append(own_facts)
 
     def _orders(self, schedule: Schedule | None) -> Orders:
         """See ``Catalog.orders`` and ``Terms.scope_of``."""

@@ -1,11 +1,8 @@
 """One sheep, put together: its parts are made here and handed to the parts that need them.
 
-Parts that need each other form cycles. The part that is made first gets a lambda that reaches the other one later, and
-must not call it in its constructor. In these cycles, the later part assigns itself to the earlier one instead:
-
-* ``Membership.guard``, ``Membership.metadata`` and ``VdiSteps.opened``, which are objects with many methods;
-* ``SheepState.require`` and ``SheepState.other_name``, because the state is made before everything else;
-* ``PeerPool.hello``, ``Unsettled.spread``, and the hooks by which recovery, scrub and census watch ``Shards``.
+Parts that need each other form cycles. In most of them, the later part registers with the earlier one: as a listener,
+as ``Membership.guard`` or ``Membership.metadata``, or as a hook of ``Shards`` or ``Unsettled``. In the others, the
+earlier part gets a lambda that reaches the later one, and must not call it in its constructor.
 
 Everything nondeterministic is an argument, which is how a simulation runs many sheep in one process. The real one is
 started by ``process.py``.
@@ -16,7 +13,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import astuple, dataclass, field, replace
+from functools import partial
 
 import anyio
 from anyio.abc import TaskStatus
@@ -30,7 +28,7 @@ from sheepdog.contracts.traces import Told
 from sheepdog.contracts.transport import Listener
 from sheepdog.daemon.admin.access import Access
 from sheepdog.daemon.admin.directories import Directories
-from sheepdog.daemon.admin.health import HealthSources
+from sheepdog.daemon.admin.health import pack_loads
 from sheepdog.daemon.admin.measuring import Measuring
 from sheepdog.daemon.catalog.classic_map_writes import ClassicMaps
 from sheepdog.daemon.catalog.host_paths import NodePaths
@@ -54,6 +52,7 @@ from sheepdog.daemon.recovery.progress import ProgressReport
 from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.requests.client_access import Inodes
 from sheepdog.daemon.requests.dispatch import CLIENT_IO, Dispatcher
+from sheepdog.daemon.requests.fencing import hello_request
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.probes import Probes
 from sheepdog.daemon.requests.server import Server
@@ -84,6 +83,7 @@ from sheepdog.encryption.passphrases import Passphrases
 from sheepdog.errors import ShardCorrupt, SheepdogError, TransportError
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.health import LOOPBACK_NOTICE
+from sheepdog.model.health_details import Detail
 from sheepdog.model.node import Node, NodeId
 from sheepdog.plugins import Announcer
 from sheepdog.toolkit.access_file import LOOPBACK, AccessRecord
@@ -171,8 +171,9 @@ class Sheep:
         self.state.recovery_disabled = parts.notes.progress.disabled
         self.dispatcher = Dispatcher(self.state, self.batcher, self.spawn, clock.monotonic)
         self.peers = PeerPool(
-            services.transport, self.batcher, clock, self.spawn, self.state.object_bytes_max, lambda: self.state.ring
-        )
+            services.transport, self.batcher, clock, self.spawn, self.state.object_bytes_max, lambda: self.state.ring,
+            partial(hello_request, self.state),
+        )  # fmt: skip
         schemes = Schemes(parts.redundancies, self.state.codings, config.redundancy)
         self.placer = Placer(self.state, schemes, self.peers)
         shards: Shards | None = None
@@ -182,6 +183,7 @@ class Sheep:
                 durable=not config.nosync or config.journal is not None,
                 direct=config.directio,
                 device_failed=lambda error: self.backend.device_failed(error),
+                before_flush=parts.notes.flush, before_log=parts.notes.flush_but_marks,
             )  # fmt: skip
         self.recovery = Recovery(
             self.state, shards, self.placer, self.peers, services.executor, clock, self.batcher, self.spawn,
@@ -215,14 +217,6 @@ class Sheep:
             self.state, self.primary, shards, self.placer, self.peers, services.executor, self.batcher, self.dispatcher,
             self.recovery, path.striped,
         )  # fmt: skip
-        health = HealthSources(
-            loads=lambda: self.measuring.loads(),
-            volume_loads=lambda: self.measuring.volume_loads(),
-            waits=lambda: self.throttles.waits(),
-            directories=lambda: self.directories.facts(),
-            local_access=lambda: self.access.mode,
-            data_path=self._data_path,
-        )
         keys = VolumeKeys(parts.passphrases)
         inventory = None
         if shards is not None:
@@ -231,10 +225,10 @@ class Sheep:
             state=self.state, driver=parts.driver, backend=self.backend, peers=self.peers, objects=self.objects,
             gateway=self.gateway, dispatcher=self.dispatcher, lifecycle=self, services=services, spawn=self.spawn,
             auto_vnodes=config.vnodes is None, schemes=schemes, keys=keys, version=config.version, repairs=repairs,
-            health=health, before_shutdown=lambda: self.directories.generations.advance_all(),
+            facts=[self._facts], before_shutdown=lambda: self.directories.generations.advance_all(),
             contents=lambda: self._contents, inventory=inventory, hostname=config.hostname, witness=config.witness,
             staging=self.recovery.make_staging(schemes, lambda: self.objects, self.peers),
-            modules=parts.modules, run_dog=parts.run_dog, revoked=lambda host: self.host_paths.revoked(host),
+            modules=parts.modules, run_dog=parts.run_dog,
         )  # fmt: skip
         membership = self.control.membership
         probes = Probes(self.state, self.peers, self.dispatcher)
@@ -258,7 +252,7 @@ class Sheep:
             ),
         )  # fmt: skip
         self.spans = Spans(self.state, self.peers, clock, services.random, self.fences.incoming)
-        self.throttles: Throttles = Throttles(
+        self.throttles = Throttles(
             self.state, self.control.settings, clock, self.spawn, self.batcher, self._limits_changed
         )
         self.volumes = GatewayVolumes(
@@ -279,24 +273,23 @@ class Sheep:
         self.host_paths: NodePaths = NodePaths(
             self.control.vdis, self.control.attachments, self.traced_volumes, self.spawn
         )
+        self.control.attachments.on_revoked.append(self.host_paths.revoked)
         self.hypervolumes = GatewayHypervolumes(self.volumes, self.gateway, self.control.volumes)
         self.control.volumes.follow(self.volumes)
         remote = RemoteOpens(self.decrypted_volumes, self.volumes, self.spawn, self.batcher)
         self.dispatcher.path(OPEN_VOLUME, remote.serve)
         self.server.gone.append(remote.closed)
         self.progress = ProgressReport(self.recovery.status, self.state, parts.announcer)
-        self.measuring: Measuring = Measuring(
+        self.measuring = Measuring(
             self.state, self.control.membership, self.backend, self.stats, clock, self.spawn, config.version,
             self._queues, self.scrubber.status, self.control.settings, self.peers.latencies,
         )  # fmt: skip
-        self.directories: Directories = Directories(
+        self.directories = Directories(
             self.state, self.control.membership, self.backend, self.peers, self.control.censuses, clock,
             parts.identity, parts.notes, self.stats, config.resume_after_s,
         )  # fmt: skip
         self.dispatcher.task(START_REFUSED, self.directories.refusals.serve, force=True)
-        self.access: Access = Access(
-            self.state, self.control.settings, services, parts.driver, config, self, parts.access
-        )
+        self.access = Access(self.state, self.control.settings, services, parts.driver, config, self, parts.access)
         self.dispatcher.task(ACCESS, self.access.serve, force=True)
         self._epoch_told = 0
         self._listens = self._ready_told = False
@@ -343,11 +336,13 @@ class Sheep:
             "work": self.parts.work_waiting(),
         }
 
-    def _data_path(self) -> dict[str, object]:
+    async def _facts(self, details: Detail) -> dict[str, object]:
         """See ``Health.facts``."""
         scrub = self.scrubber.status()
         waits = (self.gateway.parked.longest_wait_s, self.peers.longest_wait_s(), self.volumes.longest_wait_s)
-        return {
+        facts: dict[str, object] = {
+            "local_access": self.access.mode,
+            "limited": {name: astuple(one) for name, one in self.throttles.waits().items() if one.delayed},
             "unreachable": [node.text for node in sorted(self.connectivity.unreachable)],
             "stuck_s": max(waits),
             "divergent": len(self.unsettled.oids) + scrub["repairing"],
@@ -356,6 +351,12 @@ class Sheep:
             "open_volumes": len({vid for vid, _ in self.volumes.hosts()}),
             **self.damage.facts(),
         }
+        facts |= await self.directories.facts()
+        if Detail.LOADS in details:
+            facts["loads"] = pack_loads(self.measuring.loads())
+        if Detail.VOLUME_LOADS in details:
+            facts["volume_loads"] = {name: pack_loads(loads) for name, loads in self.measuring.volume_loads().items()}
+        return facts
 
     def _state_changed(self) -> None:
         with self.batcher:  # as whatever comes from outside
@@ -436,7 +437,7 @@ class Sheep:
                 tasks.start_soon(self._rest)
                 tasks.start_soon(self.recovery.run)
                 tasks.start_soon(self.scrubber.run)
-                tasks.start_soon(self.control.membership.known.run)
+                tasks.start_soon(self.control.membership.known.run, self.control.vdis.steps.make_known)
                 tasks.start_soon(self.control.jobs.run)
                 tasks.start_soon(self.control.censuses.run)
                 tasks.start_soon(self.directories.run)

@@ -6,13 +6,12 @@ Everything here is the same on every member once the same events were processed,
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final
 
 from sheepdog.daemon.schemes import Coding
 from sheepdog.daemon.vdi_table import VdiTable
-from sheepdog.errors import ClusterUnavailable
 from sheepdog.model import anchors
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.features import Feature, FeatureSet
@@ -22,6 +21,7 @@ from sheepdog.model.overlays import OBJECT_SHIFT_MAX, volume_of
 from sheepdog.model.ring import Ring
 from sheepdog.model.stores import CLASSIC_STORES, PACKS_STORE
 from sheepdog.model.vdi_state import VdiState
+from sheepdog.toolkit.settings_view import View
 
 CLUSTER_ITSELF = "(the cluster)"  # in place of the host of a client, for work that changes no content
 OK: Final = ClusterStatus.OK
@@ -31,10 +31,6 @@ OK: Final = ClusterStatus.OK
 def always() -> bool:
     """While nobody says otherwise."""
     return True
-
-
-async def _no_features(feature: Feature) -> None:
-    raise ClusterUnavailable("this sheep is starting")
 
 
 class SheepState:
@@ -71,15 +67,13 @@ class SheepState:
         """The names of the volumes whose writes any sheep may have cached: their flushes go to all nodes."""
         self.writers: dict[bytes, frozenset[str]] = {}
         """The hosts to which each restricted volume is attached, by the volume's name. One object for good."""
-        self.other_name: Callable[[bytes], bytes] = bytes
-        """The name under which the settings of a volume are, if a rename has made it differ from the volume table."""
+        self.settings = View()
+        """The settings that are in force. Only ``metadata.settings`` changes them."""
         self.settings_complete = True
         """False after a total outage, until the members have merged their stored settings. Clients' changes wait."""
         self.conversion_postponed = False
         """An operator has cancelled the conversion to a thin cluster, so recovery leaves misplaced shards alone."""
         self.features = FeatureSet()
-        self.require: Callable[[Feature], Awaitable[None]] = _no_features
-        """Returns when the feature is on, or refuses with the way out; see ``cluster.features``."""
         self.disk_classes: Mapping[str, str] = {}
         """The class of each disk of this sheep that has one, by path. It is replaced as a whole."""
         self.store_shares: bool | None = None
@@ -121,7 +115,7 @@ class SheepState:
             return True
         hosts = writers.get(known.name)
         if hosts is None:
-            hosts = writers.get(self.other_name(known.name))
+            hosts = writers.get(self.settings.other_name(known.name))
         return hosts is None or (host or self._host) in hosts or not (self.settings_complete and self.serving)
 
     def sparse(self, oid: int, *, reserve: bool = False) -> bool:

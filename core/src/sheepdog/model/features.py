@@ -1,7 +1,7 @@
 """The features that a cluster may use only if all its members know them (docs/upgrade.md).
 
 A change needs a feature if a node of an older release would misread or ignore it in a way that endangers data. To add
-one, name it here and ``await state.require(feature)`` before the first use.
+one, name it here and ``await features.require(feature)`` before the first use.
 """
 
 from __future__ import annotations

@@ -6,9 +6,9 @@ import pytest
 
 from sheepdog.daemon.metadata import log
 from sheepdog.daemon.metadata.rows import Position, Rows
-from sheepdog.daemon.metadata.view import Setting
 from sheepdog.daemon.storage.state_logs import read_log, spoil_log, write_log
 from sheepdog.model.settings import ATTACHED, BACKED_UP, IDENTITY, LABELS, LIMIT, TASK, TRASHED, TRASHED_SETTING
+from sheepdog.toolkit.settings_view import Setting
 
 NAMES = (b"a", b"b", b"\xff#", b"@a")
 OF_A_VOLUME = (IDENTITY, LABELS, LIMIT)

@@ -81,7 +81,7 @@ class HostDrains(Kind):
             return
         survey, _ = await self.plan(nodes, away)
         zones = self._surveyor.redundancies(survey)[0].shards
-        await self._state.require(Feature.DRAIN)
+        await self._context.require(Feature.DRAIN)
         self._surveyor.check_unchanged(survey)
         started = [self._jobs.records.started(self.name, _work(node.id.text)) for node in nodes]
         await self._settings.change(
@@ -154,7 +154,7 @@ class HostDrains(Kind):
                 await self._settings.complete()
                 zones = self.zones(state.me.id)
                 if zones:
-                    await state.require(Feature.DRAIN)
+                    await self._context.require(Feature.DRAIN)
                 if zones != state.me.drain_zones and not self._settings.text(
                     subjects.REMOVED, state.me.id.text.encode()
                 ):

@@ -137,7 +137,7 @@ class Reshaping(Kind):
         former = intent.former if intent is not None else None if wanted in (None, now) else now
         if wanted is not None:
             self._checks.check(header, wanted, returns=wanted == former)
-            await self._state.require(Feature.RECODING)
+            await self._context.require(Feature.RECODING)
             await self._placement.bind(wanted.policy)
         if intent is None or intent.redundancy != wanted:
             changes = [] if intent is None else [self._ended(header.name, intent, Outcome(CANCELLED, why))]

@@ -86,7 +86,7 @@ class Trash(Kind):
         if seconds and self._state.flags & ClusterFlag.RECYCLE_VID:
             raise InvalidParameters("a cluster that was formatted with --recyclevid cannot have a trash")
         if seconds:
-            await self._state.require(Feature.TRASH)
+            await self._context.require(Feature.TRASH)
         await self._settings.change([Change(subjects.TRASH_RETENTION, b"", str(seconds) if seconds else None)])
         await self._context.barrier()
         return {}

@@ -56,9 +56,6 @@ class ClusterView(Protocol):
     def observe(self, changed: Callable[[], None], /) -> None:
         """``changed()`` is called after each change of the status, the epoch or the members."""
 
-    def require(self, feature: Feature, /) -> Awaitable[None]:
-        """The feature is on. Refuses with NO_SUPPORT during an upgrade."""
-
 
 class ModuleContext(Protocol):
     """What a module works with. Call ``table`` and the ``add_`` methods while the module is loaded."""
@@ -86,6 +83,9 @@ class ModuleContext(Protocol):
 
     def add_facts(self, facts: Callable[[], Awaitable[Answer]]) -> None:
         """Each health report of this node has the keys of ``await facts()``."""
+
+    async def require(self, feature: Feature, /) -> None:
+        """The feature is on. Refuses with NO_SUPPORT during an upgrade."""
 
     def lock(self) -> AbstractAsyncContextManager[HeldLock]:
         """The cluster-wide lock, which every operation on volumes and hosts takes. It is not reentrant."""

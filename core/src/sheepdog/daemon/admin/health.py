@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import astuple, dataclass, field
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import anyio
@@ -14,16 +16,28 @@ from sheepdog.contracts.services import Clock
 from sheepdog.contracts.store import DiskInfo
 from sheepdog.contracts.transport import Transport
 from sheepdog.daemon.cluster.membership import Membership
-from sheepdog.daemon.interfaces import Backend
+from sheepdog.daemon.interfaces import Backend, PeerCaller
+from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.volume_io.throttles import Waits
+from sheepdog.errors import SheepdogError
 from sheepdog.model.features import KNOWN
-from sheepdog.model.health_details import Detail
+from sheepdog.model.health import Member
+from sheepdog.model.health_details import REPORT_BYTES_MAX, Detail
+from sheepdog.model.node import Node
+from sheepdog.wire.extensions import HEALTH
 from sheepdog.wire.header import Request, Response
+from sheepdog.wire.opcodes import SHEEP_PROTO_VER
 from sheepdog.wire.results import Result
 
+logger = logging.getLogger(__name__)
 
-def _packed(loads: Mapping[str, Load]) -> dict[str, list[Any]]:
+ANSWER_S = 5.0  # a member that is silent for longer cannot serve either
+LOADS = Detail.LOADS.pack()
+
+Source = Callable[[Detail], Awaitable[dict[str, Any]]]  # Any: what CBOR carries
+
+
+def pack_loads(loads: Mapping[str, Load]) -> dict[str, list[Any]]:
     return {
         kind: [list(load.durations.counts), load.durations.seconds, load.bytes, load.failed]
         for kind, load in loads.items()
@@ -44,28 +58,12 @@ class _Look:
     error: Exception | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class HealthSources:
-    """What the other parts of a sheep contribute to its health report."""
-
-    loads: Callable[[], Mapping[str, Load]] = dict
-    volume_loads: Callable[[], Mapping[bytes, Mapping[str, Load]]] = dict
-    hostnames: Callable[[], dict[str, str]] = dict
-    freed: Callable[[], tuple[int, int]] = lambda: (0, 0)
-    waits: Callable[[], Mapping[bytes, Waits]] = dict
-    jobs: Callable[[], list[dict[str, Any]]] = list
-    job_troubles: Callable[[], Sequence[object]] = list
-    directories: Callable[[], Awaitable[dict[str, Any]]] | None = None  # see ``Directories.facts``
-    local_access: Callable[[], str] = str
-    data_path: Callable[[], dict[str, Any]] = dict
-    removed: Callable[[], list[str]] = list
-    modules: Callable[[], Awaitable[dict[str, Any]]] | None = None  # see ``Modules.facts``
-    classes: Callable[[], dict[str, Any]] = dict  # see ``DiskClasses.facts``
-
-
 @dataclass(eq=False, repr=False)
 class Health:
-    """Facts, as they are at this moment."""
+    """Reports the facts of this moment, and asks other nodes for theirs.
+
+    :param sources: add the facts of other parts. The first one that has a key decides its value.
+    """
 
     _state: SheepState
     _membership: Membership
@@ -73,7 +71,8 @@ class Health:
     _clock: Clock
     _version: str
     _transport: Transport
-    _sources: HealthSources
+    _peers: PeerCaller
+    sources: list[Source]
 
     def __post_init__(self) -> None:
         self._looking: _Look | None = None
@@ -97,9 +96,29 @@ class Health:
         look.error, look.disks = error, disks or ()
         look.ended.set()
 
-    def hostnames(self) -> dict[str, str]:
-        """By node, the name of its host, also for those that are down."""
-        return self._sources.hostnames()
+    async def ask_all(self, nodes: Sequence[Node]) -> list[Member]:
+        """What each of the nodes says about its health, in their order."""
+        found = await each({node.id: partial(self._ask, node) for node in nodes})
+        return [found[node.id] for node in nodes]
+
+    async def _ask(self, node: Node) -> Member:
+        name = node.id.text
+        asked = self._clock.time()
+        with anyio.move_on_after(ANSWER_S):
+            try:
+                if node.id == self._state.me.id:
+                    return Member(name, await self.facts(Detail.LOADS))
+                request = Request(HEALTH, proto=SHEEP_PROTO_VER, data_length=REPORT_BYTES_MAX, variant=LOADS)
+                response = await self._peers.call(node.id, request)
+                if response.result != Result.SUCCESS:
+                    return Member(name, {})
+                return Member.answered(name, cbor2.loads(response.body), asked, self._clock.time())
+            except SheepdogError as error:
+                logger.debug("node=%s did not report its health: %s", name, error)
+            except (ValueError, TypeError, KeyError) as error:
+                logger.info("node=%s sent an invalid health report: %r", name, error)
+                return Member(name, {})
+        return Member(name, None)
 
     async def serve(self, request: Request) -> Response:
         """HEALTH, in any status of the cluster."""
@@ -144,9 +163,6 @@ class Health:
             "admitted": self._membership.admitted,
             "excluded": state.excluded,
             "zone": state.me.zone,
-            "local_access": self._sources.local_access(),
-            **self._sources.data_path(),
-            **self._sources.classes(),
             "awaited": [node.text for node in self._membership.awaited()],
             "recovery": {
                 "active": recovery.in_recovery,
@@ -168,21 +184,9 @@ class Health:
             "failed": dict(backend.failed),
             "driver": await self._membership.driver_words(),
             "codings": {policy: coding.plugin for policy, coding in state.codings.items()},
-            "jobs": self._sources.jobs(),
-            "job_troubles": self._sources.job_troubles(),
-            "removed": self._sources.removed(),
-            "freed": self._sources.freed(),
-            "limited": {name: astuple(waits) for name, waits in self._sources.waits().items() if waits.delayed},
         }
         if proof is not None:
             facts["certificate"] = {"file": proof.certificate, "due": proof.due_s, "ends": proof.ends_s}
-        for source in (self._sources.directories, self._sources.modules):
-            if source is not None:
-                facts = await source() | facts
-        if Detail.LOADS in details:
-            facts["loads"] = _packed(self._sources.loads())
-        if Detail.VOLUME_LOADS in details:
-            facts["volume_loads"] = {name: _packed(loads) for name, loads in self._sources.volume_loads().items()}
-        if Detail.HOSTNAMES in details:
-            facts["hostnames"] = self.hostnames()
+        for source in self.sources:
+            facts = await source(details) | facts
         return facts

@@ -7,15 +7,12 @@ changed, and else after ten times as long as it took.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from itertools import pairwise
 from typing import Any
 
 import anyio
-import cbor2
 
 from sheepdog.contracts.measurements import DiskUse, RecoveryProgress
 from sheepdog.contracts.overview import (
@@ -30,14 +27,13 @@ from sheepdog.contracts.overview import (
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.admin.headers import VolumeHeaders
 from sheepdog.daemon.admin.health import Health, unpack_load
+from sheepdog.daemon.admin.hosts.records import HostRows
 from sheepdog.daemon.admin.measuring import zones_needed
 from sheepdog.daemon.admin.space import Space
 from sheepdog.daemon.catalog.unavailable_volumes import Absence
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.census.service import Censuses
 from sheepdog.daemon.cluster.membership import Membership
-from sheepdog.daemon.interfaces import PeerCaller
-from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
 from sheepdog.model.attachments import Attachments
@@ -55,25 +51,17 @@ from sheepdog.model.health import (
     worth_asking,
     worth_counting,
 )
-from sheepdog.model.health_details import REPORT_BYTES_MAX, Detail
 from sheepdog.model.host_names import HostNames
 from sheepdog.model.jobs import OF_A_NODE
 from sheepdog.model.node import Node
 from sheepdog.model.policy import redundancy_text
 from sheepdog.model.settings import ATTACHED
 from sheepdog.toolkit.volume_info import encode_name
-from sheepdog.wire.extensions import HEALTH
-from sheepdog.wire.header import Request
-from sheepdog.wire.opcodes import SHEEP_PROTO_VER
 from sheepdog.wire.results import Result
 
-logger = logging.getLogger(__name__)
-
 FRESH_S = 1.0  # an answer can be given again for so long
-ANSWER_S = 5.0  # a member that is silent for longer cannot serve either
 VOLUMES_S_MIN = 10.0  # between two looks at all volumes
 REST = 10  # times as long as such a look took
-LOADS = Detail.LOADS.pack()
 EPOCHS_MAX = 256  # that are searched for who is gone
 
 
@@ -92,9 +80,9 @@ class ClusterOverview(Overview):
 
     _state: SheepState
     _membership: Membership
-    _peers: PeerCaller
     _clock: Clock
     _health: Health
+    _rows: HostRows
     _headers: VolumeHeaders
     _vdis: Vdis
     _absence: Absence
@@ -129,15 +117,14 @@ class ClusterOverview(Overview):
         async with self._listing:
             if self._ended <= earlier:
                 self._begun += 1
-                number, self._jobs = self._begun, all_jobs(await self.ask_all(self._nodes()))
+                number, self._jobs = self._begun, all_jobs(await self._health.ask_all(self._nodes()))
                 self._ended = number
             return self._jobs
 
     async def answers(self, name: str) -> bool:
         """Whether the node at ``address:port`` is a member and reports its health."""
-        return any(
-            member.health for member in await self.ask_all([one for one in self._nodes() if one.id.text == name])
-        )
+        members = await self._health.ask_all([one for one in self._nodes() if one.id.text == name])
+        return any(member.health for member in members)
 
     async def history(self, count: int) -> Sequence[EpochState]:
         newest = self._state.epoch
@@ -165,9 +152,9 @@ class ClusterOverview(Overview):
     async def _look(self) -> ClusterState:
         state, epoch = self._state, self._state.epoch  # the answers may be older than a later epoch
         nodes = self._nodes()
-        members = await self.ask_all(nodes)
+        members = await self._health.ask_all(nodes)
         more = worth_asking(members)
-        others = await self.ask_all([node for node in self._membership.epoch_nodes if node.id.text in more])
+        others = await self._health.ask_all([node for node in self._membership.epoch_nodes if node.id.text in more])
         facts = Facts(members=[*members, *serving(others)])
         if state.serving:
             facts.zones = len({node.zone for node in state.ring.storage})
@@ -179,7 +166,7 @@ class ClusterOverview(Overview):
         problems = judge(facts)
         freed = [member.health.get("freed", (0, 0)) for member in members if member.health]
         awaited = [node.text for node in self._membership.awaited()] if self._membership.admitted else []
-        names = HostNames(self._health.hostnames(), [node.id.text for node in nodes])
+        names = HostNames(self._rows.hostnames(), [node.id.text for node in nodes])
         absent = missed(facts) or [(name, 0) for name in awaited]
         return ClusterState(
             time=self._clock.time(),
@@ -199,30 +186,6 @@ class ClusterOverview(Overview):
             absent=tuple(AbsentNode(name, since, names.node(name)) for name, since in absent),
             census=facts.census or Census(reason="a member does not answer, or this node does not serve"),
         )
-
-    async def ask_all(self, nodes: Sequence[Node]) -> list[Member]:
-        """What each of the nodes says about its health, in their order."""
-        found = await each({node.id: partial(self._ask, node) for node in nodes})
-        return [found[node.id] for node in nodes]
-
-    async def _ask(self, node: Node) -> Member:
-        name = node.id.text
-        asked = self._clock.time()
-        with anyio.move_on_after(ANSWER_S):
-            try:
-                if node.id == self._state.me.id:
-                    return Member(name, await self._health.facts(Detail.LOADS))
-                request = Request(HEALTH, proto=SHEEP_PROTO_VER, data_length=REPORT_BYTES_MAX, variant=LOADS)
-                response = await self._peers.call(node.id, request)
-                if response.result != Result.SUCCESS:
-                    return Member(name, {})
-                return Member.answered(name, cbor2.loads(response.body), asked, self._clock.time())
-            except SheepdogError as error:
-                logger.debug("node=%s did not report its health: %s", name, error)
-            except (ValueError, TypeError, KeyError) as error:
-                logger.info("node=%s sent an invalid health report: %r", name, error)
-                return Member(name, {})
-        return Member(name, None)
 
     def _speed(self, members: Sequence[Member]) -> float:
         """Objects per second that were recovered since the last look; 0 if that is not known."""

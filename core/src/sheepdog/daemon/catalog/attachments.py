@@ -27,6 +27,7 @@ import cbor2
 from sheepdog.daemon.catalog.deletions import to_delete
 from sheepdog.daemon.catalog.portals import Portals
 from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.cluster.features import Features
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.transfer import RETRY_S, WAIT_S
 from sheepdog.daemon.interfaces import Gateway, PeerCaller
@@ -36,7 +37,7 @@ from sheepdog.model.attachments import Attachments, canonical_host, is_loopback
 from sheepdog.model.features import Feature
 from sheepdog.model.node import NodeId
 from sheepdog.model.nvme import HostSecrets, checked_nqn, is_nqn
-from sheepdog.model.settings import ATTACHED, HOST_SECRETS, IDENTITY, RENAMING, Change
+from sheepdog.model.settings import ATTACHED, HOST_SECRETS, IDENTITY, Change
 from sheepdog.model.stable_ids import stable_id
 from sheepdog.model.vdi_lookup import LookupResult
 from sheepdog.toolkit.refusals import expect_vid
@@ -61,15 +62,16 @@ PAGE_BYTES_MAX = 64 * 1024  # of one answer to ``hosts``
 class VolumeAttachments:
     """Serves the management commands for attachments, and keeps ``writers`` of the sheep's state."""
 
-    def __init__(self, vdis: Vdis, peers: PeerCaller, gateway: Gateway, revoked: Callable[[str], None]) -> None:
-        """:param revoked: is called with a host that has lost an attachment, if only for the moment of a rename."""
+    def __init__(self, vdis: Vdis, peers: PeerCaller, gateway: Gateway, features: Features) -> None:
         self._vdis = vdis
         self._state = vdis.state
         self._settings = vdis.settings
         self._membership = vdis.membership
         self._peers = peers
         self._gateway = gateway
-        self._revoked = revoked
+        self._features = features
+        self.on_revoked: list[Callable[[str], None]] = []
+        """Each is called with a host that has lost an attachment, if only for the moment of a rename."""
         self.portals = Portals(self._state, self._membership, self._ask_portals)
         self.volumes_by_host: dict[str, set[bytes]] = {}
         """The names of the volumes that are attached to each host."""
@@ -77,7 +79,6 @@ class VolumeAttachments:
         """For each of these hosts, a number that changes with its volumes."""
         self._revisions = itertools.count(1)
         self._settings.follow(ATTACHED, self._changed)
-        self._state.other_name = self._other_name
 
     def of(self, name: bytes) -> Attachments | None:
         """The attachments of a volume; ``None`` if it is unrestricted."""
@@ -99,6 +100,10 @@ class VolumeAttachments:
                 self.revisions[host] = next(self._revisions)
                 self._revoked(host)
 
+    def _revoked(self, host: str) -> None:
+        for listener in self.on_revoked:
+            listener(host)
+
     def _toggle(self, host: str, name: bytes) -> None:
         names = self.volumes_by_host.setdefault(host, set())
         names ^= {name}
@@ -106,20 +111,13 @@ class VolumeAttachments:
         if not names:
             del self.volumes_by_host[host], self.revisions[host]
 
-    def _other_name(self, name: bytes) -> bytes:
-        """After a total outage, the volume table can be ahead of an interrupted rename, or behind a missed one."""
-        for former, setting in self._settings.of(RENAMING).items():
-            if setting.text == decode_name(name):
-                return former
-        return self._settings.present_name(name)
-
     # ---- management commands
 
     async def attach(self, command: commands.Attach, review: Review | None = None) -> Fields:
         host, shared = self._host(command.host), command.shared
         if is_loopback(host) and all(node.id.host != host for node in self._state.members):
             raise InvalidParameters(f"{host} is a loopback address; give the address that 'dog node list' shows")
-        await self._state.require(Feature.ATTACHMENTS)
+        await self._features.require(Feature.ATTACHMENTS)
         return await self._change(command, lambda now: (now or Attachments()).with_host(host, shared=shared), review)
 
     async def detach(self, command: commands.Detach, review: Review | None = None) -> Fields:
@@ -186,7 +184,7 @@ class VolumeAttachments:
     async def set_secrets(self, command: commands.HostSecrets) -> Fields:
         host, given = checked_nqn(command.host), command.secrets
         text = HostSecrets.parse(given).pack() if given else None
-        await self._state.require(Feature.ATTACHMENTS)
+        await self._features.require(Feature.ATTACHMENTS)
         await self._settings.complete()
         await self._settings.change([Change(HOST_SECRETS, host.encode(), text)])
         await self.fence(0)  # every member has the secrets on return

@@ -53,6 +53,7 @@ class PendingChildren:
         self._groups: dict[int, tuple[int, ...]] = {}  # child -> all that are made together with it
         membership.extra("half_done", self._export, self._restore)
         membership.extra("groups", lambda: [list(group) for group in set(self._groups.values())], self._restore_groups)
+        membership.on_unfinished.append(self.merge_unfinished)
         membership.on_left(self._member_left)
 
     @property

@@ -17,11 +17,11 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.known_volumes import kept
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.metadata.settings import Settings
-from sheepdog.daemon.metadata.view import Edit
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ProtocolError
 from sheepdog.model.settings import VID
 from sheepdog.model.vdi_state import VdiState
+from sheepdog.toolkit.settings_view import Edit
 
 logger = logging.getLogger(__name__)
 

@@ -39,7 +39,7 @@ AskAll = Callable[[Sequence[Node]], Awaitable[list[Member]]]
 
 @dataclass(eq=False, repr=False)
 class Features:
-    """Serves ``versions`` and ``finish-upgrade``, and ``SheepState.require``."""
+    """Serves ``versions`` and ``finish-upgrade``, and switches a feature on for its first use."""
 
     _state: SheepState
     _membership: Membership
@@ -51,7 +51,6 @@ class Features:
     def __post_init__(self) -> None:
         self._saving = anyio.Lock()
         self._saved = (0, FeatureSet())
-        self._state.require = self.require
         self._state.observe(self._changed)
         self._membership.loaders.append(self._load)
         self._membership.extra("features", lambda: self._state.features.pack(), self._restore)

@@ -32,6 +32,8 @@ logger = logging.getLogger(__name__)
 SAVE_S = 1.0  # between looks whether something has changed
 SPARE_RECORDS = 1000  # superseded ones that are not worth writing the file anew
 
+Tell = Callable[[Sequence[VdiState]], Awaitable[None]]
+
 
 def pack(ctime: int, states: Iterable[VdiState], forgotten: Iterable[int] = ()) -> bytes:
     """One piece: volumes of the cluster ``ctime`` as they are now, and numbers that are free again."""
@@ -71,13 +73,11 @@ class KnownVolumes:
     """Keeps the file of one node.
 
     :param _admitted: whether this sheep is a member, and has the state of the others.
-    :param _tell: makes these volumes known to the cluster.
     """
 
     _state: SheepState
     _backend: Backend
     _admitted: Callable[[], bool]
-    _tell: Callable[[Sequence[VdiState]], Awaitable[None]]
 
     def __post_init__(self) -> None:
         self._remembered: dict[int, VdiState] = {}  # by an earlier process, not brought in yet
@@ -100,13 +100,16 @@ class KnownVolumes:
         found, self._remembered = self._remembered, {}
         return list(found.values())
 
-    async def run(self) -> None:
-        """Keeps the file up to date until cancelled."""
+    async def run(self, tell: Tell) -> None:
+        """Keeps the file up to date until cancelled.
+
+        :param tell: makes volumes known to the cluster.
+        """
         while True:
             await anyio.sleep(SAVE_S)
             if self._admitted() and self._state.ctime and (self._remembered or (self._in_use and self._news())):
                 try:
-                    await self._tell_unknown()
+                    await self._tell_unknown(tell)
                 except SheepdogError as error:
                     logger.info("the cluster has not yet learned all volumes that this sheep knows: %s", error)
                 await self.save()
@@ -120,12 +123,12 @@ class KnownVolumes:
         table = self._state.vdis
         return bool(table.touched) or table is not self._table or self._ctime != self._state.ctime
 
-    async def _tell_unknown(self) -> None:
+    async def _tell_unknown(self, tell: Tell) -> None:
         if self._remembered and self._remembered_of == self._state.ctime:
             in_use = self._state.vdis.in_use
             unknown = [state for vid, state in sorted(self._remembered.items()) if vid not in in_use]
             if unknown:
-                await self._tell(unknown)
+                await tell(unknown)
         self._remembered = {}
 
     async def save(self) -> None:

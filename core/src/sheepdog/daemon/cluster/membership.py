@@ -14,7 +14,7 @@ the cluster from its own disks.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -75,17 +75,11 @@ class Membership(SessionKeeper):
         auto_vnodes: bool,
         witness: bool,
         coders: tuple[Coding, ...],
-        objection: Callable[[Member], str | None],
-        tell: Callable[[Sequence[VdiState]], Awaitable[None]],
-        merge_unfinished: Callable[[tuple[Any, ...]], None],
     ) -> None:
         """
         :param auto_vnodes: this sheep was started without ``-V``.
         :param witness: this gateway is one.
         :param coders: the redundancy plugins that this sheep has.
-        :param objection: gives a further reason to refuse a joiner.
-        :param tell: as in ``KnownVolumes``.
-        :param merge_unfinished: is told the half-done volumes that a joiner knows.
         """
         super().__init__(state, driver)
         self.log = EpochLog(state, backend, peers)
@@ -93,7 +87,7 @@ class Membership(SessionKeeper):
         self.auto_vnodes = auto_vnodes
         self.gateway = state.me.gateway
         self.witness = witness
-        self._objection = objection
+        self.objections: list[Callable[[Member], str | None]] = []  # give further reasons to refuse a joiner
         self.epoch_nodes: tuple[Node, ...] = ()  # members of state.epoch as logged
         self.classes = NO_CLASSES  # of state.epoch
         self.frozen = FrozenStates()
@@ -103,9 +97,9 @@ class Membership(SessionKeeper):
         self._speaks = messages.PLAIN if proof is None else messages.TLS | (0 if proof.needed else messages.PLAIN)
         self.guard = DirectoryGuard()
         self.metadata = MetadataKeeper()
-        self.known = KnownVolumes(state, backend, lambda: self.admitted, tell)
+        self.known = KnownVolumes(state, backend, lambda: self.admitted)
         self.loaders = [self.known.load]  # read more of the base directory, once the cluster is known
-        self._merge_unfinished = merge_unfinished
+        self.on_unfinished: list[Callable[[tuple[Any, ...]], None]] = []  # told the half-done volumes of a joiner
         self._backend = backend
         self._peers = peers
         self._lifecycle = lifecycle
@@ -375,7 +369,9 @@ class Membership(SessionKeeper):
             return
         node, nonce = joiner.node.id, joiner.greeting.nonce
         self._deciding = (node, nonce)
-        reason = refusal(self.state, self._members, joiner) or self._objection(joiner)
+        reason = refusal(self.state, self._members, joiner)
+        for objection in self.objections:
+            reason = reason or objection(joiner)
         doubts = self._speaks & messages.TLS or self.guard.is_suspect(joiner)
         if reason is None and doubts and node != self.state.me.id and self._tasks is not None:
             self._tasks.start_soon(self._look_at, joiner)
@@ -467,7 +463,8 @@ class Membership(SessionKeeper):
             # With recycling, volumes that only an outsider knows may be ones that were reclaimed in its absence.
             # A running cluster knows every switch of redundancy that counts. Any other one never took effect.
             state.vdis.merge(member.inventory, revisions=state.status is not ClusterStatus.OK)
-            self._merge_unfinished(greeting.unfinished)
+            for merge in self.on_unfinished:
+                merge(greeting.unfinished)
         if greeting.ctime == state.ctime:
             if greeting.flags & ClusterFlag.THIN:
                 await self.log.become_thin()  # a crash may have ended the others before they noted the conversion

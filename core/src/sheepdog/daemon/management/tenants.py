@@ -23,6 +23,7 @@ from sheepdog.daemon.catalog.conditional_commands import expectations
 from sheepdog.daemon.catalog.deletions import to_delete
 from sheepdog.daemon.catalog.interface import ListedVdi
 from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.cluster.features import Features
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sequencer import ClusterLock, guarded
 from sheepdog.daemon.management.holdings import Holdings
@@ -89,6 +90,7 @@ class Tenants:
     _listing: Listing
     _holdings: Holdings
     _terms: Terms
+    _features: Features
     _clock: Clock
 
     def __post_init__(self) -> None:
@@ -164,7 +166,7 @@ class Tenants:
             if new is not None and caller is not None and caller.expires and not new.is_expired(caller.expires):
                 raise NotPermitted("a token that expires cannot create one that is valid for longer")
             if new is not None and has_terms(new):
-                await self._vdis.state.require(Feature.TENANTS)
+                await self._features.require(Feature.TENANTS)
 
     # ---- commands of their own
 
@@ -316,7 +318,7 @@ class Tenants:
         changes = requested_changes(command.changes)
         if any(one.subject != SCHEDULE and (one.subject != SCHEDULE + RUN or one.text is not None) for one in changes):
             raise NotPermitted(WHOLE_CLUSTER)
-        await self._vdis.state.require(Feature.TENANTS)
+        await self._features.require(Feature.TENANTS)
         async with self._vdis.sequencer.exclusive() as lock:
             stored = []
             for change in changes:

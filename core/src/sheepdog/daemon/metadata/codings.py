@@ -18,13 +18,13 @@ from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend, Spawn
 from sheepdog.daemon.metadata.settings import Settings
-from sheepdog.daemon.metadata.view import Edit
 from sheepdog.daemon.schemes import Coding, Schemes, codings_of_rows, pack_codings, pack_record, unpack_codings
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ConfigError, InvalidParameters, SheepdogError
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.node import NodeId
 from sheepdog.model.settings import CODING
+from sheepdog.toolkit.settings_view import Edit
 
 logger = logging.getLogger(__name__)
 

@@ -19,7 +19,6 @@ from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend, Spawn
 from sheepdog.daemon.metadata.changes import as_list
-from sheepdog.daemon.metadata.view import Edit, Key, Setting, View
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ProtocolError, SheepdogError
 from sheepdog.model.clusterinfo import ClusterStatus
@@ -27,6 +26,7 @@ from sheepdog.model.features import Feature
 from sheepdog.model.node import NodeId
 from sheepdog.model.settings import OF_VOLUMES, SINCE_1_2, TRASHED_SETTING, batches_by
 from sheepdog.model.trash import setting_key
+from sheepdog.toolkit.settings_view import Edit, Key, Setting, View
 
 logger = logging.getLogger(__name__)
 

@@ -20,12 +20,12 @@ from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend, Spawn
 from sheepdog.daemon.metadata.log import Log
 from sheepdog.daemon.metadata.rows import Position, Row, Rows, unpack_position, unpack_rows
-from sheepdog.daemon.metadata.view import Edit, Key, Setting, View
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ProtocolError, SheepdogError
 from sheepdog.model.features import Feature
 from sheepdog.model.node import NodeId
 from sheepdog.model.settings import OF_VOLUMES, batches_by
+from sheepdog.toolkit.settings_view import Edit, Key, Setting, View
 
 logger = logging.getLogger(__name__)
 

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple, TypeAlias
 
-from sheepdog.daemon.metadata.view import Key, Setting
 from sheepdog.errors import ProtocolError
 from sheepdog.model.settings import IDENTITY, OF_VOLUMES, TRASHED, TRASHED_SETTING
+from sheepdog.toolkit.settings_view import Key, Setting
 
 NAME = ".name"  # the table that gives each id its name, in hexadecimal
 BY_ID, BY_NAME = b"#", b"@"  # begin the key of a volume's rows

@@ -25,7 +25,6 @@ from sheepdog.daemon.metadata.changes import unpack_changes
 from sheepdog.daemon.metadata.merged import MergedSettings
 from sheepdog.daemon.metadata.ordered import OrderedSettings
 from sheepdog.daemon.metadata.rows import Position, Rows
-from sheepdog.daemon.metadata.view import Edit, Setting, View, size_of
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.errors import ClusterUnavailable, InvalidParameters, PayloadTooLarge, RequestError, SheepdogError
 from sheepdog.model.features import Feature, FeatureSet
@@ -42,7 +41,8 @@ from sheepdog.model.settings import (
     Change,
     batches,
 )
-from sheepdog.toolkit.volume_info import decode_name, encode_name
+from sheepdog.toolkit.settings_view import Edit, Setting, size_of
+from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -84,7 +84,7 @@ class Settings(MetadataKeeper):
         self._sequencer = membership.sequencer
         self._barrier = barrier
         self._spawn = spawn
-        self._view = View()
+        self._view = state.settings
         self.recorded: list[Recorded] = []
         self._ordered = OrderedSettings(state, membership, self._view, backend, spawn)
         self._merged = MergedSettings(state, membership, self._view, backend, spawn)
@@ -92,6 +92,7 @@ class Settings(MetadataKeeper):
         """All settings of a subject, by name."""
         self.text: Callable[[str, bytes], str | None] = self._view.text
         """The text of the setting with that subject and name."""
+        self.present_name = self._view.present_name
         self._modules = modules
         membership.metadata = self
         membership.loaders.append(self._load)
@@ -124,11 +125,6 @@ class Settings(MetadataKeeper):
     def labelled(self, key: str, value: str) -> Sequence[bytes]:
         """The sorted names that have the label, or with an empty value its key. Do not await while using them."""
         return self._view.labelled.get((key, value), ())
-
-    def present_name(self, name: bytes) -> bytes:
-        """What the volume is called that had the name last; the name itself if one has it now, or never had."""
-        text = self.text(FORMER, name)
-        return name if text is None else encode_name(text)
 
     def trashed_text(self, identity: str, subject: str) -> str | None:
         """A setting of the volume in the trash that has this id."""

@@ -20,6 +20,7 @@ from sheepdog.contracts.modules.volumes import Catalog, Placement
 from sheepdog.contracts.services import Services
 from sheepdog.daemon.catalog.commands import Commands
 from sheepdog.daemon.cluster.barrier import Barrier
+from sheepdog.daemon.cluster.features import Features
 from sheepdog.daemon.cluster.sequencer import ClusterLock, Sequencer
 from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.jobs.runner import logging_errors
@@ -52,6 +53,7 @@ class Context:
     _commands: Commands
     _sequencer: Sequencer
     _barrier: Barrier
+    _features: Features
     _spawn: Spawn
     _dog: RunDog | None
     name: str = ""
@@ -60,6 +62,7 @@ class Context:
 
     def __post_init__(self) -> None:
         self.lock = self._sequencer.exclusive
+        self.require = self._features.require
 
     def table(self, name: str, kind: type[T]) -> Table[T]:
         return Table(self.tables, PREFIX + self.name, kind, lambda _: self.jobs.wake(), f"{name}/")

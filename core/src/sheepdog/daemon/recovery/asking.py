@@ -76,7 +76,9 @@ class Asker:
         reader: VersionReader | None,
         standing: Standing,
         pace: Pace,
+        corrupt: Callable[[ShardCorrupt], None],
     ) -> None:
+        """:param corrupt: is told of corrupt local shards."""
         self._state = state
         self._peers = peers
         self._executor = executor
@@ -84,7 +86,7 @@ class Asker:
         self._standing = standing
         self._pace = pace
         self._spare: list[bytearray] = []  # for pieces: new memory is slower than what was used before
-        self.corrupt: Callable[[ShardCorrupt], None] = _ignore  # told of corrupt shards of our own
+        self.corrupt = corrupt
 
     def _lossy(self) -> int:
         """Up to this epoch the local store may lack what it once had."""
@@ -517,10 +519,6 @@ def _joined(
 def _write_pieces(incoming: Incoming, pieces: Sequence[tuple[int, Buffer]]) -> None:
     for offset, data in pieces:
         incoming.write(data, offset_bytes=offset)
-
-
-def _ignore(_: ShardCorrupt) -> None:
-    """Nobody wants to know."""
 
 
 def _gone(error: Exception | None, _: object) -> None:

@@ -59,7 +59,9 @@ class Missing:
         batcher: Batcher,
         spawn: Callable[..., None],
         pace: Pace,
+        all_tried: Callable[[], None],
     ) -> None:
+        """:param all_tried: is called when nothing is left to be recovered."""
         self._standing = standing
         self._keep = keep
         self._wanted = wanted
@@ -80,8 +82,7 @@ class Missing:
         """Looked for in vain, though they should exist."""
         self.no_room: dict[ShardKey, None] = {}
         """Found no space here when they were tried last."""
-        self.all_tried: Callable[[], None] = _ignore
-        """Called when nothing is left to be recovered."""
+        self._all_tried = all_tried
         self._fetching: dict[ShardKey, list[Fetched]] = {}
 
     def has_no_room(self, key: ShardKey) -> bool:
@@ -141,7 +142,7 @@ class Missing:
             self.todo.pop(key, None)
             self.no_room.pop(key, None)
         if not self.todo:
-            self.all_tried()
+            self._all_tried()
 
     def mend(self, oid: int, done: Fetched) -> None:
         """All shards of the object are where they belong, which its primary sees to."""
@@ -176,7 +177,7 @@ class Missing:
                         self.in_vain[key] = None
                     self.todo.pop(key, None)
                     if not self.todo:
-                        self.all_tried()
+                        self._all_tried()
                 for done in self._fetching.pop(key, ()):
                     done(result)
                 if not self._fetching:
@@ -277,7 +278,3 @@ class Missing:
                 return False
             return not await self._keep.revive(key, newest)
         return False
-
-
-def _ignore() -> None:
-    """Nobody wants to know."""

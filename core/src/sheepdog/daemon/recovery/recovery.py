@@ -59,7 +59,7 @@ from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.errors import RequestError, SheepdogError, StoreDeviceError
+from sheepdog.errors import RequestError, ShardCorrupt, SheepdogError, StoreDeviceError
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import vid_of
 from sheepdog.model.moves import moves
@@ -129,15 +129,14 @@ class Recovery:
         self._allowance, rate = Allowance(clock, answered, self.whole), Allowances(state, clock, ask, spawn).lowest
         self.pace = Pace(clock, lambda: requests() - answers.served, PIECES_SPARE + self._parallel // 2, rate)
         self.throttle, self.set_throttle, self.hurried = self.pace.throttle, self.pace.set_throttle, self.pace.hurried
-        self.finder = Finder(state, peers, executor, reader, standing, self.pace, ring_of)
+        self.finder = Finder(state, peers, executor, reader, standing, self.pace, self._corrupt, ring_of)
         self._crowding = Crowding(state, standing, placer, self._keep, self._index, executor, clock)
         self._wanted = wanted = Wanted(state, standing, batcher, gateway)
         self.missing = missing = Missing(
             standing, self._keep, wanted, self.finder, self._index, state, placer, peers, executor, batcher, spawn,
-            self.pace,
+            self.pace, lambda: self._wake.set(),
         )  # fmt: skip
         self._wake = anyio.Event()
-        missing.all_tried = lambda: self._wake.set()
         self.fetch, self.fetched, self.has_no_room = missing.fetch, missing.fetched, missing.has_no_room
         self.look, self.patch = missing.look, self._keep.patch
         self.mend, self.must_mend = missing.mend, standing.must_mend
@@ -154,7 +153,6 @@ class Recovery:
             self._record = ChangeRecord(state, shards, standing.unsettled)
             if ask is not None:
                 self.batches = Batches(state, shards, placer, standing, self._index, self.pace, executor, batcher, ask)
-            self.finder.corrupt = lambda error: shards.corrupt(error)
             self._purger = Purger(state, placer, executor, self._index, self.finder, standing, wanted, self.batches)
             self._aside = Aside(state, shards, placer, executor, self._index, self.finder.ring, self._keep.in_lanes)
             self.mender = Mender(
@@ -166,7 +164,6 @@ class Recovery:
             )
             shards.removed = self._shard_removed
             shards.created = self._shard_created
-            shards.before_flush, shards.before_log = standing.notes.flush, standing.notes.flush_but_marks
         self._passes = Passes(missing, self.batches, self._aside, self._crowding, self.pace, self._parallel)
         self._returning = Returning(state, standing, self._aside, self._keep, self.finder.ring, ask)
         self.retire_all, self.retire_outdated = self._returning.retire_all, self._returning.retire_outdated
@@ -207,6 +204,10 @@ class Recovery:
     def _store(self) -> LocalStore:
         assert self._shards is not None, "only a sheep with a store holds objects"
         return self._shards.store
+
+    def _corrupt(self, error: ShardCorrupt) -> None:
+        if self._shards is not None:
+            self._shards.corrupt(error)
 
     # ---- for the control plane
 

@@ -52,6 +52,12 @@ _NODE = Struct("<16sHxxI")  # who speaks; number of the fence
 Done: TypeAlias = Callable[[int], None]
 
 
+def hello_request(state: SheepState) -> bytes:
+    """The request by which this sheep names itself on a new connection."""
+    me = state.me.id
+    return Request(HELLO, proto=SHEEP_PROTO_VER, variant=_NODE.pack(me.address, me.port, 0)).pack()
+
+
 class Fences:
     """The fences of one sheep: those it asks for as a gateway, and those it makes as a primary."""
 
@@ -59,7 +65,6 @@ class Fences:
         self._state = state
         self._peers = peers
         self._clock = clock
-        peers.hello = self._hello_request
         self._waiting: dict[tuple[Client, NodeId], list[Done]] = {}  # changes that wait for a fence
         self.incoming: dict[ClientConnection, NodeId] = {}
         """The connections of other sheep, and who made them."""
@@ -100,10 +105,6 @@ class Fences:
             done(result)
 
     # ---- who is connected
-
-    def _hello_request(self) -> bytes:
-        me = self._state.me.id
-        return Request(HELLO, proto=SHEEP_PROTO_VER, variant=_NODE.pack(me.address, me.port, 0)).pack()
 
     def _hello(self, connection: ClientConnection, request: Request) -> None:
         address, port, _ = _NODE.unpack_from(request.variant or b"")

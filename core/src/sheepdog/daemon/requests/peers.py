@@ -337,10 +337,12 @@ class PeerPool:
         spawn: Callable[..., None],
         object_bytes_max: Callable[[], int] | None = None,
         ring: Callable[[], Ring | None] = lambda: None,
+        hello: Callable[[], bytes] | None = None,
     ) -> None:
         """
         :param object_bytes_max: the size of the largest object that an answer may hold at this moment.
         :param ring: of the present epoch; only its members get object requests.
+        :param hello: makes the first request of each connection, with id 0.
         """
         self.ring = ring
         self.transport = transport
@@ -348,8 +350,7 @@ class PeerPool:
         self.batcher = batcher
         self.clock = clock
         self.spawn = spawn
-        self.hello: Callable[[], bytes] | None = None
-        """The first request of each connection, with id 0."""
+        self.hello = hello
         self.now = clock.monotonic()  # of the last tick: exact enough for deadlines
         self.trace: Trace | None = None
         """What is sent now belongs to it."""

@@ -68,8 +68,6 @@ class DamageWatch:
         self._lacking: list[int] = []  # the vids that lack objects
         self._counted = (0, 0.0)  # the generation of recovery, and the time, when those were found
         self._pause_s = LOOK_S
-        self.repairing: Callable[[], bool] = bool
-        """Whether the scrub has corrupt shards to repair."""
         if shards is not None:
             shards.damaged = shards.replaced = lambda: self._wake.set()
 
@@ -99,14 +97,17 @@ class DamageWatch:
             await self._guarded(partial(self._executor.run, partial(integrity.verify, again=again)))
             self._wake.set()
 
-    async def run(self) -> None:
-        """Until cancelled."""
+    async def run(self, repairing: Callable[[], bool]) -> None:
+        """Until cancelled.
+
+        :param repairing: says whether the scrub has corrupt shards to repair.
+        """
         while self._integrity is None:  # a format or a conversion may bring such a store
             await self._wake.wait()
             self._wake = anyio.Event()
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(partial(self.verify, again=False))
-            tasks.start_soon(self._release_all)
+            tasks.start_soon(self._release_all, repairing)
             while True:
                 with anyio.move_on_after(LOOK_S):
                     await self._wake.wait()
@@ -142,12 +143,12 @@ class DamageWatch:
 
     # ---- what is kept aside
 
-    async def _release_all(self) -> None:
+    async def _release_all(self, repairing: Callable[[], bool]) -> None:
         while True:
             await anyio.sleep(LOOK_S)
-            await self._guarded(self._release)
+            await self._guarded(partial(self._release, repairing))
 
-    async def _release(self) -> None:
+    async def _release(self, repairing: Callable[[], bool]) -> None:
         integrity, recovery = self._integrity, self._recovery
         if integrity is None or integrity.alarmed or self._to_recover or not self._state.serving:
             return
@@ -155,12 +156,12 @@ class DamageWatch:
         full = bool(recovery.missing.no_room)  # the kept packs may take the space that the rebuild needs
         if not findings:
             self._lacking = []
-        elif (recovery.status().in_recovery and not full) or self._corrupt or not self._is_due():
+        elif (recovery.status().in_recovery and not full) or self._corrupt or not self._is_due(repairing()):
             return
         else:
             self._lacking = await self._volumes_lacking()
             self._counted = generation, self._clock.monotonic()
-            if self._lacking or self.repairing() or not (full or recovery.whole()):
+            if self._lacking or repairing() or not (full or recovery.whole()):
                 return
         async with self._changing:
             if (findings or integrity.untidy) and recovery.standing.generation == generation and not self._to_recover:
@@ -168,13 +169,13 @@ class DamageWatch:
                 for finding in findings:
                     logger.info("%s: the cluster has all objects, and the damaged files are removed", finding.disk)
 
-    def _is_due(self) -> bool:
+    def _is_due(self, repairing: bool) -> bool:
         """Whether to read the block maps."""
         generation, when_s = self._counted
         if generation != self._recovery.standing.generation or self._clock.monotonic() - when_s > AGAIN_S:
             return True
         if not self._lacking:
-            return not self.repairing() and (self._recovery.whole() or bool(self._recovery.missing.no_room))
+            return not repairing and (self._recovery.whole() or bool(self._recovery.missing.no_room))
         # A busy volume may only have seemed to lack an object, so the first repetitions come early.
         deleted = self._state.vdis.deleted
         return any(vid in deleted for vid in self._lacking) or self._clock.monotonic() - when_s > self._pause_s

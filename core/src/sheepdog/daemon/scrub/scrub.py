@@ -115,7 +115,6 @@ class Scrubber:
         self._stats = stats
         self._announce = announce
         self._damage = damage
-        damage.repairing = lambda: bool(self._queue or self._notes.state.unrepairable)
         self._running = False
         self._rate = config.rate_bytes
         self._total = 0
@@ -231,7 +230,7 @@ class Scrubber:
         # All sheep of a cluster are often started together; they need not read together.
         self._due += self._random.random() * 0.1 * (self._due - now)
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._damage.run)
+            tasks.start_soon(self._damage.run, lambda: bool(self._queue or self._notes.state.unrepairable))
             tasks.start_soon(self._upkeep)
             tasks.start_soon(self._repair_all)
             if self._config.interval_s:

@@ -59,12 +59,18 @@ class Shards:
         durable: bool,
         direct: bool = False,
         device_failed: Callable[[StoreDeviceError], bool],
+        before_flush: Callable[[], None] = lambda: None,
+        before_log: Callable[[], None] = lambda: None,
     ) -> None:
         """
         :param durable: answers to writes mean that the bytes survive power loss.
         :param direct: the store writes past the page cache, so that no write to a data object may run inline.
         :param device_failed: told of each disk error; says whether the sheep still has a disk: a retry can help then.
+        :param before_flush: flushes what must be durable before the data is.
+        :param before_log: as ``before_flush``, without the marks for which the small-write log stands in.
         """
+        self.before_flush = before_flush
+        self.before_log = before_log
         self.replaced: Callable[[], None] = _nothing
         """Called when the store, or its engine, is another one."""
         self.durable = durable
@@ -86,15 +92,12 @@ class Shards:
         self._large_bytes = 0  # that are being written
         self._strips_deferred = False  # a look at the large ones
         self._small_strips = Gathering(self._start_small_strips, batcher, clock, spawn, waits=durable)
-        # Recovery sets these: shards that must not be used yet, what it has to know, what is flushed before the data.
+        # Recovery sets these: shards that must not be used yet, and what it has to know.
         self.gate: Callable[[ShardKey], bool] | None = None
         self.removed: Callable[[ShardKey], None] = _nothing
         self.created: Callable[[ShardKey], None] = _nothing
         self.touched: Callable[[ShardKey], None] = _nothing
         """Told before a change that may create or remove the live shard."""
-        self.before_flush: Callable[[], None] = _nothing
-        self.before_log: Callable[[], None] = _nothing
-        """As ``before_flush``, without the marks for which the small-write log stands in."""
         self.damaged: Callable[[], None] = _nothing
         """Called when a request has met a disk that waits for its repair."""
         self.corrupt: Callable[[ShardCorrupt], None] = _note
@@ -112,7 +115,7 @@ class Shards:
         self._write_copy = checksums.write_blocks if checksums and small and not small.logs_replicas else None
         self._logged = small if self.durable else None
         if self._logged is not None:
-            self._logged.flush_marks_with(lambda: self.before_flush())
+            self._logged.flush_marks_with(self.before_flush)
         self.replaced()
 
     def busy(self, key: ShardKey) -> bool:

@@ -17,6 +17,7 @@ from sheepdog.daemon.admin.hosts.survey import Surveyor
 from sheepdog.daemon.admin.room import Room
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.cluster.coverage import class_widths
+from sheepdog.daemon.cluster.features import Features
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend
 from sheepdog.errors import InvalidParameters, RequestError
@@ -49,6 +50,7 @@ class DiskClasses:
     _surveyor: Surveyor
     _backend: Backend
     _room: Room
+    _features: Features
 
     def __post_init__(self) -> None:
         self._state = self._vdis.state
@@ -178,7 +180,7 @@ class DiskClasses:
 
     async def _change(self, make: Callable[[Survey], Awaitable[ClassMap]]) -> None:
         self._check_cluster()
-        await self._state.require(Feature.DISK_CLASSES)
+        await self._features.require(Feature.DISK_CLASSES)
         for left in reversed(range(ATTEMPTS)):
             survey = await self._surveyor.survey()
             classes = await make(survey)

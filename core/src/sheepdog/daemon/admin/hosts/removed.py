@@ -33,6 +33,7 @@ class RemovedHosts:
         self._lifecycle = lifecycle
         self._spawn = spawn
         self._stopping = self._clearing = False
+        membership.objections.append(self.objection)
         settings.follow(REMOVED, self._changed)
         state.observe(self._look)
 

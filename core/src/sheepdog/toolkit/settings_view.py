@@ -11,8 +11,9 @@ from typing import TypeAlias
 
 from sheepdog.errors import ProtocolError
 from sheepdog.model import labels
-from sheepdog.model.settings import IDENTITY, LABELS, RECORDED
+from sheepdog.model.settings import FORMER, IDENTITY, LABELS, RECORDED, RENAMING
 from sheepdog.model.settings import Setting as Setting
+from sheepdog.toolkit.volume_info import decode_name, encode_name
 
 logger = logging.getLogger(__name__)
 
@@ -50,6 +51,21 @@ class View:
     def text(self, subject: str, name: bytes) -> str | None:
         setting = self.of(subject).get(name)
         return None if setting is None else setting.text
+
+    def present_name(self, name: bytes) -> bytes:
+        """What the volume is called that had the name last; the name itself if one has it now, or never had."""
+        text = self.text(FORMER, name)
+        return name if text is None else encode_name(text)
+
+    def other_name(self, name: bytes) -> bytes:
+        """The name under which the settings of a volume are, if it differs from the one in the volume table.
+
+        After a total outage, the volume table can be ahead of an interrupted rename, or behind a missed one.
+        """
+        for former, setting in self.of(RENAMING).items():
+            if setting.text == decode_name(name):
+                return former
+        return self.present_name(name)
 
     def subjects(self) -> list[str]:
         """Those that have a setting."""
