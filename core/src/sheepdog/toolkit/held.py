@@ -18,12 +18,13 @@ PART_BYTES = 1 << 20  # that are looked at together
 
 
 def held(
-    store: ObjectStore, key: ShardKey, *, epoch: int | None = None, offset: int = 0
+    store: ObjectStore, key: ShardKey, *, epoch: int | None = None, offset: int = 0, part_bytes: int = PART_BYTES
 ) -> Iterator[tuple[int, memoryview]]:
     """Yields the offset and data of each run of blocks that are not zero, in ascending order. Runs may be adjacent.
 
     :param epoch: of a stale version, or ``None`` for the live shard.
     :param offset: a multiple of 4 KiB; what lies before is left out.
+    :param part_bytes: the size of one read, a multiple of 4 KiB.
     :raises ObjectNotFound: there is none. Whatever else a read raises, too.
     """
     at, size = offset, size_of(store, key, epoch)
@@ -31,7 +32,7 @@ def held(
         at = max(at, begin & ~INSIDE)
         end = min((begin + length + INSIDE) & ~INSIDE, size)
         while at < end:
-            part = memoryview(bytearray(min(PART_BYTES, end - at)))
+            part = memoryview(bytearray(min(part_bytes, end - at)))
             if epoch is None:
                 count = store.read_into(key, part, offset_bytes=at)
             else:

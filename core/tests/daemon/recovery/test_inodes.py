@@ -103,6 +103,29 @@ async def test_more_than_one_answer(make_store, monkeypatch):
         assert w.content(2, oid, length=INODE_BYTES) == EXPECTED[:6_000_000] + full + EXPECTED[6_200_000:]
 
 
+async def test_small_answers_read_little(make_store, monkeypatch):
+    """The source reads each byte about once, although the answers are much smaller than its usual reads."""
+    for name in ("PIECE_BYTES", "PIECE_BYTES_URGENT"):
+        monkeypatch.setattr(pace, name, 256 << 10)
+    full, sizes = random_bytes(3, 2 << 20), []
+    async with world(3, make_store) as w:
+        oid = inode_on(w, 0, 1)
+        await make(w, oid)
+        await w.sheep[0].objects.write(oid, 6 << 20, full)
+        read_into = w.sheep[1].store.read_into
+
+        def counting(key, buffer, *, offset_bytes):
+            sizes.append(len(buffer) if 6 << 20 <= offset_bytes < 8 << 20 else 0)
+            return read_into(key, buffer, offset_bytes=offset_bytes)
+
+        monkeypatch.setattr(w.sheep[1].store, "read_into", counting)
+        await w.change(1, 2)
+        await w.recovered()
+
+        assert 0.8 * len(full) < sum(sizes) < 1.2 * len(full)
+        assert w.content(2, oid, length=INODE_BYTES)[6 << 20 : 8 << 20] == full
+
+
 @pytest.mark.parametrize("old", [False, True])
 async def test_unchanged_copy(make_store, monkeypatch, answered, old):
     """A sheep that returns takes its own copy up again if it is as that of the others. Nobody hashes all of it for

@@ -15,7 +15,7 @@ from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.errors import ObjectNotFound, StoreBusy
 from sheepdog.model.ordering import PART
-from sheepdog.toolkit.held import held, size_of
+from sheepdog.toolkit.held import INSIDE, PART_BYTES, held, size_of
 from sheepdog.wire.without_zeros import HEAD_BYTES, PIECE_HEAD_BYTES, Held
 
 T = TypeVar("T")
@@ -172,7 +172,8 @@ class VersionReader:
         size = size_of(store, key, epoch)
         room = length - HEAD_BYTES
         pieces: list[tuple[int, Buffer]] = []
-        for at, data in held(store, key, epoch=epoch, offset=offset):
+        part_bytes = min((length + INSIDE) & ~INSIDE, PART_BYTES)  # the next request reads again what does not fit
+        for at, data in held(store, key, epoch=epoch, offset=offset, part_bytes=part_bytes):
             room -= PIECE_HEAD_BYTES
             fits = data if len(data) <= room else data[: max(room, 0) // BLOCK_BYTES * BLOCK_BYTES]
             if fits:
