@@ -14,7 +14,7 @@ whose shards have only dropped single blocks waits for ``run_due``, which also m
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from sheepdog_store_packs.constants import block_count
@@ -54,18 +54,20 @@ class Reclaimer:
         self._disk.commit()
         locks = dict(families)
         with self._freeing:
-            extinct = self._free_extinct(set(locks))
+            extinct = self._free_extinct(locks)
         for family, lock in locks.items():
             if family not in extinct:
                 self._pass(family, lock)
 
-    def _free_extinct(self, families: set[int]) -> set[int]:
-        """Frees the slots of those that have no member left, and returns them.
+    def _free_extinct(self, locks: Mapping[int, int]) -> set[int]:
+        """Frees the slots of the families that have no member left, and returns those.
 
-        That needs no lock, because only a member can give a family another one.
+        That needs no lock, because only a member can give a family another one. A new family is due before it has its
+        first member, but its lock is held until then. So the look at the locks comes before the one at the members.
         """
         disk = self._disk
-        extinct = families - {layout.family for layout in disk.pending().values() if layout is not None}
+        extinct = {family for family, lock in locks.items() if not disk.lock_of(lock).locked()}
+        extinct -= {layout.family for layout in disk.pending().values() if layout is not None}
         extinct -= disk.families_with_new_slots() | disk.frozen
         extinct -= disk.index.families_with_members(extinct)
         slots = disk.index.slots(extinct)
@@ -117,7 +119,7 @@ class Reclaimer:
         disk.commit()
         due = dict(disk.index.due(self._after) + disk.index.due(0))
         with self._freeing:
-            extinct = self._free_extinct(set(due))
+            extinct = self._free_extinct(due)
         for family, lock in due.items():
             if family not in extinct:
                 work += FAMILY_WORK + self._pass(family, lock, placement_oid)
