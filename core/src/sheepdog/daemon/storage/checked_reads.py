@@ -48,10 +48,13 @@ class CheckedReads:
 
     def __init__(self, engine: ObjectStore, files: ChecksumFiles, *, memory_bytes_max: int = MEMORY_BYTES_MAX) -> None:
         self._files = SavedSums(files)
-        self._table = SumTable(engine, self._files, memory_bytes_max)
+        self._table = SumTable(engine, self._files, memory_bytes_max, self._renewed)
         self._states = self._table.states
         self._closed = threading.Event()
         self.use(engine)
+
+    def _renewed(self, key: ShardKey, state: KnownSums) -> None:
+        """See ``SumTable``. Reads need no action."""
 
     def use(self, engine: ObjectStore) -> None:
         """Calls this engine from now on. It has all shards of the one before."""

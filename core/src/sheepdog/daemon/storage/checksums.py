@@ -70,7 +70,6 @@ class Checksums(CheckedReads):
         super().__init__(engine, files, memory_bytes_max=memory_bytes_max)
         self._staged: dict[tuple[ShardKey, int], array[int]] = {}  # sums of contents that are not live yet
         self._recent = recent
-        self._table.renewed = self._renewed
 
     def use(self, engine: ObjectStore) -> None:
         if isinstance(engine, BlockSharing):

@@ -79,7 +79,7 @@ class Shards:
         self._ring = executor.ring if isinstance(executor, ThreadExecutor) else None
         self._batcher = batcher
         self._direct = direct
-        self._device_failed = device_failed
+        self.disk_failed = device_failed  # also for errors that are met outside of this class
         self._lanes: dict[ShardKey, deque[Callable[[], None]]] = {}
         self.changed: set[int] = set()
         """The objects of which a change has begun. ``recovery.change_record`` empties this."""
@@ -125,10 +125,6 @@ class Shards:
     def changing(self) -> list[ShardKey]:
         """All shards that workers are changing."""
         return list(self._lanes)
-
-    def disk_failed(self, error: StoreDeviceError) -> bool:
-        """A disk error met outside of here is handled; says whether a disk is left."""
-        return self._device_failed(error)
 
     def _gated(self, key: ShardKey, done: Done) -> bool:
         if self.gate is not None and self.gate(key):
@@ -684,7 +680,7 @@ class Shards:
     def _failed(self, error: Exception) -> int:
         if isinstance(error, StoreDeviceError):
             # With the last disk this sheep leaves, and others have the data: trying again helps in any case.
-            self._device_failed(error)
+            self.disk_failed(error)
             return Result.NETWORK_ERROR
         if isinstance(error, ShardCorrupt):
             self.corrupt(error)

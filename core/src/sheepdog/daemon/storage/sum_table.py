@@ -29,7 +29,14 @@ CROWDED = 0.625  # of the memory; when changed shards take more, the oldest quar
 class SumTable:
     """Of one store. Thread-safe."""
 
-    def __init__(self, engine: ObjectStore, files: SavedSums, memory_bytes_max: int) -> None:
+    def __init__(
+        self,
+        engine: ObjectStore,
+        files: SavedSums,
+        memory_bytes_max: int,
+        renewed: Callable[[ShardKey, KnownSums], None],
+    ) -> None:
+        """:param renewed: is called when a shard is new, and before its first change in each period."""
         self.engine = engine
         self._files = files
         self._memory_bytes_max = memory_bytes_max
@@ -42,8 +49,7 @@ class SumTable:
         """What changes now has it; what changed in it does not rest before it is over."""
         self.distrust = False
         """Sums on disk are not believed of a shard that changes."""
-        self.renewed: Callable[[ShardKey, KnownSums], None] = lambda *_: None
-        """Called when a shard is new, and before its first change in each period."""
+        self.renewed = renewed
         # Each state is in one of these, the oldest first. A plain dict is slow to find its first key after removals.
         self._changed: OrderedDict[ShardKey, KnownSums] = OrderedDict()
         self._resting: OrderedDict[ShardKey, KnownSums] = OrderedDict()
