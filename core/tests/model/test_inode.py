@@ -73,12 +73,12 @@ def test_places():
     packed = InodeHeader(b"n", b"t", 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13).pack()
 
     assert packed[inode.TAG_OFFSET] == ord("t")
-    assert packed[inode.CREATE_TIME_OFFSET] == 1
+    assert packed[512] == 1
     assert packed[inode.SNAP_CTIME_OFFSET] == 2
     assert packed[inode.VDI_SIZE_OFFSET] == 4
     assert packed[inode.COPY_POLICY_OFFSET] == 6
     assert packed[inode.BTREE_COUNTER_OFFSET] == 13
-    assert (inode.map_offset(2), inode.refs_offset(2)) == (4672, 4198984)
+    assert (inode.map_offset(2), inode.REFS_OFFSET + 2 * inode.REF_BYTES) == (4672, 4198984)
 
 
 def test_short():

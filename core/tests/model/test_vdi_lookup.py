@@ -8,9 +8,18 @@ from hypothesis import strategies as st
 
 from sheepdog.errors import RequestError, StoreError, TagNotFound, VdiNotFound
 from sheepdog.model.inode import InodeHeader
-from sheepdog.model.vdi_lookup import LookupOutcome, lookup, run
+from sheepdog.model.vdi_lookup import LookupOutcome, lookup
 from sheepdog.model.vid_bitmap import VidBitmap
 from sheepdog.testing.vectors import vectors
+
+
+def run(steps, read_header):
+    try:
+        vid = next(steps)
+        while True:
+            vid = steps.send(read_header(vid))
+    except StopIteration as stop:
+        return stop.value
 
 
 class Numbers:

@@ -69,8 +69,7 @@ def cluster_info_bytes(mode: VnodeMode) -> int:
 
 
 CLUSTER_INFO_BYTES = cluster_info_bytes(VnodeMode.NODE)
-CLUSTER_INFO_WITH_DISKS_BYTES = cluster_info_bytes(VnodeMode.DISK)
-assert CLUSTER_INFO_WITH_DISKS_BYTES <= CLUSTER_INFO_BYTES
+assert cluster_info_bytes(VnodeMode.DISK) <= CLUSTER_INFO_BYTES
 
 
 def pack_store_name(name: str) -> bytes:
@@ -110,9 +109,9 @@ class ClusterInfo:
     default_store: str = ""
     nodes: tuple[Node, ...] = ()
 
-    def pack_head(self) -> bytes:
-        """The first 48 bytes."""
-        return _HEAD.pack(
+    def pack_used(self) -> bytes:
+        """The head and the records of ``nodes`` only."""
+        head = _HEAD.pack(
             self.proto_ver,
             self.disable_recovery,
             len(self.nodes),
@@ -125,10 +124,7 @@ class ClusterInfo:
             self.block_size_shift,
             pack_store_name(self.default_store),
         )
-
-    def pack_used(self) -> bytes:
-        """The head and the records of ``nodes`` only; what a driver's greeting carries."""
-        return self.pack_head() + pack_nodes(self.nodes, mode_of_flags(self.flags))
+        return head + pack_nodes(self.nodes, mode_of_flags(self.flags))
 
     def pack(self) -> bytes:
         """The whole structure, 491568 bytes (491408 where vnodes belong to disks), unused records zero."""

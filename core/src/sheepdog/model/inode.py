@@ -32,7 +32,6 @@ SHORT_INODE_BYTES = REFS_OFFSET
 INODE_BYTES = REFS_OFFSET + MAP_ENTRIES * REF_BYTES
 
 TAG_OFFSET = 256
-CREATE_TIME_OFFSET = 512
 SNAP_CTIME_OFFSET = 520
 VDI_SIZE_OFFSET = 536
 COPY_POLICY_OFFSET = 552
@@ -182,11 +181,6 @@ def object_count(vdi_size: int, block_size_shift: int) -> int:
 def map_offset(index: int) -> int:
     """Where map entry ``index`` stands in the inode, in bytes."""
     return MAP_OFFSET + index * MAP_ENTRY_BYTES
-
-
-def refs_offset(index: int) -> int:
-    """Where the reference pair of entry ``index`` stands in the inode, in bytes."""
-    return REFS_OFFSET + index * REF_BYTES
 
 
 def map_view(inode: Buffer) -> memoryview:

@@ -14,7 +14,7 @@ must see and is sent the header.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
@@ -143,14 +143,3 @@ def _all_used(in_use: VidBitmap, deleted: VidBitmap | None) -> Iterator[int]:
     either = in_use.copy()
     either.update(deleted)
     return (vid for vid in either.descending() if vid)
-
-
-def run(steps: Generator[Vid, InodeHeader, LookupResult], read_header: Callable[[Vid], InodeHeader]) -> LookupResult:
-    """The result of ``lookup``, with headers read by a plain function."""
-    try:
-        vid = next(steps)
-        while True:
-            vid = steps.send(read_header(vid))
-    except StopIteration as stop:
-        result: LookupResult = stop.value
-        return result
