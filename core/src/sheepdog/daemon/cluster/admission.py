@@ -15,14 +15,14 @@ from typing import Any
 import cbor2
 
 from sheepdog.daemon.cluster import messages
-from sheepdog.daemon.cluster.messages import Fields, Greeting
+from sheepdog.daemon.cluster.messages import ClusterFacts, Fields, Greeting
 from sheepdog.daemon.schemes import missing
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.vdi_table import VdiPicture, VdiTable
+from sheepdog.daemon.vdi_table import VdiPicture
 from sheepdog.errors import ProtocolError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
-from sheepdog.model.disk_classes import NO_CLASSES, ClassMap
-from sheepdog.model.features import KNOWN, Feature, listed, unpack_names
+from sheepdog.model.disk_classes import NO_CLASSES
+from sheepdog.model.features import Feature, listed
 from sheepdog.model.limits import VIDS
 from sheepdog.model.node import Node, VnodeMode
 from sheepdog.model.vdi_state import VdiState
@@ -119,7 +119,7 @@ def strategy(auto: bool) -> str:
 
 
 def configuration(state: SheepState) -> dict[str, Any]:  # Any: the types of these fields
-    """The fields that a greeting and a transfer have in common."""
+    """The fields of ``ClusterFacts`` that the state has."""
     return {
         "ctime": state.ctime, "epoch": state.epoch, "flags": state.flags, "copies": state.copies,
         "copy_policy": state.copy_policy, "block_size_shift": state.block_size_shift, "store": state.store_name,
@@ -127,13 +127,12 @@ def configuration(state: SheepState) -> dict[str, Any]:  # Any: the types of the
     }  # fmt: skip
 
 
-def adopt_configuration(state: SheepState, greeting: Greeting) -> None:
-    """The state of a waiting cluster has the newer epoch and the configuration that a joiner brings."""
-    state.ctime, state.epoch = greeting.ctime, greeting.epoch
-    state.flags = ClusterFlag(greeting.flags)
-    state.copies, state.copy_policy = greeting.copies, greeting.copy_policy
-    state.block_size_shift, state.store_name = greeting.block_size_shift, greeting.store
-    state.recovery_disabled = greeting.recovery_disabled
+def adopt_configuration(state: SheepState, facts: ClusterFacts) -> None:
+    """The state has the configuration of a greeting or a transfer. The caller sets the epoch."""
+    state.ctime, state.flags = facts.ctime, ClusterFlag(facts.flags)
+    state.copies, state.copy_policy = facts.copies, facts.copy_policy
+    state.block_size_shift, state.store_name = facts.block_size_shift, facts.store
+    state.recovery_disabled = facts.recovery_disabled
 
 
 def _feature_refusal(state: SheepState, members: Mapping[Any, Member], greeting: Greeting) -> str | None:
@@ -199,44 +198,29 @@ def refusal(state: SheepState, members: Mapping[Any, Member], joiner: Member) ->
 
 
 @dataclass(frozen=True, slots=True)
-class Transfer:
-    """The replicated state as one member had it right after a joiner was accepted."""
+class Transfer(ClusterFacts):
+    """The replicated state as one member had it right after a joiner was accepted.
+
+    The sender drops what belongs to features that it does not know. If the epoch was lifted, ``classes`` are those of
+    the epoch before too.
+    """
 
     position: int  # number of the event that accepted the joiner
     status: ClusterStatus
-    ctime: int
-    epoch: int
-    flags: ClusterFlag
-    copies: int
-    copy_policy: int
-    block_size_shift: int
-    store: str
-    recovery_disabled: bool
     epoch_nodes: tuple[Node, ...]  # members of ``epoch`` as logged
-    epoch_time: int
     before_nodes: tuple[Node, ...]  # members of the newest epoch before the joiner was accepted
     lifted: bool  # its acceptance began ``epoch``
     members: tuple[Member, ...]
     vdis: VdiPicture
     claims: Any
     extras: Fields
-    classes: ClassMap = NO_CLASSES  # of ``epoch``, and of the one before if it was lifted
-    knows: frozenset[str] = KNOWN  # the features of the sender, which drops what belongs to others
 
     def refusal(self, state: SheepState) -> str | None:
         """Why a joiner with that state must not adopt this one."""
         needed = state.needed_features if state.ctime == self.ctime else frozenset()
-        if unknown := needed.union([Feature.THIN] if ClusterFlag.THIN in self.flags else []) - self.knows:
+        if unknown := needed.union([Feature.THIN] if self.flags & ClusterFlag.THIN else []) - self.knows:
             return f"the cluster uses {listed(unknown)}, which its oldest member does not know; upgrade that one first"
         return None
-
-    def copy_to(self, state: SheepState) -> None:
-        """The state has the cluster's configuration and volumes."""
-        state.ctime, state.flags = self.ctime, self.flags
-        state.copies, state.copy_policy = self.copies, self.copy_policy
-        state.block_size_shift, state.store_name = self.block_size_shift, self.store
-        state.recovery_disabled = self.recovery_disabled
-        state.vdis = VdiTable.restored(self.vdis)
 
     def pack(self) -> bytes:
         """CBOR, of any length."""
@@ -244,19 +228,10 @@ class Transfer:
         known = {state.vid for state in states}
         return cbor2.dumps(
             {
-                "v": messages.VERSION,
+                **self.packed_facts(),
                 "pos": self.position,
                 "status": int(self.status),
-                "ctime": self.ctime,
-                "epoch": self.epoch,
-                "flags": int(self.flags),
-                "copies": self.copies,
-                "policy": self.copy_policy,
-                "shift": self.block_size_shift,
-                "store": self.store,
-                "norec": self.recovery_disabled,
                 "nodes": messages.pack_records(self.epoch_nodes),
-                "time": self.epoch_time,
                 "before": messages.pack_records(self.before_nodes),
                 "lifted": self.lifted,
                 "members": [
@@ -277,8 +252,6 @@ class Transfer:
                 "free": [vid for vid in sorted(known) if vid not in self.vdis.in_use],
                 "claims": self.claims,
                 "extras": self.extras,
-                "classes": self.classes.pack(),
-                "knows": sorted(self.knows),
             }
         )
 
@@ -315,26 +288,16 @@ class Transfer:
         except ValueError as error:
             raise ProtocolError(str(error)) from None
         return cls(
+            **cls.facts_in(fields),
             position=integer(fields, "pos"),
             status=status,
-            ctime=integer(fields, "ctime"),
-            epoch=integer(fields, "epoch"),
-            flags=ClusterFlag(integer(fields, "flags")),
-            copies=integer(fields, "copies"),
-            copy_policy=integer(fields, "policy"),
-            block_size_shift=integer(fields, "shift"),
-            store=messages.text(fields, "store"),
-            recovery_disabled=bool(integer(fields, "norec")),
             epoch_nodes=messages.unpack_records(fields, "nodes"),
-            epoch_time=integer(fields, "time"),
             before_nodes=messages.unpack_records(fields, "before"),
             lifted=bool(integer(fields, "lifted")),
             members=tuple(members),
             vdis=vdis,
             claims=fields.get("claims", []),
             extras=extras if isinstance(extras, dict) else {},
-            classes=ClassMap.unpack(octets(fields, "classes")),
-            knows=unpack_names(fields.get("knows", [])),
         )
 
 

@@ -44,6 +44,7 @@ from sheepdog.daemon.interfaces import Backend, Lifecycle, PeerCaller
 from sheepdog.daemon.requests.trust import distrusted
 from sheepdog.daemon.schemes import Coding, unpack_record
 from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.errors import ClusterUnavailable, JoinRefused, ProtocolError, SessionLost
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus, mode_flag
 from sheepdog.model.disk_classes import NO_CLASSES
@@ -456,7 +457,7 @@ class Membership(SessionKeeper):
             and (not state.ctime or (greeting.ctime == state.ctime and epoch_after(greeting.epoch, state.epoch)))
         ):
             adopt_configuration(state, greeting)
-            self.epoch_nodes, self.classes = greeting.members, greeting.classes
+            state.epoch, self.epoch_nodes, self.classes = greeting.epoch, greeting.members, greeting.classes
             self.log.learn_time(greeting.epoch, greeting.epoch_time)
         last_member = any(node.id == member.node.id for node in self.epoch_nodes)
         if greeting.ctime == state.ctime and (last_member or not state.flags & ClusterFlag.RECYCLE_VID):
@@ -500,7 +501,8 @@ class Membership(SessionKeeper):
         if reason := transfer.refusal(state):
             self._refusal = reason
             raise JoinRefused(reason)
-        transfer.copy_to(state)
+        adopt_configuration(state, transfer)
+        state.vdis = VdiTable.restored(transfer.vdis)
         self.epoch_nodes, self.classes = transfer.epoch_nodes, transfer.classes
         self.log.learn_time(transfer.epoch, transfer.epoch_time)
         younger = self._members

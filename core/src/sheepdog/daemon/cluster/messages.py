@@ -219,12 +219,10 @@ PLAIN, TLS = 1, 2
 """Bits of ``Greeting.speaks``."""
 
 
-@dataclass(frozen=True, slots=True)
-class Greeting:
-    """What a joiner knows: the cluster it was formatted in (``ctime`` 0: none) and the members of its newest epoch."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterFacts:
+    """What a greeting and a state transfer both say: the cluster's configuration, and its newest epoch."""
 
-    proto: int
-    nonce: int  # tells this join from an earlier one under the same identity
     ctime: int = 0
     epoch: int = 0
     epoch_time: int = 0  # when ``epoch`` began
@@ -233,12 +231,55 @@ class Greeting:
     copy_policy: int = 0
     block_size_shift: int = 0
     store: str = ""
+    recovery_disabled: bool = False
+    classes: ClassMap = NO_CLASSES  # of ``epoch``
+    knows: frozenset[str] = KNOWN  # the features of the sender's release; none up to 1.1.0
+
+    def packed_facts(self) -> Fields:
+        """These fields by their keys in a payload."""
+        return {
+            "v": VERSION,
+            "ctime": self.ctime,
+            "epoch": self.epoch,
+            "time": self.epoch_time,
+            "flags": int(self.flags),
+            "copies": self.copies,
+            "policy": self.copy_policy,
+            "shift": self.block_size_shift,
+            "store": self.store,
+            "norec": self.recovery_disabled,
+            "classes": self.classes.pack(),
+            "knows": sorted(self.knows),
+        }
+
+    @staticmethod
+    def facts_in(fields: Fields) -> Fields:
+        """Reverses ``packed_facts``, and returns the fields by their names."""
+        return {
+            "ctime": integer(fields, "ctime"),
+            "epoch": integer(fields, "epoch"),
+            "epoch_time": integer(fields, "time"),
+            "flags": integer(fields, "flags"),
+            "copies": integer(fields, "copies"),
+            "copy_policy": integer(fields, "policy"),
+            "block_size_shift": integer(fields, "shift"),
+            "store": text(fields, "store"),
+            "recovery_disabled": bool(integer(fields, "norec")),
+            "classes": ClassMap.unpack(octets(fields, "classes")),
+            "knows": unpack_names(fields.get("knows", [])),
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class Greeting(ClusterFacts):
+    """What a joiner knows: the cluster it was formatted in (``ctime`` 0: none) and the members of its newest epoch."""
+
+    proto: int
+    nonce: int  # tells this join from an earlier one under the same identity
     auto_vnodes: bool = True
     vnode_mode: VnodeMode = VnodeMode.NODE
     gateway: bool = False
-    recovery_disabled: bool = False
     members: tuple[Node, ...] = ()
-    classes: ClassMap = NO_CLASSES  # of ``epoch``
     inventory: tuple[VdiState, ...] = field(default=())
     unfinished: tuple[Any, ...] = field(default=())  # half-done volumes: their own form, see Vdis
     complete: bool = True  # False: INVENTORY messages with the rest follow
@@ -247,7 +288,6 @@ class Greeting:
     speaks: int = PLAIN  # how other hosts may talk to it
     directory: Fields = field(default_factory=dict)  # identity and generations: their own form, see Generations
     features: FeatureSet = field(default_factory=FeatureSet)  # of the cluster that it was formatted in
-    knows: frozenset[str] = KNOWN  # the features of its release; none up to 1.1.0
     metadata: tuple[int, ...] = ()  # how new its copy is: its own form, see OrderedSettings
     witness: bool = False
 
@@ -258,23 +298,13 @@ class Greeting:
         """
         return encode(
             {
-                "v": VERSION,
+                **self.packed_facts(),
                 "proto": self.proto,
                 "nonce": self.nonce,
-                "ctime": self.ctime,
-                "epoch": self.epoch,
-                "time": self.epoch_time,
-                "flags": int(self.flags),
-                "copies": self.copies,
-                "policy": self.copy_policy,
-                "shift": self.block_size_shift,
-                "store": self.store,
                 "auto": self.auto_vnodes,
                 "disks": self.vnode_mode is VnodeMode.DISK,
                 "gateway": self.gateway,
-                "norec": self.recovery_disabled,
                 "members": pack_records(self.members),
-                "classes": self.classes.pack(),
                 "vdis": [pack_state(state) for state in self.inventory],
                 "half": list(self.unfinished),
                 "all": self.complete,
@@ -282,7 +312,6 @@ class Greeting:
                 "speaks": self.speaks,
                 "dir": self.directory,
                 "features": self.features.pack(),
-                "knows": sorted(self.knows),
                 "meta": list(self.metadata),
                 "witness": self.witness,
                 "coders": [list(coding) for coding in self.installed],
@@ -297,22 +326,13 @@ class Greeting:
         """
         fields = decode(payload)
         return cls(
+            **cls.facts_in(fields),
             proto=integer(fields, "proto"),
             nonce=integer(fields, "nonce"),
-            ctime=integer(fields, "ctime"),
-            epoch=integer(fields, "epoch"),
-            epoch_time=integer(fields, "time"),
-            flags=integer(fields, "flags"),
-            copies=integer(fields, "copies"),
-            copy_policy=integer(fields, "policy"),
-            block_size_shift=integer(fields, "shift"),
-            store=text(fields, "store"),
             auto_vnodes=bool(integer(fields, "auto", 1)),
             vnode_mode=VnodeMode.DISK if integer(fields, "disks") else VnodeMode.NODE,
             gateway=bool(integer(fields, "gateway")),
-            recovery_disabled=bool(integer(fields, "norec")),
             members=unpack_records(fields, "members"),
-            classes=ClassMap.unpack(octets(fields, "classes")),
             inventory=tuple(unpack_states(fields.get("vdis", []))),
             unfinished=tuple(fields["half"]) if isinstance(fields.get("half"), list) else (),
             complete=bool(integer(fields, "all", 1)),
@@ -321,7 +341,6 @@ class Greeting:
             speaks=integer(fields, "speaks", PLAIN),
             directory=fields["dir"] if isinstance(fields.get("dir"), dict) else {},
             features=FeatureSet.unpack(fields.get("features")),
-            knows=unpack_names(fields.get("knows", [])),
             metadata=tuple(number for number in sequence(fields, "meta") if isinstance(number, int)),
             witness=bool(integer(fields, "witness")),
         )
