@@ -163,8 +163,8 @@ class Control:
         self.absence = Absence(state, self.membership)
         self.disk_list = DiskList(state, self.membership, backend, spawn)
         self.admin = Admin(
-            state, self.membership, self.sequencer, self.barrier, self.vdis, backend, self.features, lifecycle, clock,
-            spawn, self.disk_list, before_shutdown,
+            state, self.membership, self.barrier, self.vdis, backend, self.features, lifecycle, clock, spawn,
+            self.disk_list, before_shutdown,
         )  # fmt: skip
         self.conversion = Conversion(
             state, self.membership, self.barrier, backend, self.features, self.settings, self.jobs, peers
@@ -259,7 +259,7 @@ class Control:
 
         self.health.sources.append(own_facts)
 
-    def _orders(self, schedule: Schedule | None) -> Orders:
+    def _orders(self, schedule: Schedule | None = None) -> Orders:
         """See ``Catalog.orders`` and ``Terms.scope_of``."""
         if schedule is None or not schedule.tenant:
             return self.front_end_orders

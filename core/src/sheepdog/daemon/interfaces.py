@@ -50,7 +50,7 @@ class PeerCaller(Protocol):
     """Requests to other sheep."""
 
     async def call(self, node: NodeId, request: Request) -> Response:
-        """The answer, whatever its result.
+        """The answer, whatever its result. The request gets its version here, and the flag and length of its body.
 
         :raises TransportError: there was none; the request may have been carried out.
         """

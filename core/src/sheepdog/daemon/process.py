@@ -6,34 +6,47 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import logging
 import signal
+import socket
+import struct
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
-from typing import Any
+from random import SystemRandom
 
 import anyio
 
+from sheepdog import plugins
 from sheepdog.contracts.cluster import ClusterDriver
 from sheepdog.contracts.frontend import FrontEnd
 from sheepdog.contracts.redundancy import RedundancyFactory
 from sheepdog.contracts.services import Services
 from sheepdog.contracts.transport import Transport
+from sheepdog.daemon.cluster.disk_list import with_disks
 from sheepdog.daemon.config import POOLS, POOLS_RENAMED, SheepConfig
+from sheepdog.daemon.recovery.notes import FileNotes
+from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.runtime.dog import Dog
+from sheepdog.daemon.runtime.executor import ThreadExecutor
+from sheepdog.daemon.runtime.loop_watch import LoopWatch
 from sheepdog.daemon.runtime.memory import give_back, keep_freed, keep_started
 from sheepdog.daemon.scrub.notes import ScrubNotes
 from sheepdog.daemon.sheep import Sheep, SheepParts, Supervisor
+from sheepdog.daemon.storage.disk_identity import FileIdentity
+from sheepdog.daemon.storage.disk_survey import survey
 from sheepdog.daemon.storage.disk_watch import DiskWatch
 from sheepdog.daemon.storage.local_store import LocalStore
+from sheepdog.daemon.storage.opening import LocalStores
+from sheepdog.daemon.storage.storedir import StoreDirectory, check_config, check_vnodes
 from sheepdog.encryption.passphrases import Passphrases
 from sheepdog.errors import SheepdogError
-from sheepdog.model.clusterinfo import ClusterStatus
-from sheepdog.model.node import Node, NodeId, VnodeMode
+from sheepdog.model.clusterinfo import ClusterStatus, DiskConfig
+from sheepdog.model.node import Node, NodeId, VnodeMode, default_zone
 from sheepdog.toolkit.access_file import read_access
 from sheepdog.toolkit.net.streams import join_address
 
@@ -48,8 +61,6 @@ WORKERS_MAX = 16
 
 def main(config: SheepConfig, supervisor: Supervisor) -> int:
     """Runs one sheep until it ends; returns the exit code. Errors are in the log."""
-    from sheepdog import plugins
-
     keep_freed()
     try:
         driver = plugins.make_cluster_driver(config.cluster, config.base)
@@ -68,28 +79,20 @@ def main(config: SheepConfig, supervisor: Supervisor) -> int:
 async def _logging_failures(run: Callable[[], Awaitable[int]]) -> int:
     try:
         return await run()
-    except SheepdogError as error:
-        _log_failure(error)
-    except ExceptionGroup as group:
-        known, unknown = group.split(SheepdogError)
-        if unknown is not None:
+    except (SheepdogError, ExceptionGroup) as error:
+        if isinstance(error, ExceptionGroup) and error.split(SheepdogError)[1] is not None:
             raise
-        assert known is not None
-        for leaf in _leaves(known):
-            _log_failure(leaf)
+        _log_failure(error)
     return 1
 
 
-def _leaves(group: BaseExceptionGroup[Any]) -> list[BaseException]:  # Any: whatever exceptions it holds
-    found: list[BaseException] = []
-    for error in group.exceptions:
-        found.extend(_leaves(error) if isinstance(error, BaseExceptionGroup) else [error])
-    return found
-
-
 def _log_failure(error: BaseException) -> None:
-    for line in str(error).splitlines() or [type(error).__name__]:
-        logger.error("%s", line)
+    if isinstance(error, BaseExceptionGroup):
+        for inner in error.exceptions:
+            _log_failure(inner)
+    else:
+        for line in str(error).splitlines() or [type(error).__name__]:
+            logger.error("%s", line)
 
 
 async def _run_sheep(
@@ -100,20 +103,6 @@ async def _run_sheep(
     redundancies: Mapping[str, RedundancyFactory],
     passphrases: Passphrases | None,
 ) -> int:
-    from random import SystemRandom
-
-    from sheepdog import plugins
-    from sheepdog.daemon.cluster.disk_list import with_disks
-    from sheepdog.daemon.recovery.notes import FileNotes
-    from sheepdog.daemon.runtime.clock import SystemClock
-    from sheepdog.daemon.runtime.executor import ThreadExecutor
-    from sheepdog.daemon.runtime.loop_watch import LoopWatch
-    from sheepdog.daemon.storage.disk_identity import FileIdentity
-    from sheepdog.daemon.storage.disk_survey import survey
-    from sheepdog.daemon.storage.opening import LocalStores
-    from sheepdog.daemon.storage.storedir import StoreDirectory
-    from sheepdog.model.node import default_zone
-
     watch = LoopWatch()
     storedir = StoreDirectory(config.base, config.vnode_mode)
     found = survey(config)
@@ -266,10 +255,6 @@ def node_id(config: SheepConfig, driver: ClusterDriver) -> NodeId:
 
 def first_interface_address() -> str:
     """The IPv4 address of the first interface that is up and not loopback; 127.0.0.1 without one."""
-    import fcntl
-    import socket
-    import struct
-
     query_address = 0x8915  # SIOCGIFADDR
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
@@ -284,13 +269,11 @@ def first_interface_address() -> str:
     return "127.0.0.1"
 
 
-def _check_start(config: SheepConfig, storedir: Any, disk_config: Any, identity: NodeId) -> None:  # Any: late imports
-    from sheepdog.daemon.storage.storedir import check_config, check_vnodes
-
+def _check_start(config: SheepConfig, storedir: StoreDirectory, disk_config: DiskConfig | None, me: NodeId) -> None:
     if disk_config is None:
         return
     check_config(disk_config, fixed_vnodes=config.vnodes is not None, gateway=config.gateway, mode=config.vnode_mode)
     if config.vnodes is not None:
         latest = storedir.latest_epoch()
         record = storedir.read_epoch(latest) if latest else None
-        check_vnodes([record] if record is not None else [], identity, config.vnodes)
+        check_vnodes([record] if record is not None else [], me, config.vnodes)

@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import anyio
 
+from sheepdog import plugins
 from sheepdog.daemon.cluster.refusals import tell_refusal
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.requests.peers import PeerPool
@@ -33,8 +34,6 @@ def report_refusal(config: SheepConfig, reason: str) -> None:
 
 
 async def _tell(config: SheepConfig, members: list[NodeId], address: str, reason: str) -> None:
-    from sheepdog import plugins
-
     transport, spawn = plugins.make_transport(config.transport), Spawner()
     peers = PeerPool(transport, Batcher(), SystemClock(), spawn)
     try:

@@ -52,29 +52,6 @@ def _with_scheme(state: VdiState, source: VdiState) -> VdiState:
 class VdiTable:
     """All known volumes."""
 
-    __slots__ = (
-        "_families",
-        "_locked",
-        "_relatives",
-        "_states",
-        "abandoned",
-        "anchors",
-        "born",
-        "deleted",
-        "edition",
-        "going",
-        "half_done",
-        "in_use",
-        "placing",
-        "policies",
-        "schemes",
-        "shift_max",
-        "snapshots",
-        "strays",
-        "touched",
-        "widths",
-    )
-
     def __init__(self) -> None:
         self.in_use = VidBitmap()
         self.deleted = VidBitmap()

@@ -3,7 +3,6 @@
 import anyio
 import pytest
 
-from sheepdog.daemon.catalog.commands import Which
 from sheepdog.daemon.metadata.merged import MergedSettings
 from sheepdog.errors import InvalidParameters, RequestError, VdiLocked
 from sheepdog.model.clusterinfo import ClusterFlag
@@ -263,7 +262,7 @@ async def test_what_is_being_filled_opens_for_nobody(flags):
         assert (await first.find(b"v"))[0] == await first.lock(b"v") == Result.VDI_LOCKED
         with pytest.raises(VdiLocked, match=r"^volume v is being restored$"):
             await first.control.vdis.find(b"v", b"", 0)
-        assert (await first.control.commands.users(Which(b"v")))[1] == []
+        assert (await first.control.commands.answer("users", {"name": b"v"}))["users"] == []
 
         await first.delete(b"v")
         await first.new_vdi(b"v")

@@ -17,9 +17,8 @@ from sheepdog.daemon.cluster.disk_list import DiskList
 from sheepdog.daemon.cluster.features import Features
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
-from sheepdog.daemon.cluster.sequencer import Sequencer
 from sheepdog.daemon.interfaces import Backend, Lifecycle, Spawn, Work
-from sheepdog.daemon.requests.decoding import decode
+from sheepdog.daemon.requests.decoding import decode, sized
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import (
     ClusterUnavailable,
@@ -75,7 +74,6 @@ class Admin:
 
     _state: SheepState
     _membership: Membership
-    _sequencer: Sequencer
     _barrier: Barrier
     _vdis: Vdis
     _backend: Backend
@@ -87,6 +85,7 @@ class Admin:
     _before_shutdown: Work | None
 
     def __post_init__(self) -> None:
+        self._sequencer = self._membership.sequencer
         self._sequencer.register(FORMAT, self._apply_format)
         self._sequencer.register(SHUTDOWN, self._apply_shutdown)
         self._sequencer.register(FORCE_RECOVER, self._apply_force_recover)
@@ -95,6 +94,12 @@ class Admin:
         self._sequencer.register(REWEIGHT, self._apply_reweight)
         self._sequencer.register(CLEANUP, self._apply_cleanup)
         self._sequencer.register(RECOVERED, self._apply_recovered)
+
+    async def _change(self, name: str, **fields: object) -> Response:
+        """Broadcasts a change, and answers when every member has applied it."""
+        await self._sequencer.submit(name, **fields)
+        await self._barrier.wait()
+        return Response()
 
     async def replace_driver_server(self, request: Request) -> Response:
         """DRIVER_REPLACE: another server has the place of one of the cluster driver's own, or is one more."""
@@ -107,8 +112,7 @@ class Admin:
             answer = {"servers": await self._membership.replace_server(replaced, str(new))}
         except (ConfigError, ClusterUnavailable, SessionLost) as error:
             answer = {"error": str(error)}
-        body = cbor2.dumps(answer)
-        return Response(body=body) if len(body) <= request.data_length else Response(Result.BUFFER_SMALL)
+        return sized(request, cbor2.dumps(answer))
 
     # ---- format
 
@@ -134,7 +138,7 @@ class Admin:
         if features.on:
             await self._features.check(features.on)
         now = self._clock.time()
-        await self._sequencer.submit(
+        return await self._change(
             FORMAT,
             ctime=wanted.ctime or pack_time(now),
             time=int(now),
@@ -145,8 +149,6 @@ class Admin:
             shift=shift,
             features=features.pack(),
         )
-        await self._barrier.wait()
-        return Response()
 
     async def _apply_format(self, fields: Fields, sender: NodeId) -> None:
         state, backend = self._state, self._backend
@@ -231,14 +233,10 @@ class Admin:
         await self._membership.lift()
 
     async def enable_recover(self, request: Request) -> Response:
-        await self._sequencer.submit(SET_RECOVERY, disabled=False)
-        await self._barrier.wait()
-        return Response()
+        return await self._change(SET_RECOVERY, disabled=False)
 
     async def disable_recover(self, request: Request) -> Response:
-        await self._sequencer.submit(SET_RECOVERY, disabled=True)
-        await self._barrier.wait()
-        return Response()
+        return await self._change(SET_RECOVERY, disabled=True)
 
     async def _apply_set_recovery(self, fields: Fields, sender: NodeId) -> None:
         self._state.recovery_disabled = bool(messages.integer(fields, "disabled"))
@@ -275,9 +273,7 @@ class Admin:
         wanted = ClusterRequest.unpack(request.variant or b"")
         if wanted.copy_policy or not 1 <= wanted.copies <= COPIES_MAX:
             raise InvalidParameters(f"{wanted.copies} copies with policy 0x{wanted.copy_policy:02x}")
-        await self._sequencer.submit(COPIES, copies=wanted.copies)
-        await self._barrier.wait()
-        return Response()
+        return await self._change(COPIES, copies=wanted.copies)
 
     async def _apply_copies(self, fields: Fields, sender: NodeId) -> None:
         self._state.copies = messages.integer(fields, "copies")
@@ -310,9 +306,7 @@ class Admin:
         return Response()
 
     async def notify_vdi_del(self, request: Request) -> Response:
-        await self._sequencer.submit(DELETED, vid=_vid(unpack_u32(request.body)))
-        await self._barrier.wait()
-        return Response()
+        return await self._change(DELETED, vid=_vid(unpack_u32(request.body)))
 
     # ---- weights
 

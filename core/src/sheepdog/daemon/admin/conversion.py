@@ -21,6 +21,7 @@ from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend, PeerCaller
 from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.daemon.metadata.settings import Settings
+from sheepdog.daemon.requests.decoding import sized
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import RequestError
 from sheepdog.model.features import KNOWN, Feature
@@ -30,7 +31,6 @@ from sheepdog.model.settings import JOB
 from sheepdog.model.stores import PACKS_MISSING
 from sheepdog.wire.extensions import THIN, ThinOrder
 from sheepdog.wire.header import Request, Response
-from sheepdog.wire.opcodes import SHEEP_PROTO_VER
 from sheepdog.wire.results import Result
 
 CONVERT = "cluster.thin"
@@ -68,8 +68,7 @@ class Conversion(Kind):
             return Response(Result.INVALID_PARMS)
         if not self._state.serving:
             return Response(Result.WAIT_FOR_JOIN if self._state.formatted else Result.WAIT_FOR_FORMAT)
-        body = cbor2.dumps(await (self._status() if order == ThinOrder.STATUS else self._convert()))
-        return Response(body=body) if len(body) <= request.data_length else Response(Result.BUFFER_SMALL)
+        return sized(request, cbor2.dumps(await (self._status() if order == ThinOrder.STATUS else self._convert())))
 
     async def _status(self) -> Fields:
         def count(store: ObjectStore) -> int:
@@ -81,7 +80,7 @@ class Conversion(Kind):
         return {"thin": self._state.thin, "left": left, **lacks}
 
     async def _status_of(self, node: NodeId) -> Fields:
-        request = Request(THIN, proto=SHEEP_PROTO_VER, variant=bytes([ThinOrder.STATUS]), data_length=256)
+        request = Request(THIN, variant=bytes([ThinOrder.STATUS]), data_length=256)
         response = await self._peers.call(node, request)
         if response.result:
             raise RequestError(f"{node.text} does not report its conversion", result=response.result)

@@ -17,6 +17,7 @@ from sheepdog.contracts.store import DiskInfo
 from sheepdog.contracts.transport import Transport
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.interfaces import Backend, PeerCaller
+from sheepdog.daemon.requests.decoding import sized
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
@@ -26,7 +27,6 @@ from sheepdog.model.health_details import REPORT_BYTES_MAX, Detail
 from sheepdog.model.node import Node
 from sheepdog.wire.extensions import HEALTH
 from sheepdog.wire.header import Request, Response
-from sheepdog.wire.opcodes import SHEEP_PROTO_VER
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -108,7 +108,7 @@ class Health:
             try:
                 if node.id == self._state.me.id:
                     return Member(name, await self.facts(Detail.LOADS))
-                request = Request(HEALTH, proto=SHEEP_PROTO_VER, data_length=REPORT_BYTES_MAX, variant=LOADS)
+                request = Request(HEALTH, data_length=REPORT_BYTES_MAX, variant=LOADS)
                 response = await self._peers.call(node.id, request)
                 if response.result != Result.SUCCESS:
                     return Member(name, {})
@@ -122,8 +122,7 @@ class Health:
 
     async def serve(self, request: Request) -> Response:
         """HEALTH, in any status of the cluster."""
-        body = cbor2.dumps(await self.facts(Detail.unpack(request.variant)))
-        return Response(body=body) if len(body) <= request.data_length else Response(Result.BUFFER_SMALL)
+        return sized(request, cbor2.dumps(await self.facts(Detail.unpack(request.variant))))
 
     async def facts(self, details: Detail = Detail.NONE) -> dict[str, Any]:  # Any: what CBOR carries
         """How this sheep is, in a form that CBOR can carry.

@@ -19,6 +19,7 @@ from sheepdog.contracts.store import REPLICA, ObjectStore, ShardKey
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.config import LOGGING_LEVELS
 from sheepdog.daemon.interfaces import Backend
+from sheepdog.daemon.requests.decoding import sized
 from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import InvalidParameters, ObjectNotFound
@@ -33,8 +34,6 @@ from sheepdog.toolkit.held import digest
 from sheepdog.wire.extensions import OBJECT_PAGE, WITHOUT_ZEROS
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.payloads import (
-    RECOVERY_STATE_BYTES,
-    STAT_BYTES,
     STORE_LIST_BYTES,
     THROTTLE_BYTES,
     ClusterDefaultResponse,
@@ -79,7 +78,7 @@ class Info:
 
     def node_list(self, request: Request) -> Response:
         nodes = self._state.ring.nodes
-        return _sized(request, pack_nodes(nodes, self._state.mode), NodeResponse(nr_nodes=len(nodes)).pack())
+        return sized(request, pack_nodes(nodes, self._state.mode), NodeResponse(nr_nodes=len(nodes)).pack())
 
     def cluster_info(self, request: Request) -> Response:
         state = self._state
@@ -108,7 +107,7 @@ class Info:
         """DRIVER_STATUS: the session with the cluster driver, and the members as this sheep sees them, oldest first."""
         status = await self._membership.driver_status(self._clock.monotonic)
         status["members"] = [member.node.id.text for member in self._membership.members()]
-        return _sized(request, cbor2.dumps(status))
+        return sized(request, cbor2.dumps(status))
 
     async def stat_cluster(self, request: Request) -> Response:
         """STAT_CLUSTER: the newest epochs, as many as fit; the result is the status of the cluster."""
@@ -153,7 +152,7 @@ class Info:
         record = await self._membership.log.read(request.tgt_epoch) if request.tgt_epoch else None
         if record is None:
             return Response(Result.NO_TAG)
-        return _sized(request, record.pack(self._state.mode))
+        return sized(request, record.pack(self._state.mode))
 
     # ---- volumes
 
@@ -193,20 +192,16 @@ class Info:
 
     def stat_recovery(self, request: Request) -> Response:
         now = self._backend.recovery.status()
-        body = RecoveryState(int(now.in_recovery), now.phase, now.finished, now.total).pack()
-        assert len(body) == RECOVERY_STATE_BYTES
-        return _sized(request, body)
+        return sized(request, RecoveryState(int(now.in_recovery), now.phase, now.finished, now.total).pack())
 
     def stat(self, request: Request) -> Response:
-        body = Stat(*self._backend.stats.counters()).pack()
-        assert len(body) == STAT_BYTES
-        return _sized(request, body)
+        return sized(request, Stat(*self._backend.stats.counters()).pack())
 
     def get_log_level(self, request: Request) -> Response:
         """GET_LOGLEVEL: that of the root logger, which is the one in force."""
         level = logging.getLogger().level
         number = next((at for at, one in enumerate(LOGGING_LEVELS) if one <= level), len(LOGGING_LEVELS) - 1)
-        return _sized(request, pack_i32(number))
+        return sized(request, pack_i32(number))
 
     def set_log_level(self, request: Request) -> Response:
         level = unpack_i32(request.body)
@@ -218,7 +213,7 @@ class Info:
     def get_throttle(self, request: Request) -> Response:
         """GET_RECOVERY."""
         count, interval_ms, on = self._backend.recovery.throttle()
-        return _sized(request, Throttle(count, interval_ms, int(on)).pack())
+        return sized(request, Throttle(count, interval_ms, int(on)).pack())
 
     def set_throttle(self, request: Request) -> Response:
         """SET_RECOVERY."""
@@ -231,7 +226,7 @@ class Info:
         return Response()
 
     def get_vnodes(self, request: Request) -> Response:
-        return _sized(request, pack_i32(self._state.me.vnodes))
+        return sized(request, pack_i32(self._state.me.vnodes))
 
     def success(self, request: Request) -> Response:
         """Operations that have nothing to do any more."""
@@ -333,10 +328,3 @@ def _all_oids(store: ObjectStore) -> list[int]:
     oids = {key.oid for key in store.keys()}  # noqa: SIM118  a store is no mapping
     oids.update(key.oid for key, _ in store.stale_keys())
     return list(in_order(oids))
-
-
-def _sized(request: Request, body: bytes, variant: bytes = b"") -> Response:
-    """The answer if it fits."""
-    if len(body) > request.data_length:
-        return Response(Result.BUFFER_SMALL)
-    return Response(variant=variant, body=body)

@@ -13,7 +13,6 @@ from sheepdog.daemon.catalog.map_leases import Party
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.cluster.sequencer import ClusterLock, guarded
 from sheepdog.errors import ClusterUnavailable, InvalidParameters, SheepdogError
-from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX, HYPERVOLUME_SHIFT
 from sheepdog.model.vdi_state import LockState
 from sheepdog.toolkit.volume_info import decode_name
@@ -100,7 +99,7 @@ class VolumeControl:
         return known is None or known.lock_state is LockState.UNLOCKED
 
     def serving(self) -> bool:
-        return self._state.status is ClusterStatus.OK and self._state.alive()
+        return self._state.serving
 
     def map_lease(self, vid: int) -> int:
         return self._vdis.map_leases.right(vid, Party.OPEN_VOLUMES)

@@ -32,6 +32,7 @@ from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.transfer import RETRY_S, WAIT_S
 from sheepdog.daemon.interfaces import Gateway, PeerCaller
 from sheepdog.daemon.requests.client import ASKED_FROM
+from sheepdog.daemon.requests.decoding import sized
 from sheepdog.errors import InvalidParameters, RequestError, TransportError, VdiLocked
 from sheepdog.model.attachments import Attachments, canonical_host, is_loopback
 from sheepdog.model.features import Feature
@@ -45,7 +46,6 @@ from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire import commands
 from sheepdog.wire.extensions import ATTACHMENTS, AttachmentStep
 from sheepdog.wire.header import Request, Response
-from sheepdog.wire.opcodes import SHEEP_PROTO_VER
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -238,8 +238,7 @@ class VolumeAttachments:
         step = request.offset
         if step in (AttachmentStep.HOSTS, AttachmentStep.PORTALS):
             entries = self._hosts_here(request.cow_oid) if step == AttachmentStep.HOSTS else list(self.portals.here)
-            body = cbor2.dumps(entries)
-            return Response(body=body) if len(body) <= request.data_length else Response(Result.BUFFER_SMALL)
+            return sized(request, cbor2.dumps(entries))
         if step not in (AttachmentStep.STORE, AttachmentStep.FENCE):
             return Response(Result.INVALID_PARMS)
         with anyio.move_on_after(WAIT_S):
@@ -304,4 +303,4 @@ def _page(pairs: list[tuple[int, str]], after: int) -> Fields:
 
 
 def _request(step: AttachmentStep, position: int = 0, vid: int = 0) -> Request:
-    return Request(ATTACHMENTS, proto=SHEEP_PROTO_VER, oid=position, cow_oid=vid, offset=step)
+    return Request(ATTACHMENTS, oid=position, cow_oid=vid, offset=step)

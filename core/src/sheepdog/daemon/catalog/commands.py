@@ -160,13 +160,6 @@ class Commands:
             logger.log(level, "command=%s name=%s was refused: %.2000s", command, _NAME.repr(fields.get("name")), error)
             return _refusal(error)
 
-    async def users(self, which: Which, expected_vid: int = 0) -> tuple[int, list[str]]:
-        """The number of the volume or snapshot, and who has it open."""
-        async with self._vdis.sequencer.exclusive() as lock:
-            vid = to_delete(await self._vdis.lookup(lock, *which))
-            expect_vid(expected_vid, vid)
-            return vid, await self._vdis.users.of(vid)
-
     async def delete(self, which: Which, how: How) -> int:
         """Deletes a volume or snapshot. Returns the vid whose objects are being freed; 0 if it went into the trash.
 
@@ -190,8 +183,10 @@ class Commands:
     # ---- as fields
 
     async def _users(self, command: commands.Users) -> Fields:
-        vid, users = await self.users(which_of(command), command.vid)
-        return {"vid": vid, "users": users[:10]}
+        async with self._vdis.sequencer.exclusive() as lock:
+            vid = to_delete(await self._vdis.lookup(lock, *which_of(command)))
+            expect_vid(command.vid, vid)
+            return {"vid": vid, "users": (await self._vdis.users.of(vid))[:10]}
 
     async def _delete(self, command: commands.Delete) -> Fields:
         how = How(command.force, command.batch, command.pause, command.vid, command.trash)

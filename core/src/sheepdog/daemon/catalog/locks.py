@@ -22,6 +22,7 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.requests.decoding import sized
 from sheepdog.errors import ClusterError, InvalidParameters, ProtocolError, VdiLocked, VdiNotFound
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.inode import InodeHeader
@@ -166,10 +167,7 @@ class Locks:
         known = self._state.vdis.get(wanted.vid)
         if known is None:
             return Response(Result.NO_CHECKPOINT_ENTRY)
-        body = known.pack()
-        if request.data_length < len(body):
-            return Response(Result.BUFFER_SMALL)
-        return Response(body=body)
+        return sized(request, known.pack())
 
     # ---- steps on every member
 

@@ -23,7 +23,7 @@ from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sequencer import Sequencer
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ClusterUnavailable, ProtocolError, SessionLost, VdiNotFound
-from sheepdog.model.node import NODE_ID_BYTES, NodeId
+from sheepdog.model.node import NodeId
 
 TAKEN = "map.taken"
 GIVEN = "map.given"
@@ -210,6 +210,3 @@ def _lessee(fields: Fields, sender: NodeId) -> tuple[int, Lessee]:
         return messages.integer(fields, "vid"), (sender, Party(messages.integer(fields, "party")))
     except ValueError as error:
         raise ProtocolError(str(error)) from None
-
-
-assert NODE_ID_BYTES == 40, "what the table of a joiner is made of"

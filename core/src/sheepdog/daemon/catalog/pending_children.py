@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
 from sheepdog.daemon.catalog.vdi_child import ChildMaker, PendingChild, read_pending
@@ -29,32 +31,29 @@ CREATED = "vdi.created"
 UNDONE = "vdi.undone"  # takes PREPARE back
 
 
+@dataclass(eq=False, repr=False)
 class PendingChildren:
-    """What a crashed sheep left is settled here."""
+    """What a crashed sheep left is settled here.
 
-    def __init__(
-        self,
-        state: SheepState,
-        membership: Membership,
-        sequencer: Sequencer,
-        objects: Objects,
-        children: ChildMaker,
-        spawn: Spawn,
-        retire: Callable[[int], None],
-    ) -> None:
-        """:param retire: the volume is a snapshot from now on, on this member."""
-        self._state = state
-        self._membership = membership
-        self._sequencer = sequencer
-        self._objects = objects
-        self._children = children
-        self._spawn = spawn
-        self._retire = retire
+    :param _retire: the volume is a snapshot from now on, on this member.
+    """
+
+    _state: SheepState
+    _membership: Membership
+    _sequencer: Sequencer
+    _objects: Objects
+    _children: ChildMaker
+    _spawn: Spawn
+    _retire: Callable[[int], None]
+
+    def __post_init__(self) -> None:
         self._groups: dict[int, tuple[int, ...]] = {}  # child -> all that are made together with it
-        membership.extra("half_done", self._export, self._restore)
-        membership.extra("groups", lambda: [list(group) for group in set(self._groups.values())], self._restore_groups)
-        membership.on_unfinished.append(self.merge_unfinished)
-        membership.on_left(self._member_left)
+        self._membership.extra("half_done", self._export, self._restore)
+        self._membership.extra(
+            "groups", lambda: [list(group) for group in set(self._groups.values())], self._restore_groups
+        )
+        self._membership.on_unfinished.append(self.merge_unfinished)
+        self._membership.on_left(self._member_left)
 
     @property
     def known(self) -> dict[int, tuple[int, int]]:
@@ -106,10 +105,8 @@ class PendingChildren:
 
     async def take_back(self, lock: ClusterLock, vid: int) -> None:
         """As ``undo``, of a child that may have an inode, and nothing that refers to it."""
-        try:
+        with suppress(ObjectNotFound):
             await self._objects.remove(inode_oid(vid))
-        except ObjectNotFound:
-            pass
         await self.undo(lock, vid, self.known[vid][1])
 
     # ---- steps on every member

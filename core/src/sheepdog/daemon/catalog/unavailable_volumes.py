@@ -16,6 +16,7 @@ from struct import iter_unpack
 import cbor2
 
 from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.requests.decoding import sized
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import InvalidParameters, SheepdogError
 from sheepdog.model.clusterinfo import ClusterFlag
@@ -118,8 +119,7 @@ class Absence:
         if len(vids) > VIDS_MAX:
             raise InvalidParameters(f"at most {VIDS_MAX} vids can be asked for at once")
         told = await self.away(vids)
-        body = cbor2.dumps({"volumes": [volume._asdict() for volume in told]})
-        return Response(Result.BUFFER_SMALL) if len(body) > request.data_length else Response(body=body)
+        return sized(request, cbor2.dumps({"volumes": [volume._asdict() for volume in told]}))
 
     async def away(self, vids: Sequence[int]) -> list[AbsentVdi]:
         """Those of the volumes that this sheep knows something of."""

@@ -17,6 +17,8 @@ Lookups skip a marked child. An operation that meets one under the cluster-wide 
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from struct import Struct
 
@@ -212,47 +214,41 @@ class ChildMaker:
             own, grown = derive_references(
                 memoryview(entries).cast("B").cast("I"), memoryview(references).cast("B").cast("i")
             )
-            await self._write_child(vid, REFS_OFFSET, bytes(own))
-            await self._write_base(pending.base, REFS_OFFSET, bytes(grown))
+            await self._write(Result.VDI_WRITE, vid, REFS_OFFSET, bytes(own))
+            await self._write(Result.BASE_VDI_WRITE, pending.base, REFS_OFFSET, bytes(grown))
         if pending.retired:
             retired = await self.base_header(pending.retired)
             if not retired.is_snapshot:
                 now = pack_time(self._clock.time())
-                await self._write_base(pending.retired, SNAP_CTIME_OFFSET, now.to_bytes(8, "little"))
-        await self._write_child(vid, MARK_OFFSET, bytes(MARK_BYTES))
-        try:
+                await self._write(Result.BASE_VDI_WRITE, pending.retired, SNAP_CTIME_OFFSET, now.to_bytes(8, "little"))
+        await self._write(Result.VDI_WRITE, vid, MARK_OFFSET, bytes(MARK_BYTES))
+        with _failing_as(Result.VDI_WRITE, vid):
             header, _ = await read_pending(self._objects, vid)
-        except SheepdogError as error:
-            raise RequestError(f"vid={vid:x}: {error}", result=Result.VDI_WRITE) from error
         return replace(header, vdi_id=vid)
 
     async def _create(self, header: InodeHeader, data: bytes | bytearray, disk_class: str = "") -> None:
         recorded = with_record(data, 0, self._state.anchor_record(header.vdi_id, disk_class))
-        try:
+        with _failing_as(Result.VDI_WRITE, header.vdi_id):
             await self._objects.create(
                 inode_oid(header.vdi_id), 0, recorded, copies=header.nr_copies, policy=header.copy_policy
             )
-        except SheepdogError as error:
-            raise RequestError(f"vid={header.vdi_id:x}: {error}", result=Result.VDI_WRITE) from error
 
     async def _read_base(self, base: int, offset: int, length: int) -> bytes:
         if not 0 < base < 1 << 24:
             raise InvalidParameters(f"no base vid={base:x}")
-        if not length:
-            return b""
-        try:
-            return bytes(await self._objects.read(inode_oid(base), offset, length))
-        except SheepdogError as error:
-            raise RequestError(f"base vid={base:x}: {error}", result=Result.BASE_VDI_READ) from error
+        with _failing_as(Result.BASE_VDI_READ, base):
+            return bytes(await self._objects.read(inode_oid(base), offset, length)) if length else b""
 
-    async def _write_child(self, vid: int, offset: int, data: bytes) -> None:
-        try:
+    async def _write(self, failure: Result, vid: int, offset: int, data: bytes) -> None:
+        with _failing_as(failure, vid):
             await self._objects.write(inode_oid(vid), offset, data)
-        except SheepdogError as error:
-            raise RequestError(f"vid={vid:x}: {error}", result=Result.VDI_WRITE) from error
 
-    async def _write_base(self, base: int, offset: int, data: bytes) -> None:
-        try:
-            await self._objects.write(inode_oid(base), offset, data)
-        except SheepdogError as error:
-            raise RequestError(f"base vid={base:x}: {error}", result=Result.BASE_VDI_WRITE) from error
+
+@contextmanager
+def _failing_as(result: Result, vid: int) -> Iterator[None]:
+    """Gives an error of the block the result code by which clients tell the child's inode from the base's."""
+    try:
+        yield
+    except SheepdogError as error:
+        whose = "" if result is Result.VDI_WRITE else "base "
+        raise RequestError(f"{whose}vid={vid:x}: {error}", result=result) from error

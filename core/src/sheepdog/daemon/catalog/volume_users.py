@@ -21,7 +21,6 @@ from sheepdog.errors import TransportError, VdiLocked
 from sheepdog.model.node import NodeId
 from sheepdog.wire.extensions import VOLUME_USERS
 from sheepdog.wire.header import Request, Response
-from sheepdog.wire.opcodes import SHEEP_PROTO_VER
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -84,7 +83,7 @@ class Users:
     async def _ask(self, node: NodeId, vid: int, found: dict[NodeId, list[str]]) -> None:
         with anyio.move_on_after(ANSWER_S):
             try:
-                response = await self._peers.call(node, Request(VOLUME_USERS, proto=SHEEP_PROTO_VER, oid=vid))
+                response = await self._peers.call(node, Request(VOLUME_USERS, oid=vid))
                 if response.result == Result.SUCCESS:  # a sheep of release 0.1.0 does not know the question
                     found[node] = [str(user) for user in cbor2.loads(response.body)]
             except (TransportError, ValueError, TypeError) as error:

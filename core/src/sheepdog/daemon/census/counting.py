@@ -56,24 +56,19 @@ class Tally:
     suspects: set[int] = field(default_factory=set)  # the volumes whose maps may be outdated, by those findings
 
 
+@dataclass(eq=False, repr=False)
 class Counting:
     """The state that lasts from one census to the next. One call runs at a time."""
 
-    def __init__(
-        self,
-        state: SheepState,
-        members: Members,
-        ring_of: Callable[[int], Awaitable[Ring | None]],
-        executor: Executor,
-        clock: Clock,
-    ) -> None:
-        self._state = state
-        self.members = members
-        self._ring_of = ring_of
-        self._executor = executor
-        self._clock = clock
+    _state: SheepState
+    members: Members
+    _ring_of: Callable[[int], Awaitable[Ring | None]]
+    _executor: Executor
+    _clock: Clock
+
+    def __post_init__(self) -> None:
         self._rings: dict[int, Ring | None] = {}
-        self._stored = Stored(state, {}, {})
+        self._stored = Stored(self._state, {}, {})
         self._view: object = None  # what all verdicts depend on
         self._schemes: dict[int, object] = {}  # by vid, what the verdicts of its groups depend on
         self._edition: object = None  # changes when those may have

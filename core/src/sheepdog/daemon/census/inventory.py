@@ -11,6 +11,7 @@ from __future__ import annotations
 import heapq
 import logging
 from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 
@@ -42,26 +43,19 @@ FIRST_BYTES = 8 << 10  # of an inode or a tree node, which tell how much there i
 _Table = dict[int, dict[tuple[int, int], int]]  # group -> (shard index, epoch) -> objects
 
 
+@dataclass(eq=False, repr=False)
 class Inventory:
     """The shards of a node that has a store."""
 
-    def __init__(
-        self,
-        state: SheepState,
-        backend: Backend,
-        shards: Shards,
-        stale: StaleIndex,
-        notes: Notes,
-        clock: Clock,
-        spawn: Spawn,
-    ) -> None:
-        self._state = state
-        self._backend = backend
-        self._shards = shards
-        self._stale = stale
-        self._notes = notes
-        self._clock = clock
-        self._spawn = spawn
+    _state: SheepState
+    _backend: Backend
+    _shards: Shards
+    _stale: StaleIndex
+    _notes: Notes
+    _clock: Clock
+    _spawn: Spawn
+
+    def __post_init__(self) -> None:
         self._groups: dict[int, bytes] = {}  # as ``pack_versions`` makes them
         self._with_stale: set[int] = set()  # the groups that have stale versions
         self._touched: set[ShardKey] | None = None  # None: the whole store is to be listed
@@ -72,7 +66,7 @@ class Inventory:
         self._updating: anyio.Event | None = None
         self._begun = self._ended = 0  # the numbers of the last update that has begun, and of the last successful one
         self._questions: dict[object, int] = {}  # the latest ones, each with the first update that began after it
-        shards.touched = self._touch
+        self._shards.touched = self._touch
 
     def _touch(self, key: ShardKey) -> None:
         if self._touched is not None:

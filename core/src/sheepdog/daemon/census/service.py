@@ -61,29 +61,24 @@ class _Taken:
     reuse_until: float = 0.0
 
 
+@dataclass(eq=False, repr=False)
 class Censuses:
-    """The census as one node offers it."""
+    """The census as one node offers it.
 
-    def __init__(
-        self,
-        state: SheepState,
-        membership: Membership,
-        settings: Settings,
-        backend: Backend,
-        inventory: Inventory | None,
-        peers: PeerCaller,
-        services: Services,
-        spawn: Spawn,
-    ) -> None:
-        """:param inventory: ``None`` on a gateway."""
-        self._state = state
-        self._membership = membership
-        self._settings = settings
-        self._backend = backend
-        self._inventory = inventory
-        self._peers = peers
-        self._clock = services.clock
-        self._spawn = spawn
+    :param _inventory: ``None`` on a gateway.
+    """
+
+    _state: SheepState
+    _membership: Membership
+    _settings: Settings
+    _backend: Backend
+    _inventory: Inventory | None
+    _peers: PeerCaller
+    _services: Services
+    _spawn: Spawn
+
+    def __post_init__(self) -> None:
+        self._clock = self._services.clock
         self._counting: tuple[int, Counting] | None = None  # with the ctime of its cluster
         self._turn = anyio.Lock()  # for the use of that
         self._last = _Taken(COUNTING)

@@ -20,7 +20,7 @@ from sheepdog.errors import ProtocolError, TransportError
 from sheepdog.model.epochs import EPOCH_LOG_HEAD_BYTES, EpochLogEntry
 from sheepdog.model.node import Node, NodeId
 from sheepdog.wire.header import Request
-from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op
+from sheepdog.wire.opcodes import Op
 
 logger = logging.getLogger(__name__)
 
@@ -81,7 +81,7 @@ class Absence:
         found: dict[NodeId, int] = {}
 
         async def ask(node: NodeId) -> None:
-            request = Request(Op.STAT_CLUSTER, proto=SHEEP_PROTO_VER, data_length=EPOCH_LOG_HEAD_BYTES)
+            request = Request(Op.STAT_CLUSTER, data_length=EPOCH_LOG_HEAD_BYTES)
             try:
                 response = await self._peers.call(node, request)
                 if response.result == 0:

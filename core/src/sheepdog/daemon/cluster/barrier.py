@@ -61,7 +61,7 @@ class Barrier:
         deadline = self._clock.monotonic() + PATIENCE_S
         while node in self._membership.other_members():
             try:
-                request = Request(BARRIER, proto=0x0A, oid=position, cow_oid=drain_vid)
+                request = Request(BARRIER, oid=position, cow_oid=drain_vid)
                 response = await self._peers.call(node, request)
                 if response.result == Result.SUCCESS:
                     return

@@ -22,7 +22,7 @@ from sheepdog.model.epochs import EpochRecord
 from sheepdog.model.node import Node, NodeId, VnodeMode
 from sheepdog.model.ring import Ring
 from sheepdog.wire.header import Request
-from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op
+from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -231,7 +231,7 @@ class EpochLog:
     async def fetch(self, members: Sequence[NodeId], epoch: int) -> EpochRecord | None:
         """The record of the first of these members that has stored the epoch."""
         for node in members:
-            request = Request(Op.GET_EPOCH, proto=SHEEP_PROTO_VER, tgt_epoch=epoch, data_length=RECORD_BYTES_MAX)
+            request = Request(Op.GET_EPOCH, tgt_epoch=epoch, data_length=RECORD_BYTES_MAX)
             try:
                 response = await self._peers.call(node, request)
                 if response.result == Result.SUCCESS:

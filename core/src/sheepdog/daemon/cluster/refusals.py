@@ -19,8 +19,7 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.errors import TransportError
 from sheepdog.model.node import NodeId
 from sheepdog.wire.extensions import START_REFUSED
-from sheepdog.wire.header import FLAG_WRITE, Request, Response
-from sheepdog.wire.opcodes import SHEEP_PROTO_VER
+from sheepdog.wire.header import Request, Response
 
 logger = logging.getLogger(__name__)
 
@@ -67,9 +66,8 @@ async def tell_refusal(peers: PeerCaller, members: Iterable[NodeId], address: st
     body = cbor2.dumps({"v": messages.VERSION, "node": address, "why": reason[:REASON_CHARACTERS_MAX]})
 
     async def tell(node: NodeId) -> None:
-        request = Request(START_REFUSED, proto=SHEEP_PROTO_VER, flags=FLAG_WRITE, data_length=len(body), body=body)
         try:
-            await peers.call(node, request)
+            await peers.call(node, Request(START_REFUSED, body=body))
         except TransportError as error:
             logger.debug("cannot notify node=%s of the refusal: %s", node.text, error)
 

@@ -87,7 +87,7 @@ async def fetch(peers: PeerCaller, nonce: int, candidates: Callable[[], Sequence
 async def _fetch_from(peers: PeerCaller, nonce: int, node: NodeId) -> bytes | None:
     data = b""
     while True:
-        request = Request(FETCH_STATE, proto=0x0A, oid=nonce, cow_oid=len(data), data_length=PIECE_BYTES)
+        request = Request(FETCH_STATE, oid=nonce, cow_oid=len(data), data_length=PIECE_BYTES)
         try:
             response = await peers.call(node, request)
         except TransportError as error:

@@ -28,7 +28,7 @@ from sheepdog.model.inode import InodeHeader
 from sheepdog.model.name_index import sort_key
 from sheepdog.model.scopes import Scope, encode_text
 from sheepdog.model.setting_texts import check_requested
-from sheepdog.model.settings import ATTACHED, CACHE, IDENTITY, INCOMPLETE, LABELS, LIMIT, TRASHED, Change, batches
+from sheepdog.model.settings import ATTACHED, CACHE, IDENTITY, INCOMPLETE, LABELS, LIMIT, TRASHED, Change
 from sheepdog.model.stable_ids import stable_id, vid_in
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.toolkit.volume_info import decode_name, info_of
@@ -315,8 +315,7 @@ class Listing:
 
         if missing():
             async with self._vdis.sequencer.exclusive():
-                for batch in batches(missing()):
-                    await self._settings.change_even_if_full(batch)
+                await self._settings.change_in_batches(missing())
             await self._vdis.barrier.wait()
 
     def _row(self, vdi: ListedVdi, luks: Header | None) -> Fields:

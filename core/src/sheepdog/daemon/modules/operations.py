@@ -24,7 +24,6 @@ from sheepdog.daemon.management.listing import Listing, visible_bytes
 from sheepdog.daemon.management.scheme_switch import SchemeSwitch
 from sheepdog.daemon.metadata.codings import Codings
 from sheepdog.model.inode import InodeHeader
-from sheepdog.model.schedule import Schedule
 from sheepdog.wire.commands import Describe
 
 
@@ -37,11 +36,11 @@ class NodeCatalog:
         listing: Listing,
         commands: Commands,
         listed: Callable[[], Awaitable[Sequence[ListedVdi]]],
-        orders: Callable[[Schedule | None], Orders],
+        orders: Callable[..., Orders],
     ) -> None:
         self._vdis = vdis
         self._listing = listing
-        self._orders = orders
+        self.orders = orders
         self.listed = listed
         self.find = vdis.find
         self.lookup = vdis.lookup
@@ -52,9 +51,6 @@ class NodeCatalog:
         self.retire = Retiring(vdis).retire
         self.delete = vdis.deletions.begin
         self.before_deletion: Callable[..., None] = commands.keepers.append
-
-    def orders(self, schedule: Schedule | None = None) -> Orders:
-        return self._orders(schedule)
 
     async def describe(self, identity: str, scope: Any) -> Answer:  # Any: as ``Command.scope``
         return await self._listing.describe(Describe(identity=identity, scope=scope))

@@ -1,4 +1,4 @@
-"""Decodes the CBOR body of a client's request, within the limits of ``wire.bounded`` and in steps."""
+"""Decodes the CBOR body of a request, in steps and within the limits of ``wire.bounded``, and sizes the answer."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from anyio.lowlevel import checkpoint
 
 from sheepdog.errors import ProtocolError
 from sheepdog.wire import bounded
-from sheepdog.wire.header import Request
+from sheepdog.wire.header import Request, Response
+from sheepdog.wire.results import Result
 
 DECODED: ContextVar[object] = ContextVar("decoded", default=None)
 """In the task that answers a request: its decoded body, for the audit log."""
@@ -35,6 +36,11 @@ async def decode(request: Request) -> Any:  # Any: what CBOR carries
         raise ProtocolError(f"the request is not CBOR: {error}") from None
     DECODED.set(value)
     return value
+
+
+def sized(request: Request, body: bytes, variant: bytes = b"") -> Response:
+    """The response with this body, or BUFFER_SMALL if the request has no room for it."""
+    return Response(variant=variant, body=body) if len(body) <= request.data_length else Response(Result.BUFFER_SMALL)
 
 
 def command_of(fields: object) -> str:

@@ -93,7 +93,7 @@ class Fences:
         if primary == self._state.me.id:
             self.make(partial(self._made, client, primary))
         else:
-            request = Request(FENCE, proto=SHEEP_PROTO_VER, epoch=self._state.epoch)
+            request = Request(FENCE, epoch=self._state.epoch)
             self._peers.link(primary).send(request, lambda response: self._made(client, primary, response.result))
 
     def _made(self, client: Client, primary: NodeId, result: int) -> None:
@@ -156,7 +156,7 @@ class Fences:
                 self._end(connection)  # it would be refused anyhow
                 continue
             self._left[connection] = True
-            request = Request(FENCE_ASK, proto=SHEEP_PROTO_VER, epoch=self._state.epoch, variant=variant)
+            request = Request(FENCE_ASK, epoch=self._state.epoch, variant=variant)
             self._peers.link(member).send(request, partial(self._asked, self._number, connection))
 
     def _member(self, node: NodeId) -> NodeId | None:
@@ -174,9 +174,7 @@ class Fences:
         if member is None:
             connection.reply(request, Result.WAIT_FOR_JOIN)
             return
-        mark = Request(
-            FENCE_MARK, proto=SHEEP_PROTO_VER, epoch=self._state.epoch, variant=_NODE.pack(address, port, number)
-        )
+        mark = Request(FENCE_MARK, epoch=self._state.epoch, variant=_NODE.pack(address, port, number))
         self._peers.link(member).send(mark, _ignore)
         connection.reply(request, 0)
 

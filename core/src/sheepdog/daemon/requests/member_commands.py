@@ -8,8 +8,7 @@ from sheepdog.contracts.command_fields import Answer, Command
 from sheepdog.daemon.interfaces import PeerCaller
 from sheepdog.model.node import NodeId
 from sheepdog.wire.extensions import VOLUME_ORDER
-from sheepdog.wire.header import FLAG_WRITE, Request
-from sheepdog.wire.opcodes import SHEEP_PROTO_VER
+from sheepdog.wire.header import Request
 from sheepdog.wire.results import error_for
 
 
@@ -20,7 +19,7 @@ def request_of(command: Command, room: int = 0) -> Request:
     """
     fields = command.pack()
     body = cbor2.dumps({"do": command.do, **fields, "room": bytes(room or fields["room"])})
-    return Request(VOLUME_ORDER, proto=SHEEP_PROTO_VER, flags=FLAG_WRITE, body=body)
+    return Request(VOLUME_ORDER, body=body)
 
 
 async def ask_member(peers: PeerCaller, node: NodeId, command: Command) -> Answer:

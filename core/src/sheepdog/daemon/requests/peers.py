@@ -131,7 +131,7 @@ class PeerLink:
         self._queue(id_, message.header(epoch, id_), message.data, wanted)
 
     def send(self, request: Request, done: Answer) -> None:
-        """Sends any other request (its id is replaced)."""
+        """Sends any other request. It gets its id and its version here, and the flag and length of its body."""
         id_ = self._begin(request.opcode, done)
         if id_ is None:
             return

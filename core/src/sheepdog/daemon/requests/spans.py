@@ -15,11 +15,12 @@ While nobody wants traces a request costs a look at an attribute that is ``None`
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass
 from hashlib import blake2b
 from struct import Struct
-from typing import Any, Final, TypeAlias
+from typing import Final, TypeAlias
 
 from sheepdog.contracts.services import Clock
 from sheepdog.contracts.traces import Span, Told
@@ -42,7 +43,6 @@ _TRACE = Struct("<QQI")
 _HOP = Struct("<16sBB")
 
 Attributes: TypeAlias = Mapping[str, str | int]
-Done: TypeAlias = Callable[[Any, Any], None]  # Any: an error or a result, false on success; and data
 
 
 class Traced:
@@ -98,23 +98,20 @@ def hop_id(trace_id: int, sender: NodeId, receiver: NodeId, opcode: int, hop: in
     return int.from_bytes(blake2b(data, digest_size=8).digest(), "little") or 1
 
 
+@dataclass(eq=False, repr=False)
 class Spans:
-    """Of one sheep. While traces are wanted it stands between the dispatcher and its handlers."""
+    """Of one sheep. While traces are wanted it stands between the dispatcher and its handlers.
 
-    def __init__(
-        self,
-        state: SheepState,
-        peers: PeerPool,
-        clock: Clock,
-        rng: random.Random,
-        senders: Mapping[ClientConnection, NodeId],
-    ) -> None:
-        """:param senders: whose connections those of other sheep are."""
-        self._senders = senders
-        self._state = state
-        self._peers = peers
-        self._clock = clock
-        self._random = rng
+    :param _senders: whose connections those of other sheep are.
+    """
+
+    _state: SheepState
+    _peers: PeerPool
+    _clock: Clock
+    _random: random.Random
+    _senders: Mapping[ClientConnection, NodeId]
+
+    def __post_init__(self) -> None:
         self._told: Told | None = None
         self._every = 1
         self._left = 0  # requests of clients that are not followed before the next one that is

@@ -18,6 +18,7 @@ from struct import Struct
 
 from sheepdog.contracts.services import Clock
 from sheepdog.daemon.requests.connection import ClientConnection
+from sheepdog.daemon.requests.decoding import sized
 from sheepdog.daemon.requests.dispatch import Dispatcher, PathHandler, Tracer
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.opcodes import Op, op_name
@@ -88,8 +89,7 @@ class Tracers:
     def status(self, request: Request) -> Response:
         """TRACE_STATUS: a line for each tracer."""
         lines = (f"{name}\t{'enabled' if on else 'disabled'}\n" for name, on in self._enabled.items())
-        body = "".join(lines).encode() + b"\0"
-        return Response(body=body) if len(body) <= request.data_length else Response(Result.BUFFER_SMALL)
+        return sized(request, "".join(lines).encode() + b"\0")
 
     def read(self, request: Request) -> Response:
         """TRACE_READ_BUF: the next items, oldest first, with AGAIN while there are more, or if there never were any."""

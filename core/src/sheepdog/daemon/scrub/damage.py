@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -39,37 +40,31 @@ AT_ONCE = 256  # objects that are placed without a break
 NAMED_MAX = 5  # reasons and volumes in a health report
 
 
+@dataclass(eq=False, repr=False)
 class DamageWatch:
-    """Of one sheep. ``run`` is its background task."""
+    """Of one sheep. ``run`` is its background task.
 
-    def __init__(
-        self,
-        state: SheepState,
-        shards: Shards | None,
-        placer: Placer,
-        recovery: Recovery,
-        objects: Objects,
-        executor: Executor,
-        clock: Clock,
-        corrupt: Sequence[ShardCorrupt] = (),
-    ) -> None:
-        """:param corrupt: what the start has found. It is reported when the node serves."""
-        self._state = state
-        self._shards = shards
-        self._placer = placer
-        self._recovery = recovery
-        self._objects = objects
-        self._executor = executor
-        self._clock = clock
-        self._corrupt = corrupt
+    :param _corrupt: what the start has found. It is reported when the node serves.
+    """
+
+    _state: SheepState
+    _shards: Shards | None
+    _placer: Placer
+    _recovery: Recovery
+    _objects: Objects
+    _executor: Executor
+    _clock: Clock
+    _corrupt: Sequence[ShardCorrupt] = ()
+
+    def __post_init__(self) -> None:
         self._wake = anyio.Event()
         self._changing = anyio.Lock()
         self._to_recover = False
         self._lacking: list[int] = []  # the vids that lack objects
         self._counted = (0, 0.0)  # the generation of recovery, and the time, when those were found
         self._pause_s = LOOK_S
-        if shards is not None:
-            shards.damaged = shards.replaced = lambda: self._wake.set()
+        if self._shards is not None:
+            self._shards.damaged = self._shards.replaced = lambda: self._wake.set()
 
     @property
     def _integrity(self) -> Integrity | None:

@@ -15,7 +15,9 @@ import hashlib
 import logging
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from functools import partial
+from itertools import count
 from struct import Struct
 
 import anyio
@@ -45,7 +47,6 @@ from sheepdog.errors import (
 from sheepdog.model.node import NodeId
 from sheepdog.wire.extensions import COMPARE, INSPECT, REPAIR, REPAIR_NEEDLESS
 from sheepdog.wire.header import Request, Response
-from sheepdog.wire.opcodes import SHEEP_PROTO_VER
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -54,37 +55,28 @@ PART_BYTES = 1 << 20
 _LOOK = Struct("<B20s")
 
 
+@dataclass(eq=False, repr=False)
 class Repairs:
     """Compares and repairs, as holder and as primary."""
 
-    def __init__(
-        self,
-        state: SheepState,
-        primary: Primary,
-        shards: Shards | None,
-        placer: Placer,
-        peers: PeerPool,
-        executor: Executor,
-        batcher: Batcher,
-        dispatcher: Dispatcher,
-        recovery: Recovery,
-        striped: Striped,
-    ) -> None:
-        self._state = state
-        self._primary = primary
-        self._shards = shards
-        self._placer = placer
-        self._peers = peers
-        self._executor = executor
-        self._batcher = batcher
-        self._recovery = recovery
-        if recovery.mender is not None:
-            recovery.mender.looks = self._looks
-        self._striped = striped
+    _state: SheepState
+    _primary: Primary
+    _shards: Shards | None
+    _placer: Placer
+    _peers: PeerPool
+    _executor: Executor
+    _batcher: Batcher
+    _dispatcher: Dispatcher
+    _recovery: Recovery
+    _striped: Striped
+
+    def __post_init__(self) -> None:
+        if self._recovery.mender is not None:
+            self._recovery.mender.looks = self._looks
         # Sheep wait for each other here, so these tasks must not wait for those that wait for them.
-        dispatcher.task(REPAIR, self._serve_repair, unlimited=True)
-        dispatcher.task(COMPARE, self._serve_compare, unlimited=True)
-        dispatcher.task(INSPECT, self._serve_inspect, unlimited=True)
+        self._dispatcher.task(REPAIR, self._serve_repair, unlimited=True)
+        self._dispatcher.task(COMPARE, self._serve_compare, unlimited=True)
+        self._dispatcher.task(INSPECT, self._serve_inspect, unlimited=True)
 
     # ---- one copy, as dog's check wants it
 
@@ -102,10 +94,8 @@ class Repairs:
 
     async def _ask_primary(self, opcode: int, oid: int, placement: Placement) -> Response:
         assert placement.primary is not None, "an object that belongs here has a primary"
-        return await self._peers.call(
-            placement.primary,
-            Request(opcode, proto=SHEEP_PROTO_VER, epoch=self._state.epoch, oid=oid, ec_index=max(placement.index, 0)),
-        )
+        request = Request(opcode, epoch=self._state.epoch, oid=oid, ec_index=max(placement.index, 0))
+        return await self._peers.call(placement.primary, request)
 
     async def _serve_repair(self, request: Request) -> Response:
         placement = self._placer.placement(request.oid)
@@ -205,26 +195,22 @@ class Repairs:
         :raises SheepdogError: one does not answer.
         """
         found: dict[NodeId, Look] = {}
-
-        async def look(index: int, node: NodeId) -> None:
+        # One after the other: a comparison is nothing that anybody waits for.
+        for index, node in enumerate(placement.holders):
             key = ShardKey(oid, REPLICA if placement.identical else index)
             if node == self._state.me.id:
                 found[node] = await self.inspect(key)
-                return
+                continue
             response = await self._peers.call(node, self._inspect_request(key, placement))
             if response.result:
                 raise RequestError(f"oid={oid:016x} cannot be compared on {node.text}", result=response.result)
             verdict, digest = _LOOK.unpack_from(response.variant)
             found[node] = Look(Verdict(verdict), digest)
-
-        # One after the other: a comparison is nothing that anybody waits for.
-        for index, node in enumerate(placement.holders):
-            await look(index, node)
         return found
 
     def _inspect_request(self, key: ShardKey, placement: Placement, body: bytes = b"") -> Request:
         return Request(
-            INSPECT, proto=SHEEP_PROTO_VER, epoch=self._state.epoch, oid=key.oid, ec_index=max(key.index, 0),
+            INSPECT, epoch=self._state.epoch, oid=key.oid, ec_index=max(key.index, 0),
             copy_policy=0 if placement.identical else placement.policy, body=body,
         )  # fmt: skip
 
@@ -232,33 +218,29 @@ class Repairs:
         """What this sheep has."""
         assert self._shards is not None, "asked of a sheep with a store"
         store = self._shards.store
-        verdict = Verdict.RIGHT
         try:
-            offset = 0
-            while True:
-                part = await self._executor.run(
-                    partial(store.verify, key, offset_bytes=offset, length_bytes=PART_BYTES)
-                )
-                if not part.complete:
-                    verdict = Verdict.UNKNOWN
-                offset += part.count
-                if part.count < PART_BYTES:
-                    break
-        except ShardCorrupt as error:
-            self._shards.corrupt(error)
-            verdict = Verdict.CORRUPT
-        except ObjectNotFound:
-            return Look(Verdict.MISSING)
-        except StoreDeviceError as error:
-            self._shards.disk_failed(error)
-            raise
-        try:
+            verdict = await self._verify(self._shards, key)
             return Look(verdict, await self._executor.run(partial(store.stored_digest, key)))
         except ObjectNotFound:
             return Look(Verdict.MISSING)
         except StoreDeviceError as error:
             self._shards.disk_failed(error)
             raise
+
+    async def _verify(self, shards: Shards, key: ShardKey) -> Verdict:
+        """Compares the shard with its checksums."""
+        verify, verdict = partial(shards.store.verify, key, length_bytes=PART_BYTES), Verdict.RIGHT
+        try:
+            for offset in count(0, PART_BYTES):
+                part = await self._executor.run(partial(verify, offset_bytes=offset))
+                if not part.complete:
+                    verdict = Verdict.UNKNOWN
+                if part.count < PART_BYTES:
+                    break
+        except ShardCorrupt as error:
+            shards.corrupt(error)
+            return Verdict.CORRUPT
+        return verdict
 
     async def _serve_inspect(self, request: Request) -> Response:
         if request.epoch != self._state.epoch:

@@ -19,12 +19,14 @@ import logging
 import random
 from array import array
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from itertools import filterfalse, islice
 from struct import Struct
 from typing import Any, TypeVar
 
 import anyio
+import cbor2
 
 from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, ObjectStore, ShardKey
@@ -32,6 +34,7 @@ from sheepdog.daemon.config import ScrubConfig
 from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.batches import SHARDS_MAX
 from sheepdog.daemon.recovery.recovery import Recovery
+from sheepdog.daemon.requests.decoding import sized
 from sheepdog.daemon.requests.stats import Stats
 from sheepdog.daemon.scrub.damage import DamageWatch
 from sheepdog.daemon.scrub.notes import ScrubNotes, ScrubState
@@ -82,41 +85,30 @@ class _Keys:
         self._indexes.append(min(key.index, 127))  # no object has so many strips; they belong nowhere
 
 
+@dataclass(eq=False, repr=False)
 class Scrubber:
-    """The scrub of one sheep."""
+    """The scrub of one sheep.
 
-    def __init__(
-        self,
-        config: ScrubConfig,
-        notes: ScrubNotes,
-        state: SheepState,
-        shards: Shards | None,
-        placer: Placer,
-        repairs: Repairs,
-        recovery: Recovery,
-        executor: Executor,
-        clock: Clock,
-        rng: random.Random,
-        stats: Stats,
-        announce: Callable[[int, int, str], None],
-        damage: DamageWatch,
-    ) -> None:
-        """:param announce: told of each corrupt shard: oid, strip or -1, what is wrong."""
-        self._config = config
-        self._notes = notes
-        self._state = state
-        self._shards = shards
-        self._placer = placer
-        self._repairs = repairs
-        self._recovery = recovery
-        self._executor = executor
-        self._clock = clock
-        self._random = rng
-        self._stats = stats
-        self._announce = announce
-        self._damage = damage
+    :param _announce: told of each corrupt shard: oid, strip or -1, what is wrong.
+    """
+
+    _config: ScrubConfig
+    _notes: ScrubNotes
+    _state: SheepState
+    _shards: Shards | None
+    _placer: Placer
+    _repairs: Repairs
+    _recovery: Recovery
+    _executor: Executor
+    _clock: Clock
+    _random: random.Random
+    _stats: Stats
+    _announce: Callable[[int, int, str], None]
+    _damage: DamageWatch
+
+    def __post_init__(self) -> None:
         self._running = False
-        self._rate = config.rate_bytes
+        self._rate = self._config.rate_bytes
         self._total = 0
         self._start_asked = anyio.Event()
         self._stop_asked = False
@@ -128,11 +120,11 @@ class Scrubber:
         self._due = 0.0  # by clock.time()
         self._saved_at = 0.0
         self._debt_s = 0.0
-        self._ring = state.ring
-        if shards is not None:
-            shards.corrupt = self.found
-            shards.in_repair = self._queue.__contains__
-            state.observe(self._state_changed)
+        self._ring = self._state.ring
+        if self._shards is not None:
+            self._shards.corrupt = self.found
+            self._shards.in_repair = self._queue.__contains__
+            self._state.observe(self._state_changed)
 
     def _state_changed(self) -> None:
         """Members that came may have what is right."""
@@ -198,8 +190,6 @@ class Scrubber:
 
     async def serve(self, request: Request) -> Response:
         """SCRUB."""
-        import cbor2
-
         if self._shards is None:
             return Response(Result.NO_SUPPORT)
         command, rate = COMMAND.unpack_from((request.variant or b"").ljust(COMMAND.size, b"\0"))
@@ -209,10 +199,7 @@ class Scrubber:
             self.stop()
         elif command != STATUS:
             return Response(Result.INVALID_PARMS)
-        body = cbor2.dumps(self.status())
-        if len(body) > request.data_length:
-            return Response(Result.BUFFER_SMALL)
-        return Response(body=body)
+        return sized(request, cbor2.dumps(self.status()))
 
     # ---- the tasks
 
