@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from sheepdog.client.connection import DEFAULT_HOST, DEFAULT_PORT
 from sheepdog.errors import ConfigError
-from sheepdog_cli.dog.session import EXIT_USAGE, Session, complain, fail
+from sheepdog_cli.dog.session import EXIT_USAGE, Session, complain, fail, reporting
 from sheepdog_cli.places import host_address, local_sheep
 from sheepdog_cli.reach import opener
 from sheepdog_cli.sizes import parse_decimal
@@ -134,8 +134,6 @@ def open_session(
     :param connect: makes the sockets; by default they are made with the certificate.
     :raises Quit: the options cannot be used; said on stderr.
     """
-    try:
+    with reporting(ConfigError, "The certificate cannot be used", EXIT_USAGE):
         connect = connect or opener(certificate)
-    except ConfigError as error:
-        fail(f"The certificate cannot be used: {error}", EXIT_USAGE)
     return Session(*contacted(address, port), connect, target=proposed(address, port), certificate=certificate)

@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 
+from sheepdog.client import orders
 from sheepdog.client.admin import Call
 from sheepdog.client.management import Client, SheepTooOld
-from sheepdog.errors import InvalidParameters, SheepdogError
+from sheepdog.errors import InvalidParameters, RequestError, SheepdogError, TransportError
+from sheepdog.management.errors import typed
 from sheepdog.model.settings import Change, batches
 from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire import commands
 from sheepdog.wire.results import Result
-from sheepdog_cli.dog.session import EXIT_USAGE, Session, fail, name_bytes
+from sheepdog_cli.dog.session import EXIT_SYSTEM, EXIT_USAGE, Quit, Session, fail, misuse, name_bytes
 from sheepdog_cli.dog.values import NO_SELECTOR, Selector
 
 EXPLAINED = (Result.INVALID_PARMS, Result.NO_SUPPORT)
@@ -26,16 +28,10 @@ def cluster(session: Session) -> Client:
 
 def settings(call: Call, subject: str) -> dict[bytes, tuple[int, str]]:
     """Version and text of all settings of the subject, by name. A sheep that knows no settings has none."""
-    found: dict[bytes, tuple[int, str]] = {}
-    command = commands.Settings(subject=subject)
-    with suppress(SheepTooOld):
-        while True:
-            answer = Client(call).send_command(command)
-            found.update({name: (version, text) for name, version, text in answer["settings"]})
-            if not answer["more"]:
-                break
-            command.after = answer["settings"][-1][0]
-    return found
+    try:
+        return orders.settings(call, subject)
+    except RequestError as refusal:
+        raise typed(refusal) from None
 
 
 def change_settings(call: Call, changes: Iterable[Change]) -> None:
@@ -70,3 +66,16 @@ def failing(what: str) -> Iterator[None]:
         yield
     except SheepdogError as error:
         fail(f"Failed to {what}: {error}", EXIT_USAGE if isinstance(error, InvalidParameters) else error.exit_code)
+
+
+@contextmanager
+def changing(what: str) -> Iterator[None]:
+    """As ``failing``, but invalid parameters are a usage error, and an unreachable sheep gets no second message."""
+    try:
+        yield
+    except TransportError:
+        raise Quit(EXIT_SYSTEM) from None
+    except InvalidParameters as error:
+        misuse(str(error))
+    except SheepdogError as error:
+        fail(f"Failed to change {what}: {error}")

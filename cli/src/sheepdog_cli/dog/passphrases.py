@@ -11,7 +11,7 @@ from typer import Option
 
 from sheepdog.client import volume
 from sheepdog.errors import ConfigError, InvalidParameters, TransportError
-from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_USAGE, Quit, Session, complain, fail
+from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_USAGE, Quit, Session, complain, fail, reporting
 
 if TYPE_CHECKING:
     from sheepdog.encryption.luks import Header
@@ -37,15 +37,13 @@ def passphrase(source: str | None, name: str, question: str, *, option: str = OP
     """
     from sheepdog.encryption.passphrases import Passphrases, passphrase_bytes
 
-    try:
+    with reporting(ConfigError, code=EXIT_USAGE):
         if source is not None:
             return Passphrases(source).of(name)
         typed = _ask(f"{question}: ", option)
         if new and typed != _ask("Repeat the passphrase: ", option):
             fail("The passphrases do not match; nothing was done", EXIT_USAGE)
         return passphrase_bytes(typed, "the input")
-    except ConfigError as error:
-        fail(str(error), EXIT_USAGE)
 
 
 def new_passphrase(source: str | None, name: str, question: str) -> bytes:
@@ -79,7 +77,7 @@ def header_of(inode: volume.Inode) -> Header | None:
     except TransportError:
         raise Quit(EXIT_FAILURE) from None
     except InvalidParameters as error:
-        fail(f"VDI {shown} is encrypted, and cannot be opened: {error}", EXIT_FAILURE)
+        fail(f"VDI {shown} is encrypted, and cannot be opened: {error}")
 
 
 def unlocked(inode: volume.Inode, header: Header, source: str | None, given: bytes | None = None) -> tuple[int, bytes]:
@@ -93,10 +91,8 @@ def unlocked(inode: volume.Inode, header: Header, source: str | None, given: byt
 
     shown = os.fsdecode(inode.header.name)
     secret = passphrase(source, shown, f"Passphrase of VDI {shown}") if given is None else given
-    try:
+    with reporting((InvalidParameters, ConfigError), f"VDI {shown} stays locked"):
         return unlock(inode, header, secret)
-    except (InvalidParameters, ConfigError) as error:
-        fail(f"VDI {shown} stays locked: {error}", EXIT_FAILURE)
 
 
 def open_disk(inode: volume.Inode, source: str | None, *, flags: int = 0) -> volume.Volume:

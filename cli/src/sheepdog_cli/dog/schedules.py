@@ -1,37 +1,20 @@
-"""What ``dog vdi schedule`` and ``dog cluster schedule`` share: options, errors, and removing and listing schedules."""
+"""What ``dog vdi schedule`` and ``dog cluster schedule`` share: their options, and removing and listing schedules."""
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import Annotated, Literal
 
 from typer import Option
 
 from sheepdog.client.management import NotFound, Schedule
-from sheepdog.errors import (
-    InvalidParameters,
-    SheepdogError,
-    TransportError,
-)
 from sheepdog.model.schedule import PERIODS
 from sheepdog.toolkit.volume_info import encode_name
 from sheepdog_cli.dog.management import api_name, cluster
 from sheepdog_cli.dog.output import minute_text, print_json
-from sheepdog_cli.dog.session import (
-    EXIT_MISSING,
-    EXIT_SYSTEM,
-    Quit,
-    Session,
-    Usage,
-    as_text,
-    fail,
-    misuse,
-    name_text,
-    pad,
-)
+from sheepdog_cli.dog.session import EXIT_MISSING, Session, Usage, as_text, fail, name_text, pad
 
 Every = Annotated[
     str | None,
@@ -46,19 +29,6 @@ AtTime = Annotated[
     ),
 ]
 SkipMissed = Annotated[bool, Option("--skip-missed", help="do not catch up on runs missed while the cluster was down")]
-
-
-@contextmanager
-def failing() -> Iterator[None]:
-    """An error inside ends the command."""
-    try:
-        yield
-    except TransportError:
-        raise Quit(EXIT_SYSTEM) from None
-    except InvalidParameters as error:
-        misuse(str(error))
-    except SheepdogError as error:
-        fail(f"Failed to change the schedule: {error}")
 
 
 def remove(session: Session, kind: Literal["snapshots", "command"], names: Sequence[str], command: str) -> None:

@@ -39,6 +39,7 @@ EXIT_USAGE = 64
 EXIT_DAEMON_REFUSED = 255
 
 
+REQUEST_ERRORS = (RequestError, ProtocolError, TransportError)  # refused, answered with nonsense, or unanswered
 CONNECT_ATTEMPTS = 2
 SIDE_BY_SIDE = 32  # connections that are made at once
 
@@ -92,10 +93,22 @@ def ending(failure: str | None, code: int = EXIT_FAILURE) -> Iterator[None]:
     """A refused or unanswered request ends the command: its reason goes to stderr, and then ``failure``."""
     try:
         yield
-    except (RequestError, ProtocolError, TransportError) as error:
+    except REQUEST_ERRORS as error:
         if not isinstance(error, TransportError):  # the session has reported that
             complain(str(error))
         fail(failure, code)
+
+
+@contextmanager
+def reporting(
+    errors: type[Exception] | tuple[type[Exception], ...], failure: str = "", code: int = EXIT_FAILURE
+) -> Iterator[None]:
+    """One of these errors ends the command with one line: ``failure``, if there is one, and the reason."""
+    try:
+        yield
+    except errors as error:
+        reason = os.strerror(error.errno or 0) if isinstance(error, OSError) else str(error)
+        fail(f"{failure}: {reason}" if failure else reason, code)
 
 
 def classic_words(error: SheepdogError) -> str:

@@ -17,7 +17,6 @@ from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.output import Progress
 from sheepdog_cli.dog.session import (
     EXIT_EXISTS,
-    EXIT_FAILURE,
     EXIT_MISSING,
     EXIT_SYSTEM,
     EXIT_USAGE,
@@ -26,6 +25,7 @@ from sheepdog_cli.dog.session import (
     name_bytes,
     name_text,
     pad,
+    reporting,
 )
 from sheepdog_cli.dog.values import NO_SELECTOR, Selector, parse_snapshot
 
@@ -42,10 +42,8 @@ def _open(paths: Sequence[str]) -> list[StoppedNode]:
     from sheepdog.daemon.storage.offline.node import StoppedNode
     from sheepdog.plugins import read_stopped_disk
 
-    try:
+    with reporting(SheepdogError, code=EXIT_USAGE):
         return [StoppedNode(path, read_stopped_disk) for path in paths]
-    except SheepdogError as error:
-        fail(str(error), EXIT_USAGE)
 
 
 def _gather(paths: Sequence[str]) -> Gathered:
@@ -59,10 +57,8 @@ def _gather(paths: Sequence[str]) -> Gathered:
     for node in nodes:
         if 0 < node.epoch < newest:
             complain(f"{node.base} has stopped in epoch {node.epoch} of {newest}, and may lack later writes")
-    try:
+    with reporting(SheepdogError, code=EXIT_USAGE):
         return Gathered(nodes, plugins.installed_redundancies())
-    except SheepdogError as error:
-        fail(str(error), EXIT_USAGE)
 
 
 @app.command("check", context_settings=classic("hT"))
@@ -172,7 +168,7 @@ def export_store(
         print(f"bytes {offset} to {end - 1} {'are unreadable' if unreadable else 'may be outdated'}")
     if flaws:
         amount = format_size(sum(end - offset for offset, end, _ in flaws))
-        fail(f"{amount} of {target} cannot be trusted; add the directories of further hosts, if any", EXIT_FAILURE)
+        fail(f"{amount} of {target} cannot be trusted; add the directories of further hosts, if any")
 
 
 def _find(gathered: Gathered, name: str, snapshot: Selector) -> Volume:

@@ -16,7 +16,7 @@ from sheepdog.client import admin
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.session import Session, describe, ending, fail
+from sheepdog_cli.dog.session import Session, describe, ending, fail, reporting
 
 TRACE_FILE = os.path.join(os.environ.get("TMPDIR") or "/tmp", "tracefile")
 BUFFER_BYTES = 1 << 20
@@ -55,7 +55,7 @@ def _switch(session: Session, tracer: str, *, enable: bool) -> None:
 
 
 def _fetch(session: Session) -> None:
-    try:
+    with reporting(OSError, f"cannot write {TRACE_FILE}"):
         with open(TRACE_FILE, "wb") as target, ending(None):
             result: int = Result.AGAIN
             while result == Result.AGAIN:
@@ -63,8 +63,6 @@ def _fetch(session: Session) -> None:
                 target.write(response.body)
                 result = response.result
             admin.expect(response)
-    except OSError as error:
-        fail(f"cannot write {TRACE_FILE}: {os.strerror(error.errno or 0)}")
 
 
 @app.command("status", context_settings=classic("aph"))

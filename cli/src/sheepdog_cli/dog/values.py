@@ -8,7 +8,7 @@ from collections.abc import Callable
 from sheepdog.errors import ConfigError, InvalidParameters
 from sheepdog.model.disk_classes import class_name
 from sheepdog.model.policy import CopyPolicy
-from sheepdog_cli.dog.session import EXIT_USAGE, complain, fail, name_bytes
+from sheepdog_cli.dog.session import EXIT_USAGE, complain, fail, name_bytes, reporting
 
 U32_MAX = (1 << 32) - 1
 U64_MAX = (1 << 64) - 1
@@ -48,10 +48,8 @@ def parse_copies(text: str) -> CopyPolicy:
 
 def parse_class(text: str) -> str:
     """The name of a disk class; empty for ``any``."""
-    try:
+    with reporting(InvalidParameters, code=EXIT_USAGE):
         return class_name(text)
-    except InvalidParameters as error:
-        fail(str(error), EXIT_USAGE)
 
 
 def parse_snapshot(text: str) -> Selector:

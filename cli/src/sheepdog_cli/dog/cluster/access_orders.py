@@ -8,7 +8,7 @@ from sheepdog.errors import TransportError
 from sheepdog.model.node import Node
 from sheepdog.wire.extensions import ACCESS
 from sheepdog.wire.results import Result
-from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, decode_map, describe, fail
+from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, decode_map, describe, fail, reporting
 
 ANSWER_BYTES_MAX = 8192
 
@@ -42,7 +42,5 @@ def statuses(session: Session) -> dict[Node, dict[str, Any]]:  # Any: as above
     """What every member says of itself. The command ends if one does not answer."""
     if not session.nodes:
         fail(f"{session.address} is not a cluster member at the moment; nothing was changed", EXIT_SYSTEM)
-    try:
+    with reporting(NotDone, "Nothing was changed", EXIT_SYSTEM):
         return {node: ask(session, "status", node) for node in session.nodes}
-    except NotDone as error:
-        fail(f"Nothing was changed: {error}", EXIT_SYSTEM)

@@ -31,6 +31,7 @@ from sheepdog_cli.dog.session import (
     fail,
     misuse,
     name_bytes,
+    reporting,
 )
 from sheepdog_cli.dog.vdi.options import VolumeNames
 from sheepdog_cli.places import AUTHORITY_NAME, NODE_NAME, beside_config, local_certificate
@@ -160,10 +161,8 @@ def _files(paths: Sequence[str] | None) -> list[Files]:
     """The named certificates, or else that of this host."""
     if paths:
         return [(path, None, None) for path in paths]
-    try:
+    with reporting(ValueError, "Cannot read the configuration of this host's sheep"):
         found = local_certificate()
-    except ValueError as error:
-        fail(f"Cannot read the configuration of this host's sheep: {error}")
     if found is None:
         misuse("Specify a certificate file: this host has no sheep with a certificate.")
     return [found]

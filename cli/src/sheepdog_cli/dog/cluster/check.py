@@ -33,8 +33,7 @@ def check(session: Session, dry_run: DryRun = False) -> None:
         try:
             locator = locator or locator_of(session)  # after the walk has listed the volumes, so it has all
             wrong += check_objects(session, header, list(objects_of(walked.inode())), locator, dry_run=dry_run)
-        except Quit:
+        except Quit:  # reported already; the other volumes are still checked
             wrong += dry_run or (locator is not None and locator.thin)
-            continue  # said already; the other vdis are checked all the same
     if wrong:
         raise Quit(EXIT_FAILURE)

@@ -11,7 +11,7 @@ from typer import Option, Typer
 from sheepdog.toolkit.access_file import LOOPBACK, SOCKET
 from sheepdog_cli.dog.cluster.access_orders import NotDone, ask, statuses
 from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, fail, misuse
+from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, fail, misuse, reporting
 
 SPREAD_S = 60.0  # for every member to apply the setting
 LOOK_S = 0.05
@@ -52,10 +52,8 @@ def _switch(session: Session, mode: str, group: str) -> None:
                 fail(f"{node.id.text} does not require certificates. Change the cluster to TLS first (docs/tls.md)")
             if mode == LOOPBACK and status["fixed"]:
                 fail(f"{node.id.text} has local-access = socket among its options; remove that and restart it first")
-        try:
+        with reporting(NotDone, "Failed to set the local access", EXIT_SYSTEM):
             ask(session, "local-access", mode=mode, group=group)
-        except NotDone as error:
-            fail(f"Failed to set the local access: {error}", EXIT_SYSTEM)
         deadline = time.monotonic() + SPREAD_S
         while late := [node.id.text for node, status in found.items() if status["mode"] != mode]:
             if time.monotonic() > deadline:

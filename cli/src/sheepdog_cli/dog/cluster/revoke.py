@@ -15,7 +15,7 @@ from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.management import settings
 from sheepdog_cli.dog.options import Force, Json
 from sheepdog_cli.dog.output import print_json
-from sheepdog_cli.dog.session import EXIT_MISSING, EXIT_SYSTEM, Quit, Session, complain, fail
+from sheepdog_cli.dog.session import EXIT_MISSING, EXIT_SYSTEM, Quit, Session, complain, fail, reporting
 
 app = Typer()
 
@@ -80,7 +80,7 @@ def _revoke(session: Session, keys: list[str], *, of_host: bool, force: bool, as
             answers[node.id.text] = ask(session, "status", node)
         except NotDone as error:
             unknown.append(error)
-    try:
+    with reporting(NotDone, "Failed to revoke", EXIT_SYSTEM):
         own = ask(session, "status")
         members = [name for name, status in answers.items() if status["key"] in keys]
         if own["key"] in keys:
@@ -93,8 +93,6 @@ def _revoke(session: Session, keys: list[str], *, of_host: bool, force: bool, as
         if not own["mode"]:
             fail(f"{session.address} accepts clients without a certificate (docs/tls.md). Nothing was revoked")
         ask(session, "revoke", keys=keys)
-    except NotDone as error:
-        fail(f"Failed to revoke: {error}", EXIT_SYSTEM)
     _show(keys, "Revoked: ", as_json=as_json)
     if members or of_host:
         _advise(own["keeps_authority"], own["has_secret"])

@@ -10,7 +10,7 @@ from typer import Argument, Typer
 from sheepdog.model.schedule import EVERY_HINT
 from sheepdog_cli.dog import schedules
 from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.management import api_name, cluster
+from sheepdog_cli.dog.management import api_name, changing, cluster
 from sheepdog_cli.dog.options import Json, Raw, Verbose
 from sheepdog_cli.dog.schedules import AtTime, Every, SkipMissed
 from sheepdog_cli.dog.session import Session, Usage, misuse
@@ -20,7 +20,7 @@ app = Typer()
 
 
 @app.command("schedule", context_settings=classic("aprhvT"))
-@schedules.failing()
+@changing("the schedule")
 def schedule(
     session: Session,
     words: Annotated[list[str], Argument(metavar="<name|list|remove>", autocompletion=one_of(["list", "remove"]))],

@@ -41,6 +41,7 @@ from sheepdog_cli.dog.session import (
     advise,
     as_text,
     fail,
+    reporting,
 )
 
 KINDS = {TOKEN: "token", SCHEDULE: "snapshot schedule", TASK: "command schedule"}
@@ -84,10 +85,8 @@ def save(session: Session, path: File, force: Force = False, as_json: Json = Fal
         saved = Saved(f"{admin.cluster_info(session.call).ctime:x}", time.time(), texts, attachments, tenants)
     if os.path.isfile(path) and os.path.getsize(path) and not force and _cluster_of(path) != saved.cluster:
         fail(f"{path} exists, and is not from this cluster; name another file, or replace it with -f", EXIT_EXISTS)
-    try:
+    with reporting(ConfigError, "Failed to save the settings", EXIT_SYSTEM):
         settings_file.write(path, saved)
-    except ConfigError as error:
-        fail(f"Failed to save the settings: {error}", EXIT_SYSTEM)
     counts = len(texts[TOKEN]), len(attachments), len(texts[SCHEDULE]) + len(texts[TASK])
     if as_json:
         print_json(dict(zip(("tokens", "attachments", "schedules"), counts, strict=True)))
@@ -129,10 +128,8 @@ def restore(
     as_json: Json = False,
 ) -> int:
     """Add those of a file that the cluster lacks; exit code 3 if some differ, 5 if a volume is missing."""
-    try:
+    with reporting(ConfigError, "Nothing was restored", EXIT_SYSTEM):
         saved = settings_file.read(path)
-    except ConfigError as error:
-        fail(f"Nothing was restored: {error}", EXIT_SYSTEM)
     if not force and settings_file.is_open_to_all(path):
         fail(f"Every user can write to {path}, and could have added a token. Check it with --dry-run -f, then use -f")
     with failing("restore all settings (repeat the command to continue)"):

@@ -34,6 +34,7 @@ from sheepdog_cli.dog.session import (
     misuse,
     name_bytes,
     name_text,
+    reporting,
 )
 from sheepdog_cli.dog.termination import cleaning_up_on_signals
 from sheepdog_cli.dog.values import NO_SELECTOR, Selector
@@ -214,10 +215,8 @@ def _format(session: Session, log: SnapshotLog) -> None:
 
 def _has_volumes(session: Session) -> bool:
     """Whether the cluster has any volume or snapshot."""
-    try:
+    with reporting((RequestError, ProtocolError), code=EXIT_SYSTEM):
         return admin.any_vid(session.call) and bool(admin.used_vids(session.call))
-    except (RequestError, ProtocolError) as error:
-        fail(str(error), EXIT_SYSTEM)
 
 
 def _merge(session: Session, saved: Sequence[merging.SavedVdi]) -> None:
@@ -246,9 +245,7 @@ def _make_room(session: Session, names: set[bytes]) -> None:
     if not there:
         return
     for header in there:
-        selector = _selector(header)
-        found = users(session.call, header.name, Selector(snap_id=selector.snap_id))
-        if found:
+        if found := users(session.call, header.name, _selector(header)):
             fail(f"{name_text(header.name)} is in use by {', '.join(found)}. Close it first.", EXIT_SYSTEM)
     lines = ["These volumes and all their snapshots will be deleted and replaced by the saved ones:"]
     for name in sorted({header.name for header in there}):

@@ -22,7 +22,7 @@ from sheepdog_cli.dog.management import failing
 from sheepdog_cli.dog.options import Force, Json
 from sheepdog_cli.dog.output import QUESTION, Progress, confirm, print_json
 from sheepdog_cli.dog.room import SpaceDryRun, print_plan
-from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, complain, decode_map, describe, fail
+from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, complain, decode_map, describe, fail, reporting
 
 ANSWER_BYTES_MAX = 1 << 20
 LOOK_S = 0.2
@@ -82,10 +82,8 @@ def _check_room(session: Session, *, dry_run: bool, as_json: bool) -> None:
 
 
 def _convert(session: Session, *, force: bool) -> None:
-    try:
+    with reporting((RequestError, TransportError), "Failed to get cluster information", EXIT_SYSTEM):
         info = admin.cluster_info(session.call)
-    except (RequestError, TransportError) as error:
-        fail(f"Failed to get cluster information: {error}", EXIT_SYSTEM)
     if info.disable_recovery:
         fail("Recovery moves the objects, and it is disabled. Run 'dog cluster recover enable' first")
     if not info.flags & admin.FLAG_THIN and not force:

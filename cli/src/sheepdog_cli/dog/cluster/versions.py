@@ -13,7 +13,7 @@ from sheepdog_cli.dog import management
 from sheepdog_cli.dog.cluster.ask_members import ask_members
 from sheepdog_cli.dog.management import failing
 from sheepdog_cli.dog.options import Force, Json, Raw
-from sheepdog_cli.dog.output import QUESTION, confirm, print_json
+from sheepdog_cli.dog.output import QUESTION, confirm, print_json, table
 from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, fail
 
 app = Typer()
@@ -71,9 +71,7 @@ def _print(found: Versions) -> None:
         lacking = _lacks(node, found)
         text = f"lacks {listed(lacking)}" if lacking else "all" if node.features else "none"
         rows.append((node.name, node.version or "?", "does not answer" if node.features is None else text))
-    widths = [max(len(row[column]) for row in rows) for column in (0, 1)]
-    lines = [f"{name:{widths[0]}}  {version:{widths[1]}}  {text}" for name, version, text in rows]
-    lines += ["", f"Features on:   {listed(found.on) or 'none'}"]
+    lines = [*table(rows, "<<<"), "", f"Features on:   {listed(found.on) or 'none'}"]
     if found.ready or found.waiting:
         lines.append(f"Features off:  {listed(found.ready + found.waiting)}")
     back = "possible" if found.can_go_back else "not possible to a release that lacks a feature that is on"

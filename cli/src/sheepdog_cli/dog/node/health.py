@@ -6,12 +6,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from sheepdog.errors import ProtocolError, RequestError, TransportError
+from sheepdog.errors import ProtocolError
 from sheepdog.model.health_details import REPORT_BYTES_MAX
 from sheepdog.model.node import Node
 from sheepdog.wire.extensions import HEALTH
 from sheepdog.wire.results import Result
-from sheepdog_cli.dog.session import Session, classic_words, complain, decode_map, fail
+from sheepdog_cli.dog.session import REQUEST_ERRORS, Session, classic_words, complain, decode_map, fail
 
 
 @contextmanager
@@ -19,7 +19,7 @@ def getting(what: str) -> Iterator[None]:
     """A refused, malformed or missing answer ends the command with the original's message."""
     try:
         yield
-    except (RequestError, ProtocolError, TransportError) as error:
+    except REQUEST_ERRORS as error:
         if isinstance(error, ProtocolError):
             complain(str(error))
         fail(f"failed to get {what} information: {classic_words(error)}")

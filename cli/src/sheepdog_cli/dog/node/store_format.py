@@ -8,7 +8,7 @@ from typing import Annotated
 from typer import Argument, Typer
 
 from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.session import EXIT_SYSTEM, fail, misuse
+from sheepdog_cli.dog.session import EXIT_SYSTEM, fail, misuse, reporting
 from sheepdog_cli.dog.suggestions import one_of
 
 STORES = ("plain", "tree")
@@ -37,10 +37,8 @@ def set_store_format(
         fail(f"failed to check existence of config ({path}): {os.strerror(error.errno or 0)}", EXIT_SYSTEM)
     else:
         fail(f"config file already exists: {path}", EXIT_SYSTEM)
-    try:
+    with reporting(OSError, f"failed to create a config file ({path})", EXIT_SYSTEM):
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o660), "wb") as file:
             file.write(store.encode().ljust(CONFIG_BYTES, b"\0"))
             file.flush()
             os.fsync(file.fileno())
-    except OSError as error:
-        fail(f"failed to create a config file ({path}): {os.strerror(error.errno or 0)}", EXIT_SYSTEM)

@@ -9,7 +9,7 @@ from typer import Argument, Typer
 
 from sheepdog.errors import PluginError
 from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.session import fail
+from sheepdog_cli.dog.session import fail, reporting
 
 app = Typer()
 
@@ -19,10 +19,8 @@ def print_file(plugin: str, wanted: Annotated[str, Argument(metavar="[file]")] =
     """Print a file shipped with a plugin, such as alert rules; without <file>, list the files."""
     from sheepdog.plugins import plugin_files
 
-    try:
+    with reporting(PluginError):
         files = plugin_files(plugin)
-    except PluginError as error:
-        fail(str(error))
     if not wanted:
         sys.stdout.write("".join(f"{name}\n" for name in sorted(files)))
         return

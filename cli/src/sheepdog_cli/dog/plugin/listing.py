@@ -8,7 +8,7 @@ from typer import Typer
 
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.options import Json, Raw
-from sheepdog_cli.dog.output import print_json
+from sheepdog_cli.dog.output import print_json, table
 
 HEADING = ("Kind", "Name", "Distribution", "Version", "State")
 
@@ -24,12 +24,7 @@ def list_installed(raw: Raw = False, as_json: Json = False) -> None:
     rows = [(row.kind, row.name, row.distribution, row.version, row.state) for row in found]
     if as_json:
         print_json([dict(zip((word.lower() for word in HEADING), row, strict=True)) for row in rows])
-        return
-    if raw:
-        sys.stdout.write("".join(" ".join(map(str, row)) + "\n" for row in rows))
-        return
-    table = [HEADING, *[tuple(map(str, row)) for row in rows]]
-    widths = [max(len(row[at]) for row in table) for at in range(len(HEADING))]
-    for row in table:
-        line = "  ".join(word.ljust(width) for word, width in zip(row, widths, strict=True))
-        sys.stdout.write(line.rstrip() + "\n")
+    elif raw:
+        sys.stdout.writelines(" ".join(map(str, row)) + "\n" for row in rows)
+    else:
+        sys.stdout.writelines(f"{line}\n" for line in table([HEADING, *(list(map(str, row)) for row in rows)], "<<<<<"))

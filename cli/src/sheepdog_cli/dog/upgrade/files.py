@@ -16,7 +16,7 @@ from typer import Argument, Option, Typer
 from sheepdog.errors import SheepdogError
 from sheepdog.model.node import mode_of_records, unpack_nodes
 from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_SYSTEM, EXIT_USAGE, complain, fail
+from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_SYSTEM, EXIT_USAGE, complain, fail, reporting
 from sheepdog_cli.dog.values import parse_oid
 
 NODE_BYTES = 80
@@ -58,19 +58,13 @@ def _need_version(version: str | None, what: str, code: int) -> None:
 
 
 def _read(path: str, message: str) -> bytes:
-    try:
-        with open(path, "rb") as source:
-            return source.read()
-    except OSError as error:
-        fail(f"{message}: {os.strerror(error.errno or 0)}", EXIT_SYSTEM)
+    with reporting(OSError, message, EXIT_SYSTEM), open(path, "rb") as source:
+        return source.read()
 
 
 def _write(path: str, data: bytes) -> None:
-    try:
-        with open(path, "wb") as target:
-            target.write(data)
-    except OSError as error:
-        fail(f"failed to create {path}: {os.strerror(error.errno or 0)}", EXIT_SYSTEM)
+    with reporting(OSError, f"failed to create {path}", EXIT_SYSTEM), open(path, "wb") as target:
+        target.write(data)
 
 
 @app.command("inode-convert", context_settings=classic("ohT"))

@@ -17,7 +17,7 @@ from sheepdog.errors import ConfigError
 from sheepdog.model.plural import plural
 from sheepdog.toolkit.directories import sync_directory
 from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_SYSTEM, EXIT_USAGE, complain, fail
+from sheepdog_cli.dog.session import EXIT_SYSTEM, EXIT_USAGE, complain, fail, reporting
 from sheepdog_cli.dog.suggestions import one_of
 
 STORES = ("plain", "tree")
@@ -60,10 +60,8 @@ def convert_store(
         if not os.path.isdir(disk):
             fail(f"{disk} is not a directory", EXIT_USAGE)
     directory = StoreDirectory(path.base)
-    try:
+    with reporting(ConfigError):
         directory.lock()
-    except ConfigError as error:
-        fail(str(error), EXIT_FAILURE)
     try:
         moved = 0
         for disk in path.disks:
@@ -71,10 +69,8 @@ def convert_store(
                 moved += convert_disk(disk, target)
             except OSError as error:
                 fail(f"{disk}: {error.strerror}; run the command again to resume", EXIT_SYSTEM)
-        try:
+        with reporting(ConfigError, code=EXIT_SYSTEM):
             directory.write_node_config(target)
-        except ConfigError as error:
-            fail(str(error), EXIT_SYSTEM)
     finally:
         directory.unlock()
     complain(f"moved {plural(moved, 'object')}; the sheep uses the {target} store from its next start")

@@ -15,7 +15,7 @@ from sheepdog.model.ids import data_oid
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.output import Progress
-from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_SYSTEM, Session, fail, misuse
+from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, fail, misuse
 from sheepdog_cli.dog.values import NO_SELECTOR
 from sheepdog_cli.dog.vdi.common import complain_object, open_inode
 from sheepdog_cli.dog.vdi.options import BaseSnapshot, Snapshot, VolumeName
@@ -71,6 +71,6 @@ def _object(session: Session, owner: int, index: int, size: int) -> Buffer:
         return volume.read_object(session.call, oid, size)
     except RequestError as error:
         complain_object(error)
-        fail(f"Failed to read object {oid:x}, {error.result}", EXIT_FAILURE)
+        fail(f"Failed to read object {oid:x}, {error.result}")
     except TransportError:
-        fail(f"Failed to read object {oid:x}, {Result.EIO}", EXIT_FAILURE)
+        fail(f"Failed to read object {oid:x}, {Result.EIO}")

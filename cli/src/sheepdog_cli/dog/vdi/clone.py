@@ -39,6 +39,7 @@ from sheepdog_cli.dog.session import (
     misuse,
     name_bytes,
     name_text,
+    reporting,
 )
 from sheepdog_cli.dog.suggestions import volume_names
 from sheepdog_cli.dog.termination import cleaning_up_on_signals
@@ -101,11 +102,14 @@ def _class_of(session: Session, header: InodeHeader, wanted: str | None = None) 
 
 @contextmanager
 def _creating(target: str, disk_class: str | None) -> Iterator[None]:
+    """An error ends the command, except ``SheepTooOld`` if the classic requests can do the work instead."""
     try:
         yield
     except Superseded:
         fail(f"Failed to create VDI {target}: {describe(Result.VDI_EXIST)}")
-    except SheepTooOld:
+    except SheepTooOld as error:
+        if disk_class:
+            fail(f"Failed to create VDI {target}: {error}")
         raise
     except SheepdogError as error:
         why = error if disk_class and error.result in EXPLAINED else classic_words(error)
@@ -117,9 +121,7 @@ def _share(session: Session, snapshot: InodeHeader, target: str, disk_class: str
         with _creating(target, disk_class):
             source = ById(stable_id(snapshot.vdi_id, snapshot.create_time))
             return cluster(session).clone_snapshot(source, api_name(target), exclusive=True, disk_class=disk_class).vid
-    except SheepTooOld as error:
-        if disk_class:
-            fail(f"Failed to create VDI {target}: {error}")
+    except SheepTooOld:
         return create_like(session, target, snapshot, base_vid=snapshot.vdi_id)
 
 
@@ -130,9 +132,7 @@ def _copy(session: Session, source: volume.Inode, target: str, disk_class: str |
     try:
         claim = _claim(session, header, target, disk_class)
         vid = claim.vid
-    except SheepTooOld as error:
-        if disk_class:
-            fail(f"Failed to create VDI {target}: {error}")
+    except SheepTooOld:
         claim, vid = None, create_like(session, target, header, base_vid=0)
     try:
         with failing_with(None):
@@ -172,10 +172,8 @@ def _claim(session: Session, like: InodeHeader, target: str, disk_class: str | N
 def _complete(session: Session, source: volume.Inode, claim: Claim, target: str) -> None:
     if volume.Inode.read(session.call, source.vid, header_only=True).header.is_deleted:
         fail(f"Failed to create VDI {target}: the snapshot was deleted meanwhile")
-    try:
+    with reporting(Superseded, f"Failed to create VDI {target}"):
         claim.release()
-    except Superseded as error:
-        fail(f"Failed to create VDI {target}: {error}")
 
 
 def _remove(session: Session, target: str, vid: int) -> None:

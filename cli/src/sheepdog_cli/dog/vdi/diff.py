@@ -13,7 +13,7 @@ from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.management import api_name, cluster
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
-from sheepdog_cli.dog.session import Session, fail, misuse
+from sheepdog_cli.dog.session import Session, misuse, reporting
 from sheepdog_cli.dog.values import NO_SELECTOR, Selector
 from sheepdog_cli.dog.vdi.common import open_inode
 from sheepdog_cli.dog.vdi.options import BaseSnapshot, Snapshot, VolumeName
@@ -36,11 +36,9 @@ def diff(
         misuse("Specify the two snapshots to compare: -F for the older one, and -s for the newer one")
     base, snapshot = _resolve(session, name, older), _resolve(session, name, newer)
     api = cluster(session)
-    try:
+    with reporting(SheepdogError, f"Failed to compare the snapshots of {name}"):
         new, old = (api.get_snapshot((api_name(name), one)) for one in (snapshot, base))
         extents = api.changed_blocks(new, old)
-    except SheepdogError as error:
-        fail(f"Failed to compare the snapshots of {name}: {error}")
     changed = sum(one.length for one in extents)
     if as_json:
         sizes = {"size": new.size_bytes, "from_size": old.size_bytes, "changed": changed}

@@ -27,7 +27,7 @@ from sheepdog_cli.dog.images.saving import STDOUT, Place, check_room, open_place
 from sheepdog_cli.dog.images.targets import CannotWrite
 from sheepdog_cli.dog.management import cluster, users
 from sheepdog_cli.dog.passphrases import PassphraseFile, header_of, passphrase
-from sheepdog_cli.dog.session import EXIT_EXISTS, EXIT_FAILURE, EXIT_SYSTEM, Session, complain, fail, misuse, name_bytes
+from sheepdog_cli.dog.session import EXIT_EXISTS, EXIT_SYSTEM, Session, complain, fail, misuse, name_bytes
 from sheepdog_cli.dog.termination import cleaning_up_on_signals
 from sheepdog_cli.dog.transfer import Meter, side_by_side
 from sheepdog_cli.dog.values import NO_SELECTOR, Selector
@@ -79,7 +79,7 @@ def export(
     except FileExistsError:
         fail(f"{word} exists already; -f replaces it", EXIT_EXISTS)
     except (CannotWrite, QemuFailed) as error:
-        fail(f"Failed to export {shown} to {where}: {error}", EXIT_FAILURE)
+        fail(f"Failed to export {shown} to {where}: {error}")
     except OSError as error:
         fail(f"Failed to export {shown} to {where}: {error.strerror or error}", EXIT_SYSTEM)
     except SheepdogError as error:

@@ -24,7 +24,7 @@ from sheepdog_cli.dog.passphrases import (
     not_encrypted,
     unlocked,
 )
-from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_USAGE, Quit, Session, complain, fail
+from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_USAGE, Quit, Session, complain, fail, reporting
 from sheepdog_cli.dog.vdi.common import failing_with, open_inode
 from sheepdog_cli.dog.vdi.options import VolumeName
 from sheepdog_cli.dog.vdi.walk import walk
@@ -115,7 +115,7 @@ def _store(session: Session, shown: str, header: Header, change: Callable[[], li
     """The header has the change, unless the volume or its keys have changed while dog asked for a passphrase."""
     from sheepdog.client.plain import write_changes
 
-    try:
+    with reporting((InvalidParameters, ConfigError)):
         before = header.revision
         changes = change()
         inode = open_inode(session, shown)
@@ -126,8 +126,6 @@ def _store(session: Session, shown: str, header: Header, change: Callable[[], li
             )
         with failing_with("Failed to write the keys: the VDI keeps its previous keys"):
             write_changes(inode, changes)
-    except (InvalidParameters, ConfigError) as error:
-        fail(str(error), EXIT_FAILURE)
 
 
 def _tell_of_snapshots(session: Session, inode: volume.Inode) -> None:
@@ -169,9 +167,9 @@ def _ask_sheep(session: Session, header: Header, key: bytes | None = None) -> bo
         return bool(cluster(session).send_command(commands.Key(mark=header.mark, key=key))["had"])
     except SheepTooOld:
         if key is not None:
-            fail("This sheep runs a release that does not support encrypted VDIs", EXIT_FAILURE)
+            fail("This sheep runs a release that does not support encrypted VDIs")
         return False
     except TransportError:
         raise Quit(EXIT_FAILURE) from None
     except SheepdogError as error:
-        fail(str(error), EXIT_FAILURE)
+        fail(str(error))

@@ -8,25 +8,13 @@ from typing import Annotated
 
 from typer import Argument, Typer
 
-from sheepdog.errors import (
-    InvalidParameters,
-    SheepdogError,
-    TransportError,
-)
+from sheepdog.errors import SheepdogError
 from sheepdog.model import labels
 from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.management import api_name, cluster
+from sheepdog_cli.dog.management import api_name, changing, cluster
 from sheepdog_cli.dog.options import Json
 from sheepdog_cli.dog.output import print_json
-from sheepdog_cli.dog.session import (
-    EXIT_MISSING,
-    EXIT_SYSTEM,
-    Quit,
-    Session,
-    fail,
-    misuse,
-    name_bytes,
-)
+from sheepdog_cli.dog.session import EXIT_MISSING, Session, fail, name_bytes, reporting
 from sheepdog_cli.dog.vdi.common import check_there
 from sheepdog_cli.dog.vdi.options import DeleteKey, VolumeName
 from sheepdog_cli.dog.vdi.selection import known, wanted
@@ -43,7 +31,7 @@ def label(
     as_json: Json = False,
 ) -> None:
     """Set or show the labels of a volume, such as team=web."""
-    try:
+    with changing(f"the labels of {shown}"):
         check_there(session, [shown])
         now = known(session).get(name_bytes(shown), {})
         if not words:
@@ -57,20 +45,12 @@ def label(
             if not labels.matches(now, {key: value}):
                 fail(f"There is no such label: {labels.shown({key: value})}", EXIT_MISSING)
         cluster(session).set_labels(api_name(shown), remove=asked)
-    except TransportError:
-        raise Quit(EXIT_SYSTEM) from None
-    except InvalidParameters as error:
-        misuse(str(error))
-    except SheepdogError as error:
-        fail(f"Failed to change the labels of {shown}: {error}")
 
 
 def set_labels(session: Session, shown: str, asked: Mapping[str, str]) -> None:
     """Gives a new volume its labels, or ends the command."""
-    try:
+    with reporting(SheepdogError, f"VDI {shown} was created without its labels"):
         cluster(session).set_labels(api_name(shown), asked)
-    except SheepdogError as error:
-        fail(f"VDI {shown} was created without its labels: {error}")
 
 
 def _print(now: Mapping[str, str], *, as_json: bool) -> None:

@@ -10,28 +10,15 @@ from typing import Annotated, NamedTuple
 
 from typer import Option, Typer
 
-from sheepdog.errors import (
-    InvalidParameters,
-    SheepdogError,
-    TransportError,
-)
+from sheepdog.errors import InvalidParameters
 from sheepdog.model.rates import BURST_S_MAX, BURST_S_MIN, Rate, parse_bandwidth, parse_iops, parse_seconds, unpack_rate
 from sheepdog.model.settings import LIMIT
 from sheepdog_cli.dog.cluster.ask_members import ask_members
 from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.management import api_name, cluster, settings
+from sheepdog_cli.dog.management import api_name, changing, cluster, settings
 from sheepdog_cli.dog.options import Json, Raw
 from sheepdog_cli.dog.output import print_json
-from sheepdog_cli.dog.session import (
-    EXIT_SYSTEM,
-    Quit,
-    Session,
-    fail,
-    misuse,
-    name_bytes,
-    name_text,
-    pad,
-)
+from sheepdog_cli.dog.session import Session, misuse, name_bytes, name_text, pad
 from sheepdog_cli.dog.vdi.common import check_there
 from sheepdog_cli.dog.vdi.options import Labels, OptionalNames
 from sheepdog_cli.dog.vdi.selection import chosen
@@ -67,17 +54,13 @@ def limit(
     named = chosen(session, volumes, label) if volumes or label else []
     if given and not named:
         misuse("Please specify the vdi, or --label")
-    try:
+    with changing("the limits of vdis"):
         check_there(session, named)
         names = [name_bytes(shown) for shown in named]
         if given:
             _change(session, named, *_parsed(iops, bandwidth, burst))
             return
         known = {name: unpack_rate(text) for name, (_, text) in settings(session.call, LIMIT).items()}
-    except TransportError:
-        raise Quit(EXIT_SYSTEM) from None
-    except SheepdogError as error:
-        fail(f"Failed to change the limits of vdis: {error}")
     _print({name: known.get(name, Rate()) for name in names or sorted(known)}, _felt(session), raw=raw, as_json=as_json)
 
 
@@ -109,44 +92,32 @@ def _parsed(requests: str | None, rate: str | None, burst: str | None) -> tuple[
     return iops, bandwidth, seconds
 
 
-def _felt(session: Session) -> Mapping[bytes, Felt]:
+def _felt(session: Session) -> defaultdict[bytes, Felt]:
     """What all sheep say together."""
     session.load_nodes()
-    found: dict[bytes, Felt] = defaultdict(Felt)
+    found: defaultdict[bytes, Felt] = defaultdict(Felt)
     for member in ask_members(session):
         for name, waits in (member.health or {}).get("limited", {}).items():
             found[name] = Felt(*map(sum, zip(found[name], waits, strict=True)))
     return found
 
 
-def _print(limits: Mapping[bytes, Rate], felt: Mapping[bytes, Felt], *, raw: bool, as_json: bool) -> None:
-    if as_json:
-        print_json(
-            [
-                {
-                    "name": os.fsdecode(name),
-                    "iops": rate.iops or None,
-                    "bandwidth": rate.bandwidth or None,
-                    "burst": rate.burst_s,
-                    **felt.get(name, Felt())._asdict(),
-                }
-                for name, rate in limits.items()
-            ]
-        )
-        return
+def _print(limits: Mapping[bytes, Rate], felt: defaultdict[bytes, Felt], *, raw: bool, as_json: bool) -> None:
     out = sys.stdout.write
-    if raw:
-        for name, rate in limits.items():
-            waits = felt.get(name, Felt())
-            numbers = (
-                f"{rate.iops} {rate.bandwidth} {rate.burst_s:g} {waits.waiting} {waits.delayed} {waits.seconds:.3f}"
-            )
-            out(f"{name_text(name)} {numbers}\n")
-        return
-    if not limits:
+    rows = [(name, rate, felt[name]) for name, rate in limits.items()]
+    if as_json:
+        print_json([_document(*row) for row in rows])
+    elif raw:
+        for name, rate, (waiting, delayed, seconds) in rows:
+            out(f"{name_text(name)} {rate.iops} {rate.bandwidth} {rate.burst_s:g} {waiting} {delayed} {seconds:.3f}\n")
+    elif rows:
+        out("Name              Waiting   Waited  Seconds  Limit\n")
+        for name, rate, (waiting, delayed, seconds) in rows:
+            out(f"{pad(name_text(name), 16)}  {waiting:7} {delayed:8} {seconds:8.1f}  {rate}\n")
+    else:
         out("No vdi has a limit.\n")
-        return
-    out("Name              Waiting   Waited  Seconds  Limit\n")
-    for name, rate in limits.items():
-        waits = felt.get(name, Felt())
-        out(f"{pad(name_text(name), 16)}  {waits.waiting:7} {waits.delayed:8} {waits.seconds:8.1f}  {rate}\n")
+
+
+def _document(name: bytes, rate: Rate, felt: Felt) -> dict[str, object]:
+    limits = {"iops": rate.iops or None, "bandwidth": rate.bandwidth or None, "burst": rate.burst_s}
+    return {"name": os.fsdecode(name), **limits, **felt._asdict()}

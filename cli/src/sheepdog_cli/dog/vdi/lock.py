@@ -25,7 +25,7 @@ from sheepdog_cli.dog.session import (
     pad,
 )
 from sheepdog_cli.dog.values import NO_SELECTOR, Selector
-from sheepdog_cli.dog.vdi.common import as_tag, flag_of
+from sheepdog_cli.dog.vdi.common import as_tag, failing_with, flag_of
 from sheepdog_cli.dog.vdi.options import Snapshot, VolumeName
 from sheepdog_cli.dog.vdi.walk import walk
 
@@ -120,7 +120,5 @@ def unlock(session: Session, name: VolumeName, selector: Snapshot = NO_SELECTOR)
     if state is None or state.lock_state is LockState.UNLOCKED:
         fail(f"VDI {_description(name, selector, vid)} is not locked")
     kind = LOCK_NORMAL if state.lock_state is LockState.LOCKED else LOCK_SHARED
-    try:
+    with failing_with(None):
         session.simple(Op.RELEASE_VDI, variant=volume.pack_vdi_variant(base_vid=vid, lock_type=kind))
-    except (RequestError, TransportError):
-        fail(None)

@@ -50,20 +50,19 @@ def location(
     header = inode.header
     count = len(session.nodes)
     out = sys.stdout.write
-    if index is None:
-        oid, epoch = inode.oid, session.epoch
-    else:
+    oid = inode.oid
+    if index is not None:
         owner = inode.map.get(index) if index < header.objects else 0
         if not owner:
             out(f"The inode object 0x{header.vdi_id:x} idx {index} is not allocated\n")
             return
-        oid, epoch = data_oid(owner, index), session.epoch
+        oid = data_oid(owner, index)
     locator = locator_of(session)
     ring = ring_of(locator, session.nodes, session.epoch)
     copies, _ = locator.redundancy_of(oid, header)
     wanted = [node.id.text for node in locator.nodes_of(ring, oid, copies)]
     if as_json:
-        answers = {node.id.text: _has(session, node, oid, epoch) for node in session.nodes}
+        answers = {node.id.text: _has(session, node, oid) for node in session.nodes}
         print_json({"oid": format_oid(oid), "copies": copies, "nodes": answers, "placement": wanted})
         return
     if index is None:
@@ -74,7 +73,7 @@ def location(
             f"{copies} copies) with {count} nodes\n\n"
         )
     for node in session.nodes:
-        has = _has(session, node, oid, epoch)
+        has = _has(session, node, oid)
         if has is not None:
             verb = "has" if has else "doesn't have"
             out(f"{node.id.text} {verb} the object\n")
@@ -90,10 +89,10 @@ def location(
     out(" ".join(wanted) + "\n")
 
 
-def _has(session: Session, node: Node, oid: int, epoch: int) -> bool | None:
+def _has(session: Session, node: Node, oid: int) -> bool | None:
     """Whether the node has the object; None after saying on stderr why that is unknown."""
     try:
-        result: int = session.call(Op.EXIST, node=node, oid=oid, epoch=epoch).result
+        result: int = session.call(Op.EXIST, node=node, oid=oid, epoch=session.epoch).result
     except TransportError:
         return None
     if result in (Result.SUCCESS, Result.NO_OBJ):

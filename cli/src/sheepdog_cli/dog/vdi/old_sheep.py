@@ -20,7 +20,7 @@ from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.settings import LABELS, Change
 from sheepdog.wire import commands
 from sheepdog_cli.dog.management import change_settings, cluster
-from sheepdog_cli.dog.session import Session, fail, name_bytes
+from sheepdog_cli.dog.session import Session, fail, name_bytes, reporting
 from sheepdog_cli.dog.vdi.common import complain_object, failing_with
 
 
@@ -55,10 +55,8 @@ def encrypt(session: Session, shown: str, vid: int, secret: bytes, object_bytes:
 
 def label(session: Session, shown: str, wanted: Mapping[str, str]) -> None:
     """Gives a new volume its labels, or ends the command."""
-    try:
+    with reporting((SheepdogError, ValueError), f"VDI {shown} was created without its labels"):
         change_settings(session.call, [Change(LABELS, name_bytes(shown), labels.pack(wanted))])
-    except (SheepdogError, ValueError) as error:
-        fail(f"VDI {shown} was created without its labels: {error}")
 
 
 def snapshot(session: Session, inode: volume.Inode, tag: bytes) -> tuple[int, int]:

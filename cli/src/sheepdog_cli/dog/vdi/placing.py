@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
+from contextlib import AbstractContextManager
 
 from sheepdog.client import placing
-from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.node import Node
 from sheepdog.model.ring import Ring
-from sheepdog_cli.dog.session import EXIT_SYSTEM, Session, fail
+from sheepdog_cli.dog.session import EXIT_SYSTEM, REQUEST_ERRORS, Session, reporting
 
 
 def is_thin(session: Session) -> bool:
@@ -30,9 +29,5 @@ def ring_of(locator: placing.Locator, nodes: Iterable[Node], epoch: int) -> Ring
         return locator.ring(nodes, epoch)
 
 
-@contextmanager
-def asking(what: str) -> Iterator[None]:
-    try:
-        yield
-    except (RequestError, ProtocolError, TransportError) as error:
-        fail(f"Failed to get {what}: {error}", EXIT_SYSTEM)
+def asking(what: str) -> AbstractContextManager[None]:
+    return reporting(REQUEST_ERRORS, f"Failed to get {what}", EXIT_SYSTEM)

@@ -24,7 +24,7 @@ from sheepdog_cli.dog.images.containers import LOOK_BYTES, advice, recognize
 from sheepdog_cli.dog.images.streams import Stream, rest_of
 from sheepdog_cli.dog.output import Progress
 from sheepdog_cli.dog.passphrases import PassphraseFile, header_of, not_encrypted, open_disk, unlocked
-from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_SYSTEM, Session, complain, fail
+from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_SYSTEM, Session, complain, fail, reporting
 from sheepdog_cli.dog.values import NO_SELECTOR
 from sheepdog_cli.dog.vdi.common import complain_object, failing_with, open_inode, volume_size
 from sheepdog_cli.dog.vdi.options import Snapshot, VolumeName
@@ -61,7 +61,7 @@ def read(
     inode = open_inode(session, shown, selector)
     disk = _as_stored(shown, inode, passphrase_file) if as_stored else open_disk(inode, passphrase_file)
     if offset > disk.size:
-        fail("Read offset is beyond the end of the VDI", EXIT_FAILURE)
+        fail("Read offset is beyond the end of the VDI")
     length = disk.size - offset if length is None else min(length, disk.size - offset)
     sys.stdout.flush()
     out = sys.stdout.buffer
@@ -108,10 +108,8 @@ class _Source(Stream):
 
     def fill(self, view: memoryview) -> int:
         """As ``Stream.fill``, but a failure ends the command."""
-        try:
+        with reporting(OSError, "Failed to read from stdin", EXIT_SYSTEM):
             return super().fill(view)
-        except OSError as error:
-            fail(f"Failed to read from stdin: {os.strerror(error.errno or 0)}", EXIT_SYSTEM)
 
 
 def _refuse_container(session: Session, shown: str, head: bytes) -> None:
@@ -130,7 +128,7 @@ def _refuse_container(session: Session, shown: str, head: bytes) -> None:
     complain(f"  {advice(kind, path, write)}")
     image = shlex.quote(path or "IMAGE")
     complain(f"or create a new VDI from it: dog vdi import{session.target} {image} NAME")
-    fail("Use --raw to write the file itself to the volume.", EXIT_FAILURE)
+    fail("Use --raw to write the file itself to the volume.")
 
 
 @app.command("write", context_settings=classic("apwhT", synopsis=SYNOPSIS, sizes=True))
@@ -152,7 +150,7 @@ def write(
     flags = Flag.CACHE if writeback else 0
     disk = volume.Volume(inode, flags=flags) if as_stored else open_disk(inode, passphrase_file, flags=flags)
     if offset > disk.size:
-        fail("Write offset is beyond the end of the VDI", EXIT_FAILURE)
+        fail("Write offset is beyond the end of the VDI")
     room = disk.size - offset
     source = _Source(sys.stdin.buffer)
     waiting = rest_of(sys.stdin.buffer)
@@ -190,14 +188,14 @@ def _record_encryption(
         if record == PLAIN and error.result == Result.NOT_PERMITTED:
             return  # for a client certificate the sheep records it
         complain_object(error)
-        fail("Failed to write VDI", EXIT_FAILURE)
+        fail("Failed to write VDI")
 
 
 def _refuse_unmarked(head: bytes) -> None:
     """Ends the command unless the input is an encrypted volume, as ``dog vdi read --encrypted`` writes it."""
     if not is_marked(head):
         complain("The input is not an encrypted VDI: nothing was written. To mark another LUKS2 disk as one, run")
-        fail("  cryptsetup config --subsystem sheepdog FILE", EXIT_FAILURE)
+        fail("  cryptsetup config --subsystem sheepdog FILE")
 
 
 def _does_not_fit(name: str, offset: int, size: int, what: str, written: str) -> NoReturn:
@@ -234,7 +232,7 @@ def _write_piece(disk: volume.Volume, piece: volume.Piece, source: _Source, prog
             except (RequestError, TransportError) as error:
                 progress.end()
                 complain_object(error)
-                fail("Failed to write VDI", EXIT_FAILURE)
+                fail("Failed to write VDI")
         progress.advance(filled)
         if filled < part.length:
             return False

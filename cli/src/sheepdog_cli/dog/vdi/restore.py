@@ -51,6 +51,7 @@ from sheepdog_cli.dog.session import (
     misuse,
     name_bytes,
     name_text,
+    reporting,
 )
 from sheepdog_cli.dog.termination import cleaning_up_on_signals
 from sheepdog_cli.dog.values import NO_SELECTOR
@@ -98,11 +99,9 @@ def restore(
         refuse_used(session, shown, NO_SELECTOR, f"Failed to restore {shown}", "Close it first.")
     _refuse_restricted(session, shown)
     current = _current(session, shown)
-    try:
+    with reporting(SheepdogError, f"Failed to restore {shown}"):
         with cleaning_up_on_signals():
             made = _restore(session, shown, base, current, read, pace=Pace(batch, pause_s))
-    except SheepdogError as error:
-        fail(f"Failed to restore {shown}: {error}")
     _say_where(session, shown, made)
 
 
@@ -259,7 +258,7 @@ def _apply(session: Session, base: volume.Inode, vid: int, read: Callable[[int],
         fail("failed to read backup data", EXIT_SYSTEM)
     except (RequestError, TransportError) as error:
         complain_object(error)
-        fail("failed to restore backup", EXIT_FAILURE)
+        fail("failed to restore backup")
     finally:
         progress.end()
 

@@ -9,19 +9,13 @@ from typing import NoReturn
 from typer import Typer
 
 from sheepdog.client.management import Incomplete, SheepTooOld
-from sheepdog.errors import (
-    ProtocolError,
-    RequestError,
-    SheepdogError,
-    TransportError,
-    VdiLocked,
-)
+from sheepdog.errors import ProtocolError, SheepdogError, TransportError, VdiLocked
 from sheepdog.model.inode import InodeHeader
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.management import api_name, cluster
 from sheepdog_cli.dog.options import Raw, Verbose
 from sheepdog_cli.dog.output import confirm
-from sheepdog_cli.dog.session import EXIT_FAILURE, Quit, Session, classic_words, complain, fail, misuse
+from sheepdog_cli.dog.session import EXIT_FAILURE, REQUEST_ERRORS, Quit, Session, classic_words, complain, fail, misuse
 from sheepdog_cli.dog.values import NO_SELECTOR
 from sheepdog_cli.dog.vdi.common import complain_object, create_like, open_inode
 from sheepdog_cli.dog.vdi.delete import Pace, delete, refuse_used, wait_freed
@@ -49,7 +43,7 @@ def rollback(
         misuse("Please specify the '-s' option")
     header = open_inode(session, shown, selector, header_only=True).header
     if not force:
-        with suppress(RequestError, TransportError, ProtocolError):  # no working vdi; else the order says so, too
+        with suppress(*REQUEST_ERRORS):  # no working vdi; else the order says so, too
             refuse_used(session, shown, NO_SELECTOR, f"Failed to roll {shown} back", ADVICE)
         confirm(QUESTION)
     try:

@@ -9,7 +9,7 @@ from typer import Argument, Option, Typer
 from sheepdog.model.schedule import is_pattern
 from sheepdog_cli.dog import schedules
 from sheepdog_cli.dog.declarations import classic
-from sheepdog_cli.dog.management import api_name, cluster
+from sheepdog_cli.dog.management import api_name, changing, cluster
 from sheepdog_cli.dog.options import Json, Raw, Verbose
 from sheepdog_cli.dog.retention import Daily, Hourly, Last, Monthly, Weekly, Yearly, retention
 from sheepdog_cli.dog.schedules import AtTime, Every, SkipMissed
@@ -23,7 +23,7 @@ app = Typer()
 
 
 @app.command("schedule", context_settings=classic("aprhvT"))
-@schedules.failing()
+@changing("the schedule")
 def schedule(
     session: Session,
     words: Annotated[

@@ -7,12 +7,11 @@ from contextlib import suppress
 from typing import Any, TypeAlias
 
 from sheepdog.client import admin, placing
-from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.sizes import format_bytes
 from sheepdog.wire.codec import BODY_BYTES_MAX
 from sheepdog.wire.extensions import SPACE_VARIANT, VOLUME_SPACE, SpaceOrder
 from sheepdog.wire.results import Result
-from sheepdog_cli.dog.session import Session, decode_map
+from sheepdog_cli.dog.session import REQUEST_ERRORS, Session, decode_map
 
 WAIT_MS = 10_000
 TERMINAL_WAIT_MS = 3000
@@ -30,7 +29,7 @@ def add_space(session: Session, documents: Sequence[dict[str, object]]) -> None:
 
 def add_classes(session: Session, documents: Sequence[dict[str, object]]) -> None:
     """The documents of volumes with a disk class have ``class``, if the sheep tells this client."""
-    with suppress(RequestError, ProtocolError, TransportError):
+    with suppress(*REQUEST_ERRORS):
         class_of = placing.disk_classes(session.call)
         for document in documents:
             if disk_class := class_of(int(str(document["vid"]), 16)):
@@ -44,7 +43,7 @@ def measured(session: Session, wait_ms: int) -> Spaces | None:
             return None
         variant = SPACE_VARIANT.pack(SpaceOrder.VOLUMES, wait_ms)
         response = session.call(VOLUME_SPACE, variant=variant, data_length=BODY_BYTES_MAX)
-    except (RequestError, ProtocolError, TransportError):
+    except REQUEST_ERRORS:
         return None
     answer = decode_map(response.body) if response.result == Result.SUCCESS else None
     return answer["volumes"] if answer else {}

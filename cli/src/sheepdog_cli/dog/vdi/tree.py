@@ -14,7 +14,7 @@ from typer import Typer
 from sheepdog.model.inode import InodeHeader
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.options import Json
-from sheepdog_cli.dog.output import print_json
+from sheepdog_cli.dog.output import minute_text, print_json
 from sheepdog_cli.dog.session import Session, name_text, pad
 from sheepdog_cli.dog.vdi.walk import walk
 from sheepdog_cli.sizes import format_size
@@ -66,7 +66,7 @@ def _draw(root: Branch, name: str, bold: bool) -> Iterator[str]:
     while todo:
         branch, start, bars, blanks = todo.pop()
         if branch.header.is_snapshot:
-            label = shown = time.strftime("[%Y-%m-%d %H:%M]", time.localtime(branch.header.create_time >> 32))
+            label = shown = f"[{minute_text(branch.header.create_time >> 32)}]"
         else:
             label, shown = HERE, f"{BOLD}{HERE}{PLAIN}" if bold else HERE
         line += start + shown
