@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from sheepdog.testing.processes.sheep import reserve_port
+from sheepdog.testing.processes.sheep import hold_ports
 
 from .programs import BenchmarkError, Checkout, attached, cpu_s, run
 from .rows import OBJECT_BYTES, MiB, Plan, Row, Sample
@@ -28,13 +28,6 @@ VERSION, READ_OBJ, WRITE_OBJ, FLAG_WRITE = 2, 0x02, 0x03, 0x01
 SHEEP = 3
 TIMEOUT_S = 60
 FILL = Row("fill", "fills the volume", "write", OBJECT_BYTES, 1)
-
-
-@contextmanager
-def own_ports(count: int) -> Iterator[list[int]]:
-    """Ports that no other program gets while the sheep are starting."""
-    with ExitStack() as held:
-        yield [held.enter_context(reserve_port()).getsockname()[1] for _ in range(count)]
 
 
 @dataclass(frozen=True)
@@ -65,7 +58,7 @@ def formatted_cluster(
         return 0
 
     with ExitStack() as stack:
-        ports, processes = stack.enter_context(own_ports(SHEEP)), []
+        ports, processes = hold_ports(SHEEP, stack), []
         for zone, port in enumerate(ports):
             command = [
                 str(checkout.sheep), "-f", *(() if durable else ("-n",)), "-c", f"local:{directory}/cluster",

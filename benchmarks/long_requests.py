@@ -29,7 +29,7 @@ from sheepdog.client.nbd import NbdClient
 from sheepdog.errors import SheepdogError
 from sheepdog.testing.nvme_host import HOST_NQN, NvmeHost
 from sheepdog.testing.processes.cluster import SheepCluster
-from sheepdog.testing.processes.sheep import reserve_port
+from sheepdog.testing.processes.sheep import free_ports
 from sheepdog.wire import extensions
 from sheepdog.wire.opcodes import Op, op_name
 
@@ -160,10 +160,7 @@ def of_http(ports: dict[str, int], token: str) -> Requests:
 
 def main(wanted: str = "") -> int:
     """Prints the requests above a fifth of the limit, and returns the exit code."""
-    ports = {}
-    for name in ("rest", "web", "metrics", "http"):
-        with reserve_port() as reserved:
-            ports[name] = reserved.getsockname()[1]
+    ports = dict(zip(("rest", "web", "metrics", "http"), free_ports(4), strict=True))
     options = [word for name in ("rest", "web", "metrics") for word in (f"--{name}", str(ports[name]))]
     options += ["-l", "dst=stdout,level=info", "--http", f"host=127.0.0.1,port={ports['http']},s3,anonymous"]
     with SheepCluster(1, setup="classic", thin=True, nbd=True, nvme="", options=options, copies=1) as cluster:

@@ -11,7 +11,9 @@ from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
 
-from .classic import TIMEOUT_S, formatted_cluster, own_ports, sample
+from sheepdog.testing.processes.sheep import reserve_port
+
+from .classic import TIMEOUT_S, formatted_cluster, sample
 from .programs import BenchmarkError, Checkout
 from .rows import S3_ROWS, Plan, Row, Sample
 
@@ -21,7 +23,8 @@ KEYS = 4  # of each client, which it replaces and reads in turn
 @contextmanager
 def s3_bucket(directory: Path, checkout: Checkout) -> Iterator[Bucket]:
     """A formatted cluster with a bucket that has the objects for every row."""
-    with own_ports(1) as (port,):
+    with reserve_port() as reserved:
+        port = reserved.getsockname()[1]
         service = f"host=127.0.0.1,port={port},s3,anonymous"
         with formatted_cluster(directory, checkout, "-r", service, thin=True, durable=True) as cluster:
             yield Bucket(port, cluster.pids)

@@ -30,7 +30,8 @@ from sheepdog.testing.processes.server import START_S as START_S
 from sheepdog.testing.processes.server import Server as Server
 from sheepdog.testing.processes.server import missing_service as missing_service
 from sheepdog.testing.processes.server import start_all
-from sheepdog.testing.processes.sheep import reserve_port
+from sheepdog.testing.processes.sheep import free_ports as free_ports
+from sheepdog.testing.processes.sheep import hold_ports as hold_ports
 
 HANG_S = 200.0  # longer than the timeout of any test that needs a server
 JARS = Path("/usr/share/java")
@@ -62,17 +63,6 @@ def no_hang(request: pytest.FixtureRequest) -> Iterator[None]:
     """``hang_guard`` around every test below a ``conftest.py`` that imports this."""
     with hang_guard(request.config):
         yield
-
-
-def hold_ports(count: int, stack: ExitStack, host: str = HOST) -> list[int]:
-    """Ports that are ours until ``stack`` is closed, each reserved as by ``reserve_port``."""
-    return [stack.enter_context(reserve_port(host=host)).getsockname()[1] for _ in range(count)]
-
-
-def free_ports(count: int) -> list[int]:
-    """Ports that nobody used a moment ago, all different; for who wants to meet nobody there."""
-    with ExitStack() as stack:
-        return hold_ports(count, stack)
 
 
 @dataclass(frozen=True)

@@ -46,6 +46,17 @@ def reserve_port(port: int = 0, *, host: str = HOST) -> socket.socket:
     return holder
 
 
+def hold_ports(count: int, stack: ExitStack, host: str = HOST) -> list[int]:
+    """Ports that are ours until ``stack`` is closed, each reserved as by ``reserve_port``."""
+    return [stack.enter_context(reserve_port(host=host)).getsockname()[1] for _ in range(count)]
+
+
+def free_ports(count: int) -> list[int]:
+    """Ports that nobody used a moment ago, all different; for who wants to meet nobody there."""
+    with ExitStack() as stack:
+        return hold_ports(count, stack)
+
+
 @contextmanager
 def ports_in_a_row(count: int) -> Iterator[int]:
     """The first of so many ports, each of them reserved as by ``reserve_port``."""
