@@ -75,6 +75,7 @@ from sheepdog.contracts.services import (
 from sheepdog.contracts.stopped_disks import ShardContent, ShardVersion, StoppedDisk, Trust
 from sheepdog.contracts.store import Allocation, DiskInfo, ObjectStore, Staged, StoreOptions, Usage, Verified
 from sheepdog.contracts.store_interfaces import (
+    BatchCreation,
     BlockChecksums,
     BlockSharing,
     ChecksumRecords,
@@ -82,6 +83,7 @@ from sheepdog.contracts.store_interfaces import (
     DiskPlacement,
     Integrity,
     Lineage,
+    NewShard,
     OrderedCommits,
     SelfChecking,
 )
@@ -305,6 +307,7 @@ __all__ = [
     "Address",
     "Allocation",
     "Attachments",
+    "BatchCreation",
     "BlockChecksums",
     "BlockSharing",
     "Buffer",
@@ -375,6 +378,7 @@ __all__ = [
     "Measure",
     "Measurements",
     "MemberState",
+    "NewShard",
     "NoTls",
     "Node",
     "NodeId",

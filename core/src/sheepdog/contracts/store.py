@@ -206,6 +206,12 @@ class ObjectStore(ABC):
         """
         return set(filter(self.exists, keys))
 
+    def preload(self, keys: Sequence[ShardKey], *, epoch: int | None = None) -> None:
+        """A hint that these live shards, or their stale versions of ``epoch``, are about to be used (since API 1.3).
+
+        They need not exist, and may change meanwhile. A store with an index looks them up with one query.
+        """
+
     @abstractmethod
     def size(self, key: ShardKey) -> int:
         """The size of the live shard in bytes.

@@ -99,6 +99,29 @@ class ChecksumRecords(ObjectStore):
         """
 
 
+class NewShard(NamedTuple):
+    """A sparse shard with zeros between its ``pieces``. Those are (offset, data), and begin at multiples of 4 KiB."""
+
+    key: ShardKey
+    size_bytes: int
+    pieces: Sequence[tuple[int, Buffer]]
+
+
+class BatchCreation(ChecksumRecords):
+    """A store that creates many small shards, together with their checksums, in one commit."""
+
+    @abstractmethod
+    def create_many(self, shards: Sequence[NewShard], records: Mapping[ShardKey, bytes]) -> None:
+        """Creates at most 256 shards that do not exist. A mutator of each.
+
+        On return, and also after ``StoreFull``, all that exist are as durable as ``StoreOptions.durable`` says. A crash
+        leaves each shard either missing, or whole and with its record.
+
+        :param records: for those of the shards that get one.
+        :raises StoreFull: there is no place for a shard or its record. Others may have been created.
+        """
+
+
 class Damage(NamedTuple):
     """Damage on one disk that is not repaired yet.
 

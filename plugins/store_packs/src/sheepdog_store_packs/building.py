@@ -69,16 +69,18 @@ def build(
     reserve: bool,
     relatives: Relatives = (),
     former: Layout | None = None,
+    serial: int = 0,
 ) -> None:
     """``name`` is a shard with these pieces and zeros between them. That replaces its ``former`` layout.
 
     :param pieces: offsets and data. No two of them touch the same block.
     :param reserve: allocate the space of all blocks, and share none.
+    :param serial: from ``new_serial``, if the caller has needed it earlier.
     :raises StoreFull: nothing has changed.
     """
     relatives = [] if reserve else [relative for relative in relatives if relative.layout.size == size]
     relatives = [relative for relative in relatives if relative.layout.family == relatives[0].layout.family]
-    serial = disk.new_serial() if name.epoch == LIVE else serial_of_spare(name)
+    serial = (serial or disk.new_serial()) if name.epoch == LIVE else serial_of_spare(name)
     builder = _Builder(disk, name, Layout(size, relatives[0].layout.family if relatives else serial, serial), relatives)
     try:
         if reserve and size:

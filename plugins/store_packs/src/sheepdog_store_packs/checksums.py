@@ -57,4 +57,4 @@ class PackedChecksums(ChecksumRecords):
 
 
 def _save(disk: PackDisk, serial: int, record: bytes) -> bool:
-    return disk.files.has_room(len(record)) and disk.sums.save(serial, record)
+    return disk.files.has_room(len(record)) and disk.sums.save({serial: record})

@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain
@@ -90,6 +90,7 @@ class PackDisk:
         self.punched: dict[int, int] = {}
         """On btrfs, the bytes that were punched out of each slot since it was rewritten (``rewriting``)."""
         self._cache_bytes = 0
+        self._absent: set[Name] = set()  # versions that ``preload`` has not found, and that were not put since
         self._family_locks = tuple(threading.Lock() for _ in range(LOCKS))
         self.lock = threading.RLock()
         """Held for moments, while a layout changes in memory."""
@@ -178,6 +179,7 @@ class PackDisk:
         for _ in range(2):  # a change that was under way may have cached its layout again
             with self.lock:
                 self.cache.clear()
+                self._absent.clear()
                 self._cache_bytes = 0
                 self.reclaims += 1
             for lock in self._family_locks:
@@ -224,12 +226,27 @@ class PackDisk:
             pending = self._shards.get(name)
             if pending is not None:
                 layout = pending[0]
-            elif not self.lacks(name.oid) and (row := self.index.row(name)) is not None:
+            elif name not in self._absent and not self.lacks(name.oid) and (row := self.index.row(name)) is not None:
                 layout = Layout.of(row)
             if layout is not None:
                 with self.lock:
                     self._remember(name, layout)
         return layout
+
+    def preload(self, names: Sequence[Name]) -> None:
+        """The next ``find`` of these versions probably needs no query. Takes no family's lock."""
+        with self.lock:
+            self.alarm.check()
+            index, commits = self.index, self._commits
+            names = [name for name in names if not (name in self.cache or name in self._shards or self.lacks(name.oid))]
+        layouts = {name: Layout.of(row) for name, row in index.rows(names).items()}
+        with self.lock:
+            # A change since the query is still pending, unless a commit or a repair has come between.
+            if commits == self._commits and index is self.index and not self.alarm.reason:
+                names = [one for one in names if not (one in self.cache or one in self._shards or one in self.lost)]
+                self._absent = {name for name in names if name not in layouts}
+                for name in names:
+                    self._remember(name, layouts.get(name))
 
     def identify(self, names: Iterable[Name]) -> dict[Name, tuple[int, int]]:
         """The family and the serial of each of these versions that is on the disk, or is lost there. Takes no lock."""
@@ -350,6 +367,7 @@ class PackDisk:
             if self.lost and name in self.lost:
                 self.set_due(self.lost.pop(name), lock_number(name.oid))
             if name not in self._shards:
+                self._absent.discard(name)
                 for oids in (self._oids, self._next_oids):
                     if oids is not None:
                         oids.add(name.oid)

@@ -202,6 +202,12 @@ class Index:
         sql = f"SELECT {NAME}, {ROW}, checksum FROM shards WHERE low = ? AND shard = ? AND high = ? AND epoch = ?"
         return next((self._shard(record)[1] for record in self._query(sql, *columns(name))), None)
 
+    def rows(self, names: Sequence[Name]) -> dict[Name, Row]:
+        """Of those that have one."""
+        sql = f"SELECT {NAME}, {ROW}, checksum FROM {_NAMED}"
+        parts = (self._query(sql.format(marks), *values) for marks, values in _in_parts(list(map(columns, names))))
+        return dict(map(self._shard, chain.from_iterable(parts)))
+
     def identify(self, names: Sequence[Name]) -> dict[Name, tuple[int, int]]:
         """The family and the serial of each of these versions that has a row. The rows are not verified."""
         fields = " || ' ' || ".join(("low", "shard", "high", "epoch", "family", "serial"))
@@ -259,19 +265,19 @@ class Index:
         sql = f"SELECT {fields} FROM shards WHERE low >= ? AND low < ? AND epoch = {LIVE}"
         return str(self._query(sql, first, end)[0][0] or "").split()
 
-    def like(self, name: Name, first_vid: int, last_vid: int) -> dict[Name, tuple[int, int]]:
-        """The versions of the same shard and index in a range of volumes, with their overlays.
+    def like(self, lows: Collection[int], shard: int, first_vid: int, last_vid: int) -> dict[Name, tuple[int, int]]:
+        """The versions of that shard with these indexes in a range of volumes, with their overlays.
 
         Each has its number of shared blocks and its serial.
         """
-        fields = "group_concat(high || ' ' || epoch || ' ' || shared || ' ' || serial, ' ')"
-        sql = f"SELECT {fields} FROM shards WHERE low = ? AND shard = ? AND high BETWEEN ? AND ?"
-        low, shard = where = name.oid & INDEX_MASK, name.shard
+        fields = "group_concat(low || ' ' || high || ' ' || epoch || ' ' || shared || ' ' || serial, ' ')"
+        among = ",".join("?" * len(lows))
+        sql = f"SELECT {fields} FROM shards WHERE low IN ({among}) AND shard = ? AND high BETWEEN ? AND ?"
         overlays = f"{sql} AND (high & {VID_MASK}) BETWEEN ? AND ?"
-        numbers = self._integers(sql, *where, first_vid, last_vid)
-        numbers += self._integers(overlays, *where, VID_MASK + 1, OWNER_MASK, first_vid, last_vid)
-        rows = zip(*[iter(numbers)] * 4, strict=False)
-        return {name_of(low, shard, high, epoch): (shared, serial) for high, epoch, shared, serial in rows}
+        numbers = self._integers(sql, *lows, shard, first_vid, last_vid)
+        numbers += self._integers(overlays, *lows, shard, VID_MASK + 1, OWNER_MASK, first_vid, last_vid)
+        rows = zip(*[iter(numbers)] * 5, strict=False)
+        return {name_of(low, shard, high, epoch): (shared, serial) for low, high, epoch, shared, serial in rows}
 
     def sizes(self) -> Iterator[tuple[Name, int, int]]:
         """The used and the shared blocks of each live shard."""

@@ -18,7 +18,7 @@ LIVE = -1
 """In place of an epoch. Stale versions have their epoch, and staged contents have numbers below this one."""
 
 _RUN = re.compile(rb"(.)\1*", re.DOTALL)
-_NONZERO = re.compile(rb"[^\0]+")
+_NONZERO = re.compile(rb"\0*([^\0]+)")  # skips zeros much faster than a search does
 _PRIVATE = 1  # bit of a stored slot, whose address is a multiple of the block size
 
 
@@ -172,7 +172,7 @@ def _runs_without(layer: int) -> re.Pattern[bytes]:
 
 def marked_runs(marks: bytes | bytearray) -> Iterator[tuple[int, int]]:
     """The runs (first, end) of bytes that are not zero."""
-    return (run.span() for run in _NONZERO.finditer(marks))
+    return (run.span(1) for run in _NONZERO.finditer(marks.rstrip(b"\0")))
 
 
 def byte_ranges(runs: Iterable[tuple[int, int]], size: int) -> list[tuple[int, int]]:

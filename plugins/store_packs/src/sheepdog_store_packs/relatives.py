@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import heapq
 from array import array
-from collections.abc import Mapping
-from typing import NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple, TypeAlias
 
 from sheepdog.api import INDEX_MASK, BlockChecksums, is_data, vid_of
 from sheepdog_store_packs.disk import PackDisk
@@ -21,6 +21,8 @@ CLOSEST_MAX = 2  # among the older volumes, and again among the newer ones
 FURTHER_MAX = 24
 """Among those that share most, and again among the newest. A shard then misses its only match only if so many others
 have arrived between the two, which bounds the waste at about 4 %."""
+
+Candidates: TypeAlias = dict[Name, tuple[int, int]]  # the number of shared blocks and the serial of each
 
 
 class Relative(NamedTuple):
@@ -32,24 +34,39 @@ class Relative(NamedTuple):
     """Has computed ``sums``."""
 
 
+def candidates(disk: PackDisk, oids: Iterable[int], shard: int, distances: Mapping[int, int]) -> dict[int, Candidates]:
+    """By object index, the versions on this disk that are related to that shard of these objects. Needs no lock.
+
+    :param oids: data objects of one volume.
+    :param distances: of the related volumes, in steps from parent to child.
+    """
+    found: dict[int, Candidates] = {oid & INDEX_MASK: {} for oid in oids}
+    pending = disk.pending()
+    versions = disk.index.like(found, shard, min(distances), max(distances))
+    for name, layout in pending.items():
+        if name.oid & INDEX_MASK in found and name.shard == shard and layout is not None:
+            versions[name] = layout.shared, layout.serial
+    for name, its in versions.items():
+        if pending.get(name, True) and is_data(name.oid) and vid_of(name.oid) in distances and name.epoch >= LIVE:
+            found[name.oid & INDEX_MASK][name] = its
+    return found
+
+
 def relatives_of(
-    disk: PackDisk, name: Name, distances: Mapping[int, int], checksums: BlockChecksums | None = None
+    disk: PackDisk,
+    name: Name,
+    distances: Mapping[int, int],
+    checksums: BlockChecksums | None = None,
+    found: Candidates | None = None,
 ) -> list[Relative]:
     """The versions on this disk that most probably have blocks in common with ``name``, the closest first.
 
-    :param distances: of the related volumes, in steps from parent to child.
     :param checksums: without them, only the closest are chosen.
+    :param found: its ``candidates``, if the caller has them. They may be outdated.
     """
-    vid, pending = vid_of(name.oid), disk.pending()
-    found = {
-        one: its for one, its in disk.index.like(name, min(distances), max(distances)).items() if one not in pending
-    }
-    found.update(
-        (other, (layout.shared, layout.serial))
-        for other, layout in pending.items()
-        if layout is not None and (other.oid ^ name.oid) & INDEX_MASK == 0 and other.shard == name.shard
-    )
-    related = [one for one in found if is_data(one.oid) and vid_of(one.oid) in distances and one.epoch >= LIVE]
+    if found is None:
+        found = candidates(disk, [name.oid], name.shard, distances)[name.oid & INDEX_MASK]
+    vid, related = vid_of(name.oid), list(found)
     related.sort(key=lambda one: (distances[vid_of(one.oid)], one.epoch != LIVE, -one.epoch, one))
     closest = {
         *[one for one in related if vid_of(one.oid) < vid][:CLOSEST_MAX],

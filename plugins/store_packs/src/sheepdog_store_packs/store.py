@@ -46,7 +46,7 @@ from sheepdog.api import (
     without_slashes,
 )
 from sheepdog_store_packs import building, transfers
-from sheepdog_store_packs.checksums import PackedChecksums
+from sheepdog_store_packs.batches import PackedBatches
 from sheepdog_store_packs.constants import PACKS
 from sheepdog_store_packs.disk import PackDisk, forget_packs
 from sheepdog_store_packs.disks import Found, PackDisks
@@ -67,7 +67,7 @@ LOOKED_UP_SINGLY_MAX = 32  # of more shards, one query tells which are on a disk
 SMALL_BLOCKS = 4  # of a replaced shard whose space can wait
 
 
-class PackedStore(PackedChecksums, PackedListings, OrderedCommits, DiskPlacement, DirectFiles):
+class PackedStore(PackedBatches, PackedListings, OrderedCommits, DiskPlacement, DirectFiles):
     """The store ``packs``, with all optional interfaces."""
 
     def __init__(self, files: FileStore, options: StoreOptions) -> None:

@@ -14,9 +14,10 @@ import logging
 import os
 import sqlite3
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
+from itertools import chain
 from struct import Struct
 from typing import TypeVar
 
@@ -184,12 +185,14 @@ class SumRecords:
         rows = self._use(lambda connection: connection.execute(sql, serials).fetchall(), writes=False)
         return {serial: record for serial, record in rows or () if serial in serials and isinstance(record, bytes)}
 
-    def save(self, serial: int, record: bytes) -> bool:
+    def save(self, records: Mapping[int, bytes]) -> bool:
+        """:param records: by serial. They share one transaction."""
+        sql = f"REPLACE INTO sums VALUES {','.join(['(?, ?)'] * len(records))}"
         with self._lock:
             if self._connection is None and not self._closed:
                 with suppress(*ERRORS, OSError):
                     self._open(create=True)
-            return bool(self._use(partial(_changed_rows, "REPLACE INTO sums VALUES (?, ?)", (serial, record))))
+            return bool(self._use(partial(_changed_rows, sql, list(chain.from_iterable(records.items())))))
 
     def drop(self, serials: Sequence[int]) -> None:
         for first in range(0, len(serials), DROPS_AT_ONCE):

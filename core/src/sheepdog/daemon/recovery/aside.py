@@ -236,4 +236,7 @@ class Aside:
         await self._executor.run(store.sync_stale)  # the caller notes that this check is done
 
     def _retire(self, due: Mapping[ShardKey, int], key: ShardKey) -> None:
+        if key == next(iter(due)):
+            for epoch in (None, due[key]):
+                self._shards.store.engine.preload(list(due), epoch=epoch)
         self._index.retire(key, due[key])

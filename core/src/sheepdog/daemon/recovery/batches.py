@@ -16,6 +16,7 @@ from typing import Any
 
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ShardKey
+from sheepdog.contracts.store_interfaces import NewShard
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.objects.placement import Placer
@@ -157,19 +158,15 @@ class Batches:
 
     async def _store(self, found: dict[ShardKey, Any], generation: int) -> list[ShardKey]:  # Any: see ``_read``
         """Stores the replicas with one flush, as a change of each. One that has appeared meanwhile stays."""
-        store, flushes_once = self._shards.store, self._shards.creates_in_groups
-        durable = self._shards.durable and not flushes_once
+        store, durable = self._shards.store, self._shards.durable
         sizes = {key: self._placer.placement(key.oid).object_bytes for key in found if isinstance(found[key], list)}
 
         def work(keys: list[ShardKey]) -> list[ShardKey]:
-            try:
-                there = store.existing(keys)
-                for key in keys:
-                    if key not in there:
-                        _create(store, key, sizes[key], *found[key], durable=durable)
-            finally:
-                if flushes_once:
-                    store.sync(keys)
+            there = store.existing(keys)
+            new = [_new_shard(key, sizes[key], found[key][0]) for key in keys if key not in there]
+            store.create_many(new, {key for key in keys if found[key][1]}, durable=durable)
+            if durable and there:
+                store.sync(there)
             return keys
 
         return await self._together(sizes, generation, work, alters=True)
@@ -273,6 +270,8 @@ class Batches:
 def _read_some(store: LocalStore, keys: Sequence[ShardKey], changing: Set[ShardKey], question: Fields) -> list[object]:
     """The first ones of the replicas, until the answer has the size that the question asks for."""
     found, room = list[object](), min(messages.integer(question, "bytes"), PIECE_BYTES)
+    with suppress(StoreError):  # each read meets it again
+        store.preload(keys)
     for key, theirs in zip(keys, messages.sequence(question, "digests"), strict=False):
         found.append(one := ALONE if key in changing else _read(store, key, None))
         if isinstance(one, list):
@@ -311,7 +310,7 @@ def _digest(content: bytes) -> bytes:
 def _read(store: LocalStore, key: ShardKey, epoch: int | None) -> int | list[Any]:  # Any: bytes, then bool
     """That version without its zeros, and whether checksums vouch for it; or ``ABSENT`` or ``ALONE``."""
     try:
-        stored = sum(length for _, length in store.extents(key, epoch=epoch))
+        stored = sum(length for _, length in store.engine.extents(key, epoch=epoch))
         if stored > SIZE_BYTES_MIN or store.reserved(key, epoch=epoch):
             return ALONE
         size = size_of(store, key, epoch)
@@ -324,17 +323,8 @@ def _read(store: LocalStore, key: ShardKey, epoch: int | None) -> int | list[Any
         return ALONE
 
 
-def _create(store: LocalStore, key: ShardKey, size: int, content: bytes, vouched: bool, *, durable: bool) -> None:
+def _new_shard(key: ShardKey, size: int, content: bytes) -> NewShard:
     found = unpack(content)
     if found.size > size:
         raise ProtocolError(f"the replica of oid={key.oid:016x} has {found.size} bytes, not {size}")
-    incoming = store.receive(key, size, sparse=True)
-    try:
-        for offset, data in found.pieces:
-            incoming.write(data, offset_bytes=offset)
-        incoming.finish(durable=durable)
-    except BaseException:
-        incoming.discard()
-        raise
-    if not vouched:
-        store.doubt(key)
+    return NewShard(key, size, found.pieces)

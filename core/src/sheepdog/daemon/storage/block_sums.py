@@ -86,10 +86,20 @@ def sums_of_new(data: memoryview, offset: int, size: int) -> array[int]:
     return sums
 
 
+def add_piece(sums: array[int], data: Buffer, offset: int, size: int) -> None:
+    """Updates the sums of a new shard of ``size`` bytes for a piece that has zeros behind it."""
+    assert not offset & INSIDE, "pieces begin with a block"
+    own = sums_of_new(memoryview(data), 0, min((len(data) + INSIDE) & ~INSIDE, size - offset))
+    sums[offset >> 12 : (offset >> 12) + len(own)] = own
+
+
+def all_known(sums: array[int]) -> bool:
+    return bytes(4) not in sums.tobytes() or all(sums)  # the search makes no integers, and nearly always decides
+
+
 def summary_of(sums: array[int]) -> int:
     """One number for all of them; 0 unless all are known."""
-    known = bytes(4) not in sums.tobytes() or all(sums)  # the search makes no integers, and nearly always decides
-    return xxh3_64_intdigest(sums, len(sums)) & MASK if known else 0
+    return xxh3_64_intdigest(sums, len(sums)) & MASK if all_known(sums) else 0
 
 
 def block_count(size: int) -> int:

@@ -20,6 +20,7 @@ from sheepdog.daemon.storage.block_sums import (
     INSIDE,
     MASK,
     PART_BYTES,
+    all_known,
     block_count,
     sum_of,
     summary_of,
@@ -188,6 +189,11 @@ class CheckedReads:
                 return False  # whatever the medium says
         return self.engine.blank(key)
 
+    def preload(self, keys: Sequence[ShardKey], *, epoch: int | None = None) -> None:
+        self.engine.preload(keys, epoch=epoch)
+        if epoch is None:
+            self._table.load_many(keys)
+
     def extents(self, key: ShardKey, *, epoch: int | None = None) -> Sequence[tuple[int, int]]:
         found = self.engine.extents(key, epoch=epoch)
         state = self._table.load(key) if epoch is None else self._stale_state(key, epoch)
@@ -246,7 +252,7 @@ class CheckedReads:
         state = self._states.get(key) if epoch is None else self._stale_state(key, epoch)
         if state is None or state.sums is None:
             return False
-        return all(state.sums[offset_bytes >> 12 : (offset_bytes + length_bytes + INSIDE) >> 12])
+        return all_known(state.sums[offset_bytes >> 12 : (offset_bytes + length_bytes + INSIDE) >> 12])
 
     def _stale_state(self, key: ShardKey, epoch: int) -> KnownSums | None:
         found = self._table.saved(key, epoch)

@@ -22,7 +22,7 @@ Here is what changes shards; what reads them is in ``checked_reads``, what is kn
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Set
 from contextlib import suppress
 from functools import partial
 from struct import Struct
@@ -31,11 +31,12 @@ from xxhash import xxh3_64_intdigest
 
 from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey, Staged
-from sheepdog.contracts.store_interfaces import BlockSharing, OrderedCommits
+from sheepdog.contracts.store_interfaces import BatchCreation, BlockSharing, NewShard, OrderedCommits
 from sheepdog.daemon.storage.block_sums import (
     BLOCK_BYTES,
     INSIDE,
     MASK,
+    add_piece,
     block_count,
     sum_of,
     summary_of,
@@ -384,6 +385,25 @@ class Checksums(CheckedReads):
     def receive(self, key: ShardKey, size_bytes: int, *, sparse: bool) -> Incoming:
         inner = self.engine.receive(key, size_bytes, sparse=sparse)
         return SummedIncoming(inner, size_bytes, self._table.load, partial(self._make_anew, key, size_bytes))
+
+    def create_many(self, engine: BatchCreation, shards: Sequence[NewShard], vouched: Set[ShardKey]) -> None:
+        """The shards rest from the start. Only those in ``vouched`` get checksums."""
+        keys, records = [one.key for one in shards], {}
+        for key, size, pieces in shards:
+            if key in vouched:
+                end = max((offset + len(data) + INSIDE & ~INSIDE for offset, data in pieces), default=0)
+                sums = sums_of_new(_NOTHING, 0, min(end, size))  # a record leaves out the last zeros
+                for offset, data in pieces:
+                    add_piece(sums, data, offset, size)
+                records[key] = self._files.record(key, Saved(size, sums))
+        with self._table.lock:  # a shard that has vanished may have left its checksums
+            self._table.forget_each(keys)
+            self._files.removing(keys)
+        self._files.flush()
+        try:
+            engine.create_many(shards, records)
+        finally:
+            self._table.forget_each(keys)  # a reader may have found no record, and then the shard
 
     def try_create(self, key: ShardKey, data: Buffer, offset: int, size: int) -> bool:
         """As ``OrderedCommits.try_create``."""

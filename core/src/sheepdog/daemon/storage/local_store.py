@@ -6,12 +6,20 @@ checksums have only the methods to which they add something, and this class says
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from operator import attrgetter
 from typing import Any, TypeVar, cast
 
 from sheepdog.contracts.store import ObjectStore, ShardKey
-from sheepdog.contracts.store_interfaces import BlockSharing, DiskPlacement, Lineage, OrderedCommits, SelfChecking
+from sheepdog.contracts.store_interfaces import (
+    BatchCreation,
+    BlockSharing,
+    DiskPlacement,
+    Lineage,
+    NewShard,
+    OrderedCommits,
+    SelfChecking,
+)
 from sheepdog.daemon.storage.checksums import Checksums
 from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.small_writes import SmallWriteLog, SmallWrites
@@ -82,6 +90,32 @@ class LocalStore(ObjectStore):
         self._use(engine)
         self.converted = True
 
+    def create_many(self, shards: Sequence[NewShard], vouched: Set[ShardKey], *, durable: bool) -> None:
+        """Creates shards that do not exist, with one commit if the engine can. Only those in ``vouched`` get checksums.
+
+        :param durable: also after an error, those that exist survive a power loss.
+        """
+        engine, keys = self.engine, [one.key for one in shards]
+        if isinstance(engine, BatchCreation) and self.checksums is not None and self.small_writes is not None:
+            self.small_writes.void_all(keys)
+            self.checksums.create_many(engine, shards, vouched)
+            return
+        flushes_once = durable and self.commits is not None
+        try:
+            for key, size, pieces in shards:
+                incoming = self.receive(key, size, sparse=True)
+                try:
+                    for offset, data in pieces:
+                        incoming.write(data, offset_bytes=offset)
+                    incoming.finish(durable=durable and not flushes_once)
+                finally:
+                    incoming.discard()
+                if key not in vouched:
+                    self.doubt(key)
+        finally:
+            if flushes_once:
+                self.sync(keys)
+
     def files_to_flush(self, keys: Sequence[ShardKey]) -> int:
         """How many of these shards ``sync`` would flush one by one, instead of with one append to the log."""
         if self.flushes_apart:
@@ -115,6 +149,7 @@ class LocalStore(ObjectStore):
     read_into = _by("checked", ObjectStore.read_into)
     try_read_into = _by("checked", ObjectStore.try_read_into)
     read_stale_into = _by("checked", ObjectStore.read_stale_into)
+    preload = _by("checked", ObjectStore.preload)
     blank = _by("checked", ObjectStore.blank)
     extents = _by("checked", ObjectStore.extents)
     digest = _by("checked", ObjectStore.digest)

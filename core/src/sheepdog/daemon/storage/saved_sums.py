@@ -48,11 +48,11 @@ class SavedSums:
             return unpack_saved(self._engine.load_checksums(key, epoch), key, self._files.generation)
         return found
 
-    def intact(self, keys: Sequence[ShardKey]) -> set[ShardKey]:
-        """Those of the live shards whose records in the engine are valid without any further look."""
+    def intact(self, keys: Sequence[ShardKey]) -> dict[ShardKey, Saved]:
+        """The records of live shards in the engine that are valid without any further look."""
         records = {} if self._engine is None or self._has_files else self._engine.load_many_checksums(keys)
         found = ((key, unpack_saved(record, key, self._files.generation)) for key, record in records.items())
-        return {key for key, saved in found if saved is not None and not saved.modified_ns}
+        return {key: saved for key, saved in found if saved is not None and not saved.modified_ns}
 
     def lacks(self, key: ShardKey, *, new: bool, dropped: bool) -> bool:
         """Whether the live shard certainly has nothing saved, also after a power loss. Never waits.
@@ -74,8 +74,10 @@ class SavedSums:
         return saved
 
     def _save_record(self, key: ShardKey, what: Saved, epoch: int | None) -> bool:
-        engine = self._engine
-        return engine is not None and engine.save_checksums(key, epoch, pack_saved(what, key, self._files.generation))
+        return self._engine is not None and self._engine.save_checksums(key, epoch, self.record(key, what))
+
+    def record(self, key: ShardKey, what: Saved) -> bytes:
+        return pack_saved(what, key, self._files.generation)
 
     def drop(self, key: ShardKey, epoch: int | None = None) -> None:
         if self._has_files:

@@ -298,6 +298,11 @@ class SmallWrites(StripLog):
             self._note_past(key)
         self._forget_copy(key)
 
+    def void_all(self, keys: Iterable[ShardKey]) -> None:
+        """These shards are about to be created past the log, and flushed."""
+        for key in keys:
+            self._void(key, gone=True)
+
     def _note_past(self, key: ShardKey) -> None:
         """Records a change that is not logged. Called after it, because a flush meanwhile may not include it."""
         if self._log.of_copies:

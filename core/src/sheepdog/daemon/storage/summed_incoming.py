@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import Buffer
-from sheepdog.daemon.storage.block_sums import INSIDE, sums_of_new
+from sheepdog.daemon.storage.block_sums import add_piece, sums_of_new
 from sheepdog.daemon.storage.known_sums import KnownSums
 from sheepdog.model.ids import ShardKey
 
@@ -32,13 +32,9 @@ class SummedIncoming(Incoming):
         self._sums: array[int] | None = sums_of_new(memoryview(b""), 0, size_bytes)
 
     def write(self, data: Buffer, *, offset_bytes: int) -> None:
-        assert not offset_bytes & INSIDE, "pieces begin with a block"
-        length = min((len(data) + INSIDE) & ~INSIDE, self._size_bytes - offset_bytes)
-        sums = sums_of_new(memoryview(data), 0, length)
-        self._inner.write(data, offset_bytes=offset_bytes)
-        first = offset_bytes >> 12
         assert self._sums is not None, "pieces of a shard that was taken as a whole"
-        self._sums[first : first + len(sums)] = sums
+        self._inner.write(data, offset_bytes=offset_bytes)
+        add_piece(self._sums, data, offset_bytes, self._size_bytes)
 
     def write_summed(self, data: Buffer, sums: array[int]) -> None:
         self._inner.write(data, offset_bytes=0)

@@ -13,9 +13,11 @@ import pytest
 
 from sheepdog.contracts.store import ObjectStore, ShardKey, StoreOptions
 from sheepdog.contracts.store_interfaces import (
+    BatchCreation,
     BlockSharing,
     ChecksumRecords,
     DiskPlacement,
+    NewShard,
     OrderedCommits,
     SelfChecking,
 )
@@ -171,6 +173,37 @@ class InterfaceChecks:
             two.remove_disk(first)
 
             assert two.load_checksums(KEY, None) == b"record"
+
+    def test_create_many(self, store: ObjectStore, store_factory: StoreFactory, options: StoreOptions) -> None:
+        """A store that is opened later has each shard, with its pieces and its own record."""
+        batches = _having(store, BatchCreation)  # type: ignore[type-abstract]  # an interface
+        pieces = [(BLOCK, DATA[:BLOCK]), (3 * BLOCK, b"end")]
+        shards = [NewShard(KEY, 4 * BLOCK, pieces), NewShard(NEXT, 4 * BLOCK, pieces[:1]), NewShard(OTHER, 5, [])]
+
+        batches.create_many([], {})
+        batches.create_many(shards, {KEY: b"first", OTHER: b"last"})
+
+        with closing(store_factory(options)) as again:
+            assert isinstance(again, BatchCreation)
+            assert again.load_many_checksums([KEY, NEXT, OTHER]) == {KEY: b"first", OTHER: b"last"}
+            begin = bytes(BLOCK) + DATA[:BLOCK] + bytes(BLOCK)
+            assert (get(again, KEY), get(again, NEXT)) == (begin + b"end".ljust(BLOCK, b"\0"), begin + bytes(BLOCK))
+            assert get(again, OTHER) == bytes(5)
+
+    def test_preload(self, store: ObjectStore, store_factory: StoreFactory, options: StoreOptions) -> None:
+        """The hint changes no answer, also not for the versions that come and go after it."""
+        put(store, KEY, b"live")
+        store.sync([KEY])
+
+        with closing(store_factory(options)) as again:
+            again.preload([KEY, OTHER])
+            put(again, OTHER, b"new")
+            again.preload([KEY, OTHER], epoch=3)
+            again.retire(KEY, 3)
+            again.sync_stale()
+            again.preload([KEY])
+
+            assert (again.exists(KEY), get_stale(again, KEY, 3), get(again, OTHER)) == (False, b"live", b"new")
 
     def test_an_intact_store_reports_no_damage(self, store: ObjectStore) -> None:
         """All steps of a repair are harmless to it."""

@@ -1,0 +1,56 @@
+"""Looks up and creates many shards at a time, so that they share queries, commits and flushes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import groupby
+
+from sheepdog.api import INDEX_MASK, BatchCreation, BlockChecksums, NewShard, ShardKey, StoreFull, is_data, vid_of
+from sheepdog_store_packs import building
+from sheepdog_store_packs.checksums import PackedChecksums
+from sheepdog_store_packs.disk import PackDisk
+from sheepdog_store_packs.layout import LIVE, Name, lock_number
+from sheepdog_store_packs.relatives import candidates, relatives_of
+
+
+class PackedBatches(PackedChecksums, BatchCreation):
+    """These methods of the store, which sets the attribute."""
+
+    _checksums: BlockChecksums | None
+
+    def preload(self, keys: Sequence[ShardKey], *, epoch: int | None = None) -> None:
+        for disk in self._disks.open:
+            disk.preload([Name(*key, LIVE if epoch is None else epoch) for key in keys])
+
+    def create_many(self, shards: Sequence[NewShard], records: Mapping[ShardKey, bytes]) -> None:
+        by_disk: dict[PackDisk, dict[int, NewShard]] = {}
+        for one in shards:
+            disk = self._disks.home(one.key.oid)
+            by_disk.setdefault(disk, {})[disk.new_serial()] = one
+        for disk, new in by_disk.items():
+            # The records come first, because the commit of any other shard can make a new one durable.
+            if own := {serial: records[one.key] for serial, one in new.items() if one.key in records}:
+                if not (disk.files.has_room(sum(map(len, own.values()))) and disk.sums.save(own)):
+                    raise StoreFull(f"no space on {disk.disk.path} for checksums")
+                disk.sums.flush(saved=True)
+            try:
+                for _, group in groupby(list(new.items()), lambda item: (item[1].key.oid >> 32, item[1].key.index)):
+                    self._build(disk, [serial for serial, _ in group], new)
+            finally:
+                disk.commit()
+                disk.sums.drop(list(new))
+
+    def _build(self, disk: PackDisk, serials: list[int], new: dict[int, NewShard]) -> None:
+        """Takes these out of ``new``. They belong to one volume and have one shard index."""
+        oid, index = new[serials[0]].key
+        distances = self._disks.lineage.relatives(vid_of(oid)) if is_data(oid) else {}
+        found = candidates(disk, (new[serial].key.oid for serial in serials), index, distances) if distances else {}
+        for serial in serials:
+            key, size, pieces = new[serial]
+            name, related = Name(*key), found.get(key.oid & INDEX_MASK)
+            with disk.lock_of(lock_number(key.oid)):
+                relatives = relatives_of(disk, name, distances, self._checksums, related) if related else ()
+                views = [(offset, memoryview(data)) for offset, data in pieces]
+                building.build(disk, name, size, views, reserve=False, relatives=relatives, serial=serial)
+            del new[serial]
+            self._disks.remove(name, keep=disk)  # another disk may have lost it
