@@ -24,7 +24,8 @@ Nothing that is in use goes, and nothing that was made again meanwhile:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 
 import anyio
 from anyio.lowlevel import checkpoint
@@ -32,9 +33,11 @@ from anyio.lowlevel import checkpoint
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placer
+from sheepdog.daemon.objects.queues import Done
 from sheepdog.daemon.recovery.fetch import Finder
 from sheepdog.daemon.recovery.lister import Lister
 from sheepdog.daemon.recovery.wanted import Wanted
+from sheepdog.daemon.requests.retries import collect
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import SheepState
@@ -44,7 +47,7 @@ from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import index_of, inode_oid, is_attribute, is_data, is_inode, is_ledger, vid_of
 from sheepdog.model.inode import FIELDS_BYTES, MAP_ENTRIES, MAP_ENTRY_BYTES, MAP_OFFSET, InodeHeader
 from sheepdog.model.overlays import owner_of
-from sheepdog.wire.peer_messages import ShardRead
+from sheepdog.wire.peer_messages import REMOVALS_MAX, ShardRead
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -133,9 +136,9 @@ class Sweeper:
                 logger.info("keeping the orphaned objects of vid=%x for now: %s", vid, error)
             del candidates[vid]
         await self._leave_named(candidates)
-        count = 0
-        for oid in sorted(oid for oids in candidates.values() for oid in oids):
-            count += await self._remove(oid, epoch)
+        count, orphans = 0, sorted(oid for oids in candidates.values() for oid in oids)
+        for first in range(0, len(orphans), REMOVALS_MAX):
+            count += await self._remove(orphans[first : first + REMOVALS_MAX], epoch)
         if count:
             logger.info("removing orphaned objects of deleted volumes: %d", count)
         return count
@@ -144,14 +147,25 @@ class Sweeper:
         known = self._state.vdis.get(vid)
         return known is not None and known.deleted
 
-    async def _remove(self, oid: int, epoch: int) -> bool:
-        def wanted() -> bool:
+    async def _remove(self, oids: Sequence[int], epoch: int) -> int:
+        """Removes them in one batch, and returns how many are gone."""
+        removals, results = self._wanted.gateway().changes.references.removals, list[int]()
+
+        def wanted(oid: int) -> bool:
             return self._state.epoch == epoch and self._deleted(vid_of(oid))
 
-        gateway = self._wanted.gateway()
-        if not wanted():
-            return False
-        return not await result_of(self._batcher, lambda done: gateway.submit_remove(oid, done, wanted=wanted))
+        def start(done: Done) -> None:
+            ended = collect(len(oids), done)
+
+            def removed(result: int) -> None:
+                results.append(result)
+                ended(result)
+
+            for oid in oids:
+                removals.submit(oid, removed, partial(wanted, oid))
+
+        await result_of(self._batcher, start)
+        return results.count(0)
 
     async def _wiped(self, vid: int) -> bool:
         """Every copy of the inode is that of a deleted volume: one that a crash damaged looks the same."""
