@@ -1,12 +1,126 @@
 """The space of removed shards is freed in batches, and never that of a shard that is still needed."""
 
+import os
+from collections import Counter
 from contextlib import closing
 
+import pytest
+
 from sheepdog.testing.kits.store import get
+from sheepdog_store_packs import reclaim
 from sheepdog_store_packs.files import PackFiles
+from sheepdog_store_packs.index import Index
 from sheepdog_store_packs.reclaim import Reclaimer
 
-from .helpers import BLOCK, create, key, thin_store
+from .helpers import BLOCK, create, key, stored_blocks, thin_store
+
+KEPT, *GONE = (key(1, index) for index in range(201))
+
+
+@pytest.fixture
+def store(tmp_path, monkeypatch):
+    """With one block in each shard, on a disk that counts as spacious."""
+    monkeypatch.setattr(reclaim, "POSTPONE_ROOM_BYTES", 0)
+    monkeypatch.setattr(reclaim, "STEP_FAMILIES", 80)
+    with closing(thin_store(tmp_path)) as store:
+        for one in (KEPT, *GONE):
+            create(store, one, b"a" * BLOCK)
+        store.upkeep()
+        yield store
+
+
+@pytest.fixture
+def calls(store, monkeypatch):
+    """Counts the commits, the flushes of packs and the punches."""
+    calls = Counter()
+    for owner, name in ((Index, "commit"), (os, "fdatasync"), (PackFiles, "punch")):
+        real = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *what, name=name, real=real: calls.update([name]) or real(*what))
+    return calls
+
+
+def reclaim_all(store):
+    for _ in range(10):
+        store.reclaim()
+    assert not store.reclaim_wanted
+
+
+def test_large_batches_are_freed_in_steps(store, calls, tmp_path):
+    """A batch only commits. Each step then takes one commit, one flush, and one punch for all neighbours."""
+    store.remove_many(GONE[::2])
+    store.remove_many(GONE[1::2])
+    assert calls == {"commit": 2} and store.reclaim_wanted and list(store.keys()) == [KEPT]
+
+    reclaim_all(store)
+
+    assert calls == {"commit": 2 + 3, "fdatasync": 3, "punch": 3}
+    assert stored_blocks(tmp_path) == 1 and get(store, KEPT) == b"a" * BLOCK
+
+
+def test_a_batch_during_a_round(store, tmp_path):
+    """The families that a round has passed already get another one."""
+    store.remove_many(GONE[100:])
+    store.reclaim()
+    store.remove_many(GONE[:100])
+
+    reclaim_all(store)
+
+    assert stored_blocks(tmp_path) == 1
+
+
+@pytest.mark.parametrize(("count", "room_bytes"), [(reclaim.SOON_MAX - 1, 0), (200, 1 << 60)])
+def test_what_is_freed_at_once(store, tmp_path, monkeypatch, count, room_bytes):
+    """A small batch is, and so is any batch on a disk with little free space."""
+    monkeypatch.setattr(reclaim, "POSTPONE_ROOM_BYTES", room_bytes)
+
+    store.remove_many(GONE[:count])
+
+    assert stored_blocks(tmp_path) == 201 - count and not store.reclaim_wanted
+
+
+def test_a_restart_leaks_nothing(store, tmp_path):
+    """The first background pass finds what was postponed."""
+    store.remove_many(GONE)
+    store.close()
+
+    with closing(thin_store(tmp_path)) as again:
+        again.upkeep()
+        reclaim_all(again)
+
+        assert stored_blocks(tmp_path) == 1
+
+
+def test_a_removal_does_not_wait_for_a_step(store, tmp_path, monkeypatch):
+    """It ends between two punches of the step, and so does a background pass, which leaves the step its families."""
+    punch, punches = PackFiles.punch, []
+
+    def interrupted(*what):
+        punches.append(what)
+        if len(punches) == 1:
+            store.remove(KEPT)
+            store.upkeep()
+        punch(*what)
+
+    store.remove_many(GONE[:70])
+    monkeypatch.setattr(PackFiles, "punch", interrupted)
+    reclaim_all(store)
+
+    assert len(punches) == 2 and stored_blocks(tmp_path) == 130
+
+
+def test_stale_versions_go_in_one_commit(store, calls, tmp_path):
+    """Also if others stay."""
+    for one in (KEPT, *GONE):
+        store.retire(one, 3)
+    store.sync_stale()
+    store.upkeep()
+    calls.clear()
+
+    store.drop_many_stale([(one, 3) for one in GONE])
+
+    assert calls == {"commit": 1} and list(store.stale_keys()) == [(KEPT, 3)]
+    reclaim_all(store)
+    assert stored_blocks(tmp_path) == 1
 
 
 def test_a_shard_that_is_being_built_keeps_its_slot(tmp_path, monkeypatch):

@@ -285,6 +285,16 @@ class World:
             self.store.remove(one)
         return self.sync(one, durable)
 
+    def remove_many(self, one, durable):
+        some = self.chance.sample(KEYS, 4)
+        for other in some:
+            self.becomes(other, None)
+        self.store.remove_many(some)
+        return self.sync(some[0], durable)
+
+    def reclaim(self, one, durable):
+        self.packs.reclaim()
+
     def retire(self, one, durable):
         if self.now(one) is None:
             return None
@@ -401,6 +411,25 @@ def test_power_loss_with_new_replicas(tmp_path, monkeypatch, disks):
     world.close()
 
     assert world.inline["create"] > 5 and world.inline["share"] > 5
+
+
+@pytest.mark.parametrize("logged", [False, True])
+def test_power_loss_with_postponed_freeing(tmp_path, monkeypatch, logged):
+    """The same holds where batches of removals leave their slots to later steps, and no slot is left at the end."""
+    for name, value in (("SOON_MAX", 1), ("STEP_FAMILIES", 2), ("POSTPONE_ROOM_BYTES", 0)):
+        monkeypatch.setattr(reclaim, name, value)
+    world, postponed = World(tmp_path, monkeypatch, 0, loss_chance=0.04, logged=logged), 0
+    operations = [world.create, world.snapshot, world.write, world.remove_many, world.reclaim, world.upkeep]
+    for _ in range(120):
+        world.step(operations, [8, 3, 3, 3, 3, 1])
+        postponed += world.packs.reclaim_wanted
+    world.empty()
+    while world.packs.reclaim_wanted:
+        world.packs.reclaim()
+    (pack_disk,) = world.packs._disks.open
+
+    assert postponed > 10 and not any(map(pack_disk.index.pack_in_use, pack_disk.files.packs))
+    world.close()
 
 
 def lose_power_in_merges(tmp_path, monkeypatch, seed):

@@ -278,6 +278,11 @@ class ObjectStore(ABC):
     def drop_stale(self, key: ShardKey, epoch: int) -> None:
         """Asks the store to free that stale version now. A store may keep it until ``purge_stale``."""
 
+    def drop_many_stale(self, versions: Sequence[tuple[ShardKey, int]]) -> None:
+        """As ``drop_stale`` for each key and epoch. A store may override it to share commits (since API 1.3)."""
+        for key, epoch in versions:
+            self.drop_stale(key, epoch)
+
     def sync_stale(self) -> None:
         """Makes all earlier calls of ``retire`` and ``revive`` durable."""
 

@@ -243,7 +243,7 @@ class OrderedCommits(BlockSharing, SelfChecking):
 
     @abstractmethod
     def reclaim(self) -> None:
-        """Frees the space of the shards that ``try_create`` has replaced."""
+        """Frees some of the space of replaced and removed shards, in well under a second. One call at a time."""
 
     @abstractmethod
     def replaying(self) -> AbstractContextManager[None]:

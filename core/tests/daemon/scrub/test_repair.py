@@ -2,6 +2,7 @@
 
 import hashlib
 import random
+from types import SimpleNamespace
 
 import anyio
 import pytest
@@ -20,6 +21,7 @@ from sheepdog.model.ids import inode_oid
 from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.toolkit.filestore.io import nonzero_runs
+from sheepdog.wire.results import Result
 
 from ..recovery_world import OBJECT, world
 
@@ -223,6 +225,25 @@ async def scene(tmp_path):
 
 def content_of(seed):
     return random.Random(seed).randbytes(OBJECT)
+
+
+@pytest.mark.anyio
+async def test_the_timer_runs_one_step_of_a_reclaim_at_a_time(scene, monkeypatch):
+    """The next step follows also after an error, and none when the engine wants no more."""
+    plane, steps = scene.plane(0), []
+    engine = SimpleNamespace(reclaim_wanted=True, reclaim=object())
+    monkeypatch.setattr(plane.shards.store, "commits", engine)
+    monkeypatch.setattr(plane.shards, "submit", lambda work, done: steps.append((work, done)))
+
+    for count in (1, 2):
+        plane.scrubber.tick()
+        plane.scrubber.tick()
+        assert [work for work, _ in steps] == [engine.reclaim] * count
+        steps[-1][1](Result.EIO, None)
+    engine.reclaim_wanted = False
+    plane.scrubber.tick()
+
+    assert len(steps) == 2
 
 
 @pytest.mark.anyio

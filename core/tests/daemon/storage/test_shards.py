@@ -84,3 +84,18 @@ def test_only_plain_writes_wait_for_others(shards, workers, change):
     shards.commit(ShardKey(inode_oid(1)) if change == "map write" else KEYS[0], lambda *_: None)
 
     assert len(workers) == (change != "write")
+
+
+def test_batches_of_removals_wait_for_each_other(shards, workers):
+    """Those that come during one share the next piece of work. A later change of a shard waits behind its removal."""
+    results = []
+    for some in (KEYS[:2], KEYS[2:4], KEYS[4:6]):
+        shards.remove_many(some, lambda result, _: results.append(result))
+    shards.run(KEYS[5], lambda: shards.store.exists(KEYS[5]), lambda _, exists: results.append(exists))
+
+    for answers in (1, 3, 4):
+        assert len(workers) == 1
+        workers.pop()()
+        assert len(results) == answers
+
+    assert results == [0, 0, 0, False] and shards.store.existing(KEYS) == set(KEYS[6:])

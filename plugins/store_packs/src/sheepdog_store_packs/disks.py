@@ -6,6 +6,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import product
 from typing import NamedTuple
 
 from sheepdog.api import INDEX_MASK, ConfigError, Disk, FileStore, Lineage, ShardKey, StoreBusy, StoreError
@@ -16,6 +17,8 @@ from sheepdog_store_packs.reclaim import Reclaimer
 from sheepdog_store_packs.records import name_of
 
 logger = logging.getLogger(__name__)
+
+REMOVED_AT_ONCE = 1024  # with one commit
 
 
 class NoLineage:
@@ -191,9 +194,12 @@ class PackDisks:
         return removed
 
     def remove_many(self, names: Sequence[Name], *, only: PackDisk | None = None) -> None:
-        """As ``remove``, with one commit for each disk. Nobody else may be replacing these versions."""
-        for disk in self.open if only is None else (only,):
-            families, found = {}, disk.identify(names)
+        """As ``remove``, with few commits. The space of many versions may be freed later (``reclaim``).
+
+        Nobody else may be replacing these versions.
+        """
+        for disk, first in product(self.open if only is None else (only,), range(0, len(names), REMOVED_AT_ONCE)):
+            families, found = {}, disk.identify(names[first : first + REMOVED_AT_ONCE])
             disk.sums.drop([serial for _, serial in found.values()])
             for name, (family, _) in found.items():
                 families[family] = number = lock_number(name.oid)
@@ -201,7 +207,7 @@ class PackDisks:
                     disk.put(name, None)
                     disk.set_due(family, number)
             if families:
-                self.reclaimer(disk).run(sorted(families.items()))
+                self.reclaimer(disk).run(sorted(families.items()), postpone=True)
 
     def drop(self, disk: PackDisk, name: Name, *, before: PackDisk | None = None) -> tuple[int, int] | None:
         """Removes the version from one disk, without a commit. Returns its family and lock number, if it was there.

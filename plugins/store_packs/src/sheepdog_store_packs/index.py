@@ -326,9 +326,9 @@ class Index:
     def pack_in_use(self, pack: int) -> bool:
         return bool(self._query("SELECT 1 FROM slots WHERE slot >= ? AND slot < ? LIMIT 1", pack << 32, pack + 1 << 32))
 
-    def due(self, after: int) -> list[tuple[int, int]]:
+    def due(self, after: int, count: int = PAGE_ROWS) -> list[tuple[int, int]]:
         """Some families that wait for a reclaim pass, in order, each with the number of its lock."""
-        page = f"SELECT * FROM due WHERE family > ? ORDER BY family LIMIT {PAGE_ROWS}"
+        page = f"SELECT * FROM due WHERE family > ? ORDER BY family LIMIT {count}"
         numbers = iter(self._integers(f"SELECT group_concat(family || ' ' || lock, ' ') FROM ({page})", after))
         return sorted(zip(numbers, numbers, strict=False))
 

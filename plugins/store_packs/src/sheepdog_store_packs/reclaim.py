@@ -5,15 +5,15 @@ from them which blocks are in use. It counts both the committed layouts and thos
 that a crash could bring back into use. The same pass finds the slots that have become private again, and counts each
 shard's shared blocks.
 
-A family without members needs no such pass: all its slots are freed, together with those of others like it.
+A family without members is *extinct*, and needs no such pass: all its slots are freed. A large batch of removals leaves
+that to ``step``, which core calls in the background. Such families stay due in the index, so a crash leaks nothing.
 
-A removal is followed by its pass at once. The passes after small replacements share a commit (``run_soon``). A family
-whose shards have only dropped single blocks waits for ``run_due``, which also merges long chains (``merging``).
+Any other removal is followed by its pass at once. The passes after small replacements share a commit (``run_soon``). A
+family whose shards have only dropped single blocks waits for ``run_due``, which also merges long chains (``merging``).
 """
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
@@ -27,8 +27,10 @@ from sheepdog_store_packs.rewriting import rewrite_punched
 WORK_MAX = 200_000  # layers for each call of ``run_due``, which is about a second of CPU time
 FAMILY_WORK = 50  # what a pass costs besides, in the same unit
 BLOCK_WORK = 3  # of a block that a merge moves, so that a call moves about 256 MiB at most
-PUNCH_BYTES_MAX = 128 << 20  # in one system call, for which the writes to that pack wait
+PUNCH_BYTES_MAX = 32 << 20  # in one system call, for which the writes to that pack wait
 SOON_MAX = 64  # families that wait for a shared commit
+STEP_FAMILIES = 512  # that one step frees; a file system that discards takes up to a millisecond for each
+POSTPONE_ROOM_BYTES = 16 << 30  # with less free space, every removal frees its own at once
 
 
 @dataclass(slots=True)
@@ -45,22 +47,28 @@ class Reclaimer:
 
     def __init__(self, disk: PackDisk) -> None:
         self._disk = disk
-        self._freeing = threading.Lock()  # of extinct families
+        self._freeing: set[int] = set()  # the extinct families that a thread is freeing
         self._after = 0  # the last family that ``run_due`` reached
         self._soon: list[tuple[int, int]] = []
+        self._postponed = False  # extinct families have stayed due since the last round of ``step`` began
+        self._stepped = 0  # the last family that this round has reached; 0 between rounds
 
-    def run(self, families: Iterable[tuple[int, int]]) -> None:
-        """Commits, and then makes a pass over each family, which is given with the number of its lock."""
+    def run(self, families: Iterable[tuple[int, int]], *, postpone: bool = False) -> None:
+        """Commits, and then makes a pass over each family, which is given with the number of its lock.
+
+        :param postpone: many extinct families may be left to ``step``.
+        """
         self._disk.commit()
         locks = dict(families)
-        with self._freeing:
-            extinct = self._free_extinct(locks)
+        extinct = self._extinct(locks)
+        if not (postpone and self._postpones(extinct, SOON_MAX)):
+            self._free_extinct(extinct)
         for family, lock in locks.items():
             if family not in extinct:
                 self._pass(family, lock)
 
-    def _free_extinct(self, locks: Mapping[int, int]) -> set[int]:
-        """Frees the slots of the families that have no member left, and returns those.
+    def _extinct(self, locks: Mapping[int, int]) -> set[int]:
+        """The families that have no member left.
 
         That needs no lock, because only a member can give a family another one. A new family is due before it has its
         first member, but its lock is held until then. So the look at the locks comes before the one at the members.
@@ -68,25 +76,63 @@ class Reclaimer:
         disk = self._disk
         extinct = {family for family, lock in locks.items() if not disk.lock_of(lock).locked()}
         extinct -= {layout.family for layout in disk.pending().values() if layout is not None}
-        extinct -= disk.families_with_new_slots() | disk.frozen
-        extinct -= disk.index.families_with_members(extinct)
-        slots = disk.index.slots(extinct)
-        ranges: dict[int, int] = {}  # the begin by the end, so that neighbours are freed together
-        for at, slot in sorted(slots.items()):
-            ranges[at + slot.size] = ranges.pop(at, at)
-        disk.reclaims += 1
-        for end, begin in ranges.items():
-            for at in range(begin, end, PUNCH_BYTES_MAX):
-                disk.files.punch(at, min(end - at, PUNCH_BYTES_MAX))
+        extinct -= disk.families_with_new_slots()
+        return extinct - disk.index.families_with_members(extinct) - disk.frozen
+
+    def _postpones(self, extinct: set[int], count_min: int) -> bool:
+        """Leaves the families to ``step`` if they are so many, and no write needs their space soon."""
+        if postpones := len(extinct) >= count_min and self._disk.files.has_room(POSTPONE_ROOM_BYTES):
+            self._postponed = True
+        return postpones
+
+    def _free_extinct(self, families: set[int]) -> None:
+        """Frees their slots. It never waits for another thread that does, but leaves that thread's families to it."""
+        disk = self._disk
         with disk.lock:
-            for at in slots:
-                disk.note_slot(at, None)
-            for family in extinct:
-                disk.set_due(family, None)
-        return extinct
+            families = families - self._freeing
+            self._freeing |= families
+        try:
+            freed = disk.pending_slots(0)  # no family is 0; before the query, because a commit may remove their packs
+            slots = {at: slot for at, slot in disk.index.slots(families).items() if at not in freed}
+            ranges: dict[int, int] = {}  # the begin by the end, so that neighbours are freed together
+            for at in sorted(slots):
+                ranges[at + slots[at].size] = ranges.pop(at, at)
+            disk.reclaims += 1
+            for end, begin in ranges.items():
+                for at in range(begin, end, PUNCH_BYTES_MAX):
+                    disk.files.punch(at, min(end - at, PUNCH_BYTES_MAX))
+            with disk.lock:
+                for at in slots:
+                    disk.note_slot(at, None)
+                for family in families:
+                    disk.set_due(family, None)
+        finally:
+            with disk.lock:
+                self._freeing -= families
+
+    @property
+    def wanted(self) -> bool:
+        """Whether ``step`` has anything to do."""
+        return len(self._soon) >= SOON_MAX or self._postponed or self._stepped > 0
+
+    def step(self) -> None:
+        """Runs what has collected, and frees some of what is postponed. One call at a time.
+
+        A family has the number of its first serial, so this order is about that of the slots, and most of them are
+        freed together with their neighbours. After an error the round ends, and ``run_due`` finds the rest.
+        """
+        self._run_collected()
+        if self._postponed or self._stepped:
+            after, self._stepped = self._stepped, 0
+            if not after:
+                self._postponed = False
+            due = dict(self._disk.index.due(after, STEP_FAMILIES))
+            self._free_extinct(self._extinct(due))
+            self._disk.commit()
+            self._stepped = max(due) if len(due) == STEP_FAMILIES else 0
 
     def try_defer(self, family: int, lock: int) -> bool:
-        """As ``run_soon``, but leaves the run to ``run_collected``. False if that has fallen too far behind."""
+        """As ``run_soon``, but leaves the run to ``step``. False if that has fallen too far behind."""
         with self._disk.lock:
             if room := len(self._soon) < 4 * SOON_MAX:
                 self._soon.append((family, lock))
@@ -96,16 +142,12 @@ class Reclaimer:
         """As ``run``, when enough families have collected. The family is due, so ``run_due`` may reach it first."""
         with self._disk.lock:
             self._soon.append((family, lock))
-        self.run_collected()
+        self._run_collected()
 
-    @property
-    def enough_collected(self) -> bool:
-        return len(self._soon) >= SOON_MAX
-
-    def run_collected(self) -> None:
+    def _run_collected(self) -> None:
         """Runs the families that have collected, if they are enough."""
         with self._disk.lock:
-            if not self.enough_collected:
+            if len(self._soon) < SOON_MAX:
                 return
             families, self._soon = self._soon, []
         self.run(families)
@@ -118,8 +160,9 @@ class Reclaimer:
         disk, work = self._disk, 0
         disk.commit()
         due = dict(disk.index.due(self._after) + disk.index.due(0))
-        with self._freeing:
-            extinct = self._free_extinct(due)
+        extinct = self._extinct(due)
+        if not self._postpones(extinct, STEP_FAMILIES):
+            self._free_extinct(extinct)
         for family, lock in due.items():
             if family not in extinct:
                 work += FAMILY_WORK + self._pass(family, lock, placement_oid)

@@ -12,7 +12,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import chain, islice
+from itertools import chain
 from typing import TypeVar
 
 from sheepdog.api import (
@@ -62,7 +62,6 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-PURGED_AT_ONCE = 1024
 LOOKED_UP_SINGLY_MAX = 32  # of more shards, one query tells which are on a disk
 SMALL_BLOCKS = 4  # of a replaced shard whose space can wait
 
@@ -241,11 +240,11 @@ class PackedStore(PackedBatches, PackedListings, OrderedCommits, DiskPlacement, 
 
     @property
     def reclaim_wanted(self) -> bool:
-        return any(reclaimer.enough_collected for reclaimer in self._disks.reclaimers())
+        return any(reclaimer.wanted for reclaimer in self._disks.reclaimers())
 
     def reclaim(self) -> None:
         for reclaimer in self._disks.reclaimers():
-            reclaimer.run_collected()
+            reclaimer.step()
 
     def try_share(self, key: ShardKey, source: ShardKey) -> bool:
         disk, number = None if self._has_files else self._disks.ready_home(key[0]), lock_number(key[0])
@@ -547,11 +546,14 @@ class PackedStore(PackedBatches, PackedListings, OrderedCommits, DiskPlacement, 
         if self._has_files:
             self.files.drop_stale(key, epoch)
 
+    def drop_many_stale(self, versions: Sequence[tuple[ShardKey, int]]) -> None:
+        self._disks.remove_many([Name(*key, epoch) for key, epoch in versions])
+        if self._has_files:
+            self.files.drop_many_stale(versions)
+
     def purge_stale(self) -> None:
         for disk in self._disks.open:
-            names = iter([name for name in disk.names(live=False) if name.epoch > LIVE])
-            while some := list(islice(names, PURGED_AT_ONCE)):
-                self._disks.remove_many(some, only=disk)
+            self._disks.remove_many([name for name in disk.names(live=False) if name.epoch > LIVE], only=disk)
             disk.commit()
         self.files.purge_stale()
 

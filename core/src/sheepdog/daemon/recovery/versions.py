@@ -117,8 +117,7 @@ class StaleIndex:
             with self._lock:
                 gone = [(key, epoch) for key in list(self._all()) if key.oid in oids for epoch in self._all().pop(key)]
                 self.edition += 1
-            for key, epoch in gone:
-                self._store().drop_stale(key, epoch)
+            self._store().drop_many_stale(gone)
             return len(gone)
 
     def forget(self) -> None:

@@ -114,6 +114,7 @@ class Scrubber:
         self._stop_asked = False
         self._queue: dict[ShardKey, str] = {}  # corrupt, to be repaired
         self._queued = anyio.Event()
+        self._reclaiming = False
         self._crowded = anyio.Event()
         self._unknown = 0  # shards without checksums that are still to be compared after the start
         self._told: set[tuple[ShardKey, int]] = set()  # versions set aside of which was said that they are corrupt
@@ -235,9 +236,18 @@ class Scrubber:
         return max(1.0, self._due - self._clock.time())
 
     def tick(self) -> None:
-        """Called from a timer."""
-        if self._shards is not None and (checksums := self._shards.store.checksums) is not None and checksums.crowded:
+        """Called from a timer. The disks rest from the end of one step of a reclaim until the next call."""
+        if self._shards is None:
+            return
+        store = self._shards.store
+        if store.checksums is not None and store.checksums.crowded:
             self._crowded.set()
+        if store.commits is not None and not self._reclaiming and store.commits.reclaim_wanted:
+            self._reclaiming = True
+            self._shards.submit(store.commits.reclaim, self._reclaimed)
+
+    def _reclaimed(self, *_: object) -> None:
+        self._reclaiming = False
 
     async def _upkeep(self) -> None:
         due = anyio.current_time() + UPKEEP_S

@@ -178,6 +178,7 @@ class LocalStore(ObjectStore):
     modified_ns = _by("engine", ObjectStore.modified_ns)
     stored_digest = _by("engine", ObjectStore.stored_digest)
     drop_stale = _by("engine", ObjectStore.drop_stale)
+    drop_many_stale = _by("engine", ObjectStore.drop_many_stale)
     sync_stale = _by("engine", ObjectStore.sync_stale)
     release = _by("engine", ObjectStore.release)
     reserved = _by("engine", ObjectStore.reserved)

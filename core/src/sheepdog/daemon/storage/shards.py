@@ -16,6 +16,7 @@ from typing import Any
 
 from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey, Staged
+from sheepdog.daemon.objects.waves import Waves
 from sheepdog.daemon.requests.retries import collect
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.executor import ThreadExecutor
@@ -43,6 +44,7 @@ ASIDE_BYTES_MIN = 2 << 20  # of a read that is worth another core, while the loo
 SMALL_BYTES_MAX = 2 << 20
 SMALL_COUNT_MAX = 256
 LARGE_BYTES_MAX = 8 << 20
+REMOVAL_BATCHES_MAX = 16  # that share a commit; each primary sends its own
 
 
 class Shards:
@@ -86,7 +88,7 @@ class Shards:
         self._commits = GroupCommits(
             lambda: self.store, self._before_commit, self._failed, executor, batcher, clock, spawn
         )
-        self._reclaiming = False
+        self._removals = Waves(batcher, self._remove_all, REMOVAL_BATCHES_MAX)
         self._strips: deque[tuple[StripChange, Done]] = deque()
         self._large_strips: deque[tuple[StripChange, Done]] = deque()
         self._large_bytes = 0  # that are being written
@@ -306,13 +308,7 @@ class Shards:
             made = self._logged.try_create(self._checksums, key, data, offset, size)
         except Exception as error:
             return self._failed(error)
-        if self._engine is not None and self._engine.reclaim_wanted and not self._reclaiming:
-            self._reclaiming = True
-            self.submit(self._engine.reclaim, self._reclaimed)
         return 0 if made else None
-
-    def _reclaimed(self, result: int, _: object) -> None:
-        self._reclaiming = False
 
     def create_waiting(
         self, key: ShardKey, offset: int, data: Buffer, size: int, sparse: bool, done: Done, only_new: bool = False
@@ -403,8 +399,7 @@ class Shards:
         self._change(key, work, done)
 
     def remove_many(self, keys: Iterable[ShardKey], done: Done) -> None:
-        """None of the shards exists. Those that nobody is changing share a worker thread, a commit and a flush."""
-        store, durable, before_flush = self.store, self.durable, self.before_flush
+        """None of the shards exists. Those that nobody is changing share a thread and a commit with other batches."""
         free, busy = list[ShardKey](), list[ShardKey]()
         for key in dict.fromkeys(keys):
             (busy if key in self._lanes else free).append(key)
@@ -415,18 +410,24 @@ class Shards:
             self._lanes[key] = deque()
         for key in busy:
             self.remove(key, lambda result, _: ended(0 if result == Result.NO_OBJ else result))
+        self._removals.add((free, ended))
+
+    def _remove_all(self, batches: list[tuple[list[ShardKey], Callable[[int], None]]], end: Callable[[], None]) -> None:
+        store, keys = self.store, [key for some, _ in batches for key in some]
 
         def work() -> None:
-            if durable:
-                before_flush()
-            store.remove_many(free)
-            if durable:
-                store.sync(free)
+            if self.durable:
+                self.before_flush()
+            store.remove_many(keys)
+            if self.durable:
+                store.sync(keys)
 
         def finished(result: int, _: object) -> None:
-            for key in free:
+            end()
+            for key in keys:
                 self._leave_lane(key)
-            ended(result)
+            for _, ended in batches:
+                ended(result)
 
         self.submit(work, finished)
 

@@ -7,7 +7,7 @@ import pytest
 from sheepdog.contracts.store import ObjectStore, ShardKey
 from sheepdog.errors import ObjectNotFound
 from sheepdog.model.ids import data_oid
-from sheepdog.testing.kits.store_tools import KEY, OTHER, VID, KiB, content, get, put
+from sheepdog.testing.kits.store_tools import KEY, OTHER, VID, KiB, content, get, get_stale, put
 
 SIZE_BYTES = 256 * KiB
 NEXT = ShardKey(data_oid(VID + 1, 0))  # the same part of the next generation of the volume
@@ -70,3 +70,14 @@ class SharingChecks:
 
         assert list(store.keys()) == [KEY] and get(store, KEY) == content(1, SIZE_BYTES)
         assert store.stale_size(NEXT, 1) == SIZE_BYTES
+
+    def test_drop_many_stale(self, store: ObjectStore) -> None:
+        """Other versions stay, also one that was revived from it. A version that does not exist is no error."""
+        for epoch in (3, 4):
+            put(store, KEY, b"data")
+            store.retire(KEY, epoch)
+        store.revive(KEY, 3)
+
+        store.drop_many_stale([(KEY, 3), (OTHER, 3)])
+
+        assert get(store, KEY) == get_stale(store, KEY, 4) == b"data"
