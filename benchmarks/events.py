@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 from .fio import parse_report
 from .product import Sheepdog
@@ -40,9 +41,14 @@ def measure(cluster: Sheepdog, size_bytes: int) -> str:
         cluster.restart(2)
         cluster.wait_members(3)
 
+    commands = ["of that, until the commands have returned", *["-"] * (len(TITLES) - 1)]
+
     def delete() -> None:
+        began = time.monotonic()
         cluster.delete("big")
         cluster.dog("vdi", "delete", "-s", "first", "big")
+        commands[1] = significant(time.monotonic() - began)
+        _wait_until_freed(cluster)
 
     events: dict[str, Callable[[], None]] = {
         "a host restarts": lambda: restart(signal.SIGTERM),
@@ -59,7 +65,21 @@ def measure(cluster: Sheepdog, size_bytes: int) -> str:
         resident = max(resident_mib([pid]) for pid in cluster.pids())
         lines.append([name, *map(significant, (seconds, used_s, used_s / objects * 1e6, longest_ms, resident))])
         print(*lines[-1], file=sys.stderr)
-    return markdown([f"{TITLES[0]}, {objects:,} objects", *TITLES[1:]], lines, 1)
+    return markdown([f"{TITLES[0]}, {objects:,} objects", *TITLES[1:]], [*lines, commands], 1)
+
+
+def _wait_until_freed(cluster: Sheepdog) -> None:
+    """The packs have not shrunk for two seconds."""
+    before = sys.maxsize
+    while True:
+        blocks = 0
+        for path in cluster.directory.glob("data*/obj/packs/*.pack"):
+            with suppress(FileNotFoundError):
+                blocks += path.stat().st_blocks
+        if blocks >= before:
+            return
+        before = blocks
+        time.sleep(2)
 
 
 def _cost(cluster: Sheepdog, event: Callable[[], None]) -> tuple[float, float, float]:
