@@ -80,9 +80,8 @@ class StaleIndex:
     def retire(self, key: ShardKey, epoch: int) -> None:
         """The live shard is set aside; nobody finds it missing in between. A missing one is none of our business."""
         with self._moving:
-            with self._lock:
-                self._all().setdefault(key, set()).add(epoch)
-                self.edition += 1
+            if not self._add(key, epoch) and not self._store().exists(key):
+                return  # it was marked stale under that epoch before, and that version stays
             try:
                 self._store().retire(key, epoch)
             except ObjectNotFound:
@@ -92,6 +91,17 @@ class StaleIndex:
                     self.edition += 1
                     if not epochs:
                         self._all().pop(key, None)
+            else:
+                self._add(key, epoch)  # the index may have been read anew meanwhile
+
+    def _add(self, key: ShardKey, epoch: int) -> bool:
+        """Returns whether that version is new in the index."""
+        with self._lock:
+            epochs = self._all().setdefault(key, set())
+            new = epoch not in epochs
+            epochs.add(epoch)
+            self.edition += new
+            return new
 
     def purge(self, due: Callable[[], bool], kept: Set[int] = frozenset()) -> None:
         """Deletes all stale versions but those of the objects in ``kept``, if ``due()``.
