@@ -34,6 +34,7 @@ LOOSE_MAX = 1024  # objects that wait to be added to the bitmaps
 class _Epoch:
     ring: Ring
     changed: Bitmaps = field(default_factory=dict)
+    lowered: bool = False
 
 
 class ChangeRecord:
@@ -51,6 +52,11 @@ class ChangeRecord:
         """Keeps the record small. Called from a timer."""
         if len(self._shards.changed) > LOOSE_MAX:
             self._collect()
+
+    def copies_lowered(self) -> None:
+        """A volume has fewer replicas now. The surplus ones miss changes within the epoch, so it is no ``since``."""
+        if (present := self._epochs.get(self._state.epoch)) is not None:
+            present.lowered = True
 
     def _state_changed(self) -> None:
         state = self._state
@@ -83,8 +89,8 @@ class ChangeRecord:
         """
         state, since = self._state, messages.integer(question, "since")
         self._collect()
-        usable = state.thin and not state.flags & ClusterFlag.RECYCLE_VID
-        if not usable or since not in self._epochs or messages.integer(question, "ctime") != self._ctime:
+        usable = state.thin and not state.flags & ClusterFlag.RECYCLE_VID and since in self._epochs
+        if not usable or self._epochs[since].lowered or messages.integer(question, "ctime") != self._ctime:
             return {"epoch": state.epoch}
         changed: Bitmaps = {}
         for epoch, one in self._epochs.items():

@@ -226,8 +226,9 @@ class Recovery:
 
     def copies_changed(self, vid: int, before: int, after: int) -> None:
         """The volume has another number of copies now."""
-        if after < before and self._aside is not None:
+        if after < before and self._aside is not None and self._record is not None:
             self._aside.add((vid, after))
+            self._record.copies_lowered()
         self.membership_changed(self._state.ring, False)
 
     def volume_deleted(self) -> None:
