@@ -125,14 +125,18 @@ class Purger:
 
     async def _is_needed(self, key: ShardKey, recovered: bool) -> bool:
         """:raises SheepdogError: a replica node does not answer, or a block map cannot be read."""
-        placement, live = self._placer.placement(key.oid), 0
+        placement, live, removed = self._placer.placement(key.oid), 0, self._standing.removed_in(key.oid)
         for node, index in zip(placement.holders, indexes(placement), strict=True):
             answer = await self._finder.ask(node, ShardKey(key.oid, index), placement, self._state.epoch, length=0)
-            live += answer.version == LIVE
+            live, removed = live + (answer.version == LIVE), max(removed, answer.removed)
         enough_nodes = len(placement.holders) >= placement.scheme.shards_to_read
         if enough_nodes and live == len(placement.holders):
             return False
         if enough_nodes and not live and recovered and self._placer.has_form(key):
             # Recovery has found that the object was removed. Only a block map can contradict that.
             return await self._wanted.named(key.oid)
+        if self._standing.progress.gathered != self._state.epoch:
+            version = await self._executor.run(partial(self._index.newest, key))
+            if removed < version and self._wanted.may_be_new(key.oid, version):
+                return True  # recovery has yet to fetch it, and its map entry may still be on the way
         return await self._wanted.in_use(key.oid)

@@ -62,9 +62,9 @@ class Wanted:
         """
         if self._standing.removed_in(oid) >= min(version, self._state.epoch):
             return False
-        return version == LIVE or self._may_be_new(oid, version) or await self.referenced(oid)
+        return version == LIVE or self.may_be_new(oid, version) or await self.referenced(oid)
 
-    def _may_be_new(self, oid: int, version: int) -> bool:
+    def may_be_new(self, oid: int, version: int) -> bool:
         """An object is made first and named then: that the map lacks it does not say that it was given up.
 
         Nor need it: removals since the epoch that was gathered last are noted, and the search has asked for them.
