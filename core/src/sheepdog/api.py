@@ -75,7 +75,6 @@ from sheepdog.contracts.services import (
 from sheepdog.contracts.stopped_disks import ShardContent, ShardVersion, StoppedDisk, Trust
 from sheepdog.contracts.store import Allocation, DiskInfo, ObjectStore, Staged, StoreOptions, Usage, Verified
 from sheepdog.contracts.store_interfaces import (
-    BatchCreation,
     BlockChecksums,
     BlockSharing,
     ChecksumRecords,
@@ -86,6 +85,7 @@ from sheepdog.contracts.store_interfaces import (
     NewShard,
     OrderedCommits,
     SelfChecking,
+    ShardBatches,
 )
 from sheepdog.contracts.traces import Span, Told, Trace
 from sheepdog.contracts.transport import Accept, Address, Buffer, Channel, Listener, Proof, Receiver, Transport
@@ -307,7 +307,6 @@ __all__ = [
     "Address",
     "Allocation",
     "Attachments",
-    "BatchCreation",
     "BlockChecksums",
     "BlockSharing",
     "Buffer",
@@ -424,6 +423,7 @@ __all__ = [
     "ServiceSession",
     "Services",
     "SessionLost",
+    "ShardBatches",
     "ShardContent",
     "ShardCorrupt",
     "ShardKey",

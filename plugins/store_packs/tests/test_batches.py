@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 
 from sheepdog.contracts.store_interfaces import NewShard
+from sheepdog.daemon.recovery import batches
 from sheepdog.errors import ShardCorrupt, StoreFull
 from sheepdog.testing.kits.store import get
+from sheepdog.wire.without_zeros import Held, pack
 from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.files import PackFiles
 from sheepdog_store_packs.index import Index
@@ -35,6 +37,10 @@ def receive(node, keys, vouched=None):
     node.store.create_many(shards, set(keys if vouched is None else vouched), durable=True)
 
 
+def sent(node, keys, changing=()):
+    return batches._read_some(node.store, keys, set(changing), {"bytes": 4 << 20, "digests": [b""] * len(keys)})
+
+
 def counted(monkeypatch):
     calls = Counter()
     for owner, name in ((Index, "commit"), (Index, "_query"), (SumRecords, "_use"), (os, "fdatasync"), (os, "fsync")):
@@ -54,9 +60,9 @@ def test_a_batch_is_one_commit(tmp_path, monkeypatch):
 
     with closing(Node(tmp_path)) as node:
         calls = counted(monkeypatch)
-        node.store.preload(keys)
-        assert all(get(node.store, one) == whole(one) and node.store.summary(one) for one in keys)
-        node.packs.preload(keys, epoch=3)
+        assert sent(node, keys) == [[pack(Held(SIZE, SIZE, [(BLOCK, block(one))])), True] for one in keys]
+        for epoch in (None, 3):
+            node.store.preload(keys, epoch=epoch)
         for one in keys:
             node.store.retire(one, 3)
         assert calls.total() < 12
@@ -101,6 +107,24 @@ def test_power_loss(tmp_path, monkeypatch, planted):
                 node.packs.write(one, b"x", offset_bytes=0, durable=False)
                 with nullcontext() if planted else pytest.raises(ShardCorrupt):
                     get(node.store, one)
+
+
+def test_a_batch_sends_only_what_is_current_and_intact(tmp_path):
+    """Saved checksums vouch neither for a shard that has changed or gone, nor for a block that the disk has lost."""
+    keys = written, stale, flipped, lost, busy, doubted, intact = [key(1, index) for index in range(7)]
+    with closing(Node(tmp_path)) as node:
+        receive(node, keys, vouched=set(keys) - {doubted})
+        node.packs.write(flipped, b"x", offset_bytes=BLOCK, durable=True)
+        node.packs.discard(lost, offset_bytes=BLOCK, length_bytes=BLOCK, durable=True)
+        node.store.write(written, b"n" * BLOCK, offset_bytes=0, durable=False)
+        node.store.retire(stale, 3)
+
+        assert sent(node, keys, [busy]) == [
+            [pack(Held(SIZE, SIZE, [(0, b"n" * BLOCK + block(written))])), True],
+            batches.ABSENT,
+            *[batches.ALONE] * 3,
+            *([pack(Held(SIZE, SIZE, [(BLOCK, block(one))])), one == intact] for one in (doubted, intact)),
+        ]
 
 
 def test_full_disk(tmp_path, monkeypatch):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from array import array
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from typing import NamedTuple, Protocol, TypeVar
 
@@ -107,8 +107,8 @@ class NewShard(NamedTuple):
     pieces: Sequence[tuple[int, Buffer]]
 
 
-class BatchCreation(ChecksumRecords):
-    """A store that creates many small shards, together with their checksums, in one commit."""
+class ShardBatches(ChecksumRecords):
+    """A store that reads and creates many small shards at a time, together with their records."""
 
     @abstractmethod
     def create_many(self, shards: Sequence[NewShard], records: Mapping[ShardKey, bytes]) -> None:
@@ -119,6 +119,14 @@ class BatchCreation(ChecksumRecords):
 
         :param records: for those of the shards that get one.
         :raises StoreFull: there is no place for a shard or its record. Others may have been created.
+        """
+
+    @abstractmethod
+    def read_many(self, keys: Sequence[ShardKey], bytes_max: int) -> Iterator[tuple[NewShard, bytes] | None]:
+        """Yields the content and the record of each of at most 256 live shards, or ``None`` to leave one out.
+
+        It leaves out at least those that have no record, are ``reserved``, or store more than ``bytes_max``. A record
+        is one that the shard has had since the call. The content may be of any moment, so core verifies it.
         """
 
 

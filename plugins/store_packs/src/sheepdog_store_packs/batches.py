@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
 
-from sheepdog.api import INDEX_MASK, BatchCreation, BlockChecksums, NewShard, ShardKey, StoreFull, is_data, vid_of
-from sheepdog_store_packs import building
+from sheepdog.api import INDEX_MASK, BlockChecksums, NewShard, ShardBatches, ShardKey, StoreFull, is_data, vid_of
+from sheepdog_store_packs import building, transfers
 from sheepdog_store_packs.checksums import PackedChecksums
 from sheepdog_store_packs.disk import PackDisk
-from sheepdog_store_packs.layout import LIVE, Name, lock_number
+from sheepdog_store_packs.layout import LIVE, Layout, Name, Row, byte_ranges, lock_number, marked_runs
 from sheepdog_store_packs.relatives import candidates, relatives_of
 
 
-class PackedBatches(PackedChecksums, BatchCreation):
+class PackedBatches(PackedChecksums, ShardBatches):
     """These methods of the store, which sets the attribute."""
 
     _checksums: BlockChecksums | None
@@ -21,6 +21,17 @@ class PackedBatches(PackedChecksums, BatchCreation):
     def preload(self, keys: Sequence[ShardKey], *, epoch: int | None = None) -> None:
         for disk in self._disks.open:
             disk.preload([Name(*key, LIVE if epoch is None else epoch) for key in keys])
+
+    def read_many(self, keys: Sequence[ShardKey], bytes_max: int) -> Iterator[tuple[NewShard, bytes] | None]:
+        names, found = [Name(*key) for key in keys], dict[Name, tuple[PackDisk, Row, bytes]]()
+        for disk in self._disks.open:
+            disk.alarm.check()
+            rows = disk.index.rows([name for name in names if not (disk.is_pending(name) or name in disk.lost)])
+            small = {row.serial: name for name, row in rows.items() if row.used << 12 <= bytes_max and not row.reserved}
+            for serial, record in disk.sums.load_many(list(small)).items():
+                found[small[serial]] = disk, rows[small[serial]], record
+        for key, name in zip(keys, names, strict=True):
+            yield _read(key, *found[name]) if name in found else None
 
     def create_many(self, shards: Sequence[NewShard], records: Mapping[ShardKey, bytes]) -> None:
         by_disk: dict[PackDisk, dict[int, NewShard]] = {}
@@ -54,3 +65,12 @@ class PackedBatches(PackedChecksums, BatchCreation):
                 building.build(disk, name, size, views, reserve=False, relatives=relatives, serial=serial)
             del new[serial]
             self._disks.remove(name, keep=disk)  # another disk may have lost it
+
+
+def _read(key: ShardKey, disk: PackDisk, row: Row, record: bytes) -> tuple[NewShard, bytes]:
+    layout = Layout.of(row)
+    pieces = [(at, memoryview(bytearray(length))) for at, length in byte_ranges(marked_runs(row.layers), row.size)]
+    for offset, data in pieces:
+        if transfers.read(disk, layout, data, offset, wait=False) is None:
+            transfers.read(disk, layout, data, offset)
+    return NewShard(key, row.size, pieces), record

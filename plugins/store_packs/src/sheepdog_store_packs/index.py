@@ -205,8 +205,8 @@ class Index:
     def rows(self, names: Sequence[Name]) -> dict[Name, Row]:
         """Of those that have one."""
         sql = f"SELECT {NAME}, {ROW}, checksum FROM {_NAMED}"
-        parts = (self._query(sql.format(marks), *values) for marks, values in _in_parts(list(map(columns, names))))
-        return dict(map(self._shard, chain.from_iterable(parts)))
+        parts = _in_parts(list(map(columns, names)), 4 * ROWS_AT_ONCE)
+        return dict(self._shard(row) for marks, values in parts for row in self._query(sql.format(marks), *values))
 
     def identify(self, names: Sequence[Name]) -> dict[Name, tuple[int, int]]:
         """The family and the serial of each of these versions that has a row. The rows are not verified."""
@@ -389,10 +389,10 @@ class Index:
             self._writer.execute(sql.format(marks), values)
 
 
-def _in_parts(rows: Sequence[tuple[T, ...]]) -> Iterator[tuple[str, list[T]]]:
+def _in_parts(rows: Sequence[tuple[T, ...]], count: int = ROWS_AT_ONCE) -> Iterator[tuple[str, list[T]]]:
     """The placeholders and the values for each statement."""
-    for first in range(0, len(rows), ROWS_AT_ONCE):
-        some = rows[first : first + ROWS_AT_ONCE]
+    for first in range(0, len(rows), count):
+        some = rows[first : first + count]
         yield ",".join([f"({','.join('?' * len(some[0]))})"] * len(some)), [value for row in some for value in row]
 
 

@@ -238,5 +238,5 @@ class Aside:
     def _retire(self, due: Mapping[ShardKey, int], key: ShardKey) -> None:
         if key == next(iter(due)):
             for epoch in (None, due[key]):
-                self._shards.store.engine.preload(list(due), epoch=epoch)
+                self._shards.store.preload(list(due), epoch=epoch)
         self._index.retire(key, due[key])

@@ -33,6 +33,7 @@ from sheepdog.daemon.recovery.versions import StaleIndex
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shards import Done, Shards
 from sheepdog.errors import InvalidParameters, ObjectNotFound, ProtocolError, RequestError, SheepdogError, StoreError
@@ -270,10 +271,14 @@ class Batches:
 def _read_some(store: LocalStore, keys: Sequence[ShardKey], changing: Set[ShardKey], question: Fields) -> list[object]:
     """The first ones of the replicas, until the answer has the size that the question asks for."""
     found, room = list[object](), min(messages.integer(question, "bytes"), PIECE_BYTES)
-    with suppress(StoreError):  # each read meets it again
-        store.preload(keys)
+    likely = keys[: room // BLOCK_BYTES + 1]
+    resting = store.checksums.read_many(likely, SIZE_BYTES_MIN) if store.checksums else iter(())
     for key, theirs in zip(keys, messages.sequence(question, "digests"), strict=False):
-        found.append(one := ALONE if key in changing else _read(store, key, None))
+        if (shard := next(resting, None)) is None or key in changing:
+            one = ALONE if key in changing else _read(store, key, None)
+        else:
+            one = [pack(Held(shard.size_bytes, shard.size_bytes, shard.pieces)), True]
+        found.append(one)
         if isinstance(one, list):
             room -= len(one[0])
             if theirs and theirs == _digest(one[0]):

@@ -10,11 +10,13 @@ from __future__ import annotations
 import hashlib
 import threading
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 
 from xxhash import xxh3_64_intdigest
 
 from sheepdog.contracts.store import ObjectStore, ShardKey, Verified
+from sheepdog.contracts.store_interfaces import NewShard, ShardBatches
 from sheepdog.daemon.storage.block_sums import (
     BLOCK_BYTES,
     INSIDE,
@@ -31,7 +33,7 @@ from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.known_sums import KnownSums
 from sheepdog.daemon.storage.saved_sums import SavedSums
 from sheepdog.daemon.storage.sum_table import SumTable
-from sheepdog.errors import ShardCorrupt, StoreBusy
+from sheepdog.errors import ShardCorrupt, StoreBusy, StoreError
 from sheepdog.toolkit.filestore.direct import DirectFiles
 from sheepdog.toolkit.filestore.open_files import CLOSED, SMALL_READ_BYTES_MAX, Handle, Ticket, native
 from sheepdog.toolkit.net.file_ranges import FileRange
@@ -189,10 +191,14 @@ class CheckedReads:
                 return False  # whatever the medium says
         return self.engine.blank(key)
 
-    def preload(self, keys: Sequence[ShardKey], *, epoch: int | None = None) -> None:
-        self.engine.preload(keys, epoch=epoch)
-        if epoch is None:
-            self._table.load_many(keys)
+    def read_many(self, keys: Sequence[ShardKey], bytes_max: int) -> Iterator[NewShard | None]:
+        """Each of the first shards if it rests, stores at most ``bytes_max`` and has exactly its saved checksums.
+
+        The caller reads the others by themselves, and learns then what is wrong with them.
+        """
+        with suppress(StoreError):
+            for found in self.engine.read_many(keys, bytes_max) if isinstance(self.engine, ShardBatches) else ():
+                yield found[0] if found and self._files.record_of(found[0]) == found[1] else None
 
     def extents(self, key: ShardKey, *, epoch: int | None = None) -> Sequence[tuple[int, int]]:
         found = self.engine.extents(key, epoch=epoch)

@@ -31,12 +31,11 @@ from xxhash import xxh3_64_intdigest
 
 from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey, Staged
-from sheepdog.contracts.store_interfaces import BatchCreation, BlockSharing, NewShard, OrderedCommits
+from sheepdog.contracts.store_interfaces import BlockSharing, NewShard, OrderedCommits, ShardBatches
 from sheepdog.daemon.storage.block_sums import (
     BLOCK_BYTES,
     INSIDE,
     MASK,
-    add_piece,
     block_count,
     sum_of,
     summary_of,
@@ -386,16 +385,10 @@ class Checksums(CheckedReads):
         inner = self.engine.receive(key, size_bytes, sparse=sparse)
         return SummedIncoming(inner, size_bytes, self._table.load, partial(self._make_anew, key, size_bytes))
 
-    def create_many(self, engine: BatchCreation, shards: Sequence[NewShard], vouched: Set[ShardKey]) -> None:
+    def create_many(self, engine: ShardBatches, shards: Sequence[NewShard], vouched: Set[ShardKey]) -> None:
         """The shards rest from the start. Only those in ``vouched`` get checksums."""
-        keys, records = [one.key for one in shards], {}
-        for key, size, pieces in shards:
-            if key in vouched:
-                end = max((offset + len(data) + INSIDE & ~INSIDE for offset, data in pieces), default=0)
-                sums = sums_of_new(_NOTHING, 0, min(end, size))  # a record leaves out the last zeros
-                for offset, data in pieces:
-                    add_piece(sums, data, offset, size)
-                records[key] = self._files.record(key, Saved(size, sums))
+        keys = [one.key for one in shards]
+        records = {one.key: self._files.record_of(one) for one in shards if one.key in vouched}
         with self._table.lock:  # a shard that has vanished may have left its checksums
             self._table.forget_each(keys)
             self._files.removing(keys)

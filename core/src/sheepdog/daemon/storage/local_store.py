@@ -12,13 +12,13 @@ from typing import Any, TypeVar, cast
 
 from sheepdog.contracts.store import ObjectStore, ShardKey
 from sheepdog.contracts.store_interfaces import (
-    BatchCreation,
     BlockSharing,
     DiskPlacement,
     Lineage,
     NewShard,
     OrderedCommits,
     SelfChecking,
+    ShardBatches,
 )
 from sheepdog.daemon.storage.checksums import Checksums
 from sheepdog.daemon.storage.journal import Journal
@@ -96,7 +96,7 @@ class LocalStore(ObjectStore):
         :param durable: also after an error, those that exist survive a power loss.
         """
         engine, keys = self.engine, [one.key for one in shards]
-        if isinstance(engine, BatchCreation) and self.checksums is not None and self.small_writes is not None:
+        if isinstance(engine, ShardBatches) and self.checksums is not None and self.small_writes is not None:
             self.small_writes.void_all(keys)
             self.checksums.create_many(engine, shards, vouched)
             return
@@ -149,7 +149,6 @@ class LocalStore(ObjectStore):
     read_into = _by("checked", ObjectStore.read_into)
     try_read_into = _by("checked", ObjectStore.try_read_into)
     read_stale_into = _by("checked", ObjectStore.read_stale_into)
-    preload = _by("checked", ObjectStore.preload)
     blank = _by("checked", ObjectStore.blank)
     extents = _by("checked", ObjectStore.extents)
     digest = _by("checked", ObjectStore.digest)
@@ -170,6 +169,7 @@ class LocalStore(ObjectStore):
     # The engine answers the rest.
     exists = _by("engine", ObjectStore.exists)
     existing = _by("engine", ObjectStore.existing)
+    preload = _by("engine", ObjectStore.preload)
     size = _by("engine", ObjectStore.size)
     stale_size = _by("engine", ObjectStore.stale_size)
     keys = _by("engine", ObjectStore.keys)

@@ -13,7 +13,8 @@ from contextlib import AbstractContextManager, suppress
 from itertools import islice
 
 from sheepdog.contracts.store import ObjectStore, ShardKey
-from sheepdog.contracts.store_interfaces import ChecksumRecords
+from sheepdog.contracts.store_interfaces import ChecksumRecords, NewShard
+from sheepdog.daemon.storage.block_sums import INSIDE, add_piece, sums_of_new
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles, Saved, pack_saved, unpack_saved
 from sheepdog.errors import ObjectNotFound, StoreError
 
@@ -48,11 +49,11 @@ class SavedSums:
             return unpack_saved(self._engine.load_checksums(key, epoch), key, self._files.generation)
         return found
 
-    def intact(self, keys: Sequence[ShardKey]) -> dict[ShardKey, Saved]:
-        """The records of live shards in the engine that are valid without any further look."""
+    def intact(self, keys: Sequence[ShardKey]) -> set[ShardKey]:
+        """Those of the live shards whose records in the engine are valid without any further look."""
         records = {} if self._engine is None or self._has_files else self._engine.load_many_checksums(keys)
         found = ((key, unpack_saved(record, key, self._files.generation)) for key, record in records.items())
-        return {key: saved for key, saved in found if saved is not None and not saved.modified_ns}
+        return {key for key, saved in found if saved is not None and not saved.modified_ns}
 
     def lacks(self, key: ShardKey, *, new: bool, dropped: bool) -> bool:
         """Whether the live shard certainly has nothing saved, also after a power loss. Never waits.
@@ -74,10 +75,19 @@ class SavedSums:
         return saved
 
     def _save_record(self, key: ShardKey, what: Saved, epoch: int | None) -> bool:
-        return self._engine is not None and self._engine.save_checksums(key, epoch, self.record(key, what))
+        return self._engine is not None and self._engine.save_checksums(key, epoch, self._record(key, what))
 
-    def record(self, key: ShardKey, what: Saved) -> bytes:
+    def _record(self, key: ShardKey, what: Saved) -> bytes:
         return pack_saved(what, key, self._files.generation)
+
+    def record_of(self, shard: NewShard) -> bytes:
+        """The record that the engine has of a shard with this content."""
+        key, size, pieces = shard
+        end = max((offset + len(data) + INSIDE & ~INSIDE for offset, data in pieces), default=0)
+        sums = sums_of_new(memoryview(b""), 0, min(end, size))  # a record leaves out the last zeros
+        for offset, data in pieces:
+            add_piece(sums, data, offset, size)
+        return self._record(key, Saved(size, sums))
 
     def drop(self, key: ShardKey, epoch: int | None = None) -> None:
         if self._has_files:

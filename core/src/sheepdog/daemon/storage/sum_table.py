@@ -128,12 +128,6 @@ class SumTable:
                 self._put(key, state)
             return state
 
-    def load_many(self, keys: Sequence[ShardKey]) -> None:
-        """As ``load``, for those of the shards whose records one query finds."""
-        with self.lock:
-            for key, found in self._files.intact([key for key in keys if key not in self.states]).items():
-                self._put(key, KnownSums.of(found))
-
     # ---- on disk
 
     def saved(self, key: ShardKey, epoch: int | None = None) -> Saved | None:

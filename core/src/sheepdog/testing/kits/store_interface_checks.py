@@ -13,13 +13,13 @@ import pytest
 
 from sheepdog.contracts.store import ObjectStore, ShardKey, StoreOptions
 from sheepdog.contracts.store_interfaces import (
-    BatchCreation,
     BlockSharing,
     ChecksumRecords,
     DiskPlacement,
     NewShard,
     OrderedCommits,
     SelfChecking,
+    ShardBatches,
 )
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.errors import ShardCorrupt
@@ -176,7 +176,7 @@ class InterfaceChecks:
 
     def test_create_many(self, store: ObjectStore, store_factory: StoreFactory, options: StoreOptions) -> None:
         """A store that is opened later has each shard, with its pieces and its own record."""
-        batches = _having(store, BatchCreation)  # type: ignore[type-abstract]  # an interface
+        batches = _having(store, ShardBatches)  # type: ignore[type-abstract]  # an interface
         pieces = [(BLOCK, DATA[:BLOCK]), (3 * BLOCK, b"end")]
         shards = [NewShard(KEY, 4 * BLOCK, pieces), NewShard(NEXT, 4 * BLOCK, pieces[:1]), NewShard(OTHER, 5, [])]
 
@@ -184,11 +184,27 @@ class InterfaceChecks:
         batches.create_many(shards, {KEY: b"first", OTHER: b"last"})
 
         with closing(store_factory(options)) as again:
-            assert isinstance(again, BatchCreation)
+            assert isinstance(again, ShardBatches)
             assert again.load_many_checksums([KEY, NEXT, OTHER]) == {KEY: b"first", OTHER: b"last"}
             begin = bytes(BLOCK) + DATA[:BLOCK] + bytes(BLOCK)
             assert (get(again, KEY), get(again, NEXT)) == (begin + b"end".ljust(BLOCK, b"\0"), begin + bytes(BLOCK))
             assert get(again, OTHER) == bytes(5)
+
+    def test_read_many(self, store: ObjectStore) -> None:
+        """It yields a small shard with its record or leaves it out, and leaves out all others."""
+        batches = _having(store, ShardBatches)  # type: ignore[type-abstract]  # an interface
+        small, large = NewShard(KEY, 3 * BLOCK, [(BLOCK, DATA[:BLOCK])]), NewShard(OTHER, SIZE_BYTES, [(0, DATA)])
+        batches.create_many([small, large], {KEY: b"small", OTHER: b"large"})
+
+        *others, found = batches.read_many([NEXT, OTHER, KEY], 3 * BLOCK)
+        store.retire(KEY, 3)
+
+        assert others == [None, None] and list(batches.read_many([KEY], 3 * BLOCK)) == [None]
+        if found is not None:
+            whole = bytearray(found[0].size_bytes)
+            for offset, data in found[0].pieces:
+                whole[offset : offset + len(data)] = data
+            assert (found[0].key, bytes(whole), found[1]) == (KEY, get_stale(store, KEY, 3), b"small")
 
     def test_preload(self, store: ObjectStore, store_factory: StoreFactory, options: StoreOptions) -> None:
         """The hint changes no answer, also not for the versions that come and go after it."""
