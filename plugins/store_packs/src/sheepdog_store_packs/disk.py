@@ -33,7 +33,7 @@ from sheepdog_store_packs.alarm import Alarm
 from sheepdog_store_packs.constants import DIRECTORY_MODE, FULL, PACKS
 from sheepdog_store_packs.files import PackFiles
 from sheepdog_store_packs.index import FILE, Changes, Index
-from sheepdog_store_packs.layout import LIVE, Layout, Name, lock_number
+from sheepdog_store_packs.layout import LIVE, Layout, Name, Row, lock_number
 from sheepdog_store_packs.oid_filter import OidFilter
 from sheepdog_store_packs.records import Pack, Slot, State, columns
 from sheepdog_store_packs.sums import SumRecords
@@ -101,6 +101,7 @@ class PackDisk:
         self._packs: set[int] = set()  # to be flushed before the next commit
         self._emptied: set[int] = set()  # packs that may have no slot left
         self._removed: set[int] = set()  # packs whose rows the next commit deletes
+        self._writing: dict[Name, Row | None] = {}  # of the last commit that has begun, until it succeeds
         self._changed = self._committed = 0
         self._committing = threading.Lock()
         self._serial = 0
@@ -212,7 +213,7 @@ class PackDisk:
                 return
             for pending in (self._shards, self._slots, self._due, self._packs, self._emptied, self._removed, self.lost):
                 pending.clear()
-            self._committed = self._changed
+            self._committed, self._writing = self._changed, {}
         self.files.close()
         self._load()
 
@@ -312,6 +313,10 @@ class PackDisk:
         """The changes that are not committed. Call it before a query of the index, so that none is missed."""
         with self.lock:
             return {name: layout for name, (layout,) in self._shards.items()}
+
+    def being_committed(self) -> list[tuple[Name, Row]]:
+        """What a running commit writes, which may be newer than the index and older than memory. As ``pending``."""
+        return [(name, row) for name, row in self._writing.items() if row is not None]
 
     def pending_slots(self, family: int) -> dict[int, Slot | None]:
         with self.lock:
@@ -448,7 +453,7 @@ class PackDisk:
                 shards, slots, due = dict(self._shards), dict(self._slots), dict(self._due)
                 rows = {name: None if layout is None else layout.row() for name, (layout,) in shards.items()}
                 packs = {pack: files.packs[pack] for pack in self._packs if pack in files.packs}
-                self._packs = set()
+                self._packs, self._writing = set(), rows
             try:
                 self.disk.check()
                 stamped = [pack for pack in packs if files.stamp(pack, number) and durable]
@@ -465,7 +470,7 @@ class PackDisk:
                 _drop_committed(self._shards, shards)
                 _drop_committed(self._slots, slots)
                 _drop_committed(self._due, due)
-                self._committed, self._commits = changed, number
+                self._committed, self._commits, self._writing = changed, number, {}
                 for pack in stamped:
                     files.stamped(pack, number)
             self._removed = set()

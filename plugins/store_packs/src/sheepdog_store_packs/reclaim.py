@@ -1,9 +1,9 @@
 """Frees the blocks that no shard refers to any more.
 
 There are no reference counts, which a crash could leave wrong. A *pass* reads all layouts of one family and derives
-from them which blocks are in use. It counts both the committed layouts and those in memory, so that it frees nothing
-that a crash could bring back into use. The same pass finds the slots that have become private again, and counts each
-shard's shared blocks.
+from them which blocks are in use. It counts the committed layouts, those of a running commit and those in memory, so
+that it frees nothing that a crash could bring back into use. The same pass finds the slots that have become private
+again, and counts each shard's shared blocks.
 
 A family without members is *extinct*, and needs no such pass: all its slots are freed. A large batch of removals leaves
 that to ``step``, which core calls in the background. Such families stay due in the index, so a crash leaks nothing.
@@ -76,6 +76,7 @@ class Reclaimer:
         disk = self._disk
         extinct = {family for family, lock in locks.items() if not disk.lock_of(lock).locked()}
         extinct -= {layout.family for layout in disk.pending().values() if layout is not None}
+        extinct -= {row.family for _, row in disk.being_committed()}
         extinct -= disk.families_with_new_slots()
         return extinct - disk.index.families_with_members(extinct) - disk.frozen
 
@@ -177,6 +178,7 @@ class Reclaimer:
         with disk.lock_of(lock):
             disk.alarm.check()
             pending = disk.pending()
+            writing = [(name, Layout.of(row)) for name, row in disk.being_committed() if row.family == family]
             committed = {name: Layout.of(row) for name, row in disk.index.members(family)}
             if any(lock_number(name.oid) != lock for name in committed):
                 raise disk.index.damaged("a family is due under the wrong lock")
@@ -187,8 +189,8 @@ class Reclaimer:
             long = is_long(members)
             moved = merge(disk, members, placement_oid) if placement_oid and long else 0
             if not moved:
-                settled = not changed and pending.keys().isdisjoint(committed)
-                work = self._free(family, committed, changed, settled)
+                settled = not (changed or writing) and pending.keys().isdisjoint(committed)
+                work = self._free(family, committed, [*changed.items(), *writing], settled)
                 slots = disk.index.slots([family]) if disk.punched else {}
                 punched = {at: slot for at, slot in slots.items() if at in disk.punched}
                 if placement_oid:
@@ -199,7 +201,7 @@ class Reclaimer:
         disk.commit()
         return moved * BLOCK_WORK + self._pass(family, lock)
 
-    def _free(self, family: int, committed: dict[Name, Layout], changed: dict[Name, Layout], settled: bool) -> int:
+    def _free(self, family: int, committed: dict[Name, Layout], newer: list[tuple[Name, Layout]], settled: bool) -> int:
         """Returns the number of layers that it has looked at.
 
         :param settled: no member has a change that is not committed.
@@ -207,10 +209,10 @@ class Reclaimer:
         disk = self._disk
         pending_slots = disk.pending_slots(family)  # before the query, so that none is missed
         slots = disk.index.slots([family]) | pending_slots
-        # A name in both maps counts once: the blocks of its two layouts are joined.
+        # A name with several layouts counts once: their blocks are joined.
         masks: dict[Name, dict[int, int]] = {}
         listed: set[int] = set()
-        for name, layout in (*committed.items(), *changed.items()):
+        for name, layout in (*committed.items(), *newer):
             own = masks.setdefault(name, {})
             for layer in set(layout.layers) - {HOLE}:
                 own[layout.slots[layer]] = own.get(layout.slots[layer], 0) | layout.mask(layer)
