@@ -179,6 +179,7 @@ class PackIntegrity(Integrity):
                     raise disk.disk.trouble(error, "removing damaged files") from error
                 self._list_kept(disk)
             if self._is_untidy(disk):
+                disk.commit()  # a layout that a crash brought back would read zeros from the extended pack
                 with disk.without_commits():
                     disk.alarm.check()
                     disk.index.thaw()

@@ -58,8 +58,8 @@ class Reclaimer:
 
         :param postpone: many extinct families may be left to ``step``.
         """
-        self._disk.commit()
         locks = dict(families)
+        self._disk.commit()
         extinct = self._extinct(locks)
         if not (postpone and self._postpones(extinct, SOON_MAX)):
             self._free_extinct(extinct)
