@@ -67,6 +67,7 @@ class Exchanges:
             building.replace(disk, spare_name(key, serial), None, None)
             building.replace(disk, Name(*key), spare, None)
         self._kept.add(spare_name(key, live.serial))
+        self._left.discard(spare_name(key, serial))  # the next exchange keeps a content under that name again
         return True
 
     def put_back(self, key: ShardKey, old: int) -> bool:
