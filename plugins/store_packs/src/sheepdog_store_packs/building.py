@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from operator import eq, mul
 from typing import TypeAlias
 
+from sheepdog.api import StoreError
 from sheepdog_store_packs import transfers
 from sheepdog_store_packs.constants import BLOCK_BYTES, INSIDE, block_count
 from sheepdog_store_packs.disk import PackDisk
@@ -58,6 +59,17 @@ def replace(disk: PackDisk, name: Name, layout: Layout | None, former: Layout | 
         disk.put(name, layout, () if layout is None else (layout.slots[layer] for layer in layout.private))
         if former is not None:
             disk.set_due(former.family, lock_number(name.oid))
+
+
+def commit_or_undo(disk: PackDisk, name: Name, former: Layout | None) -> None:
+    """The new layout of ``name`` is committed. After an error it never will be, and the name has the former one."""
+    try:
+        disk.commit()
+    except StoreError:
+        with disk.without_commits():  # that of another thread may have succeeded
+            if (layout := disk.pending().get(name)) is not None:
+                replace(disk, name, former, layout)
+                raise
 
 
 def build(

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 
-from sheepdog.api import ChecksumRecords, ShardKey
+from sheepdog.api import ChecksumRecords, ShardKey, StoreError
 from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.disks import PackDisks
 from sheepdog_store_packs.layout import LIVE, Name
@@ -50,7 +51,7 @@ class PackedChecksums(ChecksumRecords):
 
     def _carry_checksums(self, key: ShardKey, epoch: int | None, target: PackDisk) -> None:
         """The live shard that was just made on ``target`` gets the record of the version whose content it has."""
-        with self._records_lock:
+        with self._records_lock, suppress(StoreError):  # the shard exists by now, and it can do without a record
             record, serial = self.load_checksums(key, epoch), target.serial_of(Name(*key))
             if record is not None and serial is not None:
                 _save(target, serial, record)

@@ -184,6 +184,23 @@ class PackDisks:
         with self.locked(name) as found:
             return found
 
+    def leaving(self, name: Name, target: PackDisk) -> Found | None:
+        """The version, if another disk has it. What shares its blocks there does not depend on the log any more."""
+        found = self.find(name) if len(self.open) > 1 else None
+        if found is None or found.disk is target:
+            return None
+        found.disk.commit()
+        return found
+
+    def supersede(self, name: Name, old: Found) -> None:
+        """Removes a version whose successor is committed on another disk. Also after an error, no lookup finds it."""
+        (disk, layout), number = old, lock_number(name.oid)
+        with disk.lock_of(number):
+            self.moves += 1
+            building.replace(disk, name, None, layout)
+        disk.sums.drop([layout.serial])
+        self.reclaimer(disk).run([(layout.family, number)])
+
     def remove(self, name: Name, *, keep: PackDisk | None = None) -> bool:
         """The version is durably gone from all disks but one, and its space is free. Returns whether there was any."""
         removed = False

@@ -273,19 +273,11 @@ class PackedStore(PackedBatches, PackedListings, OrderedCommits, DiskPlacement, 
     ) -> None:
         """:param moves: the shard has this content on another disk."""
         name, disk = Name(*key), self._disks.home(key.oid)
-        self._commit_elsewhere(name, disk)
-        with disk.lock_of(lock_number(key.oid)):
-            former = disk.find(name)
+        with self._creating(name, disk, durable) as former:
             relatives = self._relatives(disk, name, self._checksums) if compare and not reserve else ()
             building.build(disk, name, size, pieces(), reserve=reserve, relatives=relatives, former=former)
             if moves:
                 self._carry_checksums(key, None, disk)
-        self._created(disk, name, former, durable)
-
-    def _commit_elsewhere(self, name: Name, disk: PackDisk) -> None:
-        """Before a shard moves to ``disk``: what shares its former blocks must not depend on the log any more."""
-        if len(self._disks.open) > 1 and (found := self._disks.find(name)) is not None and found.disk is not disk:
-            found.disk.commit()
 
     def _relatives(self, disk: PackDisk, name: Name, checksums: BlockChecksums | None = None) -> building.Relatives:
         if not is_data(name.oid):
@@ -294,26 +286,35 @@ class PackedStore(PackedBatches, PackedListings, OrderedCommits, DiskPlacement, 
 
     def _share(self, key: ShardKey, source: ShardKey, durable: bool) -> None:
         assert lock_number(key.oid) == lock_number(source.oid), "shards that share blocks have one lock"
-        name = Name(*key)
-        if (found := self._disks.find(Name(*source))) is not None:
-            self._commit_elsewhere(name, found.disk)
-        with self._disks.locked(Name(*source)) as found:
-            if found is None:
-                raise StoreBusy(f"{file_name(source)} was removed while it was copied")
-            former = found.disk.find(name)
-            building.share(found.disk, name, Name(*source), found.layout, former)
-        self._created(found.disk, name, former, durable)
+        while (found := self._disks.find(Name(*source))) is not None:
+            with suppress(ObjectNotFound), self._creating(Name(*key), found.disk, durable) as former:
+                if (layout := found.disk.find(Name(*source))) is None:
+                    raise ObjectNotFound(f"{file_name(source)} has left its disk")
+                building.share(found.disk, Name(*key), Name(*source), layout, former)
+                return
+        raise StoreBusy(f"{file_name(source)} was removed while it was copied")
 
-    def _created(self, disk: PackDisk, name: Name, former: Layout | None, durable: bool) -> None:
-        """Removes what the new shard replaces."""
+    @contextmanager
+    def _creating(self, name: Name, disk: PackDisk, durable: bool) -> Iterator[Layout | None]:
+        """Yields the shard's layout on that disk, with the family's lock. Then removes what the new one replaces.
+
+        Also after an error, the shard has one place. A write could otherwise go to the one that the next start removes.
+        """
+        old, in_file = self._disks.leaving(name, disk), self._has_files and self.files.exists(name.key)
+        with disk.lock_of(lock_number(name.oid)):
+            former = disk.find(name)
+            yield former
+            if old is not None or in_file:
+                building.commit_or_undo(disk, name, former)
+        if in_file:
+            self._remove_file(name.key)
+        if old is not None:
+            self._disks.supersede(name, old)
         if former is not None and _is_small(former):
             self._disks.reclaimer(disk).run_soon(former.family, lock_number(name.oid))
         elif former is not None:
             self._disks.reclaimer(disk).run([(former.family, lock_number(name.oid))])
-        self._disks.remove(name, keep=disk)
-        if self._has_files and self.files.exists(name.key):
-            disk.commit()
-            self._remove_file(name.key)
+        self._disks.remove(name, keep=disk)  # another disk may have lost it
         self._changed(disk, name, durable)
 
     def _remove_file(self, key: ShardKey) -> None:
