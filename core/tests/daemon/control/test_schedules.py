@@ -290,3 +290,33 @@ async def test_a_clock_that_was_ahead(ahead):
 
         assert [round(hours, 2) for hours in await tags(sheep, b"v")] == [0.5, 1.5, 2.5]
         assert not care.failing()
+
+
+@pytest.mark.parametrize("also_by_name", [False, True])
+async def test_labels_that_go_during_a_run(monkeypatch, also_by_name):
+    """The trash takes a volume's labels and leaves its snapshots. The run must not apply the retention that is left."""
+    async with machines() as world:
+        (sheep,) = await world.start_all(0)
+        await sheep.format()
+        await sheep.new_vdi(b"a", size=MiB)
+        await sheep.control.settings.change([Change(LABELS, b"a", pack({"app": "db"}))])
+        hourly = Schedule("hourly", retention=Retention(last=9), since=START, labels={"app": "db"})
+        await plan(sheep, b"--label app=db", hourly)
+        if also_by_name:
+            await plan(sheep, b"a*", replace(hourly, retention=Retention(last=1), labels={}))
+        clock = Calendar()
+        care = schedules(world, sheep, clock)
+        make = care._make
+
+        async def make_slowly(*what):
+            if clock.now > START + HOUR:
+                await sheep.control.settings.change([Change(LABELS, b"a", None)])
+            return await make(*what)
+
+        monkeypatch.setattr(care, "_make", make_slowly)
+        for _ in range(2):
+            clock.now += HOUR
+            await work(world, sheep, b"a")
+            await care.look()
+
+        assert await tags(sheep, b"a") == [0.5, 1.5]

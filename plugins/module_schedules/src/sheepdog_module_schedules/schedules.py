@@ -262,6 +262,7 @@ class Schedules(Kind):
         :param suffix: of the tags of these plans, which are all the operator's or all tenants'.
         :param valid: the plans are still in force. Otherwise no snapshot is deleted; the next run catches up.
         """
+        labelled = dict(self._settings.of(subjects.LABELS))
         listed = {vdi.vid: vdi for vdi in await self._catalog.listed()}
         filling = self._settings.of(subjects.INCOMPLETE)
         volumes = {
@@ -276,6 +277,11 @@ class Schedules(Kind):
                 kept.setdefault(decode_name(vdi.header.name), []).append(info_of(vdi.header))
         wide = [(self._means(name, one), one) for name, one in plans.items() if _is_wide(name, one)]
         named = {name: one for name, one in plans.items() if not _is_wide(name, one)}
+
+        def holds(volume: bytes) -> bool:
+            """The labels say which retentions apply. A rename or a deletion takes them away from the name."""
+            return valid() and self._settings.of(subjects.LABELS).get(volume) == labelled.get(volume)
+
         for name in due:
             schedule = plans[name]
             try:
@@ -304,7 +310,8 @@ class Schedules(Kind):
             for volume_name in meant:
                 keepers = [one for means, one in wide if means(volume_name)]
                 keepers += filter(None, [named.get(encode_name(volume_name))])
-                await self._thin_out(orders, volume_name, kept.get(volume_name, []), keepers, suffix, valid)
+                still = partial(holds, encode_name(volume_name))
+                await self._thin_out(orders, volume_name, kept.get(volume_name, []), keepers, suffix, still)
             for text in errors[:10]:
                 logger.warning("schedule %s: %s", decode_name(name), text)
             more = f"; and {len(errors) - 1} more" if len(errors) > 1 else ""
