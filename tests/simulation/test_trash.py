@@ -6,7 +6,8 @@ import pytest
 import trio
 
 from sheepdog.client.management import Attachments, Changed, Scope
-from sheepdog.errors import InvalidParameters, SheepdogError, VdiExists, VdiNotFound
+from sheepdog.daemon.catalog.vdi_child import ChildMaker
+from sheepdog.errors import InvalidParameters, RequestError, SheepdogError, VdiExists, VdiNotFound
 from sheepdog.model.ids import is_data
 
 from .cases import seeds, slow_except
@@ -159,3 +160,29 @@ def test_nodes_die(seed, victims):
         assert await read(simulation, "a", 0, 8) == b"precious"
 
     on_cluster(scenario, seed)
+
+
+@pytest.mark.parametrize("then", ["restore", "delete"])
+def test_a_new_volume_after_a_failed_restore(monkeypatch, then):
+    """The restore has given the name its id. A volume that takes the name must not pass for the restored one."""
+
+    async def fail(*_):
+        raise RequestError("the disks are full")
+
+    async def scenario(simulation, one, two):
+        await one.set_trash_retention(HOUR_S)
+        volume = await one.create_volume("a", MiB)
+        await write(simulation, "a", 0, b"precious")
+        await one.delete_volume(volume)
+        with monkeypatch.context() as patch, pytest.raises(SheepdogError):
+            patch.setattr(ChildMaker, "create_pending", fail)
+            await one.restore_volume(volume)
+        await simulation.client("qemu").create_volume("a", MiB)
+
+        if then == "delete":
+            await one.delete_volume("a")
+        back = await one.restore_volume(volume, "b")
+
+        assert (back.id, await read(simulation, back.name, 0, 8)) == (volume.id, b"precious")
+
+    on_cluster(scenario)

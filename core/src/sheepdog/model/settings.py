@@ -31,7 +31,7 @@ RENAMED = "renamed"  # a volume's name -> numbers that its hash does not lead to
 FORMER = "former"  # a name that no volume has any more -> the one that it was changed to
 
 TRASH_RETENTION = "trash-retention"  # one setting with an empty name: seconds
-TRASHING = "trashing"  # the name of a volume that is being moved into the trash -> its id
+TRASHING = "trashing"  # the name of a volume on its way into the trash -> its id; out of it -> "+" and its id
 TRASHED = "trashed"  # the id of a volume in the trash -> as ``model.trash.Trashed`` packs it
 TRASHED_SETTING = "trashed-setting"  # that id, a slash and a subject -> the setting that the volume had
 

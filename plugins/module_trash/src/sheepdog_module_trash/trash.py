@@ -5,7 +5,8 @@ free as after a deletion, and its snapshots stay under that name. A restore make
 the snapshot, so no step copies data.
 
 The record and the intent are stored before the inode changes, and the next operation under the cluster-wide lock
-finishes an interrupted deletion. Only an inode that has the name ``.trash-ID`` is ever purged.
+finishes an interrupted deletion. A restore stores an intent too, so that the id leaves the name again if no volume
+was made. Only an inode that has the name ``.trash-ID`` is ever purged.
 
 Times come from the median of the members' clocks, so one wrong clock cannot shorten the retention.
 """
@@ -48,6 +49,7 @@ from sheepdog.modules import (
 logger = logging.getLogger(__name__)
 
 EXPIRY = Work("trash-expiry", "purge of expired volumes from the trash")
+RESTORING = "+"  # before the id in the intent of a restore, which release 1.2 then drops as that of no entry
 # The settings that a restore brings back.
 KEPT = (subjects.LABELS, subjects.LIMIT, subjects.SCHEDULE, subjects.CACHE, subjects.ATTACHED)
 
@@ -135,6 +137,7 @@ class Trash(Kind):
             ]
         )
         await self._move(lock, entry)
+        await self._end_intent(name)
         return True
 
     def _released(self, identity: str, attached: str | None) -> list[Change]:
@@ -148,17 +151,19 @@ class Trash(Kind):
         """Can be repeated."""
         name, target = encode_name(entry.name), trash_rules.stored_name(entry.id)
         await self._catalog.retire(lock, entry.vid, name, target, entry.deleted)
+
+    async def _end_intent(self, name: bytes) -> None:
         await self._settings.change_even_if_full([Change(subjects.TRASHING, name, None)])
 
     async def _settle(self, lock: HeldLock) -> None:
         for name, intent in list(self._settings.of(subjects.TRASHING).items()):
             entry = Trashed.unpack(self._settings.text(subjects.TRASHED, (intent.text or "").encode()))
             try:
-                if entry is None:
-                    await self._settings.change_even_if_full([Change(subjects.TRASHING, name, None)])
-                else:
+                if entry is not None:
                     logger.warning("completing the interrupted deletion of %s", entry.name)
                     await self._move(lock, entry)
+                await self._has_volume(lock, (intent.text or "").removeprefix(RESTORING))
+                await self._end_intent(name)
             except SheepdogError as error:  # other operations must not wait for that
                 logger.warning("the deletion of %s cannot be completed yet: %s", decode_name(name), error)
 
@@ -170,7 +175,8 @@ class Trash(Kind):
         await self._settings.complete()
         async with self._context.lock() as lock:
             entry = Trashed.unpack(self._settings.text(subjects.TRASHED, identity.encode()))
-            if not await self._is_restored(lock, identity):
+            await self._catalog.lookup(lock, trash_rules.stored_name(identity))  # finishes an interrupted deletion
+            if not await self._has_volume(lock, identity):
                 found = None if entry is None else await self._find(lock, entry)
                 if entry is None or found is None:
                     raise VdiNotFound(f"the trash has no volume with the id {identity[:64]}")
@@ -180,9 +186,8 @@ class Trash(Kind):
         await self._context.barrier()
         return await self._catalog.describe(identity, command.scope)
 
-    async def _is_restored(self, lock: HeldLock, identity: str) -> bool:
-        """Whether a volume has that id. Removes the settings that an interrupted restore has left without a volume."""
-        await self._catalog.lookup(lock, trash_rules.stored_name(identity))  # finishes an interrupted deletion
+    async def _has_volume(self, lock: HeldLock, identity: str) -> bool:
+        """Whether a volume has that id. Removes the settings of a name that has the id and no volume."""
         if name := self._settings.name_of(identity):
             if (await self._catalog.lookup(lock, name)).outcome is LookupOutcome.FOUND:
                 return True
@@ -196,8 +201,10 @@ class Trash(Kind):
         if found.outcome is LookupOutcome.FOUND or name in self._settings.of(subjects.INCOMPLETE):
             raise VdiExists(f"another volume has the name {decode_name(name)}; restore this one under a new name")
         kept = [Change(one, name, self._settings.trashed_text(entry.id, one)) for one in KEPT]
-        await self._settings.change_even_if_full([Change(subjects.IDENTITY, name, entry.id), *kept])
+        ids = [Change(subjects.TRASHING, name, RESTORING + entry.id), Change(subjects.IDENTITY, name, entry.id)]
+        await self._settings.change_even_if_full([*ids, *kept])
         await self._catalog.continue_from(lock, replace(header, name=name), found)
+        await self._end_intent(name)
 
     async def purge(self, command: commands.Purge) -> Answer:
         await self._settings.complete()
