@@ -1,6 +1,7 @@
 """A deletion works in batches, and frees exactly the objects that nobody else refers to."""
 
 from collections import Counter
+from functools import partial
 
 import pytest
 import trio
@@ -12,7 +13,7 @@ from sheepdog.daemon.objects.removals import Removals
 from sheepdog.daemon.recovery.sweep import Sweeper
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import RequestError, SheepdogError
-from sheepdog.model.ids import inode_oid, is_data, is_ledger
+from sheepdog.model.ids import data_oid, inode_oid, is_data, is_ledger
 from sheepdog.model.inode import map_offset
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.peer_messages import BatchRemoval
@@ -212,6 +213,93 @@ def test_an_unfinished_clone(monkeypatch):
         await one.wait(await one.delete_snapshot(("disk", "s")))
 
         await check(simulation, "clone", b"a" * 6)
+
+    run(scenario, setup="init")
+
+
+async def outage_in(simulation, monkeypatch, operation):
+    """All storage nodes lose their power when the operation has written the inode of its child."""
+    reached = trio.Event()
+
+    async def stall(*_):
+        reached.set()
+        await trio.sleep_forever()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ChildMaker, "complete", stall)
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(operation)
+            await reached.wait()
+            tasks.cancel_scope.cancel()
+        hosts = [node.number for node in simulation.nodes if not node.gateway]
+        for number in hosts:
+            await simulation.kill(number, power=True)
+    for number in hosts:
+        await simulation.restart(number)
+    await simulation.settled()
+    return api(simulation, 0)
+
+
+@pytest.mark.parametrize("first", ["clone", "deletion"])
+def test_the_base_of_an_unfinished_clone_changes(monkeypatch, first):
+    """After an outage only its inode says that the clone is not counted, and no lookup of another name reads that."""
+
+    async def scenario(simulation):
+        one = await family(simulation)
+        one = await outage_in(simulation, monkeypatch, partial(one.clone_snapshot, ("disk", "s"), "clone"))
+
+        if first == "clone":
+            await one.clone_snapshot(("disk", "s"), "other")
+            await check(simulation, "clone", b"a" * 6)
+            await one.wait(await one.delete_volume("other"))
+        await one.wait(await one.delete_snapshot(("disk", "s")))
+        await one.wait(await one.delete_volume("disk"))
+
+        await check(simulation, "clone", b"a" * 6)
+
+    run(scenario, setup="init")
+
+
+def test_writes_after_an_outage_in_a_snapshot(monkeypatch):
+    """A classic client reconnects and goes on with its vid. The map that the child has copied lacks its new object."""
+
+    async def scenario(simulation):
+        one = await family(simulation)
+        await one.resize_volume("disk", 7 * MiB)
+        vid = (await one.get_volume("disk")).vid
+        await outage_in(simulation, monkeypatch, partial(one.take_snapshot, "disk", "t"))
+
+        client = simulation.client("qemu")
+        await client.create(data_oid(vid, 6), b"b" * BLOCK)
+        await client.write(inode_oid(vid), map_offset(6), vid.to_bytes(4, "little"))
+
+        await check(simulation, "disk", b"aaaaaab")
+
+    run(scenario, setup="init")
+
+
+@pytest.mark.parametrize("marked", [True, False])
+def test_a_guest_does_not_follow_an_interrupted_rollback(monkeypatch, marked):
+    """The next operation completes the forced rollback. The guest must get an error, and not the older content."""
+    complete = ChildMaker.complete
+
+    async def fail(*what):
+        if not marked:
+            await complete(*what)
+        raise RequestError("the answer was lost")
+
+    async def scenario(simulation):
+        one = await family(simulation)
+        guest = await Guest.open(simulation.nodes[1])
+        await guest.write(0, b"b" * BLOCK)
+        with monkeypatch.context() as patch, pytest.raises(SheepdogError):
+            patch.setattr(ChildMaker, "complete", fail)
+            await one.roll_back(("disk", "s"), force=True)
+        await check(simulation, "disk", b"a")
+        await trio.sleep(1)
+
+        with pytest.raises(SheepdogError):
+            await guest.read(0)
 
     run(scenario, setup="init")
 

@@ -21,6 +21,7 @@ from typing import Any
 import anyio
 
 from sheepdog.contracts.modules.jobs import Kind, Progress, Work
+from sheepdog.daemon.catalog.pending_children import PendingChildren
 from sheepdog.daemon.catalog.returned_references import ReturnedReferences
 from sheepdog.daemon.catalog.unavailable_volumes import presumed
 from sheepdog.daemon.catalog.vdi_reclaim import Reclaimer
@@ -81,6 +82,7 @@ class Deletions(Kind):
         barrier: Barrier,
         objects: Objects,
         reclaimer: Reclaimer,
+        half_done: PendingChildren,
         runner: Runner,
     ) -> None:
         self._state = state
@@ -89,11 +91,12 @@ class Deletions(Kind):
         self._barrier = barrier
         self._objects = objects
         self._reclaimer = reclaimer
+        self._half_done = half_done
         self._runner = runner
         self._unsearched = False  # replicated: there may be more than ``state.vdis.going`` says
         self._freed_since: set[int] = set()  # the outage, while the search lasts
         self._ended = anyio.Event()
-        self._returned = ReturnedReferences(state, sequencer, objects)
+        self._returned = ReturnedReferences(state, sequencer, objects, half_done)
         self._returning = anyio.Lock()
         self._clearing: set[int] = set()  # the deleted volumes that have returned their references
         sequencer.register(SEARCHED, self._apply_searched)
@@ -118,6 +121,8 @@ class Deletions(Kind):
         vid, header = found.vid, found.header
         assert header is not None, "a volume that was not found"
         name = b"" if heir or header.is_snapshot else header.name  # no volume has it any more
+        if found.unreadable is None:
+            await self._half_done.complete_children(lock, vid)
         if found.unreadable is not None or await self._reclaimer.is_empty(header):
             await self._reclaimer.wipe(vid, header)
             await lock.change(DELETED, vid=vid, free=name)

@@ -3,6 +3,9 @@
 The next operation under the cluster-wide lock completes a child whose inode exists, and rolls back one that has none.
 If one inode of a group snapshot is missing, the whole group is rolled back. Only a crash of all sheep at that moment
 can split a group, because the marks in the inodes do not record it.
+
+After such a crash only its mark says that a child is unfinished. A lookup of its name meets that, and so does whatever
+changes the counts of its base (``complete_children``). Until then, the volume that it continues is writable.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from typing import Any
 
 from sheepdog.daemon.catalog.vdi_child import ChildMaker, PendingChild, read_pending
 from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.local_volumes import state_of
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.sequencer import ClusterLock, Sequencer
@@ -23,6 +27,7 @@ from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ObjectNotFound, ProtocolError, SheepdogError
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.node import NodeId
+from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
 
@@ -41,6 +46,7 @@ class PendingChildren:
     _state: SheepState
     _membership: Membership
     _sequencer: Sequencer
+    _barrier: Barrier
     _objects: Objects
     _children: ChildMaker
     _spawn: Spawn
@@ -48,6 +54,7 @@ class PendingChildren:
 
     def __post_init__(self) -> None:
         self._groups: dict[int, tuple[int, ...]] = {}  # child -> all that are made together with it
+        self._unmarked: set[int] = set()  # children from before this membership that were found complete
         self._membership.extra("half_done", self._export, self._restore)
         self._membership.extra(
             "groups", lambda: [list(group) for group in set(self._groups.values())], self._restore_groups
@@ -66,7 +73,7 @@ class PendingChildren:
         """Resolves all unfinished children. The caller holds the cluster-wide lock."""
         for group in sorted(set(self._groups.values())):
             await self._settle_group(lock, [vid for vid in group if vid in self.known])
-        for vid, (_, retired) in sorted(self.known.items()):
+        for vid, (base, retired) in sorted(self.known.items()):
             try:
                 _, pending = await read_pending(self._objects, vid)
             except ObjectNotFound:
@@ -74,7 +81,7 @@ class PendingChildren:
                 await self.undo(lock, vid, retired)
                 continue
             if pending is None:
-                await lock.change(CREATED, vid=vid, retired=retired)
+                await lock.change(CREATED, vid=vid, base=base, retired=retired)
             else:
                 await self.complete(lock, vid, pending)
 
@@ -94,9 +101,31 @@ class PendingChildren:
     async def complete(self, lock: ClusterLock, vid: int, pending: PendingChild) -> None:
         """What is left to do of the child is done."""
         logger.warning("the creation of vid=%x was interrupted, completing it", vid)
+        if pending.retired and not self._state.vdis.readonly(pending.retired):
+            state = messages.pack_state(state_of(vid, (await read_pending(self._objects, vid))[0]))
+            await lock.change(PREPARE, vid=vid, base=pending.base, retired=pending.retired, state=state)
+        if pending.retired == pending.base:
+            await self._barrier.wait(drain_vid=pending.base)
+            pending = await self._children.catch_up(vid, pending)
         header = await self._children.complete(vid, pending)
         state = messages.pack_state(state_of(vid, header))
-        await lock.change(CREATED, vid=vid, retired=pending.retired, state=state)
+        await lock.change(CREATED, vid=vid, base=pending.base, retired=pending.retired, state=state)
+
+    async def complete_children(self, lock: ClusterLock, base: int) -> bool:
+        """The counts of ``base`` include its children, and may change. False if the inode of one cannot be read."""
+        vdis, readable = self._state.vdis, True
+        for vid in sorted(vdis.children(base) - vdis.born - self._unmarked):
+            try:
+                pending = None if vid in vdis.deleted else (await read_pending(self._objects, vid))[1]
+            except SheepdogError as error:
+                if error.result not in (Result.NO_OBJ, Result.EIO):
+                    raise
+                readable = False
+                continue
+            if pending is not None:
+                await self.complete(lock, vid, pending)
+            self._unmarked.add(vid)
+        return readable
 
     async def undo(self, lock: ClusterLock, vid: int, retired: int) -> None:
         """The child is forgotten, and the volume that was to become a snapshot is writable unless it is one by now."""
@@ -155,6 +184,7 @@ class PendingChildren:
 
     def _restore(self, value: Any) -> None:
         self._state.vdis.half_done = {vid: (base, retired) for vid, base, retired in number_lists(value, 3)}
+        self._unmarked.clear()
 
     def _restore_groups(self, value: Any) -> None:
         self._groups = {vid: tuple(group) for group in number_lists(value) for vid in group}

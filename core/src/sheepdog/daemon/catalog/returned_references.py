@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from sheepdog.daemon.catalog.vdi_child import read_pending
+from sheepdog.daemon.catalog.pending_children import PendingChildren
 from sheepdog.daemon.cluster.sequencer import Sequencer
 from sheepdog.daemon.interfaces import Objects
 from sheepdog.daemon.state import SheepState
@@ -53,11 +53,11 @@ async def read_pairs(objects: Objects, vid: int, first: int, count: int) -> memo
 class ReturnedReferences:
     """Of the deleted volumes that one sheep frees."""
 
-    def __init__(self, state: SheepState, sequencer: Sequencer, objects: Objects) -> None:
+    def __init__(self, state: SheepState, sequencer: Sequencer, objects: Objects, half_done: PendingChildren) -> None:
         self._state = state
         self._sequencer = sequencer
         self._objects = objects
-        self._complete: set[int] = set()  # older volumes whose inodes have no mark
+        self._half_done = half_done
 
     async def give_back(self, header: InodeHeader, wanted: Callable[[], bool]) -> None:
         """The parent has all references of the deleted volume that it can take. The rest is left to the ledgers.
@@ -70,11 +70,9 @@ class ReturnedReferences:
         entries = await read_entries(self._objects, vid, 0, min(header.objects, MAP_ENTRIES))
         steps = {index // STEP_ENTRIES for index, owner in allocated(entries) if volume_of(owner) != vid}
         try:
-            if not steps or await self._has_marked_child(parent):
-                return
             for first in (step * STEP_ENTRIES for step in sorted(steps)):
-                async with self._sequencer.exclusive():
-                    if not (self._takes(parent) and wanted()):
+                async with self._sequencer.exclusive() as lock:
+                    if not (self._takes(parent) and wanted() and await self._half_done.complete_children(lock, parent)):
                         return
                     await self._step(vid, parent, first, min(STEP_ENTRIES, len(entries) - first))
         except ObjectNotFound:
@@ -86,16 +84,6 @@ class ReturnedReferences:
         if parent not in vdis.snapshots or (parent in vdis.deleted and parent not in vdis.going):
             return False
         return all(base != parent for base, _ in vdis.half_done.values())
-
-    async def _has_marked_child(self, parent: int) -> bool:
-        """After a crash of all sheep, only its inode says that a child is unfinished."""
-        vdis = self._state.vdis
-        for child in sorted(vdis.children(parent) - vdis.born - self._complete):
-            if child not in vdis.deleted:
-                if (await read_pending(self._objects, child))[1] is not None:
-                    return True
-                self._complete.add(child)
-        return False
 
     async def _step(self, vid: int, parent: int, first: int, count: int) -> None:
         objects = self._objects

@@ -85,7 +85,7 @@ class Vdis(Lookups):
         """
         self.children = ChildMaker(state, objects, clock)
         half_done = PendingChildren(
-            state, membership, sequencer, objects, self.children, spawn, lambda vid: self.steps.retire(vid)
+            state, membership, sequencer, barrier, objects, self.children, spawn, lambda vid: self.steps.retire(vid)
         )
         super().__init__(state, sequencer, objects, settings, half_done)
         self.jobs = jobs
@@ -95,7 +95,7 @@ class Vdis(Lookups):
         self._use_class = use_class
         self.map_leases = MapLeases(state, sequencer, membership)
         self._reclaimer = Reclaimer(objects, state.anchor_record)
-        self.deletions = Deletions(state, membership, sequencer, barrier, objects, self._reclaimer, jobs)
+        self.deletions = Deletions(state, membership, sequencer, barrier, objects, self._reclaimer, half_done, jobs)
         self.steps: VdiSteps = VdiSteps(self, membership, backend, self.map_leases, self.deletions)
         self.tags = SentTags(clock)
         self.users = Users(state, membership, settings, peers, lambda vid: self.steps.opened.users(vid))
@@ -221,6 +221,7 @@ class Vdis(Lookups):
         if base != working and not base_header.is_snapshot:
             raise RequestError(f"the base vid={base:x} is not a snapshot", result=Result.INVALID_PARMS)
         header = self.children.new_header(wanted, name, result, base_header)
+        await self.half_done.complete_children(lock, base)
         await self._bind(header.copy_policy)
         vid = header.vdi_id
         state = messages.pack_state(self.children.state_of(header, disk_class))

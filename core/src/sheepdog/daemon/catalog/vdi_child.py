@@ -203,6 +203,19 @@ class ChildMaker:
         await self._create(header, data)
         return pending
 
+    async def catch_up(self, vid: int, pending: PendingChild) -> PendingChild:
+        """Step 1 again, if the volume that the child continues has changed since. Counts that grow twice only leak."""
+        base = await self.base_header(pending.base)
+        if base.is_snapshot:
+            return pending
+        header, _ = await read_pending(self._objects, vid)
+        length = min(base.objects, MAP_ENTRIES) * MAP_ENTRY_BYTES
+        theirs, own = [await self._read_base(one, MAP_OFFSET, length) for one in (pending.base, vid)]
+        if theirs == own and base.vdi_size <= header.vdi_size:
+            return pending
+        grown = replace(header, vdi_size=max(base.vdi_size, header.vdi_size))
+        return await self.create_pending(grown, pending.base, pending.retired)
+
     async def complete(self, vid: int, pending: PendingChild) -> InodeHeader:
         """Steps 2 to 5, whichever are left. Returns the child's header.
 
