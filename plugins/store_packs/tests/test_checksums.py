@@ -1,16 +1,17 @@
 """A thin node has its checksums beside its packs. Crashes and damage may lose them, but never bring old ones back."""
 
+import errno
 import os
 import shutil
 import stat
-from contextlib import closing, nullcontext
+from contextlib import closing, nullcontext, suppress
 
 import pytest
 
-from sheepdog.daemon.storage import saved_sums
+from sheepdog.daemon.storage import checksum_files, saved_sums
 from sheepdog.daemon.storage.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.saved_sums import SavedSums
-from sheepdog.errors import ShardCorrupt
+from sheepdog.errors import ShardCorrupt, StoreBusy, StoreDamaged
 from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.kits.store import get, get_stale
 from sheepdog_store_packs.files import PackFiles
@@ -196,3 +197,40 @@ def test_a_batch_of_removals_is_one_commit(tmp_path, monkeypatch):
         assert calls.count("commit") == 1 and len(calls) < len(keys) / 10 and not list(store.keys())
         store.upkeep()
         assert (tmp_path / "disk/packs/sums.db").stat().st_size < 16 * BLOCK
+
+
+def test_a_failed_replacement_leaves_the_record_to_the_next_change(tmp_path, monkeypatch):
+    """The disk waited for its repair, so the record could not be dropped. It must not outlive the next write."""
+
+    def refuse(*_):
+        raise StoreDamaged("the disk waits for its repair")
+
+    with closing(filled(tmp_path / "node")) as store:
+        assert get(store, KEYS[0]) == OLD
+        with monkeypatch.context() as patch, pytest.raises(StoreDamaged):
+            patch.setattr(store.engine, "drop_checksums", refuse)
+            create(store, KEYS[0], OLD)
+        store.write(KEYS[0], NEW, offset_bytes=0, durable=True)
+        image = killed(tmp_path / "node", tmp_path / "image")
+
+    with closing(node(image)) as store:
+        assert get(store, KEYS[0]) == NEW
+
+
+def test_a_file_that_could_not_be_opened_does_not_outlive_a_write(tmp_path, monkeypatch):
+    """The process had no descriptor for it. The migration would make a record of the outdated checksums."""
+
+    def refuse(*_):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(SavedSums, "use", lambda *_: None)
+        filled(tmp_path).close()
+    with closing(node(tmp_path)) as store:
+        with monkeypatch.context() as patch, suppress(StoreBusy):
+            patch.setattr(checksum_files, "open", refuse, raising=False)
+            get(store, KEYS[0])
+        store.write(KEYS[0], NEW, offset_bytes=0, durable=True)
+
+    with closing(node(tmp_path)) as store:
+        assert get(store, KEYS[0]) == NEW

@@ -383,11 +383,16 @@ def read_saved(base: str, key: ShardKey, epoch: int | None, generation: int) -> 
 
 
 def _read(path: str, key: ShardKey, generation: int) -> Saved | None:
-    """What the file says of the shard, if it is whole and of this generation."""
+    """What the file says of the shard, if it is whole and of this generation.
+
+    :raises StoreBusy: it cannot be read for now. A shard that seemed to have no file would change without dropping it.
+    """
     try:
         with open(path, "rb") as file:
             return unpack_saved(file.read(), key, generation)
-    except OSError:
+    except OSError as error:
+        if error.errno in _BUSY:
+            raise _trouble(error, f"{path} cannot be read") from error
         return None
 
 

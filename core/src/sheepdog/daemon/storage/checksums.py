@@ -447,8 +447,7 @@ class Checksums(CheckedReads):
         """``make()`` replaces the shard by one of ``size`` bytes with these sums."""
         old = self._table.hold(key)
         try:
-            self._table.drop_saved(key, old)
-            self._files.flush()  # also without ``durable``: the flush of another shard can make this one durable
+            self._table.drop_saved(key, old)  # flushes also without ``durable``: another shard may commit this one
             make()
         except BaseException:
             if old is not None:

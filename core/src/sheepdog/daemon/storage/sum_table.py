@@ -224,17 +224,19 @@ class SumTable:
         with self.lock:
             if self.states.get(key) is not state:
                 self._put(key, state)
-            state.period = self.period
-            self._note_change(key, state)
-            self.renewed(key, state)
+            if not state.saved:  # otherwise it still rests, and its next change has to drop what is saved
+                state.period = self.period
+                self._note_change(key, state)
+                self.renewed(key, state)
         state.end_change()
 
     def drop_saved(self, key: ShardKey, state: KnownSums | None) -> None:
-        """Nothing lies on disk of the shard, which is held and has ``state``."""
+        """Nothing lies on disk of the shard, which is held and has ``state``, also after a power loss."""
         with self.lock:
             self._files.drop(key)
-            if state is not None:
-                state.saved = False
+        self._files.flush()
+        if state is not None:
+            state.saved = False
 
     def replace(self, key: ShardKey, size: int, sums: array[int] | None) -> None:
         """The shard is another one, just made."""
